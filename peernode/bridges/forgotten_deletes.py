@@ -30,7 +30,7 @@ from ..client import Client, Conflict, NotFound, PeernodeError
 from ..responses import DeletesKept
 from .replica_freshness import CATCHING_UP, has_all_writes, is_behind, is_half_synced, require_caught_up
 from .version_store import VersionStore, VersionWrite
-from .versions import ID_BYTES, ItemVersion, StoredVersions
+from .versions import ID_BYTES, ItemVersion, StoredVersions, WonConflict
 
 HORIZON_KEY = b"/forgotten"
 """The key of a directory's horizon, and the prefix of a table's. It is no relative path, and no row's key."""
@@ -53,18 +53,25 @@ UNEXPLAINED = (
 class KnownVersion(NamedTuple):
     """The version of a file or row that a bridge has recorded, with the context under which it was stored.
 
-    `previous` has the id of the version that the bridge may still have instead, if a write was interrupted.
+    `previous` has the id of the version that the bridge may still have instead, if a write was interrupted. If
+    the version has won a `conflict`, `context` and its ancestors include the losers.
     """
 
     version: ItemVersion
     context: str
     is_delete: bool
     previous: tuple[bytes, ...] = ()
+    conflict: WonConflict | None = None
+
+    @property
+    def own_context(self) -> str:
+        """The context of this version alone. A delete of it need not have superseded the losers."""
+        return self.conflict.context if self.conflict else self.context
 
     @property
     def stored_ms(self) -> int:
         """When a daemon stored the version. Its own time, which a user may have set, is only a fallback."""
-        match = STORE_VERSION.fullmatch(self.context)
+        match = STORE_VERSION.fullmatch(self.own_context)
         return int(match[1], 16) if match else self.version.at_ms
 
 
@@ -99,7 +106,7 @@ class ForgottenDeletes:
 
     def recreated_roots(self, stored: StoredVersions) -> set[bytes]:
         """Return the roots of the concurrent versions that may have been created after another one was forgotten."""
-        if len(current := stored.current) < 2 or stored.is_forgotten:
+        if len(current := stored.current) < 2:
             return set()
         times_ms = [
             (KnownVersion(it, stored.sibling_contexts[it.change], is_delete=False).stored_ms, it.history.root)
@@ -138,7 +145,7 @@ class ForgottenDeletes:
         if not (lost or absent or conflicts):
             return stored
         self.refresh()
-        missing = {key: it for key, it in lost.items() if _lacks(stored[key], it.version)}
+        missing = {key: it for key, it in lost.items() if _lacks(stored[key], it)}
         old = {key: it for key, it in missing.items() if it.is_delete and self._is_old(it)}
         suspects = {*(lost.keys() - old.keys()), *absent, *conflicts}
         if suspects and is_half_synced(self._node, self._keyspace):
@@ -172,18 +179,19 @@ class ForgottenDeletes:
 
         No delete can have followed a version that a daemon lost before others got it. Raises a retryable
         PeernodeError while the daemon knows that rows have vanished from its disk. A version that is `lost` but not
-        `missing` has left an ancestor behind, which may be a newer version against which it had won a conflict.
+        `missing` has left an ancestor behind, whose own removal may not have arrived yet.
         """
         old = {key: it for key, it in missing.items() if self._is_old(it)}
-        keys = [key for key, it in lost.items() if not it.is_delete and it.context]
+        keys = [key for key, it in lost.items() if it.conflict or (it.context and not it.is_delete)]
         responses = self._node.call_many(
-            ("kv.get", {"key": key, "keyspace": self._keyspace, "sibling": lost[key].context}) for key in keys
+            ("kv.get", {"key": key, "keyspace": self._keyspace, "sibling": lost[key].own_context})
+            for key in keys
         )
         doubts = {}
         for key, response in zip(keys, responses, strict=True):
             if isinstance(response, NotFound):
                 known, details = lost[key], response.details
-                if details.get("received") is False and STORE_VERSION.fullmatch(known.context):
+                if details.get("received") is False and STORE_VERSION.fullmatch(known.own_context):
                     old.pop(key, None)
                 elif details.get("unexplained") and self._is_old(known):
                     old[key] = known
@@ -208,11 +216,11 @@ class ForgottenDeletes:
     ) -> None:
         """Raise a retryable PeernodeError if `stored` is outdated, as when it was read before a sync had ended.
 
-        `overruled` has the keys whose stored version had lost a conflict against one that now counts as deleted.
+        `overruled` has the keys whose stored version is an ancestor of one that now counts as deleted.
         """
         now = self._store.read({*missing, *conflicts, *overruled})
         has_moved_on = any(now[key].context != stored[key].context for key in overruled)
-        if has_moved_on or not all(_lacks(now[key], it.version) for key, it in missing.items()):
+        if has_moved_on or not all(_lacks(now[key], it) for key, it in missing.items()):
             raise PeernodeError("this node has just received a version that it lacked", retryable=True)
         if not all(it.change in now[key].changes for key in conflicts for it in stored[key].current):
             raise PeernodeError("this node has just removed a version that was deleted", retryable=True)
@@ -223,7 +231,7 @@ class ForgottenDeletes:
         )
         changes = deleted.version.change, *deleted.previous
         successors = tuple(it._replace(past=(*it.past, *changes)) for it in versions)
-        return StoredVersions(successors, stored.context, is_forgotten=True)
+        return stored._replace(versions=successors, is_forgotten=True)
 
     def select(self, deletes: Iterable[tuple[int, bytes]], *, is_read_only: bool = False) -> list[bytes]:
         """Return the keys to forget, newest first, given the `stored_ms` and the key of every recorded delete."""
@@ -276,7 +284,12 @@ class ForgottenDeletes:
         return is_written
 
 
-def _lacks(stored: StoredVersions, version: ItemVersion) -> bool:
-    """Return whether the keyspace lacks a version. If it has an ancestor instead, no delete explains that."""
-    has_ancestor = stored.versions and stored.is_before(version.change, version.past)
+def _lacks(stored: StoredVersions, known: KnownVersion) -> bool:
+    """Return whether the keyspace lacks a version. If it has an ancestor instead, no delete explains that.
+
+    The loser of a conflict is no such ancestor: a delete of the winner need not have superseded it.
+    """
+    version, losers = known.version, known.conflict.losers if known.conflict else ()
+    has_loser = any(it.change in losers for it in stored.versions)
+    has_ancestor = stored.versions and not has_loser and stored.is_before(version.change, version.past)
     return not has_ancestor and stored.has_lost(version.change, version.past)

@@ -54,6 +54,13 @@ class ItemVersion(NamedTuple):
         )
 
 
+class WonConflict(NamedTuple):
+    """A conflict that stays in the keyspace: the daemon's version of the winner, and the ids of its siblings."""
+
+    context: str
+    losers: tuple[bytes, ...]
+
+
 class StoredVersions(NamedTuple):
     """The sibling versions stored under one key. A write with `context` supersedes exactly these versions.
 
@@ -95,6 +102,13 @@ class StoredVersions(NamedTuple):
     def changes(self) -> set[bytes]:
         """The change ids of the stored versions and of the ancestors that they list."""
         return {change for it in self.versions for change in (it.change, *it.past) if not is_history(change)}
+
+    def conflict_won_by(self, change: bytes) -> WonConflict | None:
+        """Return what a bridge records when it chooses this change among several, without storing that choice."""
+        if change not in self.sibling_contexts:
+            return None
+        losers = tuple(it for it in self.sibling_contexts if it != change)
+        return WonConflict(self.sibling_contexts[change], losers)
 
     def is_before(self, change: bytes, past: tuple[bytes, ...]) -> bool:
         """Whether the store has only ancestors of this change: it was restored from a backup, or is catching up."""

@@ -23,7 +23,7 @@ import msgpack
 from ...client import PeernodeError
 from ...limits import BRIDGE_BATCH_KEYS_MAX
 from ..main_loop import invalid_error
-from ..versions import ID_BYTES, ItemVersion
+from ..versions import ID_BYTES, ItemVersion, WonConflict
 from .row_versions import (
     UNKNOWN_MS,
     Key,
@@ -418,7 +418,7 @@ class Backend(ABC):
             "INSERT INTO _pn_rows VALUES (?, ?, ?) ON CONFLICT (key)"
             " DO UPDATE SET known = excluded.known, held = excluded.held",
             store_key,
-            msgpack.packb(record if record.outgoing else record[:-1]),  # version 0.4 lacks that field
+            pack_record(record),
             held_reason,
         )
 
@@ -459,8 +459,25 @@ class Backend(ABC):
         self.run(f"DELETE FROM _pn_conflicts WHERE key = ? AND ({which})", store_key, *resolved)
 
 
+def pack_record(record: RowRecord) -> bytes:
+    """Serialize a record so that version 0.4, which lacks the last two fields, can read it unless a send is open.
+
+    The conflict is stored among the checksums, where it matches no row. Version 0.4 would keep it there for later
+    versions of the row, so it is paired with the context that it describes.
+    """
+    *fields, _, outgoing, conflict = record
+    notes = [(record.context, conflict)] if conflict else []
+    return bytes(msgpack.packb([*fields, [*record.earlier_checksums, *notes], *filter(None, [outgoing])]))
+
+
 def unpack_record(packed: bytes) -> RowRecord:
     record = RowRecord(*msgpack.unpackb(packed, use_list=False))
+    earlier: tuple[Any, ...] = record.earlier_checksums
+    if notes := dict(it for it in earlier if isinstance(it, tuple)):
+        record = record._replace(
+            earlier_checksums=tuple(it for it in earlier if isinstance(it, int)),
+            conflict=WonConflict(*notes[record.context]) if record.context in notes else None,
+        )
     return record._replace(outgoing=SendAttempt(*record.outgoing)) if record.outgoing else record
 
 

@@ -399,7 +399,9 @@ class RowMerger:
             and self._backend.is_referenced(table)
         ):
             self.revived.add(store_key)
-        return record_for(winner, stored.context, current)
+        return record_for(winner, stored.context, current)._replace(
+            conflict=stored.conflict_won_by(winner.change)
+        )
 
     def _receive_moved(self, body: RowBody) -> Key | None:
         """If a delete stands for a changed key, apply the row under its latest key, and return that key."""

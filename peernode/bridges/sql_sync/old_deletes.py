@@ -45,7 +45,9 @@ class OldRowDeletes:
         `unlogged` has the keys of rows that no trigger saw being written.
         """
         known = {
-            store_key: KnownVersion(record.version, record.context, record.row is None)
+            store_key: KnownVersion(
+                record.version, record.context, record.row is None, conflict=record.conflict
+            )
             for store_key, (record, _) in self._backend.get_records(list(stored)).items()
             if record.version
         }

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from zlib import crc32
 
 from ...limits import ROW_CONTENTS_KEPT
-from ..versions import ItemVersion, StoredVersions, nearest_ancestors
+from ..versions import ItemVersion, StoredVersions, WonConflict, nearest_ancestors
 
 Value = None | int | float | str | bytes
 Row = dict[str, Value]
@@ -49,7 +49,7 @@ class RowRecord(NamedTuple):
 
     `local_values` has the values that read back differently than they were written, and the columns that exist only
     locally. `earlier_checksums` identifies the row's previous contents, newest first. `outgoing` is recorded before
-    a row is sent, and stays if that is interrupted.
+    a row is sent, and stays if that is interrupted. `conflict` is set if the version has siblings in the keyspace.
     """
 
     context: str = ""
@@ -61,6 +61,7 @@ class RowRecord(NamedTuple):
     local_values: Mapping[str, Value] = {}
     earlier_checksums: tuple[int, ...] = ()
     outgoing: SendAttempt | None = None
+    conflict: WonConflict | None = None
 
     @property
     def version(self) -> ItemVersion | None:

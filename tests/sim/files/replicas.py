@@ -116,7 +116,11 @@ class Replica:
         is_received = bool(successors) or numbers <= self.writes.keys() | self.purged.keys()
         is_explained = any(it.number not in self._beyond_heads for it in successors)
         may_be_removed = bool(successors or self.purged)
-        return {"received": is_received, "unexplained": is_received and may_be_removed and not is_explained}
+        return {
+            "received": is_received
+            and len(numbers) == 1,  # the daemon denies it for the context of a conflict
+            "unexplained": is_received and may_be_removed and not is_explained,
+        }
 
     def _delete(self, key, keyspace, if_version):
         assert [it.version for it in self._live(key)] == [if_version]

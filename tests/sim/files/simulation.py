@@ -36,6 +36,7 @@ from peernode.bridges.files.state_db import StateDb
 from peernode.bridges.forgotten_deletes import HORIZON_KEY
 from peernode.bridges.versions import unpack_version
 
+from ..mutation import noop
 from .disks import Disk, syncing_to
 from .replicas import replicas
 
@@ -93,7 +94,7 @@ class Machine:
             partial(commit, it) for it in (StateDb.update, StateDb.forget)
         )
         self._directory = SyncedDirectory(self.root, self.name)
-        saved, archive = SavedFiles(self._saved, print), Archive(self._history, 3600, print)
+        saved, archive = SavedFiles(self._saved, noop), Archive(self._history, 3600, noop)
         self._store = DirectoryStore(self.replica, "files", self.name, self.memory, is_read_only=False)
         self._merger = merge.PathMerger(
             self._directory,

@@ -39,6 +39,25 @@ def new_file_before_the_manifest(home, skips=False):
         assert blocked == {NAME.encode(): old_deletes.MAYBE_RECREATED if skips else HALF_SYNCED}
 
 
+def interrupted_write_between_two_deletes(home):
+    """A file is deleted and created twice. The bridge has recorded only the first delete when the rest is skipped."""
+    with absence_in(home) as absence:
+        away = absence.away
+        absence.change("delete", NAME)
+        absence.end()
+        absence.forget(purges=True)
+        absence.change("edit", NAME)
+        away.replica.sync(absence.hub.replica)
+        away.kill()
+        absence.change("delete", NAME)
+        absence.forget(purges=True)
+        absence.change("edit", NAME)
+        away.replica.sync(absence.hub.replica, list)
+        absence.skip()
+        away.run_bridge()
+        absence.end()
+
+
 def interrupted_send_before_a_skip(home):
     """A new file is sent but not recorded. Its removal arrives without the horizon, and the rest is skipped."""
     with absence_in(home) as absence:
@@ -99,6 +118,11 @@ def test_a_conflict_in_half_of_a_sync_makes_no_copy(tmp_path, skips):
     new_file_before_the_manifest(tmp_path, skips)
 
 
+def test_one_forgotten_delete_does_not_hide_another(tmp_path):
+    """Both siblings follow the recorded delete, but one of them has been deleted too."""
+    interrupted_write_between_two_deletes(tmp_path)
+
+
 def test_an_interrupted_send_is_not_repeated_after_a_skip(tmp_path):
     """The bridge has no record of a version about which it could ask the daemon."""
     interrupted_send_before_a_skip(tmp_path)
@@ -137,6 +161,16 @@ def trusts_any_horizon(patch):
 def resolves_any_conflict(patch):
     """After a skip, a version whose delete has not arrived becomes a conflict copy."""
     patch.setattr(ForgottenDeletes, "recreated_roots", lambda *_: set())
+
+
+@caught_by(in_new_home(interrupted_write_between_two_deletes), RETURNED)
+def expects_one_forgotten_delete(patch):
+    """Siblings that follow a forgotten version are in a real conflict."""
+
+    def roots(original, deletes, stored):
+        return set() if stored.is_forgotten else original(deletes, stored)
+
+    wrap(patch, ForgottenDeletes, "recreated_roots", roots)
 
 
 @caught_by(in_new_home(interrupted_send_before_a_skip), RETURNED)

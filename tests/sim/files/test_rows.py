@@ -1,10 +1,15 @@
 """No deleted row returns from a `sql sync` that was killed, or has received only half of a sync."""
 
+from operator import attrgetter
+
+import msgpack
 import pytest
 
 from peernode.bridges import forgotten_deletes
-from peernode.bridges.forgotten_deletes import ForgottenDeletes
+from peernode.bridges.forgotten_deletes import HORIZON_KEY, ForgottenDeletes, KnownVersion
+from peernode.bridges.sql_sync.backend import pack_record, unpack_record
 from peernode.bridges.sql_sync.row_versions import FIRST, RowRecord
+from peernode.bridges.versions import WonConflict
 
 from ..mutation import caught_by, mutants_of, wrap
 from .rows import play, simulation_in
@@ -28,25 +33,65 @@ def kill_before_the_delete(home, name, then):
         if then == "created again":
             simulation.change("edit", name)
         elif then == "skip":
-            away.replica.sync(
-                simulation.hub.replica,
-                lambda rows: [it for it in rows if it[0][:1] != b"/"],
-                has_tombstones=True,
-            )
-            away.replica.is_half_synced = False
-            simulation.run_away()
+            skip_after(simulation, without_horizon, has_tombstones=True)
         simulation.end()
 
 
-def deleted_row_wins_after_a_skip(home):
-    """A row is deleted, purged and created again. Under the policy `first`, it beats its successor for a while."""
+def skip_after(simulation, select, *, has_tombstones=False):
+    """Break a sync of the absent machine, run `sync skip`, and run its bridge."""
+    simulation.away.replica.sync(simulation.hub.replica, select, has_tombstones=has_tombstones)
+    simulation.away.replica.is_half_synced = False
+    simulation.run_away()
+
+
+def without_horizon(rows):
+    return [it for it in rows if not it[0].startswith(HORIZON_KEY)]
+
+
+def forgotten_version_wins_after_a_skip(home, winner, purges, skips_again):
+    """A row is deleted, forgotten and created again. Under the policy `first`, the old row or its delete wins.
+
+    The removal of the winner then arrives, with the horizon or without it.
+    """
     with simulation_in(home, policy=FIRST) as simulation:
         simulation.change("delete", "a")
-        simulation.forget(purges=True)
+        if winner == "delete":
+            skip_after(simulation, list)
+        simulation.forget(purges=purges)
         simulation.change("edit", "a")
-        simulation.away.replica.sync(simulation.hub.replica, list)
-        simulation.away.replica.is_half_synced = False
+        mark = simulation.hub.rows["a"]
+        skip_after(simulation, lambda rows: without_horizon(rows)[-1:])
+        assert simulation.away.rows.get("a") != mark
+        if skips_again:
+            skip_after(simulation, without_horizon, has_tombstones=True)
+        assert simulation.end().get("a") == mark, "the new row was replaced"
+
+
+def deleted_row_beats_a_concurrent_edit(home):
+    """Only the absent machine sees a real conflict. The others delete its winner and forget that."""
+    with simulation_in(home) as simulation:
+        mark = simulation.away.edit("a")
+        simulation.change("edit", "a")
+        simulation.away.replica.sync(simulation.hub.replica)
         simulation.run_away()
+        simulation.run_away()
+        assert simulation.away.rows["a"] != mark
+        simulation.change("delete", "a")
+        simulation.forget(purges=False)
+        simulation.end()
+
+
+def ancestor_outlasts_the_deleted_row(home):
+    """A sync removes the last version of a deleted row, and is skipped before it has removed the one before."""
+    with simulation_in(home) as simulation:
+        replica = simulation.away.replica
+        simulation.change("edit", "a")
+        simulation.settle(*simulation.machines)
+        last = max(replica.writes.values())
+        simulation.change("delete", "a")
+        simulation.forget(purges=True)
+        replica._remove([last])
+        skip_after(simulation, list)
         simulation.end()
 
 
@@ -66,9 +111,31 @@ def test_a_row_that_was_not_sent_before_a_kill_is_sent_later(tmp_path):
         assert simulation.settle(*simulation.machines)["new"] == mark
 
 
-def test_a_deleted_row_that_won_a_false_conflict_is_not_sent_again(tmp_path):
+@pytest.mark.parametrize("winner", ["row", "delete"])
+@pytest.mark.parametrize("purges", [False, True])
+@pytest.mark.parametrize("skips_again", [False, True])
+def test_the_forgotten_winner_of_a_false_conflict_is_not_sent_again(tmp_path, winner, purges, skips_again):
     """When its removal arrives, the keyspace looks as if it had been restored to the loser."""
-    deleted_row_wins_after_a_skip(tmp_path)
+    forgotten_version_wins_after_a_skip(tmp_path, winner, purges, skips_again)
+
+
+def test_the_deleted_winner_of_a_real_conflict_is_not_sent_again(tmp_path):
+    """That takes no broken sync."""
+    deleted_row_beats_a_concurrent_edit(tmp_path)
+
+
+def test_a_deleted_row_is_not_sent_again_over_its_ancestor(tmp_path):
+    """The daemon cannot explain the removal, so it was no restore."""
+    ancestor_outlasts_the_deleted_row(tmp_path)
+
+
+def test_a_record_of_a_conflict_survives_a_downgrade():
+    """It has the eight fields of version 0.4, and a conflict that this version has carried over is ignored."""
+    record = RowRecord("both", earlier_checksums=(7,), conflict=WonConflict("winner", (b"loser",)))
+    assert unpack_record(pack_record(record)) == record
+    _, *fields = msgpack.unpackb(pack_record(record))
+    assert len(fields) == 7
+    assert unpack_record(msgpack.packb(["later", *fields])) == RowRecord("later", earlier_checksums=(7,))
 
 
 @pytest.mark.seeds(200, sample=10, fast=3)
@@ -90,7 +157,28 @@ def trusts_the_horizon_after_a_skip(patch):
     patch.setattr(forgotten_deletes, "has_all_writes", lambda _: True)
 
 
-@caught_by(in_new_home(deleted_row_wins_after_a_skip), RETURNED)
+@caught_by(in_new_home(forgotten_version_wins_after_a_skip, "row", False, False), RETURNED)
+@caught_by(
+    in_new_home(forgotten_version_wins_after_a_skip, "delete", False, False), "the new row was replaced"
+)
+@caught_by(in_new_home(deleted_row_beats_a_concurrent_edit), RETURNED)
+def takes_a_loser_for_an_ancestor(patch):
+    """The loser of a conflict proves, as an ancestor does, that no delete has followed the winner."""
+    wrap(
+        patch,
+        forgotten_deletes,
+        "_lacks",
+        lambda lacks, stored, it: lacks(stored, it._replace(conflict=None)),
+    )
+
+
+@caught_by(in_new_home(forgotten_version_wins_after_a_skip, "row", False, True), RETURNED)
+def asks_about_the_whole_conflict(patch):
+    """The daemon is asked what has replaced all siblings, although only the winner is gone."""
+    patch.setattr(KnownVersion, "own_context", property(attrgetter("context")))
+
+
+@caught_by(in_new_home(ancestor_outlasts_the_deleted_row), RETURNED)
 def takes_an_ancestor_for_a_restore(patch):
     """A version is sent again whenever the keyspace has one that it lists as obsolete."""
 
