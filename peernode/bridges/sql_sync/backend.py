@@ -473,7 +473,8 @@ def pack_record(record: RowRecord) -> bytes:
 def unpack_record(packed: bytes) -> RowRecord:
     record = RowRecord(*msgpack.unpackb(packed, use_list=False))
     earlier: tuple[Any, ...] = record.earlier_checksums
-    if notes := dict(it for it in earlier if isinstance(it, tuple)):
+    notes: dict[str, Any] = dict(it for it in earlier if isinstance(it, tuple))
+    if notes:
         record = record._replace(
             earlier_checksums=tuple(it for it in earlier if isinstance(it, int)),
             conflict=WonConflict(*notes[record.context]) if record.context in notes else None,
