@@ -70,25 +70,22 @@ class LinkDown(Input, frozen=True):
 
 
 class Probed(Input, frozen=True):
-    """A probe succeeded: `node` is running at `address`."""
+    """A probe succeeded: `node` is running at `address`. `may_be_proxied` is as in `EstablishedLink`."""
 
     address: str
     node: NodeId
     run: int
+    may_be_proxied: bool = False
 
 
 class DialFailed(Input, frozen=True):
-    """A `Dial` effect led to neither a link nor a successful probe.
-
-    `is_unresolved` means that no name server answered, so the failure says nothing about the member.
-    """
+    """A `Dial` effect led to neither a link nor a successful probe."""
 
     address: str
     node: NodeId | None
     outcome: DialOutcome
     detail: str
     probe: bool = False
-    is_unresolved: bool = False
 
 
 class Received(Input, frozen=True):

@@ -17,12 +17,14 @@ CLUSTER_PREFIX_BYTES = 4
 """How much of the cluster id a knock carries. A collision costs only handshakes."""
 
 
-async def knock(sock: trio.socket.SocketType, cluster_id: bytes, timeout_s: float) -> bytes:
-    """Knock on a new connection. Return the first byte of the answer, or b"" if there is none."""
-    with suppress(OSError), trio.move_on_after(timeout_s):
-        await sock.send(KNOCK_PREFIX + cluster_id[:CLUSTER_PREFIX_BYTES])
-        return await sock.recv(1)
-    return b""
+async def knock(sock: trio.socket.SocketType, cluster_id: bytes, timeout_s: float) -> bytes | None:
+    """Knock on a new connection. Return the first byte of the answer, b"" if it is closed, or None after silence."""
+    with trio.move_on_after(timeout_s):
+        with suppress(OSError):
+            await sock.send(KNOCK_PREFIX + cluster_id[:CLUSTER_PREFIX_BYTES])
+            return await sock.recv(1)
+        return b""
+    return None
 
 
 async def is_knock_for(sock: trio.socket.SocketType, cluster_id: bytes) -> bool:

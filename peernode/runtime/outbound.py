@@ -38,7 +38,7 @@ from .foreign_cluster import SAME_SECRET_REMEDY
 from .time_and_random import Environment
 
 DIAL_ERRORS = (DialError, ProtocolViolation, *STREAM_ERRORS)
-NOT_CONNECTED = (DialOutcome.REFUSED, DialOutcome.UNREACHABLE)
+NOT_CONNECTED = (DialOutcome.REFUSED, DialOutcome.UNREACHABLE, DialOutcome.UNRESOLVED)
 
 
 class HandshakeTimeout(DialError):
@@ -63,7 +63,6 @@ class DialFailure(NamedTuple):
     detail: str
     is_timeout: bool = False
     is_other_cluster: bool = False
-    is_unresolved: bool = False
 
     @property
     def kind(self) -> DialFailureKind:
@@ -132,7 +131,9 @@ class OutboundConnector:
                 return
             connection = await self._connect_and_handshake(effect)
         except HandshakeTimeout as error:
-            self._report_failure(effect, _classify_error(error, effect))
+            failure = _classify_error(error, effect)
+            self._note_failure(effect, failure)
+            self._report_failure(effect, failure)
             keepalive_s = int(
                 ping_interval_s(self._dead_after_s(effect.node))
             )  # no more often than a link's pings
@@ -156,9 +157,8 @@ class OutboundConnector:
             self.unreachable_seeds.pop(effect.address, None)
             if effect.probe:
                 await lingering_close(stream, b"")
-                self._owner.dispatch(
-                    Probed(effect.address, handshake.established.peer, handshake.established.run)
-                )
+                link = handshake.established
+                self._owner.dispatch(Probed(effect.address, link.peer, link.run, link.may_be_proxied))
             else:
                 await self._owner.run_link(stream, handshake, effect.address, seed=effect.node is None)
 
@@ -179,17 +179,31 @@ class OutboundConnector:
         """Knock if the last handshake at a hub's address has failed, and admit a node that waits there with a ticket.
 
         Return the earlier failure if another handshake is not worthwhile. Raises `DialError`.
+
+        A stalled connection is no reason not to knock, because a proxy may keep it open after its backend is gone.
         """
-        failed = self._failed_handshakes.get(effect.address)
-        if failed is None or not effect.knock_s or self.stalled_dials.is_stalled(effect.address):
+        address, stalled = effect.address, self.stalled_dials
+        failed = self._failed_handshakes.get(address)
+        if not effect.knock_s or (failed is None and not stalled.is_stalled(address)):
             return None
-        on_socket = partial(self._owner.inject_faults, peer=effect.node, dialled=effect.address)
-        with await connect(effect.address, effect.timeout_s, on_socket) as sock:
+        on_socket = partial(self._owner.inject_faults, peer=effect.node, dialled=address)
+        try:
+            sock = await connect(address, effect.timeout_s, on_socket)
+        except DialError as error:
+            if error.outcome is DialOutcome.REFUSED or not stalled.is_stalled(address):
+                raise
+            return None  # the listen backlog of a paused hub is full
+        with sock:
             answer = await knock(sock, self._keys.cluster_id, 2 * self._node.config.connect_timeout_max_s)
+            if answer is None:
+                stalled.economize(address)
+            else:
+                stalled.release(address)
             if answer == JOIN_PREFIX and await self._admit(sock):
                 return None
-        is_worthwhile = answer == KNOCK_PREFIX or failed.is_due(trio.current_time(), effect.knock_s)
-        return None if is_worthwhile else failed.failure
+        if failed is None or answer == KNOCK_PREFIX or failed.is_due(trio.current_time(), effect.knock_s):
+            return None
+        return failed.failure
 
     async def _admit(self, sock: trio.socket.SocketType) -> bool:
         """Let the node at the other end redeem a ticket, as if it had dialed. Return whether it has joined."""
@@ -298,20 +312,15 @@ class OutboundConnector:
                 self._log.warning("dial.refused", address=effect.address, detail=detail, hint=hint)
             elif is_new:
                 self._log.event("dial.refused", address=effect.address, detail=detail)
-        self._owner.dispatch(
-            DialFailed(effect.address, effect.node, outcome, detail, effect.probe, failure.is_unresolved)
-        )
+        self._owner.dispatch(DialFailed(effect.address, effect.node, outcome, detail, effect.probe))
 
 
 def _classify_error(error: Exception, effect: Dial) -> DialFailure:
     """Translate one of `DIAL_ERRORS`."""
+    if isinstance(error, LookupUnanswered):
+        return DialFailure(DialOutcome.UNRESOLVED, error.detail)
     if isinstance(error, DialError):
-        return DialFailure(
-            error.outcome,
-            error.detail,
-            is_timeout=isinstance(error, HandshakeTimeout),
-            is_unresolved=isinstance(error, LookupUnanswered),
-        )
+        return DialFailure(error.outcome, error.detail, is_timeout=isinstance(error, HandshakeTimeout))
     if isinstance(error, ProtocolViolation):
         return DialFailure(outcome_of(error), str(error))
     cause = error.__cause__ or error

@@ -72,6 +72,7 @@ class DialOutcome(StrEnum):
     UNEXPECTED_PEER = "stranger"  # a different member or service is at the address
     FAULT = "fault"  # a node is at the address, but rejects us
     SELF = "self"  # the address is our own
+    UNRESOLVED = "unresolved"  # no name server answered, so no connection was attempted
 
 
 class Disconnect(Effect, frozen=True):

@@ -130,7 +130,7 @@ class Membership(Component):
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
         return {
-            Probed: lambda turn, it: self.on_probe_answered(turn, it.node, it.run, it.address),
+            Probed: self.on_probe_answered,
             DialFailed: self.on_dial_failed,
             AddressChanged: lambda turn, it: self.on_address_changed(turn, it.address),
         }
@@ -187,7 +187,12 @@ class Membership(Component):
             self.heartbeats.on_link_up(node, active, established.version, turn.now.mono_s)
             self.table_sync.start(turn, link, node)
             if established.via is None:
-                self._observer.note_path(node, may_be_proxied=established.may_be_proxied)
+                self._observer.note_path(
+                    node,
+                    may_be_proxied=established.may_be_proxied,
+                    is_link=True,
+                    is_dialed=dialled is not None,
+                )
         else:  # the peer may have dialed because the old link is broken
             self.heartbeats.ask(node, turn.now.mono_s, at_once=True)
         member = self.table.members.get(node)
@@ -244,11 +249,14 @@ class Membership(Component):
         self._observer.on_bytes_received(member, pace.active, turn.now.mono_s + pace.credit_s)
         self.heartbeats.on_bytes_received(pace, turn.now.mono_s)
 
-    def on_probe_answered(self, turn: Turn, node: NodeId, run: int, address: str) -> None:
-        """Handle a successful liveness probe, which shows that this run of `node` listens at `address`."""
-        member = self.table.members.get(node)
+    def on_probe_answered(self, turn: Turn, probed: Probed) -> None:
+        """Handle a successful liveness probe, which shows that a run of a member listens at an address."""
+        member = self.table.members.get(probed.node)
         if member is not None:
-            self._observer.on_probe_answered(turn, member, run, address)
+            self._observer.note_path(
+                member.node, may_be_proxied=probed.may_be_proxied, is_link=False, is_dialed=True
+            )
+            self._observer.on_probe_answered(turn, member, probed.run, probed.address)
             self._detector.request_evaluation()
 
     def on_dial_failed(self, turn: Turn, failed: DialFailed) -> None:
@@ -263,11 +271,7 @@ class Membership(Component):
             return
         member = self.table.members.get(node)
         if member is not None and member.state is not MemberState.LEFT:
-            # A FAULT ends the dial, and is no evidence.
-            seen = (
-                msgspec.structs.replace(failed, outcome=DialOutcome.FAULT) if failed.is_unresolved else failed
-            )
-            self._observer.on_dial_failed(turn, member, seen)
+            self._observer.on_dial_failed(turn, member, failed)
             report_alias(turn, self.dialer, member, failed)
             self._detector.request_evaluation()
         if failed.outcome is DialOutcome.UNEXPECTED_PEER:
@@ -388,7 +392,7 @@ class Membership(Component):
             self._observer.on_heartbeat(member, active)
             self._observer.probe_address(turn, member)
         self._dial_seen_by_peer(self._detector.on_heartbeat(node, heartbeat, now_s), now_s)
-        self.table_sync.compare(turn, link, heartbeat.table)
+        self.heartbeats.compare_at(pace, self.table_sync.compare(turn, link, heartbeat.table))
         return round_trip_ms
 
     def share_clock(self, node: NodeId, offset_ms: int | None) -> None:

@@ -12,6 +12,7 @@ sync that changes neither table is repeated with exponential backoff.
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 
 import msgspec
 
@@ -71,14 +72,15 @@ class TableSync:
     def on_link_down(self, link: LinkId) -> None:
         self._resyncs.pop(link, None)
 
-    def compare(self, turn: Turn, link: LinkId, digest: bytes) -> None:
+    def compare(self, turn: Turn, link: LinkId, digest: bytes) -> float:
         """Compare a peer's member table digest with ours, and start a sync if they keep differing.
 
-        Brief differences are ignored, because the missing records are probably in flight.
+        Brief differences are ignored, because the missing records are probably in flight. Return when to compare
+        again, or inf if the tables are equal.
         """
         if digest == self._table.digest:
             self._resyncs.pop(link, None)
-            return
+            return inf
         now_s, first_s, digests = turn.now.mono_s, self._config.record_resend_s, (self._table.digest, digest)
         resync = self._resyncs.setdefault(link, Resync(digests, first_s, now_s + first_s))
         if resync.digests != digests:
@@ -87,6 +89,7 @@ class TableSync:
             resync.delay_s = min(2 * resync.delay_s, RESYNC_DELAY_MAX_S)
             resync.due_s = now_s + resync.delay_s
             self.start(turn, link)
+        return resync.due_s
 
     def on_table_digest(self, turn: Turn, link: LinkId, theirs: TableDigest) -> None:
         """Send one page of the member records in differing buckets, and request the peer's records in turn."""

@@ -109,6 +109,7 @@ EVIDENCE_BY_OUTCOME: dict[DialOutcome, tuple[Evidence | None, str]] = {
     DialOutcome.SELF: (Evidence.UNREACHABLE, "{address} is an address of this node"),
     DialOutcome.STALLED: (Evidence.STALLED, "{address}: {detail}"),
     DialOutcome.FAULT: (None, "the connection attempt produced no link at {address}: {detail}"),
+    DialOutcome.UNRESOLVED: (None, "{address} was not dialed: {detail}"),
 }
 """For each outcome of a failed dial, the evidence against the dialed member and a message template for operators."""
 

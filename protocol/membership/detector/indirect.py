@@ -46,7 +46,8 @@ class IndirectRules:
         self._majority_since_s, self._majority_until_s = inf, -inf
         self._alive_count = 0
         self._is_hub = False
-        """Whether this node can be dialed, and a member behind NAT has done so."""
+        """Whether a member behind NAT has dialed this node, and any other can be expected to."""
+        self._chain_until_s = -inf
         self.deadline_s = inf
 
     def begin_evaluation(self, now_s: float) -> None:
@@ -59,10 +60,14 @@ class IndirectRules:
             self._reprieves.on_return(self._majority_until_s, now_s)
         self._alive_count = alive_count
         self._majority_since_s = min(self._majority_since_s, now_s) if has_majority else inf
-        self._is_hub = not self._routes.is_behind_nat and any(
-            it.record.is_behind_nat and self._dialer.direct_link(it.node) for it in expected
-        )
         self.deadline_s = inf
+        is_chain = any(map(self._may_hide_members, self._table.members.values()))
+        self._chain_until_s = inf if is_chain else min(self._chain_until_s, now_s + self._config.unlinked_s)
+        self._is_hub = (
+            not self._routes.is_behind_nat
+            and any(it.record.is_behind_nat and self._dialer.direct_link(it.node) for it in expected)
+            and not self._waits_until(self._chain_until_s, now_s)
+        )
 
     def on_local_pause(self, lag_s: float, now_s: float) -> None:
         for member in self._table.members.values():
@@ -115,9 +120,18 @@ class IndirectRules:
     def _can_judge(self, member: Member) -> bool:
         """Return whether the member's silence is evidence on this node.
 
-        A hub that has restarted has had no link to a member that died meanwhile, but a live one would dial it.
+        A hub that has restarted has had no link to a member that died meanwhile, but a live one would dial it. That
+        does not hold in a chain, where a live member may have links only to members that this node has none to.
         """
         return member.direct_run == member.run or (self._is_hub and member.heard_until_s == -inf)
+
+    def _may_hide_members(self, member: Member) -> bool:
+        """Return whether only peers have heard a member, so that this node does not learn of its contacts.
+
+        The sites of such a hub remain while it is down.
+        """
+        is_gone = member.state in GONE_STATES if member.record.is_behind_nat else member.record.departed
+        return member.heard_until_s > -inf and not member.direct_run and not is_gone
 
     def _overdue_s(self, member: Member) -> float:
         is_closed = member.suspicion is not None and member.suspicion.evidence is Evidence.CLOSED

@@ -24,8 +24,9 @@ the run back.
 A member's `dead_after_s` replaces `silence_s` in the grace period. So does this node's own, because the silence may
 be an outage of its own link, unless a peer that it hears reports the member too.
 
-A TCP proxy accepts and acknowledges on behalf of a dead member. If the member's last link may have had one, STALLED
-therefore lasts only for `silent_link_close_s`. A connection to an address that is not the member's shows nothing.
+A TCP proxy accepts and acknowledges on behalf of a dead member. If the member's last link or its address may have
+one, STALLED therefore lasts only for `silent_link_close_s`. A connection to an address that is not the member's
+shows nothing.
 
 A node considers itself isolated (`is_isolated`) if it expects at least two other members, receives from none, and
 finds more than half of them unreachable. It does not report them as unreachable. When contact resumes, it resets
@@ -56,7 +57,7 @@ from ..table import FAILED_PROBES_MIN, GONE_STATES, Member, MemberState, MemberT
 from ..topology.dialer import ActiveLink, Dialer
 from .evidence import Evidence, HeartbeatReport, Suspicion, classify_dial_failure
 
-TIMED_OUT = (DialOutcome.UNREACHABLE, DialOutcome.STALLED)
+TIMED_OUT = (DialOutcome.UNREACHABLE, DialOutcome.STALLED, DialOutcome.UNRESOLVED)
 SILENT_ANSWERS_MAX = 4
 """How many dials a member may answer without sending anything on its link before redialing stops.
 
@@ -80,6 +81,8 @@ class Observer:
         self._sent_reports: list[HeartbeatReport] = []
         self._proxied: set[NodeId] = set()
         """The peers whose last direct link may have led through a TCP proxy."""
+        self._proxied_addresses: set[NodeId] = set()
+        """The peers for which that holds of the last connection that this node has dialed, a link or a probe."""
         self.is_reported_failed: Callable[[NodeId], bool] = lambda node: False
         """Returns whether a peer that this node does not suspect reports a member as failed."""
 
@@ -124,12 +127,14 @@ class Observer:
         elif member.state is MemberState.DEAD:
             member.refuted_s = now_s
 
-    def note_path(self, node: NodeId, *, may_be_proxied: bool) -> None:
-        """Remember whether the TCP connection of a new direct link ends at the peer's machine."""
-        self._proxied.discard(node)
-        if may_be_proxied:
-            known = {it for it in self._proxied if it in self._table.members or self._dialer.active_link(it)}
-            self._proxied = known | {node}
+    def note_path(self, node: NodeId, *, may_be_proxied: bool, is_link: bool, is_dialed: bool) -> None:
+        """Remember whether the TCP connection of a new direct link or of a probe ends at the peer's machine."""
+        for peers, applies in ((self._proxied, is_link), (self._proxied_addresses, is_dialed)):
+            if applies and may_be_proxied:
+                peers &= {it for it in peers if it in self._table.members or self._dialer.active_link(it)}
+                peers.add(node)
+            elif applies:
+                peers.discard(node)
 
     def on_link_up(self, member: Member, dialled: str | None, now_s: float) -> None:
         self._note_dial_answered(member, now_s)
@@ -357,7 +362,7 @@ class Observer:
         was_reached = (member.run, failed.address) in (member.reached, member.port_seen_open)
         is_foreign = member.is_dialable is False
         evidence, reason = classify_dial_failure(failed, was_reached=was_reached and not is_foreign)
-        may_be_proxy = member.node in self._proxied and (
+        may_be_proxy = (member.node in self._proxied or member.node in self._proxied_addresses) and (
             now_s >= member.last_seen_s + self._config.silent_link_close_s
         )
         if evidence is Evidence.STALLED and (is_foreign or may_be_proxy):

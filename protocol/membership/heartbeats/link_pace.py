@@ -34,6 +34,8 @@ class LinkPace:
         """Whether this node needs a heartbeat from the peer, and whether the peer needs one."""
         self.answer_by_s = inf
         """When to check the link, because a message on it has had no response."""
+        self.compare_s = inf
+        """When to ask for the digest of the peer's member table, because the last one differed from ours."""
         self.suspected: list[bytes] = []
         """The id prefixes of the members that the peer suspects, and the ids of those that it reports."""
         self.unannounced: set[tuple[NodeId, int]] = set()

@@ -9,6 +9,7 @@ that moment. A node asks:
 
 - on all links, when something has changed that peers rely on: its links, suspicions, reports or member table;
 - on one link, when the peer is overdue, is suspected or reported by another, or has not responded to a message;
+- on one link, when the next sync of differing member tables is due (table_sync.py);
 - at the full rate, on all links that are not metered, while it has a doubt or a peer says that it has one.
 
 A *doubt* is an overdue member that is not suspected yet, a lost link, a change in this node's reports, or a report
@@ -97,7 +98,7 @@ class HeartbeatSender:
         self._standing, self._rows_digest = Standing(), b""
         self._alert_until_s = self._full_until_s = -inf
         self._check_s = inf
-        """The earliest time at which a peer may become overdue, or a message unanswered."""
+        """The earliest time at which a peer may become overdue, a message unanswered, or a comparison due."""
 
     @property
     def deadline_s(self) -> float:
@@ -136,8 +137,6 @@ class HeartbeatSender:
             if not self._is_full(now_s):
                 self.timer.expedite(now_s)
             self._full_until_s = max(self._full_until_s, now_s + ALERT_S)
-        if heartbeat.table != self._table.digest:
-            self.ask(pace.node, now_s)
         suspected = heartbeat.suspected + [it.subject for it in heartbeat.reports]
         if suspected != pace.suspected:
             new, pace.suspected = {it[:PREFIX_BYTES] for it in {*suspected} - {*pace.suspected}}, suspected
@@ -150,6 +149,10 @@ class HeartbeatSender:
         if (active := self._dialer.active_link(node)) is not None and active.link in self.links:
             self.links[active.link].is_wanted = True
             (self.timer.expedite if at_once else self.timer.hurry)(now_s)
+
+    def compare_at(self, pace: LinkPace, due_s: float) -> None:
+        """Get a heartbeat from a peer at `due_s`, to compare the member tables again."""
+        pace.compare_s, self._check_s = due_s, min(self._check_s, due_s)
 
     def alert(self, now_s: float) -> None:
         """Ask all peers for heartbeats, and let them ask each other."""
@@ -181,6 +184,9 @@ class HeartbeatSender:
                 if now_s >= pace.answer_by_s:
                     pace.answer_by_s = inf
                     self.ask(pace.node, now_s, at_once=True)
+                if now_s >= pace.compare_s:
+                    pace.compare_s = inf
+                    self.ask(pace.node, now_s)
                 is_asked = now_s < pace.asked_s + 2 * self._config.heartbeat_s and not pace.is_metered
                 if since_s <= pace.overdue_s <= now_s and not is_asked:
                     self.timer.expedite(now_s)
@@ -323,4 +329,5 @@ class HeartbeatSender:
 
     def _schedule_check(self, now_s: float) -> None:
         overdue = (at_s for it in self.links.values() if (at_s := it.overdue_s) > now_s)
-        self._check_s = min((*overdue, *(it.answer_by_s for it in self.links.values())), default=inf)
+        asks = (min(it.answer_by_s, it.compare_s) for it in self.links.values())
+        self._check_s = min((*overdue, *asks), default=inf)

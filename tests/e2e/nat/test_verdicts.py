@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import os
+import select
 import signal
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -11,7 +14,7 @@ import pytest
 
 from ...waiting import wait_until
 from ..bridges.running import pause_for
-from ..harness.nat import Internet, known_states
+from ..harness.nat import PORT, Internet, known_states
 from ..harness.network_namespaces import Host
 
 pytestmark = pytest.mark.sampled(0)
@@ -115,3 +118,49 @@ def test_stalling_link_keeps_no_other_site_alive(net: Internet) -> None:
 
     assert any(is_dead_after_a_stall() for _ in range(6))
     assert [it for it in net.deaths() if "member=a " not in it] == []
+
+
+def test_knocks_do_not_get_a_paused_hub_declared_dead(net: Internet) -> None:
+    """The hub stays `stalled` after the knocks of a site with a majority have filled its listen backlog."""
+    net.start("hub", "a", "a2")
+    wait_until(lambda: net.command("--node", "hub", "members").count("behind NAT") == 2, what="the probes")
+    net.hosts["hub"].run("sysctl -qw net.core.somaxconn=2")
+    net["hub"].terminate()
+    net.respawn("hub")
+    net.await_alive()
+    os.kill(net["hub"].pid, signal.SIGSTOP)
+    try:
+        pause_for(2 * SILENCE_S)
+        net.await_states("a", {"hub": "stalled"})
+    finally:
+        os.kill(net["hub"].pid, signal.SIGCONT)
+    net.await_alive()
+    assert net.deaths() == []
+
+
+SILENT_PROXY = """
+import socket, sys
+held = []
+with socket.create_server((sys.argv[1], int(sys.argv[2]))) as listener:
+    while not held or held[-1].recv(1) != b"K":
+        held.append(listener.accept()[0])
+print(flush=True)
+sys.stdin.read()
+"""
+"""Keeps its connections open without answering. After the first knock, it leaves the port to the hub."""
+
+
+def test_site_returns_past_a_silent_proxy(net: Internet) -> None:
+    """A connection that a proxy has accepted and never answers does not keep a site from its hub's next run."""
+    net.start("hub", "a")
+    wait_until(lambda: "behind NAT" in net.command("--node", "hub", "members"), what="the probe")
+    net["hub"].kill()
+    hub = net.hosts["hub"]
+    command = [*hub.prefix, sys.executable, "-c", SILENT_PROXY, hub.address, str(PORT)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as proxy:
+        try:
+            wait_until(lambda: select.select([proxy.stdout], [], [], 0)[0], what="a knock")
+            net.respawn("hub")
+            net.await_alive()
+        finally:
+            proxy.kill()

@@ -83,7 +83,8 @@ def test_unanswered_lookup_is_no_evidence(is_unresolved: bool) -> None:
     rig.join(peer := Peer("b"))
     rig.drop_link(peer)
     rig.wait(1.0)
-    rig.handle(DialFailed(peer.address, peer.node_id, DialOutcome.UNREACHABLE, "test", False, is_unresolved))
+    outcome = DialOutcome.UNRESOLVED if is_unresolved else DialOutcome.UNREACHABLE
+    rig.handle(DialFailed(peer.address, peer.node_id, outcome, "test"))
     suspicion = rig.node.components.membership.table.members[peer.node_id].suspicion
     assert suspicion is not None
     assert (suspicion.evidence is None) == is_unresolved

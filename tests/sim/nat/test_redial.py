@@ -2,19 +2,25 @@
 
 from functools import partial
 from itertools import pairwise
+from math import inf
 
 import pytest
 
 from peernode.protocol.config import Config
+from peernode.protocol.core.effects import DialOutcome
 from peernode.protocol.lifecycle.drain import Leave
-from peernode.protocol.lifecycle.removal import ForgetMember
+from peernode.protocol.lifecycle.removal import ForgetMember, MemberRemoval
+from peernode.protocol.membership.detector.evidence import TcpAckState
+from peernode.protocol.membership.detector.observer import Observer
+from peernode.protocol.membership.heartbeats.sender import HeartbeatSender
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.membership.topology.dialer import Dialer
 from peernode.protocol.membership.topology.redial import RedialPolicy
 from peernode.protocol.network_profile import HUB_REDIAL_S
 
 from ..cluster.checks import require
-from ..mutation import caught_by, mutants_of
+from ..cluster.simulation import HANDSHAKE_S
+from ..mutation import caught_by, mutants_of, noop, wrap
 from .simulation import NatSwarm, quiet_plan
 
 KNOCK_BYTES = 500
@@ -91,6 +97,55 @@ def long_outage(profile, fault="refused"):
     require_return(swarm, hub)
 
 
+def proxy_stays_silent(profile="wan", outage_s=200.0):
+    """The hub's proxy keeps the old links open, and accepts new connections in silence until the hub is back."""
+    swarm = formed("H a b", profile)
+    (hub,), dial = swarm.hubs, swarm._dial
+
+    def accept(host, boot_count, effect, waited_s=0.0):
+        if effect.address == hub.address and hub.node is None:
+            fail = partial(swarm._dial_failed, host, boot_count, effect, DialOutcome.STALLED)
+            swarm.at(effect.timeout_s if effect.probe else HANDSHAKE_S, fail)
+        else:
+            dial(host, boot_count, effect, waited_s)
+
+    swarm._dial = accept
+    for site in swarm.sites:
+        site.node.components.membership.dialer.read_tcp_acks = lambda link: TcpAckState(0.0, 0)
+    swarm._unmapped += hub.pipes.values()
+    swarm.crash(hub, power=False)
+    swarm.advance(outage_s)
+    require_return(swarm, hub)
+
+
+def tables_stay_different():
+    """A metered site pays little for a difference between member tables that no sync repairs."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(MemberRemoval, "on_forgotten", noop)
+        swarm = NatSwarm(0, "H a b c", quiet_plan("H a b c", "lan metered lan lan"))
+        swarm.form()
+        site, *_, dead = swarm.sites
+        swarm.crash(dead)
+        swarm.advance(15.0)
+        swarm.handle(site, ForgetMember(noop, dead.name))
+        swarm.advance(70.0)
+        before = swarm.traffic[site.name]
+        swarm.advance(120.0)
+    require((paid := swarm.traffic[site.name] - before) < 15_000, f"the difference costs {paid} bytes")
+
+
+@pytest.mark.parametrize("profile", ["lan", "wan", "metered"])
+@pytest.mark.parametrize("outage_s", [10.0, 200.0])
+def test_site_returns_through_a_silent_proxy(profile, outage_s):
+    """A link that only a proxy acknowledges does not keep a site from its hub's next run."""
+    proxy_stays_silent(profile, outage_s)
+
+
+def test_lasting_difference_is_cheap():
+    """The heartbeats that compare member tables follow the backoff of the syncs."""
+    tables_stay_different()
+
+
 def test_site_of_two_returns_after_a_restart_of_its_hub():
     """A metered site of two machines is back within seconds."""
     hub_restarts()
@@ -138,6 +193,24 @@ def never_slows_down(patch):
     """A site dials a lost hub at the rate of a LAN for ever."""
     patch.setattr(
         RedialPolicy, "_search", lambda self, hub, *rest: self._dialer.schedule_redial(hub.node, *rest)
+    )
+
+
+@caught_by(proxy_stays_silent, "a site does not redial its hub")
+def keeps_an_acknowledged_link(patch):
+    """A site neither closes nor probes a silent link while something acknowledges it."""
+    patch.setattr(Observer, "_close_s", lambda *_: inf)
+    patch.setattr(Observer, "_check_link", lambda *_: False)
+
+
+@caught_by(tables_stay_different, "the difference costs")
+def compares_without_backoff(patch):
+    """Each heartbeat with another digest makes a node ask for the next."""
+    wrap(
+        patch,
+        HeartbeatSender,
+        "compare_at",
+        lambda _, self, pace, due_s: due_s < inf and self.ask(pace.node, pace.active.heard_s),
     )
 
 

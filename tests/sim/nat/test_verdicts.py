@@ -8,7 +8,7 @@ import pytest
 
 from peernode.protocol.config import Config
 from peernode.protocol.core.effects import DialOutcome
-from peernode.protocol.inputs import LinkUp
+from peernode.protocol.inputs import LinkUp, Probed
 from peernode.protocol.lifecycle.drain import Leave
 from peernode.protocol.membership.detector import observer
 from peernode.protocol.membership.detector.indirect import IndirectRules
@@ -28,9 +28,13 @@ class ProxySwarm(NatSwarm):
     accepting = ()
 
     def handle(self, host, *inputs):
-        super().handle(host, *(self._mark(host, it) if isinstance(it, LinkUp) else it for it in inputs))
+        super().handle(host, *(self._mark(host, it) for it in inputs))
 
     def _mark(self, host, event):
+        if isinstance(event, Probed):
+            return msgspec.structs.replace(event, may_be_proxied=self.by_id[event.node].name in self.proxied)
+        if not isinstance(event, LinkUp):
+            return event
         listener = self.by_id[event.established.peer] if event.dialled else host
         link = msgspec.structs.replace(event.established, may_be_proxied=listener.name in self.proxied)
         return msgspec.structs.replace(event, established=link)
@@ -133,6 +137,27 @@ def site_returns_in_a_chain():
     require(MemberState.DEAD not in states, f"N2: a site that has returned is dead\n{swarm.views.text()}")
 
 
+def far_end_of_a_chain_lives(fault=None):
+    """In the chain site, hub, site, hub, site, a hub does not judge the site of which none of its peers hears."""
+    layout = "H H a b c d e"
+    apart = [("n1", "n2"), ("n2", "n1"), ("n3", "n2"), ("n4", "n2"), ("n5", "n2"), ("n7", "n1")]
+    swarm = ProxySwarm(0, layout, quiet_plan(layout), dialable=dict.fromkeys(apart, False))
+    swarm.seeds_of = lambda host: [it.address for it in swarm.hubs if swarm.can_dial(host.name, it.name)]
+    near, far = swarm.hubs
+    swarm.start()
+    swarm.advance(15.0)
+    if fault == "restart":
+        swarm.crash(near)
+        swarm.boot(near)
+    swarm.advance(45.0)
+    if fault == "far hub dies":
+        swarm.crash(far)
+    if fault == "hubs meet":
+        swarm.dialable["n1", "n2"] = True
+    swarm.advance(20.0)
+    require_deaths(swarm, near, far)
+
+
 def site_loses_power_behind_a_proxy(profiles="", within_s=DEATH_S):
     """The acknowledgements of the proxy before the hub do not keep a site alive."""
     swarm = formed("H a b c", profiles, proxied=["n1"])
@@ -148,6 +173,23 @@ def hub_dies_behind_a_proxy():
     swarm.resume(hub)
     swarm.advance(2.0)
     require_deaths(swarm)
+    swarm.crash(hub)
+    until_dead(swarm, hub, 10.0 + DEATH_S)
+
+
+def hub_that_dialed_dies_behind_a_proxy():
+    """Only a probe has passed the proxy, because the hub has dialed its links itself, and has done so again."""
+    swarm = ProxySwarm(0, "H H H", quiet_plan("H H H"), proxied=["n3"])
+    hub, connect = swarm.hubs[-1], swarm._connect
+    swarm._connect = lambda host, target, dial: (
+        swarm._dial_failed(host, host.boot_count, dial, DialOutcome.FAULT)
+        if target is hub
+        else connect(host, target, dial)
+    )
+    swarm.form()
+    for pipe in list(hub.pipes.values()):
+        swarm.break_pipe(pipe, "the connection was reset")
+    swarm.advance(3.0)
     swarm.crash(hub)
     until_dead(swarm, hub, 10.0 + DEATH_S)
 
@@ -168,6 +210,12 @@ SCENARIOS = {
     "stalls": another_link_keeps_stalling,
     "long-stalls": partial(another_link_keeps_stalling, "H a b c", 7.0),
     "chain": site_returns_in_a_chain,
+    "long-chain": far_end_of_a_chain_lives,
+    **{
+        f"long-chain, {it}": partial(far_end_of_a_chain_lives, it)
+        for it in ("restart", "far hub dies", "hubs meet")
+    },
+    "proxy-dialing-hub": hub_that_dialed_dies_behind_a_proxy,
     "proxy-site": site_loses_power_behind_a_proxy,
     "proxy-wan-site": partial(site_loses_power_behind_a_proxy, "lan wan", 27.0),
     "proxy-hub": hub_dies_behind_a_proxy,
@@ -214,6 +262,19 @@ def starts_counting_again(patch):
 def asks_for_no_record(patch):
     """A member that returns is not told that it was declared dead."""
     patch.setattr(IndirectRules, "was_declared_dead", lambda *_: False)
+
+
+@caught_by(far_end_of_a_chain_lives, "N1")
+def expects_every_site_to_dial(patch):
+    """A hub judges a site that it has never heard of, although another hub may serve it."""
+    patch.setattr(IndirectRules, "_may_hide_members", lambda *_: False)
+
+
+@caught_by(hub_that_dialed_dies_behind_a_proxy, "N2")
+def learns_nothing_from_probes(patch):
+    """Only a link reveals a proxy."""
+    note = Observer.note_path
+    patch.setattr(Observer, "note_path", lambda *it, **path: path["is_link"] and note(*it, **path))
 
 
 @caught_by(site_loses_power_behind_a_proxy, "N2")
