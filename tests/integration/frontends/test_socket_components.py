@@ -70,7 +70,8 @@ def test_lock_keyspace_is_not_created_before_the_first_sync() -> None:
     rig, b = Rig(), Peer("b")
     results: list[Any] = []
     store = SimpleNamespace(queries=rig.node.queries.root_store)
-    api = cast(Api, SimpleNamespace(node=rig.node.queries, store=store, dispatch=results.append))
+    parts = {"node": rig.node.queries, "store": store, "dispatch": results.append, "now": lambda: rig.now}
+    api = cast(Api, SimpleNamespace(**parts))
 
     rig.start("b:1")
     ensure_keyspace(api, lambda: None, results.append)
