@@ -1,10 +1,11 @@
 r"""Cache invalidation: notifies every node that entries in its local cache are stale.
 
-An invalidation names a key, or a glob over keys. Nothing is stored, and order does not matter, because evicting a
-cached entry too often is harmless. The message is sent after its author's write batches, so a node that receives it
-and rereads the store finds the author's earlier writes. A partitioned node misses the message, and the cache's TTL
-then bounds the staleness. On reconnecting, the node either receives the missed invalidations or treats its whole
-cache as stale (see gossip.py).
+An invalidation names a key, or a glob over keys. Order does not matter, because evicting a cached entry too often
+is harmless. The message is sent after its author's write batches, so a node that receives it and rereads the store
+finds the author's earlier writes. A partitioned node misses the message, and the cache's TTL then bounds the
+staleness. On reconnecting, the node either receives the missed invalidations or treats its whole cache as stale
+(see gossip.py). Gossip is kept only in memory, so an author stores a mark while an invalidation may not have left
+it. If it starts with that mark, it invalidates all keys.
 
 Globs match bytes: `*` matches zero or more bytes, `?` matches one byte, `\` escapes the next byte (and is literal
 at the end of a pattern), and every other byte matches itself. There are no character classes, because `[` is common
@@ -20,17 +21,23 @@ from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 
+from .config import Config
 from .core.component import Component, InputHandler, MessageHandler
 from .core.effects import Invalidated
+from .core.rows import MetaRow
 from .core.turn import Turn
+from .errors import RequestError
 from .inputs import Input
 from .limits import KEY_BYTES_MAX
 from .membership.cluster_view import ClusterView
+from .membership.write_behind import DirtySet
+from .replica.store import Store
 from .types import Payload
 from .wire.registry import MessageRoute, MessageStream
 
 if TYPE_CHECKING:
     from .links.peer import PeerLink
+    from .membership.record import Heartbeat
     from .wire.envelope import UnverifiedEnvelope
 
 
@@ -50,12 +57,20 @@ class Invalidation(Payload, frozen=True):
 
 ROUTES = (MessageRoute(30, Invalidation, MessageStream.GOSSIP, bulk=True),)
 
+UNSENT_META_KEY = "invalidation.unsent"
+SENT_AFTER_S = 30.0
+"""How long after an invalidation, or after its link has come up, a peer must still be heard to have received it."""
+
 
 class Invalidations(Component):
     """Broadcasts local cache invalidations, and reports those of other nodes."""
 
-    def __init__(self, cluster: ClusterView) -> None:
+    def __init__(self, config: Config, cluster: ClusterView, store: Store) -> None:
         self._cluster = cluster
+        self._has_unsent = self._has_lost = bool(store.get_meta(UNSENT_META_KEY))
+        self._last_offer_s = 0.0
+        """When the last invalidation was made, or a link came up on which it is offered."""
+        self._dirty: DirtySet[str] = DirtySet(config.redial_max_s)
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
         return {Invalidate: self._broadcast}
@@ -63,9 +78,33 @@ class Invalidations(Component):
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
         return {Invalidation: self._on_invalidation}
 
+    def tick(self, turn: Turn) -> None:
+        if self._has_lost:
+            self._has_lost = False
+            self._broadcast(turn, Invalidate(b"*", is_glob=True))
+
+    def on_link_up(self, turn: Turn, link: PeerLink) -> None:
+        self._last_offer_s = turn.now.mono_s
+
+    def on_heartbeat(self, turn: Turn, link: PeerLink, heartbeat: Heartbeat) -> None:
+        if self._has_unsent and turn.now.mono_s >= self._last_offer_s + SENT_AFTER_S:
+            self._has_unsent = False
+            self._dirty.add(UNSENT_META_KEY)
+
+    def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
+        self._dirty.on_commit_failed(turn.now.mono_s, [UNSENT_META_KEY] if self._has_unsent else [])
+
+    def end_turn(self, turn: Turn) -> None:
+        if self._dirty.pop_due(turn.now.mono_s):
+            turn.stage(MetaRow(UNSENT_META_KEY, b"1" if self._has_unsent else b""))
+
     def _broadcast(self, turn: Turn, request: Invalidate) -> None:
         """Gossip an invalidation, even if no member is known yet: nodes serve their caches before they have met."""
         turn.broadcast(self._cluster.links(), Invalidation(request.subject, request.is_glob))
+        self._last_offer_s = turn.now.mono_s
+        if not self._has_unsent:
+            self._has_unsent = True
+            self._dirty.add(UNSENT_META_KEY)
 
     def _on_invalidation(
         self, turn: Turn, _: PeerLink, envelope: UnverifiedEnvelope, message: Invalidation

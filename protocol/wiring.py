@@ -187,7 +187,7 @@ class Components(StoreComponents):
         config, me, cluster = self.config, self._me, self.cluster
         self.gossip = Gossip(config, me, cluster.needs_relay, cluster.is_known_run, self.membership.routes)
         self.events = EventBus(config, me, cluster, RequestTracker(me, cluster))
-        self.invalidations = Invalidations(cluster)
+        self.invalidations = Invalidations(config, cluster, self.store)
         self.bulk_dials = bulk_dial.BulkDials(self.links)
         self.relayed_links = RelayedLinks(config, self.keys, self.identity.run, self.membership)
         self.verifier = EnvelopeVerifier(

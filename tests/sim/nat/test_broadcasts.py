@@ -19,7 +19,7 @@ from peernode.protocol.events.bus import Publish
 from peernode.protocol.events.reorder import EventStreamState, ReorderBuffer
 from peernode.protocol.events.replay_buffer import EventCursor
 from peernode.protocol.gossip import Gossip
-from peernode.protocol.invalidation import Invalidate
+from peernode.protocol.invalidation import Invalidate, Invalidations
 from peernode.protocol.lifecycle.removal import ForgetMember, MemberRemoval, Revoke
 from peernode.protocol.membership import table_sync
 from peernode.protocol.membership.forget_messages import Forgotten
@@ -155,6 +155,26 @@ def invalidation_arrives(outage, **layout):
         require(told == [b"price"] or (told and outage != "author"), f"B2: {host.name} is told {told}")
 
 
+def invalidation_survives_its_author():
+    """The author loses power twice before it is online again. A later restart clears no cache."""
+    swarm = Sites()
+
+    def restart():
+        swarm.crash(swarm.author, power=False)
+        swarm.boot(swarm.author)
+
+    swarm.at(3.3, restart)
+    swarm.at(3.6, restart)
+    swarm.invalidated.clear()
+    swarm.broadcast("author", Invalidate(b"price", is_glob=False))
+    require(swarm.invalidated[swarm.receiver.name], "B2: the receiver is not told")
+    swarm.advance(700.0)
+    swarm.invalidated.clear()
+    restart()
+    swarm.advance(60.0)
+    require(not swarm.invalidated[swarm.receiver.name], "a restart clears the caches without need")
+
+
 def revocation_arrives(outage, **layout):
     swarm = Sites(**layout)
     revoked = revocation(stolen := swarm.spare, authority=swarm.authority)
@@ -212,6 +232,7 @@ def test_broadcast_reaches_every_member(scenario, outage, is_chain):
     [
         pytest.param(partial(events_arrive, "author", count=400), id="backlog"),
         evicted_events_are_counted,
+        invalidation_survives_its_author,
         live_member_returns,
         lasting_difference_backs_off,
     ],
@@ -231,6 +252,12 @@ def drops_broadcasts_without_links(patch):
 def skips_silently(patch):
     """A node does not tell its peers that it has skipped messages."""
     during(patch, Gossip, "end_turn", Turn, "send", noop)
+
+
+@caught_by(invalidation_survives_its_author, "B2")
+def forgets_unsent_invalidations(patch):
+    """A node does not store that it has an invalidation to send."""
+    patch.setattr(Invalidations, "end_turn", noop)
 
 
 @caught_by(partial(events_arrive, "author, hub restarts"), "B1")
