@@ -10,7 +10,8 @@ offset of 0. For an even count, the median is the mean of the middle two. A disc
 median. Nodes measure only steady clocks, never corrected ones, so corrections cannot feed back. Of the last 8
 samples of a peer, the one with the shortest round trip is used: when nodes stall, one in eight raw samples is wrong
 by a quarter second, but none of the selected ones is. If a round trip takes seconds, only the part of the offset
-that the delay cannot explain is used. A node behind NAT learns the other sites' offsets from a hub.
+that the delay cannot explain is used. Peers supply the offsets of members without a direct link
+(membership/relays/clocks.py).
 
 A clock that is more than a day behind its own node's timestamps has *lost* the time, as when a machine without a
 battery boots at some old date. Such a clock has no vote unless all clocks have lost the time. Otherwise the time of
@@ -40,6 +41,9 @@ Measured clocks agree to about 20 ms. The margin covers the first minute, before
 """
 
 SAMPLES_PER_PEER = 8
+
+NOISE_MS = 100
+"""How far samples of one clock may differ beyond their round trip. On a quiet link, eight of them take minutes."""
 
 JUMP_MS = 500
 """The difference between wall clock and steady time above which the wall clock is considered to have jumped.
@@ -152,8 +156,8 @@ class ClusterTime:
             self._samples.pop(peer, None)
         samples = self._samples.setdefault(peer, deque(maxlen=SAMPLES_PER_PEER))
         best = self._best.get(peer)
-        if best is not None and abs(offset_ms - best[1]) > JUMP_MS + round_trip_ms:
-            samples.clear()  # the delay cannot explain this change, so the peer's clock jumped
+        if best is not None and abs(offset_ms - best[1]) > NOISE_MS + round_trip_ms:
+            samples.clear()  # the delay cannot explain this change, so the peer's clock has changed
             best = None
         is_best_old = len(samples) == SAMPLES_PER_PEER and samples[0] == best
         sample = (round_trip_ms, offset_ms)
@@ -163,6 +167,14 @@ class ClusterTime:
             self._best[peer] = min(samples)
             insort(self._clocks, (is_lost, self._best[peer][1]))
             self._update_correction()
+
+    def set_indirect(self, node: NodeId, peer: NodeId, offset_ms: int, now: Instant) -> None:
+        """Replace the samples of a node by its offset from a peer's clock. That peer has selected the best one."""
+        if (best := self._best.get(peer)) is not None:
+            round_trip_ms, peer_offset_ms = best
+            self.forget(node)
+            peer_ms = self.steady_ms(now) + round(peer_offset_ms - round_trip_ms / 2)
+            self.add_sample(node, round_trip_ms, peer_ms + offset_ms, now)
 
     def advertised_offset_ms(self, peer: NodeId) -> int | None:
         """Return what to add to our steady time to get the time that a peer advertises, or None if it is unknown."""

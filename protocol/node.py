@@ -181,6 +181,7 @@ class Node:
                 by_ms=str(self.components.time.jump_ms),
                 note="write timestamps follow cluster time, the median of the members' clocks",
             )
+            self.components.shared_clocks.on_jump(turn)
             self.components.membership.heartbeats.alert(turn.now.mono_s)
         self._all.tick(turn)
 

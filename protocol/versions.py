@@ -97,6 +97,8 @@ STRANDED_HANDOVER_SINCE = 8
 """A voter hands over its state however many entries it holds beyond its heads."""
 RELAY_CALLBACKS_SINCE = 8
 """A relay dials an end of a relayed connection that cannot dial it."""
+DISTANT_CLOCKS_SINCE = 8
+"""A node passes on the clock offsets of members that have no hub in common with a peer."""
 ALIASES_SINCE = 8
 """A node tells a peer at which address it has reached it, if the advertised one does not work."""
 RIVALS_SINCE = 8

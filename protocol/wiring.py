@@ -61,6 +61,7 @@ from .membership.membership import MEMBER_RECORD, Membership
 from .membership.node_ephemeral_keys import EphemeralOwners
 from .membership.record import HeartbeatPayload
 from .membership.relays import messages as relay_messages
+from .membership.relays.clocks import SharedClocks
 from .membership.relays.relayed_links import RelayedLinks
 from .membership.table import decode_member
 from .membership.tags import TAGS_MARK, TagManager
@@ -164,6 +165,7 @@ class Components(StoreComponents):
         self.tags = TagManager(self.config.tags, self.store.get_meta(TAGS_MARK), self.membership)
         self.renewal = CertificateRenewal(self.keys, self.revocations, self.membership)
         self.voting_status = VotingStatus(self.membership)
+        self.shared_clocks = SharedClocks(self.time, self.membership)
         self.keyspace_admin = KeyspaceAdmin(
             self.replica,
             self.keyspaces,
@@ -286,6 +288,7 @@ class Components(StoreComponents):
             self.renewal,
             self.tags,
             self.voting_status,
+            self.shared_clocks,
             self.drain,
             self.known_peers,
             self.formation,

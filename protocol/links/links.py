@@ -6,7 +6,6 @@ from an author that is allowed to send it. A protocol violation closes the peer'
 
 from __future__ import annotations
 
-from ..clock import LOST_FLAG
 from ..core.component import MessageHandler
 from ..core.component_set import ComponentSet
 from ..core.effects import Halt
@@ -14,7 +13,7 @@ from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation
 from ..inputs import LinkDown, LinkUp, Received
 from ..membership.record import Heartbeat, MemberRecord
-from ..types import LinkId, NodeId, Payload
+from ..types import LinkId, Payload
 from ..versions import QUIET_SINCE
 from ..wire.envelope import UnverifiedEnvelope
 from ..wire.frames import HEADER
@@ -199,12 +198,5 @@ class LinkManager:
         if round_trip_ms is not None:
             self._components.time.add_sample(link.peer, round_trip_ms, heartbeat.steady_ms, turn.now)
             if self._components.membership.routes.has_nat and link.established.via is None:
-                self._exchange_clocks(turn, link.peer, round_trip_ms, heartbeat.steady_ms % LOST_FLAG)
+                self._components.shared_clocks.on_sample(turn, link.peer)
         self._all.on_heartbeat(turn, link, heartbeat)
-
-    def _exchange_clocks(self, turn: Turn, peer: NodeId, round_trip_ms: float, steady_ms: int) -> None:
-        """Let the clocks of indirect peers count in cluster time, through the measurements of a direct one."""
-        clock, membership = self._components.time, self._components.membership
-        membership.share_clock(peer, clock.advertised_offset_ms(peer))
-        for node, offset_ms in membership.routes.measured_clocks(peer):
-            clock.add_sample(node, round_trip_ms, steady_ms + offset_ms, turn.now)

@@ -203,9 +203,7 @@ class Membership(Component):
                 # The peer waits for an acknowledgment, but its leave record will be dropped as already known.
                 turn.send((link,), LeaveAck(run, member.incarnation))
             if is_kept and self._mesh_detector.indirect.was_declared_dead(member):
-                turn.send(
-                    (link,), ForgottenBefore([(node, run, member.incarnation)])
-                )  # asks for a newer record
+                self._ask_for_record(turn, link, member)
             if established.via is None:
                 member.direct_run = run
                 self._observer.on_link_up(member, dialled, turn.now.mono_s)
@@ -402,8 +400,15 @@ class Membership(Component):
 
     def _on_neighbors(self, turn: Turn, node: NodeId, message: Neighbors) -> None:
         if (active := self.dialer.direct_link(node)) is not None:
+            for member in self.routes.new_verdicts(node, message):
+                if (direct := self.dialer.direct_link(member.node)) and member.suspicion is None:
+                    self._ask_for_record(turn, direct.link, member)
             self.routes.on_neighbors(node, active.run, message)
             self._detector.request_evaluation()
+
+    def _ask_for_record(self, turn: Turn, link: LinkId, member: Member) -> None:
+        """Make a member publish a newer record, which ends a verdict also on the nodes that cannot hear it."""
+        turn.send((link,), ForgottenBefore([(member.node, *member.record_version)]))
 
     def _on_dialed_at(self, turn: Turn, node: NodeId, message: DialedAt) -> None:
         if message.address not in (self._record.address, *self._record.aliases):
@@ -602,6 +607,8 @@ class Membership(Component):
     def _set_state(self, turn: Turn, member: Member, state: MemberState, reason: str) -> None:
         member.reason = reason
         if member.state is not state:
+            if state is MemberState.DEAD:
+                member.declared_dead = member.record_version
             member.enter_state(state, turn.now)
             self._dirty.add(member.node)
             self._overlay.update_member(member)

@@ -72,6 +72,7 @@ class Member(msgspec.Struct):
         -inf
     )  # until when a peer had contact with it; tracked only if a member is behind NAT
     clock_ms: int | None = None  # its clock offset, as this node has passed it on to members behind NAT
+    declared_dead: tuple[int, int] | None = None  # its record version when it was last dead here
     refuted_s: float = -inf  # when a newer record of the same run last ended its death
     was_behind_nat: bool = False  # whether an earlier record has said so
     previous_run: int = 0  # the latest known run before its current one

@@ -16,6 +16,7 @@ from peernode.protocol.clock import (
     JUMP_MS,
     LOST_FLAG,
     LOST_MS,
+    NOISE_MS,
     SAMPLES_PER_PEER,
     SUSPECT_MS,
     ClusterTime,
@@ -198,10 +199,10 @@ def test_peer_clock_step_discards_old_samples() -> None:
     """An offset change that latency cannot explain discards all older samples, even the fastest."""
     time = ClusterTime(START)
     time.add_sample(PEERS[0], 0.0, WALL_MS, START)
-    time.add_sample(PEERS[0], 100.0, WALL_MS - 50 + JUMP_MS + 100, START)
+    time.add_sample(PEERS[0], 100.0, WALL_MS - 50 + NOISE_MS + 100, START)
     assert time.offsets_ms() == {PEERS[0]: 0}
-    time.add_sample(PEERS[0], 100.0, WALL_MS - 50 + JUMP_MS + 101, START)
-    assert time.offsets_ms() == {PEERS[0]: JUMP_MS + 101}
+    time.add_sample(PEERS[0], 100.0, WALL_MS - 50 + NOISE_MS + 101, START)
+    assert time.offsets_ms() == {PEERS[0]: NOISE_MS + 101}
 
 
 class Clocks:

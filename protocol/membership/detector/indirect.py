@@ -16,7 +16,7 @@ A member's `dead_after_s` replaces `unlinked_s` if it is longer. For this node's
 the silence may be an outage of its own link. Time without a majority does not count (reprieves.py).
 
 A verdict spreads to nodes that can never hear the member, and only a newer record ends it there. A member that
-returns is therefore asked for one.
+returns is therefore asked for one, by each node that has a link to it and knows of the verdict.
 
 A node that has lost its relay observes no member behind it, and so declares none of them dead.
 """
@@ -76,7 +76,7 @@ class IndirectRules:
 
     def was_declared_dead(self, member: Member) -> bool:
         """Return whether a verdict against the member's current run may have spread beyond its observers."""
-        is_dead = member.state is MemberState.DEAD
+        is_dead = member.state is MemberState.DEAD or member.declared_dead == member.record_version
         return self._routes.has_nat and (
             is_dead or Contact.DEAD in self._routes.contacts_with(member).values()
         )

@@ -10,12 +10,15 @@ import msgspec
 from ...core.effects import Effect
 from ...limits import NEIGHBORS_MAX
 from ...types import LinkId, NodeId, Payload
-from ...versions import RELAY_CALLBACKS_SINCE, RELAYS_SINCE
+from ...versions import DISTANT_CLOCKS_SINCE, RELAY_CALLBACKS_SINCE, RELAYS_SINCE
 from ...wire.fields import Counter, Id32
 from ...wire.registry import MessageRoute, MessageStream
 
 TOKEN_BYTES = 16
 Token = Annotated[bytes, msgspec.Meta(min_length=TOKEN_BYTES, max_length=TOKEN_BYTES)]
+ClockOffset = Annotated[int, msgspec.Meta(ge=-(1 << 62), le=1 << 62)]
+HOPS_MAX = 16
+"""How often a clock offset is passed on. This ends the circulation of one whose member is gone."""
 
 
 class Contact(IntEnum):
@@ -39,7 +42,7 @@ class Neighbor(msgspec.Struct, frozen=True, array_like=True):
     run: Counter
     contact: Annotated[int, msgspec.Meta(ge=1, le=255)]
     is_dialable: bool | None
-    clock_ms: Annotated[int, msgspec.Meta(ge=-(1 << 62), le=1 << 62)] | None = None
+    clock_ms: ClockOffset | None = None
 
 
 class Neighbors(Payload, frozen=True):
@@ -55,6 +58,20 @@ class Neighbors(Payload, frozen=True):
     )
 
     later_fields = 1
+
+
+class DistantClock(msgspec.Struct, frozen=True, array_like=True):
+    """An offset like `Neighbor.clock_ms`. `hops` is the number of links between the sender and the member."""
+
+    node: Id32
+    hops: Annotated[int, msgspec.Meta(ge=1, le=HOPS_MAX)]
+    offset_ms: ClockOffset
+
+
+class DistantClocks(Payload, frozen=True):
+    """The clocks that the receiver may not learn from any `Neighbors`. They replace the sender's earlier list."""
+
+    clocks: Annotated[list[DistantClock], msgspec.Meta(max_length=NEIGHBORS_MAX)]
 
 
 class RelayRequest(Payload, frozen=True):
@@ -89,6 +106,7 @@ ROUTES = (
     MessageRoute(95, RelayOffer, MessageStream.LINK, since=RELAYS_SINCE),
     MessageRoute(96, LinkIdle, MessageStream.LINK, since=RELAYS_SINCE),
     MessageRoute(97, RelayCallback, MessageStream.LINK, since=RELAY_CALLBACKS_SINCE),
+    MessageRoute(98, DistantClocks, MessageStream.LINK, since=DISTANT_CLOCKS_SINCE),
 )
 
 

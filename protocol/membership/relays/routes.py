@@ -47,7 +47,7 @@ class Routes:
     def __init__(self, config: Config, me: tuple[NodeId, int], dialer: Dialer, table: MemberTable) -> None:
         self._config, self._dialer, self._table = config, dialer, table
         self._me, self._run = me
-        self._received: dict[NodeId, PeerContacts] = {}
+        self.peer_contacts: dict[NodeId, PeerContacts] = {}
         self._sent: dict[LinkId, Neighbors] = {}
         self._cannot_dial_back: dict[NodeId, set[NodeId]] = {}
         """The peers that have failed to dial this node, each with its contacts. They stay when their link is down."""
@@ -61,15 +61,15 @@ class Routes:
     @property
     def relays(self) -> bool:
         """Whether this node relays for others."""
-        return self.has_nat and self._config.relays and self._accepts_links
+        return self.has_nat and self._config.relays and self.accepts_links
 
     @property
-    def _accepts_links(self) -> bool:
+    def accepts_links(self) -> bool:
         return bool(self._sites) or not self.is_behind_nat
 
     def on_neighbors(self, peer: NodeId, run: int, message: Neighbors) -> None:
         members = {NodeId(it.node): it for it in message.members}
-        self._received[peer] = PeerContacts(run, members, message.relays, frozenset(message.unserved))
+        self.peer_contacts[peer] = PeerContacts(run, members, message.relays, frozenset(message.unserved))
         own = members.get(self._me)
         is_dialable = own.is_dialable if own is not None and own.run == self._run else None
         if is_dialable:
@@ -79,11 +79,23 @@ class Routes:
             known = self._cannot_dial_back.get(peer, set()) | linked
             self._cannot_dial_back[peer] = known & self._table.members.keys()
 
+    def new_verdicts(self, peer: NodeId, message: Neighbors) -> list[Member]:
+        """Return the members whose current run is dead in a peer's message, but was not in its previous one."""
+        before = self.peer_contacts[peer].members if peer in self.peer_contacts else {}
+        return [
+            member
+            for neighbor in message.members
+            if neighbor.contact == Contact.DEAD
+            and (member := self._table.members.get(NodeId(neighbor.node))) is not None
+            and member.run == neighbor.run
+            and (member.node not in before or before[member.node].contact != Contact.DEAD)
+        ]
+
     def on_link_down(self, link: LinkId, peer: NodeId | None) -> None:
         """Forget a closed link, and the contacts of `peer` if no direct link to it remains."""
         self._sent.pop(link, None)
         if peer is not None and self._dialer.direct_link(peer) is None:
-            self._received.pop(peer, None)
+            self.peer_contacts.pop(peer, None)
 
     def may_be_indirect(self, member: Member) -> bool:
         """Return whether it is no fault if this node and a member cannot dial each other."""
@@ -97,7 +109,7 @@ class Routes:
         """Return what each healthy direct peer knows of a member's current run, as a `Contact`."""
         return {
             peer: neighbor.contact
-            for peer, contacts in self._received.items()
+            for peer, contacts in self.peer_contacts.items()
             if (neighbor := contacts.members.get(member.node)) is not None
             and neighbor.run == member.run
             and self._is_healthy(peer, contacts.run)
@@ -161,26 +173,17 @@ class Routes:
                     turn.send(outdated, message)
 
     def share_clock(self, node: NodeId, offset_ms: int | None) -> bool:
-        """Record a direct peer's clock offset for `Neighbors`, and return whether it has changed enough to send."""
+        """Record a direct peer's clock offset for `Neighbors`, and return whether it has changed enough to send.
+
+        A site adds no offsets, but corrects those that it has listed before it knew that it is one.
+        """
         member = self._table.members.get(node)
-        if member is None or offset_ms is None or not self._accepts_links:
+        if member is None or offset_ms is None or (member.clock_ms is None and not self.accepts_links):
             return False
         if member.clock_ms is not None and abs(offset_ms - member.clock_ms) <= SHARED_CLOCK_STEP_MS:
             return False
         member.clock_ms = offset_ms
         return True
-
-    def measured_clocks(self, peer: NodeId) -> list[tuple[NodeId, int]]:
-        """Return the clock offsets that a direct peer has measured for members without a direct link here."""
-        contacts, members = self._received.get(peer), self._table.members
-        return [
-            (node, it.clock_ms)
-            for node, it in (contacts.members.items() if contacts is not None else ())
-            if it.clock_ms is not None
-            and node in members
-            and members[node].state is not MemberState.LEFT
-            and self._dialer.direct_link(node) is None
-        ]
 
     def forwarding_links(self, author: NodeId) -> list[LinkId]:
         """Return the links on which this node forwards an author's broadcasts, because their peers may lack them."""
@@ -236,7 +239,7 @@ class Routes:
         }
 
     def _serves(self, relay: NodeId, member: Member) -> bool:
-        return self._received[relay].relays and member.node not in self._received[relay].unserved
+        return self.peer_contacts[relay].relays and member.node not in self.peer_contacts[relay].unserved
 
     def _is_member(self, node: NodeId) -> bool:
         """Return whether a node runs or is expected back, as opposed to having left for good."""

@@ -14,6 +14,8 @@ from peernode.protocol.membership.detector import observer
 from peernode.protocol.membership.detector.indirect import IndirectRules
 from peernode.protocol.membership.detector.observer import Observer
 from peernode.protocol.membership.detector.reprieves import Reprieves
+from peernode.protocol.membership.membership import Membership
+from peernode.protocol.membership.relays.routes import Routes
 from peernode.protocol.membership.table import MemberState
 
 from ..cluster.checks import require
@@ -137,6 +139,29 @@ def site_returns_in_a_chain():
     require(MemberState.DEAD not in states, f"N2: a site that has returned is dead\n{swarm.views.text()}")
 
 
+def site_is_heard_before_it_links(reaches_hub=True):
+    """A machine that its hub first hears of through its neighbor is no longer dead for a distant site of two.
+
+    Those two would otherwise confirm the verdict to each other for ever.
+    """
+    layout, apart = "H H a a b b", [("n4", "n1"), ("n5", "n2"), ("n6", "n2")]
+    swarm = ProxySwarm(0, layout, quiet_plan(layout), dialable=dict.fromkeys(apart, False))
+    swarm.start()
+    swarm.advance(10.0)
+    neighbor, late = swarm.sites[:2]
+    cut_off(swarm, neighbor, late)
+    swarm.advance(DEATH_S + 2.0)
+    require(swarm.views.state("n5", late.name) is MemberState.DEAD, "the verdict does not spread")
+    swarm.blocked.clear()
+    partition(swarm, [late.name], ["n2"])
+    swarm.advance(15.0)
+    if reaches_hub:
+        swarm.blocked.clear()
+        swarm.advance(15.0)
+    states = [swarm.views.state(it, late.name) for it in ("n5", "n6")]
+    require(MemberState.DEAD not in states, f"N2: a site that has returned is dead\n{swarm.views.text()}")
+
+
 def far_end_of_a_chain_lives(fault=None):
     """In the chain site, hub, site, hub, site, a hub does not judge the site of which none of its peers hears."""
     layout = "H H a b c d e"
@@ -210,6 +235,8 @@ SCENARIOS = {
     "stalls": another_link_keeps_stalling,
     "long-stalls": partial(another_link_keeps_stalling, "H a b c", 7.0),
     "chain": site_returns_in_a_chain,
+    "heard-first": site_is_heard_before_it_links,
+    "only-heard": partial(site_is_heard_before_it_links, reaches_hub=False),
     "long-chain": far_end_of_a_chain_lives,
     **{
         f"long-chain, {it}": partial(far_end_of_a_chain_lives, it)
@@ -261,7 +288,13 @@ def starts_counting_again(patch):
 @caught_by(site_returns_in_a_chain, "N2")
 def asks_for_no_record(patch):
     """A member that returns is not told that it was declared dead."""
-    patch.setattr(IndirectRules, "was_declared_dead", lambda *_: False)
+    patch.setattr(Membership, "_ask_for_record", lambda *_: None)
+
+
+@caught_by(SCENARIOS["only-heard"], "N2")
+def asks_only_on_a_new_link(patch):
+    """A node that has kept its link to a member does not tell it of a peer's verdict."""
+    patch.setattr(Routes, "new_verdicts", lambda *_: [])
 
 
 @caught_by(far_end_of_a_chain_lives, "N1")

@@ -1,0 +1,142 @@
+"""Lets the clocks of members without a direct link count in cluster time.
+
+Cluster time is a median, so two nodes agree on it only if they know the same clocks. A hub lists the offsets that it
+measures in its `Neighbors`, which is enough for members that have a hub in common. In a chain, a node also sends a
+peer the clocks that none of their common peers lists (`DistantClocks`). As in distance-vector routing, each offset
+counts the links that it has crossed, and the one with the fewest is used, so no estimate feeds back into itself.
+
+Offsets refer to their sender's steady clock. They are therefore applied only with its next heartbeat, which measures
+that clock, and a node whose clock has jumped corrects them before it sends one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, NamedTuple
+
+from ...clock import ClusterTime
+from ...core.component import Component, MessageHandler, by_peer
+from ...core.turn import Turn
+from ...limits import NEIGHBORS_MAX
+from ...types import NodeId, Payload
+from ...versions import DISTANT_CLOCKS_SINCE
+from ..membership import Membership
+from ..table import MemberState
+from .messages import HOPS_MAX, Contact, DistantClock, DistantClocks
+from .routes import SHARED_CLOCK_STEP_MS
+
+if TYPE_CHECKING:
+    from ...links.peer import PeerLink
+
+
+class ClockSource(NamedTuple):
+    """A direct peer's offset of a member's clock. Sources are ordered from the best to the worst."""
+
+    hops: int
+    peer: NodeId
+    offset_ms: int
+
+
+class SharedClocks(Component):
+    """Takes clock offsets from direct peers, and passes them on."""
+
+    def __init__(self, time: ClusterTime, membership: Membership) -> None:
+        self._time, self._membership = time, membership
+        self._dialer, self._routes, self._table = membership.dialer, membership.routes, membership.table
+        self._received: dict[NodeId, dict[NodeId, DistantClock]] = {}
+        self._sent: dict[NodeId, list[DistantClock]] = {}
+        """What each direct peer that understands `DistantClocks` has been told on its current link."""
+
+    def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
+        return {DistantClocks: by_peer(self._on_distant_clocks)}
+
+    def on_link_up(self, turn: Turn, link: PeerLink) -> None:
+        self._forget(link.peer)
+        if link.established.via is None and link.established.version >= DISTANT_CLOCKS_SINCE:
+            self._sent[link.peer] = []
+
+    def on_link_down(self, turn: Turn, link: PeerLink) -> None:
+        if self._dialer.direct_link(link.peer) is None:
+            self._forget(link.peer)
+
+    def on_sample(self, turn: Turn, peer: NodeId) -> None:
+        """Use the offsets of a direct peer whose clock has just been measured."""
+        self._membership.share_clock(peer, self._time.advertised_offset_ms(peer))
+        sources = self._best_sources()
+        for node, source in sources.items():
+            if source.peer == peer:
+                self._time.set_indirect(node, peer, source.offset_ms, turn.now)
+        self._pass_on(turn, sources)
+
+    def on_jump(self, turn: Turn) -> None:
+        """Correct the offsets that peers hold, because this node's steady clock may have changed."""
+        for node, member in self._table.members.items():
+            if member.clock_ms is not None:
+                self._membership.share_clock(node, self._time.advertised_offset_ms(node))
+        self._pass_on(turn, self._best_sources())
+
+    def _on_distant_clocks(self, _: Turn, peer: NodeId, message: DistantClocks) -> None:
+        if peer in self._sent:
+            self._received[peer] = {NodeId(clock.node): clock for clock in message.clocks}
+
+    def _forget(self, peer: NodeId) -> None:
+        self._received.pop(peer, None)
+        self._sent.pop(peer, None)
+
+    def _best_sources(self) -> dict[NodeId, ClockSource]:
+        return {
+            node: source
+            for node, member in self._table.members.items()
+            if member.state is not MemberState.LEFT
+            and self._dialer.direct_link(node) is None
+            and (source := min(self._sources(node), default=None))
+        }
+
+    def _sources(self, node: NodeId) -> Iterator[ClockSource]:
+        """A peer that has lost its link to the member comes last, because the clock may have changed since."""
+        for peer, contacts in self._routes.peer_contacts.items():
+            if (neighbor := contacts.members.get(node)) is not None and neighbor.clock_ms is not None:
+                hops = 1 if neighbor.contact == Contact.LINKED else HOPS_MAX + 1
+                yield ClockSource(hops, peer, neighbor.clock_ms)
+        for peer, clocks in self._received.items():
+            if (clock := clocks.get(node)) is not None:
+                yield ClockSource(clock.hops, peer, clock.offset_ms)
+
+    def _pass_on(self, turn: Turn, sources: dict[NodeId, ClockSource]) -> None:
+        """Send each peer the clocks that it lacks, and a heartbeat with which it applies them."""
+        hops = {node: source.hops + 1 for node, source in sources.items() if source.hops < HOPS_MAX}
+        for node, member in self._table.members.items():
+            if member.clock_ms is None and not self._routes.accepts_links and self._dialer.direct_link(node):
+                hops[node] = 1
+        for peer, sent in self._sent.items():
+            clocks = [
+                DistantClock(node, hops[node], offset_ms)
+                for node in sorted(self._lacking(peer, set(hops)))[:NEIGHBORS_MAX]
+                if (node not in sources or sources[node].peer != peer)
+                and (offset_ms := self._time.advertised_offset_ms(node)) is not None
+            ]
+            if _differ(clocks, sent) and (active := self._dialer.direct_link(peer)) is not None:
+                self._sent[peer] = clocks
+                turn.send((active.link,), DistantClocks(clocks))
+                self._membership.heartbeats.ask(peer, turn.now.mono_s)
+
+    def _lacking(self, peer: NodeId, nodes: set[NodeId]) -> set[NodeId]:
+        """Return the nodes that neither a peer nor one of its relays is in contact with, as far as is known here."""
+        all_contacts = self._routes.peer_contacts
+        if not nodes or (contacts := all_contacts.get(peer)) is None:
+            return set()
+        lacking = nodes - {peer}
+        for node, neighbor in contacts.members.items():
+            if neighbor.contact != Contact.DEAD:
+                lacking.discard(node)
+            if neighbor.contact == Contact.LINKED and (relay := all_contacts.get(node)) and relay.relays:
+                lacking -= {it for it, far in relay.members.items() if far.contact == Contact.LINKED}
+        return lacking
+
+
+def _differ(clocks: list[DistantClock], sent: list[DistantClock]) -> bool:
+    return len(clocks) != len(sent) or any(
+        (new.node, new.hops) != (old.node, old.hops)
+        or abs(new.offset_ms - old.offset_ms) > SHARED_CLOCK_STEP_MS
+        for new, old in zip(clocks, sent, strict=True)
+    )
