@@ -15,7 +15,7 @@ from ..core.completeness import Completeness
 from ..core.rows import Entry, MetaRow
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation
-from ..limits import CHECKPOINTS_ADVERTISED_MAX, SYNC_SESSIONS_MAX, SYNC_STAGED_MAX
+from ..limits import CHECKPOINTS_ADVERTISED_MAX, HELD_BOUNDS_MAX, SYNC_SESSIONS_MAX, SYNC_STAGED_MAX
 from ..replica.manifest import Manifest
 from ..replica.messages import Chunk, ChunkRequest, Floor, Pull, ResumeVector, as_truncated_heads, as_vector
 from ..replica.replica import Replica
@@ -73,6 +73,8 @@ class ResumePoints(dict[NodeId, ResumePoint]):
 
     def __init__(self, store: Store) -> None:
         super().__init__()
+        self._drop_counts: dict[NodeId, int] = {}
+        """`Replica.drop_count` at the time when this run last saved each point."""
         if stored := store.get_meta(RESUME_META_KEY):
             latest = msgspec.msgpack.decode(stored, type=ResumePoint)
             self.update((it.node, it) for it in (*latest.earlier, replace(latest, earlier=())))
@@ -81,11 +83,24 @@ class ResumePoints(dict[NodeId, ResumePoint]):
     def latest(self) -> ResumePoint | None:
         return next(reversed(self.values()), None)
 
-    def save(self, turn: Turn, point: ResumePoint) -> None:
+    def is_outdated(self, node: NodeId, replica: Replica) -> bool:
+        """Return whether rows before a peer's point may have been purged, and `Pull.held` can list the others.
+
+        The peer offers such rows again to nodes without a point. Only this node may know that they are deleted, and
+        would not tell the others if it skipped them.
+        """
+        if node not in self or self._drop_counts.get(node, 0) == replica.drop_count:
+            return False
+        head_of = replica.versions.checkpoints.head_of
+        passed = sum(max(0, head - head_of(it)) for it, head in as_vector(self[node].heads).items())
+        return 0 < passed <= HELD_BOUNDS_MAX // 2
+
+    def save(self, turn: Turn, point: ResumePoint, drop_count: int) -> None:
         self.pop(point.node, None)
         self[point.node] = point
         if len(self) > 2 * SYNC_SESSIONS_MAX:
             del self[next(iter(self))]
+        self._drop_counts = {it: self._drop_counts.get(it, 0) for it in self} | {point.node: drop_count}
         self._stage(turn)
 
     def discard(self, turn: Turn, node: NodeId) -> None:

@@ -447,7 +447,7 @@ class SyncReceiver(Component):
     def _on_block(self, turn: Turn, fetched: BlockFetched) -> None:
         for session in [it for it in self._running.values() if it.id == fetched.request.session]:
             if (resume := self.snapshots.on_block(turn, session, fetched)) is not None:
-                self._resume.save(turn, resume)
+                self._resume.save(turn, resume, self._replica.drop_count)
             if session.snapshot is None:
                 self._queue.appendleft(QueuedPull(session.link))  # the resume point suits no other peer
                 self._close_session(turn, session)
@@ -665,7 +665,7 @@ class SyncReceiver(Component):
         """
         if position is None or session.refetch_above or session.has_deferred:
             return
-        self._resume.save(turn, session.advance_to(position, lineage))
+        self._resume.save(turn, session.advance_to(position, lineage), self._replica.drop_count)
 
     @property
     def _refetch_above(self) -> int:
@@ -724,8 +724,11 @@ class SyncReceiver(Component):
             self.snapshots.prepare(session, self._resume.get(node) or self._resume.latest)
         if self._disk.state.refuses_values and not (refetch_above or self._first_sync.is_pending):
             session.is_disk_full = established.version >= COMPLETENESS_SINCE
+        lists_held = established.version >= HELD_SEQS_SINCE and not refetch_above
+        if lists_held and self._resume.is_outdated(node, self._replica):
+            self._resume.discard(turn, node)
         pull = session.first_request(self._versions.max_seqs_of(node), self._resume.get(node))
-        if established.version >= HELD_SEQS_SINCE and not refetch_above:
+        if lists_held:
             pull = replace(pull, held=self._held_beyond_heads())
         if queued.is_repair:  # the bucket hashes include staged entries, so send them after the commit
             hashes = self._replica.digests.repair_hashes()

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from peernode.protocol.antientropy.pull_session import ResumePoints
 from peernode.protocol.antientropy.reconcile import Reconciler
 from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.inputs import Delete, Increment, Put, WaitForHeads, WriteMembers
@@ -361,6 +362,11 @@ def placeholder_is_sent_to_another_node():
     version_is_skipped_by_a_resumed_session(is_sent_to_another=True)
 
 
+def always_resumes(patch):
+    """Every broken session resumes, as a long one does, or one with a member of version 0.4."""
+    patch.setattr(ResumePoints, "is_outdated", noop)
+
+
 def watch_moves_to_another_survivor():
     """A watcher has received entries beyond a gap that never closes."""
     cluster = started(3)
@@ -432,10 +438,21 @@ def merges_late_counter_rows(patch):
     patch.setattr(gc_horizon, "is_original_reset", noop)
 
 
-@caught_by(stray_increment_is_rewritten, "C1|S5")
+def without_original_dots(patch):
+    """An increment row that was rewritten as an orphan does not name its author."""
+    patch.setattr(CounterReset, "_original_dot", lambda _, row: (row.origin, row.seq))
+
+
+@caught_by(despite(always_resumes, stray_increment_is_rewritten), "C1|S5")
 def takes_the_rewriter_for_the_author(patch):
     """The node that has rewritten an increment row as an orphan deletes it like one of its own."""
-    patch.setattr(CounterReset, "_original_dot", lambda _, row: (row.origin, row.seq))
+    without_original_dots(patch)
+
+
+@caught_by(despite(without_original_dots, stray_increment_is_rewritten), "C1|S5")
+def resumes_past_purged_rows(patch):
+    """A short session resumes although rows that it has brought were purged since."""
+    always_resumes(patch)
 
 
 @caught_by(uncovered_increment_expires, "C1|S5")
@@ -455,7 +472,7 @@ def refreshes_tie_with_rewrites(patch):
     patch.setattr(replica, "LIFTED_REFRESH_STEP", 1)
 
 
-@caught_by(version_is_skipped_by_a_resumed_session, "C1|G1")
+@caught_by(despite(always_resumes, version_is_skipped_by_a_resumed_session), "C1|G1")
 def accepts_manifests_despite_unseen_versions(patch):
     """Only an entry of an `lww` keyspace holds up a manifest whose sender does not cover it."""
     patch.setattr(Reconciler, "_may_be_deleted", lambda _, *args: gc_horizon.is_before_horizon(*args))
