@@ -166,6 +166,12 @@ class SimSocket(trio.socket.SocketType):
         self._out: Direction | None = None
         self._is_closed = self._sent_eof = False
 
+    def __enter__(self) -> SimSocket:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
     @property
     def family(self) -> stdlib.AddressFamily:
         return stdlib.AF_INET
