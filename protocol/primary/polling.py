@@ -106,7 +106,7 @@ class PrimaryPoller:
             return
         if is_used or self._is_responsible(keyspace, current.lease.node):
             self._request(turn, keyspace, current)
-        if is_used and self._staleness.silence_s(keyspace, turn.now) > 2 * self._config.primary_poll_s:
+        if is_used and self._staleness.silence_s(keyspace, turn.now) >= 2 * self._config.primary_poll_s:
             self._alert_voters(turn, keyspace, current)
 
     def _is_in_doubt(self, current: FencedLease | None, now_s: float) -> bool:
