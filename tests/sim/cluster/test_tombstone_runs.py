@@ -8,6 +8,7 @@ import pytest
 
 from peernode.protocol.antientropy.pre_horizon import PreHorizonEntries
 from peernode.protocol.gc.collector import TombstonePurger
+from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE
 from peernode.protocol.kv.counters.layout import CounterShare
 from peernode.protocol.kv.counters.reset import CounterReset
 from peernode.protocol.kv.watcher import Watcher
@@ -103,7 +104,7 @@ def reset_deletes_counter_rows(patch):
 
     def deleting_rows(self, turn, shares):
         for share in shares:
-            self.delete_row(turn, share.row)
+            self._replica.put(turn, (COUNTERS_KEYSPACE, share.row.key), None, 0, share.row.value_hlc)
 
     patch.setattr(CounterReset, "_write_resets", deleting_rows)
 
