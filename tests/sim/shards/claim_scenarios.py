@@ -272,7 +272,7 @@ def copy_outlives_a_holder() -> None:
     cluster, a, b, x = started("abx", 1)
     cluster.crash(a)
     forget(cluster, a)
-    cluster.truth.settled[0].clear()  # the operator declares them lost
+    cluster.truth.declare_lost(0)
     cluster.handle(x, Rebalance(ignore, cluster.definition, force=True))
     cluster.until(lambda: cluster.primary(x))
     cluster.advance(4)

@@ -74,6 +74,11 @@ class Truth:
     def on_acknowledged(self, store: int, key: FullKey) -> None:
         self.acknowledged_s[store][key] = self._network.now_s
 
+    def declare_lost(self, store: int) -> None:
+        """Stop expecting the keys that an operator gives up, although the disk of a lost machine still has them."""
+        self.acknowledged_s[store].clear()
+        self.settled[store].clear()
+
     def on_step(self) -> None:
         for store in self.stores:
             self.settled[store] |= self.common_keys(store, list(self.copies(store).values()))
