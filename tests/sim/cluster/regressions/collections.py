@@ -477,6 +477,7 @@ def converted_after_a_purged_delete() -> None:
     script.pack(script.a, "xy", then_s=1)
     script.isolate(script.c)
     script.clear(script.a, then_s=GC_AGE_S + 1.5)
+    script.lose_batches(script.c)  # retained gossip would still deliver the tombstone
     script.add(script.c, "z")
     script.end_with("z")
 
