@@ -33,7 +33,7 @@ from peernode.protocol.wire.hello import EstablishedLink
 from ..cluster import faults
 from ..cluster.checks import Violation, require
 from ..cluster.hosts import Pipe, Plan
-from ..cluster.simulation import HANDSHAKE_S, POLL_S, Swarm
+from ..cluster.simulation import HANDSHAKE_S, POLL_S, RETRANSMIT_S, Swarm
 
 LAYOUTS = ("H a b c", "H H a b c", "H a a b", "H H a a b", "H a a a b", "H o a b")
 DEATH_S = 12.0
@@ -75,7 +75,7 @@ class NatSwarm(Swarm):
         self.streams = []
         """The relayed pipes, each with its relay and that relay's pipes to the two ends."""
         self._offers, self._callbacks, self._unmapped = {}, set(), []
-        self._last_reached = {}
+        self._last_reached, self._backing_off = {}, {}
 
     def run(self):
         try:
@@ -262,6 +262,20 @@ class NatSwarm(Swarm):
             for name, _ in pipe.ends:
                 self.traffic[name] += len(frame) + PACKET_BYTES
         super()._send(host, link, frame, bulk)
+
+    def _deliver(self, sender, pipe, bulk, retry_s=RETRANSMIT_S):
+        """Let control and bulk frames wait for the same retransmission, because they share a TCP connection."""
+        if (queues := self._backing_off.get((id(pipe), sender))) is not None:
+            queues.add(bulk)
+        elif pipe.up and not self.carries(pipe, sender):
+            self._backing_off[id(pipe), sender] = {bulk}
+            self.at(retry_s, lambda: self._retransmit(sender, pipe, 2 * retry_s))
+        else:
+            super()._deliver(sender, pipe, bulk, retry_s)
+
+    def _retransmit(self, sender, pipe, retry_s):
+        for bulk in sorted(self._backing_off.pop((id(pipe), sender))):
+            self._deliver(sender, pipe, bulk, retry_s)
 
     def _dial(self, host, boot_count, dial, waited_s=0.0):
         name = dial.address.partition(":")[0]
