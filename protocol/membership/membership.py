@@ -19,7 +19,7 @@ import msgspec
 
 from ..config import Config
 from ..core.component import Component, InputHandler, MessageHandler, by_link, by_peer
-from ..core.effects import DialOutcome, MemberChanged, Send
+from ..core.effects import Dial, DialOutcome, MemberChanged, Send
 from ..core.rows import RecordRow
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation, RequestError
@@ -538,6 +538,8 @@ class Membership(Component):
                 since_ms=0,
             )
             self.table.members[author] = member
+        if run > member.run and not record.left:
+            self._replace_outdated_link(turn, member, run, record)
         if is_new or run > member.run:
             self.dialer.throttle.note_newcomer(turn.now.mono_s)
         self._replace_record(turn, member, run, incarnation, record, frame)
@@ -556,6 +558,14 @@ class Membership(Component):
         if not record.left:
             self.dialer.ensure_link(author, turn.now.mono_s)
             self._observer.probe_address(turn, member)
+
+    def _replace_outdated_link(self, turn: Turn, member: Member, run: int, record: MemberRecord) -> None:
+        """Dial a member that has restarted without closing its link, because it may be unable to dial this node."""
+        active = self.dialer.direct_link(member.node)
+        if active is not None and active.run < run and self.routes.is_behind_nat:
+            turn.emit(
+                Dial(active.address or record.address, member.node, self.dialer.connect_timeout_s(member))
+            )
 
     def _replace_record(
         self, turn: Turn, member: Member, run: int, incarnation: int, record: MemberRecord, frame: bytes

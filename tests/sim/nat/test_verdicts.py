@@ -92,6 +92,17 @@ def hub_of_many_sites_restarts(sites=24):
     require_deaths(swarm)
 
 
+def hub_returns_from_a_power_cut():
+    """A site that hears of a hub's restart from another hub dials it, although its old link has not timed out."""
+    swarm = formed("H H a b", "lan lan metered metered")
+    swarm.advance(5.0)
+    swarm.crash(hub := swarm.hubs[0], power=False)
+    swarm.advance(7.0)
+    swarm.boot(hub)
+    swarm.advance(2.0)
+    require(swarm.sees(hub, MemberState.ALIVE), f"N4: the sites do not return\n{swarm.views.text()}")
+
+
 def site_tolerates_its_own_outage():
     """Two machines of a site are a majority, but wait for the hub as long as their own link may be down."""
     swarm = formed("H a a", "lan wan wan")
@@ -231,6 +242,7 @@ def other_machine_accepts_at_a_sites_address():
 SCENARIOS = {
     **{f"hub-{it}": partial(hub_waits_for_a_slow_dialer, it) for it in ("restart", "pause", "uplink")},
     "few-sites": partial(hub_of_many_sites_restarts, 6),
+    "power-cut": hub_returns_from_a_power_cut,
     "own-outage": site_tolerates_its_own_outage,
     "stalls": another_link_keeps_stalling,
     "long-stalls": partial(another_link_keeps_stalling, "H a b c", 7.0),
@@ -272,6 +284,12 @@ def does_not_wait_for_redials(patch):
 def trusts_what_it_reads_after_a_pause(patch):
     """A hub that resumes takes the bytes in its buffers for a sign that its sites are back."""
     patch.setattr(Reprieves, "on_local_pause", lambda *_: None)
+
+
+@caught_by(hub_returns_from_a_power_cut, "N4")
+def waits_for_the_old_link(patch):
+    """A site does not dial a restarted hub until its link to the earlier run has timed out."""
+    patch.setattr(Membership, "_replace_outdated_link", lambda *_: None)
 
 
 @caught_by(another_link_keeps_stalling, "N2")
