@@ -118,7 +118,9 @@ class InvariantChecker:
         means that the node will also reuse sequence numbers that peers still hold, and has to repair that.
         """
         if reuses:
-            self.expect_reuse({origin for origin in host.disk.coverage() if origin[0] == host.keys.node_id})
+            self.may_differ = True
+            self.reused |= {origin for origin in host.disk.coverage() if origin[0] == host.keys.node_id}
+            self._dots = {dot: entry for dot, entry in self._dots.items() if entry.origin not in self.reused}
         disks = [other.disk for other in self._hosts.values()]
         for dot, entry in list(self._acked.items()):
             if not any(
@@ -136,12 +138,6 @@ class InvariantChecker:
         self._last_hlc = {
             origin: last for origin, last in self._last_hlc.items() if origin[0] != host.keys.node_id
         }
-
-    def expect_reuse(self, origins: set[Origin]) -> None:
-        """Record that a rollback which no write gate can detect lets these origins reuse sequence numbers."""
-        self.may_differ = True
-        self.reused |= origins
-        self._dots = {dot: entry for dot, entry in self._dots.items() if entry.origin not in self.reused}
 
     def altered(self, host: Host, full_key: FullKey) -> None:
         """Record that a row on a host's disk was lost or altered without the node's knowledge."""

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE
 from peernode.protocol.membership.membership import MEMBER_RECORD
-from peernode.protocol.replica.seq_ranges import NO_COVERAGE
-from peernode.protocol.replica.store import Origin
 from peernode.protocol.replica.version_vector import LINEAGE_META_KEY
 from peernode.protocol.types import LinkId
 
@@ -122,26 +120,8 @@ def restore_disk(swarm: Swarm) -> None:
     swarm.stats["restores"] += 1
     host.disk = old.copy()
     swarm.checks.restored(host)
-    if hidden := set(hidden_rollbacks(swarm)):
-        swarm.checks.expect_reuse(hidden)
     swarm.watchers.on_disk_rollback(host)
     swarm.at(swarm.rng.uniform(0.05, 2.0), lambda: swarm.boot(host))
-
-
-def hidden_rollbacks(swarm: Swarm) -> Iterator[Origin]:
-    """Yield the origins whose later writes are held only by members that their node's disk does not know.
-
-    The node cannot wait for those members, so it reuses the numbers and repairs that (see recovery/seq_reuse.py).
-    Restoring one disk can cause this for another node, by taking the writes from the last member that it knows.
-    """
-    for host in swarm.hosts.values():
-        origin = (host.keys.node_id, int.from_bytes(host.disk.get_meta(LINEAGE_META_KEY) or b"", "big"))
-        heads = {
-            it.keys.node_id: it.disk.coverage().get(origin, NO_COVERAGE).head for it in swarm.hosts.values()
-        }
-        holders = {node for node, head in heads.items() if head > heads[host.keys.node_id]}
-        if holders and holders.isdisjoint(host.disk.records(MEMBER_RECORD)):
-            yield origin
 
 
 def corrupt_row(swarm: Swarm) -> None:
