@@ -192,6 +192,8 @@ class WriteGate(Component):
         """
         self._reported_peers: set[NodeId] = set()
         """The peers that have told this run which of this node's sequence numbers they know."""
+        self._restarted_peers: set[NodeId] = set()
+        """Those of them that have restarted too, and so may have been rolled back to before a member joined."""
         self._is_rolled_back = False
         """Whether a peer has shown that the data directory was rolled back before this run."""
         self._is_store_id_durable = True
@@ -264,6 +266,8 @@ class WriteGate(Component):
         if knows_more or (knows_later and not self._is_rolled_back):
             self.on_rollback_detected(turn, peer)
         self._reported_peers.add(peer)
+        if self._cluster.has_restarted(peer):
+            self._restarted_peers.add(peer)
         if 0 < pull.known_run <= self._identity.previous_run:
             self._is_confirmed = True
         else:
@@ -354,7 +358,8 @@ class WriteGate(Component):
         peers = self._cluster.remaining_peers().union(
             self._cluster.data_peers()
         )  # also those that were stopped
-        return self._is_confirmed and peers <= self._reported_peers
+        have_all_restarted = bool(peers) and peers <= self._restarted_peers
+        return self._is_confirmed and peers <= self._reported_peers and not have_all_restarted
 
     @property
     def _has_new_store_id(self) -> bool:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from peernode.protocol.core.rows import RecordRow
 from peernode.protocol.inputs import Put, WaitForHeads
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
+from peernode.protocol.membership.membership import MEMBER_RECORD
 
 from ..checks import require
 from ..scripted import (
@@ -94,3 +96,27 @@ def write_with_reused_seq() -> None:
 def delete_with_reused_seq() -> None:
     """After a disk rollback, a write reuses the sequence number of a purged delete. The key must stay deleted."""
     expect(cluster_with_reused_seq().visible_values(), ABSENT)
+
+
+def both_founders_are_rolled_back() -> None:
+    """Two nodes are rolled back to before the third joined, which alone holds a later write of one of them."""
+    cluster = ScriptedCluster()
+    a, b, c = cluster.nodes
+    cluster.put(a, b"early")
+    cluster.advance(1)
+    backups = a.disk.copy(), b.disk.copy()
+    cluster.put(a, b"later")
+    cluster.advance(1)
+    cluster.isolate(c)
+    cluster.crash(a)
+    for host, backup in zip((b, a), reversed(backups), strict=True):
+        backup.apply((RecordRow(MEMBER_RECORD, c.keys.node_id, None),))
+        cluster.restore(host, backup, is_noticed=False)
+    cluster.advance(1)
+    cluster.put(a, b"new")
+    cluster.advance(CALM_S)
+    cluster.heal()
+    cluster.advance(CALM_S)
+    require(not cluster.stats["numbers used twice"], "S1: a sequence number was used twice")
+    for key in (b"later", b"new"):
+        expect(cluster.visible_values(key), PRESENT)

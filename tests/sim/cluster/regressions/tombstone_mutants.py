@@ -300,3 +300,9 @@ def keeps_lineage_on_one_report(patch):
 def waives_tokens_while_a_member_is_down(patch):
     """The writes that a restarted node lacks count as lost, although an absent member may hold them."""
     during(patch, Readiness, "has_all_of_run", ClusterView, "data_peers", lambda _: [])
+
+
+@caught_by(rollbacks.both_founders_are_rolled_back, "S1")
+def trusts_restarted_peers(patch):
+    """A node keeps its lineage on the word of peers that have all restarted too."""
+    patch.setattr(ClusterView, "has_restarted", noop)
