@@ -84,7 +84,8 @@ class Cluster(Simulation):
             )
 
     def on_invalidated(self, machine: Machine, stale: Invalidated) -> None:
-        hops = self.hops.setdefault(stale.subject, {self.by_id[stale.node]: 0})
+        if (hops := self.hops.get(stale.subject)) is None:
+            return  # the node clears its own cache, because it has first heard of a gossip stream in its middle
         senders = [sender for sender, messages in self.arrived if any(stale.subject in it for it in messages)]
         hops[machine] = hops[senders[0]] + 1
 

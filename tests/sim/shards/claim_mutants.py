@@ -10,6 +10,7 @@ from peernode.protocol.antientropy.pull_session import PullSession
 from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.claims.stopping import StopCheck
 from peernode.protocol.claims.verdicts import Claims
+from peernode.protocol.membership.cluster_view import ClusterView
 from peernode.protocol.recovery.seq_reuse import SeqReuseRepair
 from peernode.protocol.replica.lost_keys import LostKeys
 from peernode.protocol.sharding.forwarding.write_positions import WritePositions
@@ -18,7 +19,7 @@ from peernode.protocol.sharding.placement.initial_replicas import InitialReplica
 from peernode.protocol.sharding.replicas.old_copies import OldCopies
 from peernode.protocol.sharding.replicas.shard_map import ShardMap
 
-from ..mutation import caught_by, wrap
+from ..mutation import caught_by, despite, noop, wrap
 from . import claim_scenarios as scenarios
 
 # Absent keys, listings and readiness
@@ -171,7 +172,12 @@ def only_own_shards_compared(patch):
     )
 
 
-@caught_by(scenarios.start_from_old_copy, "withheld")
+def keeps_lineages(patch):
+    """A node keeps its lineage although all peers have restarted too, as in version 0.4."""
+    patch.setattr(ClusterView, "has_restarted", noop)
+
+
+@caught_by(despite(keeps_lineages, scenarios.start_from_old_copy), "withheld")
 def lowered_head_stays(patch):
     """A node that has pulled with a lowered head does not tell its peer the real one afterwards."""
     patch.setattr(
