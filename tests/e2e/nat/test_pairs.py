@@ -104,7 +104,7 @@ def test_site_catches_up_past_a_full_hub(net: Internet) -> None:
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout.split()
 
     def register(number: int, **fields: str) -> None:
-        value = Registration(80, f"10.0.0.{number}")._replace(**fields).encode()
+        value = Registration(80, f"203.0.113.{number}")._replace(**fields).encode()
         b.put(service_prefix("web") + b"%d" % number, value, while_alive=True)
 
     with small_disk(disk := net.home / "dev/hub", 16):
@@ -115,7 +115,7 @@ def test_site_catches_up_past_a_full_hub(net: Internet) -> None:
             with net["b"].connect() as b, net["hub"].connect() as hub:
                 register(1)
                 register(2)
-                wait_until(lambda: addresses() == ["10.0.0.1", "10.0.0.2"], what="both instances")
+                wait_until(lambda: addresses() == ["203.0.113.1", "203.0.113.2"], what="both instances")
                 net["a"].terminate()
                 fill_up(disk / "ballast")
                 for number in range(100):  # more than the hub's journal and reserve can take
@@ -125,7 +125,7 @@ def test_site_catches_up_past_a_full_hub(net: Internet) -> None:
                 net.respawn("a")
                 net["a"].await_ready()
                 await_key(net, "a", "last")
-                wait_until(lambda: addresses() == ["10.0.0.2"], what="only the passing instance")
+                wait_until(lambda: addresses() == ["203.0.113.2"], what="only the passing instance")
                 assert hub.get("last") is None
                 enlarge(disk)
                 await_key(net, "hub", "last")
