@@ -7,11 +7,11 @@ booted.
 
 *Cluster time* is steady time plus a correction: the median offset of all steady clocks from ours, including our own
 offset of 0. For an even count, the median is the mean of the middle two. A disconnected peer keeps its vote in the
-median. Nodes measure only steady clocks, never corrected ones, so corrections cannot feed back. Of the last 8
-samples of a peer, the one with the shortest round trip is used: when nodes stall, one in eight raw samples is wrong
-by a quarter second, but none of the selected ones is. If a round trip takes seconds, only the part of the offset
-that the delay cannot explain is used. Peers supply the offsets of members without a direct link
-(membership/relays/clocks.py).
+median. Nodes measure only steady clocks, never corrected ones, so corrections cannot feed back. Of the samples of a
+peer, the one with the smallest possible error is used, which is half its round trip plus the drift since it was
+taken, as in the clock filter of NTP. Heartbeats that a stall has delayed therefore replace no earlier sample.
+If a round trip takes seconds, only the part of the offset that the delay cannot explain is used. Peers supply the
+offsets of members without a direct link (membership/relays/clocks.py).
 
 A clock that is more than a day behind its own node's timestamps has *lost* the time, as when a machine without a
 battery boots at some old date. Such a clock has no vote unless all clocks have lost the time. Otherwise the time of
@@ -27,8 +27,8 @@ is persisted with the rows that carry it. A timestamp more than `AHEAD_MAX_MS` a
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections import deque
 from math import copysign
+from typing import NamedTuple
 
 from .types import Instant, NodeId
 
@@ -40,10 +40,11 @@ AHEAD_MAX_MS = 10_000
 Measured clocks agree to about 20 ms. The margin covers the first minute, before offsets have been measured.
 """
 
-SAMPLES_PER_PEER = 8
+DRIFT_MS_PER_S = 1.0
+"""How fast two clocks may drift apart. A time service slews a clock by up to half of this."""
 
 NOISE_MS = 100
-"""How far samples of one clock may differ beyond their round trip. On a quiet link, eight of them take minutes."""
+"""How far samples of one clock may differ beyond their round trip, before that clock counts as changed."""
 
 JUMP_MS = 500
 """The difference between wall clock and steady time above which the wall clock is considered to have jumped.
@@ -70,6 +71,20 @@ SUSPECT_MS = 1000
 """The clock error above which the operator is warned. Time services correct smaller errors on their own."""
 
 
+class Sample(NamedTuple):
+    """A measurement of how far a peer's steady clock is ahead of ours, taken at our steady time `taken_s`."""
+
+    offset_ms: float
+    round_trip_ms: float
+    taken_s: float
+
+    def replaces(self, earlier: Sample) -> bool:
+        """Return whether this sample is more exact by now, or shows that the peer's clock has changed."""
+        drift_ms = DRIFT_MS_PER_S * (self.taken_s - earlier.taken_s)
+        has_changed = abs(self.offset_ms - earlier.offset_ms) > NOISE_MS + self.round_trip_ms
+        return has_changed or self.round_trip_ms / 2 <= earlier.round_trip_ms / 2 + drift_ms
+
+
 class ClusterTime:
     """This node's estimate of cluster time: its own steady clock plus the median offset of all clocks.
 
@@ -81,8 +96,7 @@ class ClusterTime:
         self._high_water_ms = high_water_ms
         self._is_lost = now.wall_ms + LOST_MS < high_water_ms
         self._lost_peers: set[NodeId] = set()
-        self._samples: dict[NodeId, deque[tuple[float, float]]] = {}
-        self._best: dict[NodeId, tuple[float, float]] = {}
+        self._best: dict[NodeId, Sample] = {}
         self._clocks: list[tuple[bool, float]] = [(self._is_lost, 0.0)]
         """The sorted votes for the median: (has lost the time, offset from our clock) for every clock, ours too."""
         self._jumped_at_s: float | None = None
@@ -115,7 +129,7 @@ class ClusterTime:
 
     @property
     def measured_peers(self) -> int:
-        return len(self._samples)
+        return len(self._best)
 
     @property
     def is_suspect(self) -> bool:
@@ -153,49 +167,40 @@ class ClusterTime:
         if is_lost != (peer in self._lost_peers):
             self._remove_vote(peer)
             self._lost_peers ^= {peer}
-            self._samples.pop(peer, None)
-        samples = self._samples.setdefault(peer, deque(maxlen=SAMPLES_PER_PEER))
-        best = self._best.get(peer)
-        if best is not None and abs(offset_ms - best[1]) > NOISE_MS + round_trip_ms:
-            samples.clear()  # the delay cannot explain this change, so the peer's clock has changed
-            best = None
-        is_best_old = len(samples) == SAMPLES_PER_PEER and samples[0] == best
-        sample = (round_trip_ms, offset_ms)
-        samples.append(sample)
-        if best is None or is_best_old or sample < best:  # false for most heartbeats
+        sample, best = Sample(offset_ms, round_trip_ms, now.steady_s), self._best.get(peer)
+        if best is None or sample.replaces(best):
             self._remove_vote(peer)
-            self._best[peer] = min(samples)
-            insort(self._clocks, (is_lost, self._best[peer][1]))
+            self._best[peer] = sample
+            insort(self._clocks, (is_lost, offset_ms))
             self._update_correction()
 
     def set_indirect(self, node: NodeId, peer: NodeId, offset_ms: int, now: Instant) -> None:
-        """Replace the samples of a node by its offset from a peer's clock. That peer has selected the best one."""
+        """Replace the sample of a node by its offset from a peer's clock. That peer has selected the best one."""
         if (best := self._best.get(peer)) is not None:
-            round_trip_ms, peer_offset_ms = best
             self.forget(node)
-            peer_ms = self.steady_ms(now) + round(peer_offset_ms - round_trip_ms / 2)
-            self.add_sample(node, round_trip_ms, peer_ms + offset_ms, now)
+            peer_ms = self.steady_ms(now) + round(best.offset_ms - best.round_trip_ms / 2)
+            self.add_sample(node, best.round_trip_ms, peer_ms + offset_ms, now)
 
     def advertised_offset_ms(self, peer: NodeId) -> int | None:
         """Return what to add to our steady time to get the time that a peer advertises, or None if it is unknown."""
         best = self._best.get(peer)
-        return None if best is None else round(best[1]) + LOST_FLAG * (peer in self._lost_peers)
+        return None if best is None else round(best.offset_ms) + LOST_FLAG * (peer in self._lost_peers)
 
     def forget(self, peer: NodeId) -> None:
         """Remove the clock of a former member from the median."""
-        if self._samples.pop(peer, None) is not None:
+        if peer in self._best:
             self._remove_vote(peer)
             self._lost_peers.discard(peer)
             self._update_correction()
 
     def offsets_ms(self) -> dict[NodeId, float]:
         """Return how far each peer's clock is ahead of ours."""
-        return {peer: offset_ms for peer, (_, offset_ms) in self._best.items()}
+        return {peer: sample.offset_ms for peer, sample in self._best.items()}
 
     def _remove_vote(self, peer: NodeId) -> None:
         best = self._best.pop(peer, None)
         if best is not None:
-            del self._clocks[bisect_left(self._clocks, (peer in self._lost_peers, best[1]))]
+            del self._clocks[bisect_left(self._clocks, (peer in self._lost_peers, best.offset_ms))]
 
     def _update_correction(self) -> None:
         """Set the correction to the median clock offset. Clocks that lost the time count only if all have."""
@@ -206,10 +211,8 @@ class ClusterTime:
         """Shift steady time by a wall clock jump, and adjust the measured peer offsets to match."""
         self._base_ms += jump_ms
         self.jump_ms, self._jumped_at_s = 0, None
-        for peer, samples in self._samples.items():
-            shifted = ((trip, offset - jump_ms) for trip, offset in samples)
-            self._samples[peer] = deque(shifted, maxlen=SAMPLES_PER_PEER)
-            self._best[peer] = min(self._samples[peer])
+        for peer, sample in self._best.items():
+            self._best[peer] = sample._replace(offset_ms=sample.offset_ms - jump_ms)
         peers = ((peer in self._lost_peers, offset_ms) for peer, offset_ms in self.offsets_ms().items())
         self._clocks = sorted([(self._is_lost, 0.0), *peers])
         self._update_correction()

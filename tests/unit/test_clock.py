@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 from peernode.protocol.clock import (
     AHEAD_MAX_MS,
     COUNTER_BITS,
+    DRIFT_MS_PER_S,
     JUMP_HOLD_S,
     JUMP_MS,
     LOST_FLAG,
     LOST_MS,
     NOISE_MS,
-    SAMPLES_PER_PEER,
     SUSPECT_MS,
     ClusterTime,
     HybridClock,
@@ -183,16 +183,13 @@ def test_reset_clock_is_ignored_unless_all_are_reset() -> None:
     assert lost.advertised_ms(at(JUMP_HOLD_S)) == WALL_MS + JUMP_HOLD_S * 1000 + year_ms
 
 
-def test_recent_sample_with_shortest_rtt_is_used() -> None:
-    """The offset comes from the fastest recent round trip, assuming symmetric delay, until that sample ages out."""
+def test_sample_with_the_smallest_possible_error_is_used() -> None:
+    """Any number of delayed heartbeats leave an exact sample in use, until drift may have made it worse."""
     time = ClusterTime(START)
     time.add_sample(PEERS[0], 4.0, WALL_MS + 100 - 2, START)
-    assert time.offsets_ms() == {PEERS[0]: 100}
-    for n in range(1, SAMPLES_PER_PEER):
-        time.add_sample(PEERS[0], 300.0 - n, WALL_MS, START)
-        assert time.offsets_ms() == {PEERS[0]: 100}
-    time.add_sample(PEERS[0], 400.0, WALL_MS, START)
-    assert time.offsets_ms() == {PEERS[0]: (300 - (SAMPLES_PER_PEER - 1)) / 2}
+    for second in range(1, 151):
+        time.add_sample(PEERS[0], 304.0, WALL_MS + 1000 * second, at(second))
+        assert time.offsets_ms() == {PEERS[0]: 100 if second * DRIFT_MS_PER_S < 150 else 152}
 
 
 def test_peer_clock_step_discards_old_samples() -> None:
@@ -245,7 +242,7 @@ def test_cluster_time_converges_without_drift(machines: int, seed: int) -> None:
     skews_ms = [random.randint(-900_000, 900_000) for _ in range(machines)]
     clocks = Clocks(skews_ms, random)
     common_ms = WALL_MS + (sorted(skews_ms)[(machines - 1) // 2] + sorted(skews_ms)[machines // 2]) / 2
-    for beats in (SAMPLES_PER_PEER, 200):
+    for beats in (8, 200):
         for _ in range(beats):
             clocks.exchange_heartbeats()
         readings_ms = clocks.readings_ms()
@@ -256,7 +253,7 @@ def test_cluster_time_converges_without_drift(machines: int, seed: int) -> None:
 def test_two_nodes_ten_minutes_apart_meet_half_way() -> None:
     """Two nodes use the mean of their clocks. Both flag the skew, as neither can determine which is wrong."""
     clocks = Clocks([0, 600_000], Random(1))
-    for _ in range(SAMPLES_PER_PEER):
+    for _ in range(8):
         clocks.exchange_heartbeats()
     assert all(abs(reading_ms - WALL_MS - 300_000) < 20 for reading_ms in clocks.readings_ms())
     assert [time.is_suspect for time in clocks.times] == [True, True]
