@@ -260,16 +260,12 @@ class Observer:
         return has_new
 
     def _close_s(self, member: Member | None, active: ActiveLink, now_s: float) -> float:
-        """Return when to close a silent link. That of a paused member behind NAT is the only sign of its machine."""
+        """Return when to close a silent link. It is the only sign of a paused member that cannot be dialed."""
         close_s = active.last_rx_s + self._config.silent_link_close_s
-        if (
-            now_s < close_s
-            or member is None
-            or not member.record.is_behind_nat
-            or member.node in self._proxied
-        ):
+        if now_s < close_s or member is None or member.node in self._proxied:
             return close_s
-        return inf if self._dialer.is_acknowledged(member.node, now_s) else close_s
+        is_undialable = member.record.is_behind_nat or not member.is_dialable
+        return inf if is_undialable and self._dialer.is_acknowledged(member.node, now_s) else close_s
 
     def confirm_evidence(self, member: Member, now_s: float) -> None:
         """End the grace period of the local evidence against a member that another observer reports as CLOSED."""

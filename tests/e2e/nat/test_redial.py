@@ -151,6 +151,21 @@ def test_metered_site_of_two_returns_to_its_restarted_hub(net: Internet) -> None
 
 
 @pytest.mark.sampled(0)
+@pytest.mark.parametrize("returning", ["hub", "hub2"])
+def test_site_returns_after_two_hubs_have_died_in_turn(net: Internet, returning: str) -> None:
+    """The site keeps dialing the hub that it knows to be dead, as well as the one that it lost last."""
+    net.start("hub", "hub2").spawn("a", "--network", "metered", "--log-level", "debug")
+    net.await_alive()
+    net["hub"].kill()
+    net.await_states("a", {"hub": "dead"})
+    net["hub2"].kill()
+    await_dials(net["a"], 2)
+    net.respawn(returning)
+    net.await_states(returning, {"a": "alive"})
+    assert on(net, "a", "set", "back", "yes", "--acks", "1").returncode == 0
+
+
+@pytest.mark.sampled(0)
 @pytest.mark.parametrize("listener", ["refused", "silent", "proxy", "node"])
 def test_search_costs_less_than_two_megabytes_a_day(net: Internet, listener: str) -> None:
     """The router counts the bytes of each dial, whatever is at the hub's address. The site then finds the hub."""
