@@ -2,7 +2,8 @@
 
 A covered write is never merged again, and a manifest removes it from a node that still has it. Neither holds for a
 write whose author has disappeared before this node had all its writes. If that author returned after the key was
-purged, the version would be a sibling again. Such a version is therefore deleted when it arrives.
+purged, the version would be a sibling again. Such a version is therefore deleted when it arrives. So is the erased
+form of a covered version (erasure.py), which has a sequence number of its own.
 
     key   = the key of the version row
     value = u64, the highest counter of that row that is superseded
@@ -23,7 +24,7 @@ from ...replica.replica import Replica
 from ...replica.store import Store
 from ...types import CommitNumber
 from .row_names import RowAuthors
-from .siblings import ROW_PREFIX_BYTES, KeyVersions, decode
+from .siblings import ROW_PREFIX_BYTES, KeyVersion, KeyVersions, decode
 
 SUPERSEDED_VERSION_RECORD = "superseded"
 
@@ -38,9 +39,9 @@ class SupersededVersions(Component):
 
     def includes(self, row: Entry) -> bool:
         """Return whether a version row from a peer is known to be superseded."""
-        if self.counters.is_empty or not (counter := self._counter_of(row.key)):
+        if (self.counters.is_empty and not row.refreshes) or (version := decode(row)) is None:
             return False
-        return (version := decode(row)) is not None and version.counter <= counter
+        return version.counter <= self._counter_of(row.key) or self._is_late_erasure(row, version)
 
     def remember(self, turn: Turn, prefix: bytes, removed: Iterable[Entry], versions: KeyVersions) -> None:
         """Record the versions in the `removed` rows of a key, and those in their contexts, unless they are covered.
@@ -62,6 +63,14 @@ class SupersededVersions(Component):
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
         self.counters.on_commit_failed()
+
+    def _is_late_erasure(self, row: Entry, version: KeyVersion) -> bool:
+        """Return whether `row` erases a version that this store has had, and has purged before `row` arrived."""
+        is_erasure = row.refreshes and version.entry.value is None and version.original is None
+        if not (is_erasure and SIBLINGS_KEYSPACE in self._replica.horizons.by_keyspace):
+            return False
+        is_absent = self._replica.newest_or_error((SIBLINGS_KEYSPACE, row.key)) is None
+        return is_absent and self._is_covered(version.name, version.counter, if_unknown=False)
 
     def _counter_of(self, row_key: bytes) -> int:
         return int.from_bytes(self.counters.get(row_key) or b"", "big")

@@ -135,6 +135,34 @@ def missing_value_is_deleted() -> None:
     author_is_gone(is_stranded=False)
 
 
+def erasure_arrives_after_the_purge() -> None:
+    """Two nodes delete a key. The rows of one are stranded and purged on the others, and then it returns."""
+    cluster = Script()
+    a, b, c = cluster.nodes
+    cluster.write(c)
+    cluster.isolate(b)
+    cluster.remove(a)
+    cluster.remove(b)
+    rows = [it for it in cluster.clients.rows(b, KEY) if it.keyspace == SIBLINGS_KEYSPACE]
+    (erased,) = (it for it in rows if it.refreshes)
+    cluster.crash(b)
+    for row in rows:
+        cluster.deliver_entry(a, row)
+        cluster.deliver_entry(c, row)
+    cluster.until(lambda: not cluster.clients.rows(a, KEY), 40, "G3: the rows of a deleted key stay")
+    cluster.advance(PURGE_S)
+    cluster.boot(b)
+    for host in cluster.nodes:
+        cluster.keep_tombstones(host)
+    b.node.components.readiness.may_write_keys = lambda _: False  # so it drops the row, and tells no peer
+    cluster.heal()
+    require(not getattr(a.disk.get(SIBLINGS_KEYSPACE, erased.key), "value", None), "G3: a purged row is back")
+    del b.node.components.readiness.may_write_keys
+    for host in cluster.nodes:
+        cluster.keep_tombstones(host, keeps=False)
+    cluster.finish()
+
+
 def overwritten_while_a_member_is_away(*, restarts: bool = False) -> None:
     """A later run overwrites a value. The absent member must not get the erased row before the new version."""
     cluster = Script()
@@ -293,6 +321,12 @@ def waits_for_missing_author(patch):
 def forgets_superseded_versions(patch):
     """A purged version that no head covers is merged when its author returns."""
     patch.setattr(SupersededVersions, "includes", lambda *_: False)
+
+
+@caught_by(erasure_arrives_after_the_purge, "G3|C1")
+def merges_late_erasures(patch):
+    """The erased form of a purged version is merged, although the returning node removes it."""
+    patch.setattr(SupersededVersions, "_is_late_erasure", lambda *_: False)
 
 
 @caught_by(overwritten_while_a_member_is_away, "G3")
