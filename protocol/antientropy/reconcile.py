@@ -274,7 +274,8 @@ class Reconciler(Component, MergeObserver):
         state.on_done(turn, state.removed + len(stale_refreshes))
 
     def on_compared(self, entry: Entry, current: Entry) -> None:
-        if entry.write_hlc == current.write_hlc:
+        # Voters and witnesses store copies of one commit, which are no refreshes.
+        if entry.write_hlc == current.write_hlc and not self._replica.keyspaces.has_voters(entry.keyspace):
             dots = self._refresh_dots.setdefault(_write_id(entry), {})
             dots[current.origin, current.seq] = True
             dot = entry.origin, entry.seq

@@ -76,8 +76,13 @@ class Floors(Component):
         return max([promised, *(floor_at(ms) for it, ms in forced.items() if it <= epoch)])
 
     def covers(self, full_key: FullKey, timestamp: int) -> bool:
-        """Return whether a write was deleted since, because it precedes the floor and its key has no entry."""
-        return timestamp <= self.of(full_key[0]) and self._look_up(full_key) is None
+        """Return whether a write precedes the floor, and may have been deleted since.
+
+        An entry of the key refutes that only once the floor is reached, because a manifest may be about to remove it.
+        """
+        if timestamp > self.of(full_key[0]):
+            return False
+        return timestamp > self.reached(full_key[0]) or self._look_up(full_key) is None
 
     def covers_any(self, entries: Iterable[Entry]) -> bool:
         return self.has_any and any(self.covers((it.keyspace, it.key), it.hlc) for it in entries)

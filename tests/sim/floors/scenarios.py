@@ -92,6 +92,34 @@ def voter_learns_an_outcome_late(*, stores_it_first):
     swarm.settle()
 
 
+def witness_copies_a_deleted_value(*, waits_in):
+    """A stale voter waits in a step of applying a manifest, while the witness's new copy of its value arrives."""
+    seed = next(it for it in range(99) if max(FloorSwarm(it, "v v w n").by_id.items())[1].name == "n3")
+    swarm = formed("v v w n", seed)
+    one, late, witness, successor = swarm.hosts.values()
+    swarm.block(*(it for it in swarm.paths_of(late) if it[0] == late.name))
+    late.is_clogged = True
+    write(swarm, one, b"k", b"old")
+    swarm.advance(0.2)
+    swarm.crash(late)
+    swarm.blocked.clear()
+    late.is_clogged = False
+    swarm.handle(one, SetVoters(lambda _: None, "data", (one.name, witness.name, successor.name)))
+    swarm.advance(4.0)
+    delete_and_purge(swarm, b"k", one, witness, successor)
+    swarm.block(*swarm.paths_of(witness))
+    swarm.boot(late)
+    reconciler = late.node.components.sync_receiver.reconciler
+    setattr(reconciler, waits_in, lambda *_: False)
+    swarm.advance(2.0)
+    swarm.unblock((late.name, witness.name), (witness.name, late.name))
+    swarm.until(lambda: (swarm.data, b"k") in witness.disk.entries, 8.0, "the witness makes no copy")
+    swarm.advance(0.5)
+    delattr(reconciler, waits_in)
+    swarm.advance(3.0)
+    swarm.settle()
+
+
 def outcome_is_in_doubt():
     """No voter knows the outcome of a commit for longer than tombstones are kept."""
     swarm = formed("v v v n")
@@ -391,6 +419,8 @@ PURGE_SCENARIOS = {
     "stale voter": stale_voter_meets_purged_one,
     "late outcome": partial(voter_learns_an_outcome_late, stores_it_first=False),
     "unseen copy": partial(voter_learns_an_outcome_late, stores_it_first=True),
+    "copy before the removals": partial(witness_copies_a_deleted_value, waits_in="reconcile"),
+    "copy during the removals": partial(witness_copies_a_deleted_value, waits_in="_find_unlisted"),
     "in doubt": outcome_is_in_doubt,
     "delayed prepare": prepare_is_delayed,
     "delayed prepare, new voters": partial(prepare_is_delayed, new_voters=("n2",)),

@@ -13,6 +13,7 @@ from peernode.protocol.commit.reconfig import state_transfer
 from peernode.protocol.commit.replica_adapter import ReplicaAdapter
 from peernode.protocol.commit.voter import LocalVoter
 from peernode.protocol.gc.voted_tombstones import VotedTombstones
+from peernode.protocol.keyspaces.index import Keyspaces
 from peernode.protocol.primary.forwarding import WriteRouter
 from peernode.protocol.replica import merge, replica
 from peernode.protocol.replica.floors import Floors
@@ -81,6 +82,18 @@ def merges_below_the_floor(patch):
 def keeps_unseen_copies(patch):
     """A manifest is applied although its sender has not seen an old value."""
     patch.setattr(Reconciler, "_holds_unseen", lambda *_: False)
+
+
+@caught_by(SCENARIOS["copy before the removals"], "Q1|Q5|C1")
+def takes_a_copy_for_a_refresh(patch):
+    """A copy counts as seen by a manifest's sender if another copy of that commit does."""
+    during(patch, Reconciler, "on_compared", Keyspaces, "has_voters", lambda *_: False)
+
+
+@caught_by(SCENARIOS["copy during the removals"], "Q1|Q5|C1")
+def replaces_what_a_manifest_removes(patch):
+    """A copy replaces a value that is about to be removed, and so escapes the removal."""
+    during(patch, Floors, "covers", Floors, "reached", Floors.of)
 
 
 @caught_by(outcome_is_in_doubt, "Q2|C1")
