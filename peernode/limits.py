@@ -301,8 +301,7 @@ LOCK_GRACE_FRACTION = 0.02
 """The fraction of its lease by which a lock must be overdue before it is taken over. Clocks can run at different
 rates."""
 LOCKS_WATCHED_MAX = 10_000
-"""Held locks whose leases a node times for waiting clients. If it drops one, the timing of that lease starts
-again."""
+"""Held locks whose leases a node times. Any other lease is counted from the next request that reads it."""
 
 # The TTL cache
 

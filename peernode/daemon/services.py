@@ -10,7 +10,7 @@ from collections.abc import Callable
 from ..api.access import startup as access
 from ..api.admin import members
 from ..api.api import Api
-from ..api.data import event, ttl_cache_methods, watch
+from ..api.data import event, lock_lease_tracking, ttl_cache_methods, watch
 from ..api.diagnostics import advisories, report_responder, voter_availability
 from ..api.sharding import routing as sharding
 
@@ -30,6 +30,7 @@ SERVICES: tuple[Service, ...] = (
     *READ_ONLY_SERVICES,
     report_responder.start,
     access.start,
+    lock_lease_tracking.start,
     ttl_cache_methods.start_sweeping,
     voter_availability.start,
 )

@@ -9,6 +9,7 @@
     others          the members' last known addresses
     from-secret     present if the node issued its own certificates from a cluster secret
     losses          incidents of data loss, until an operator acknowledges them
+    leases          since when each held lock is known (api/data/lock_lease_file.py)
     address         the port that the daemon last listened on
     lock            locked while a daemon uses the directory
     commits.N       an empty file whose name counts the database's commits

@@ -11,9 +11,9 @@ lease expired. The protected resource must therefore reject tokens lower than th
 without fencing is unsafe, so none is offered (Kleppmann, "How to do distributed locking", 2016).
 
 Lease expiry does not compare the clocks of different nodes. A contender takes a held lock over once its version has
-stayed unchanged for longer than the lease, measured on the contender's own monotonic clock. The holder measures its
-lease from before it sent the request. A released lock remains as a key without a holder, to preserve its fencing
-token, until that token is far in the past (protocol/commit/idle_locks.py).
+stayed unchanged for longer than the lease, measured on its node's own monotonic clock (lock_lease_tracking.py). The
+holder measures its lease from before it sent the request. A released lock remains as a key without a holder, to
+preserve its fencing token, until that token is far in the past (protocol/commit/idle_locks.py).
 
 Both sides of a network partition may create a keyspace named `locks`. One of them then supersedes the other, and
 leases in the superseded keyspace cannot be renewed. Their holders may still rely on them, though, and their tokens
@@ -32,7 +32,7 @@ from typing import Annotated, NamedTuple, NotRequired, TypedDict
 import msgspec
 import trio
 
-from peernode.protocol.clock import AHEAD_MAX_MS, timestamp_ms
+from peernode.protocol.clock import timestamp_ms
 from peernode.protocol.commit.lock_record import LockValue, decode_lock, is_fence_fresh, next_fence
 from peernode.protocol.commit.request_handlers import format_txn_version
 from peernode.protocol.commit.request_types import (
@@ -57,13 +57,14 @@ from ..api import Api, FeatureState
 from ..rpc_types import Params, Responder, T
 from ..subscriptions import NotificationSink
 from .lock_defaults import default_ttl_ms
-from .lock_lease_tracking import LockTracker
+from .lock_lease_tracking import CURRENT_KEYSPACE, LEASES
 from .txn import to_client_error
 
 LockCallback = Callable[[VersionedValue, LockValue], None]
 
 KEYSPACE = LOCKS_KEYSPACE
 FIRST_LOCK_POLL_S = 0.02
+UNKNOWN_OUTCOME_HINT = "try again; a lease that no client renews ends after its TTL"
 HOLDS_PLAIN_KEYS = RequestError(
     "exists",
     f"locks cannot be used, because plain keys were written to the keyspace {KEYSPACE!r} before the first lock",
@@ -73,11 +74,6 @@ HOLDS_PLAIN_KEYS = RequestError(
 Fence = Annotated[int, msgspec.Meta(ge=1)]
 
 
-CURRENT_KEYSPACE = -1
-"""A placeholder keyspace id for the keyspace that the name `locks` currently resolves to."""
-
-
-LEASES = FeatureState(lambda _: LockTracker())
 RETRIES = FeatureState(lambda _: trio.Lock())
 ESTABLISHED: FeatureState[set[int]] = FeatureState(lambda _: set())
 """The ids of the keyspaces that have passed `is_established`."""
@@ -204,18 +200,33 @@ class Acquisition:
         new_lease = LockValue(
             fence, node.config.name, node_text(node.node_id), self._ttl_ms, token=self._token
         )
-        grant = partial(self._grant, current, fence)
+        grant = partial(self._grant, current, new_lease)
         compare_and_swap(api, name, current, new_lease, grant, on_conflict, self._respond)
 
-    def _grant(self, replaced: VersionedValue, fence: int, timestamp: int) -> None:
+    def _grant(self, replaced: VersionedValue, lease: LockValue, timestamp: int) -> None:
         """Respond with the fencing token, now that the new lease has been committed at `timestamp`."""
         tombstone_age_s = self._api.node.config.tombstone_age_s
-        if replaced.value is None and not is_fence_fresh(fence, timestamp, tombstone_age_s):
-            text = f"the request for the lock {quoted_name(self._name)} was delayed, and its fencing token is stale"
-            self._respond(RequestError("conflict", text, "try again", retryable=True))
+        if replaced.value is None and not is_fence_fresh(lease.fence, timestamp, tombstone_age_s):
+            self._raise_fence(lease, timestamp)
             return
-        LEASES.get(self._api).record_fence(self._name, self._login.user if self._login else "", fence)
-        self._respond({"fence": fence})
+        LEASES.get(self._api).record_fence(self._name, self._login.user if self._login else "", lease.fence)
+        self._respond({"fence": lease.fence})
+
+    def _raise_fence(self, lease: LockValue, timestamp: int) -> None:
+        """Replace a token that may not exceed those of deleted locks, because of a delay or a clock that is behind.
+
+        The lock is already taken, so a failure must not be reported as a refusal.
+        """
+
+        def on_failure(error: object) -> None:
+            assert isinstance(error, RequestError)
+            text = f"the lock {quoted_name(self._name)} was taken, but has no fencing token: {error.message}"
+            self._respond(RequestError("unknown_outcome", text, UNKNOWN_OUTCOME_HINT, retryable=True))
+
+        taken = VersionedValue(timestamp, msgspec.json.encode(lease))
+        raised = msgspec.structs.replace(lease, fence=next_fence(0, timestamp, [lease.fence]))
+        grant = partial(self._grant, taken, raised)
+        compare_and_swap(self._api, self._name, taken, raised, grant, self._refuse, on_failure)
 
     def _refuse(self) -> None:
         text = f"another client has just acquired the lock {quoted_name(self._name)}"
@@ -340,12 +351,17 @@ def time_left_s(api: Api, name: bytes, claim: LockClaim) -> float:
     keyspace, timestamp, lease = claim
     if not lease.holder:
         return 0.0
+    return LEASES.get(api).remaining_s((keyspace, name), timestamp, lease.ttl_ms / 1000, api.now().mono_s)
+
+
+def holder_left_ms(api: Api, name: bytes, timestamp: int, lease: LockValue) -> int:
+    """Estimate for how much longer the holder of a version of a lock has its lease. No takeover depends on this.
+
+    The timestamp is too recent if a clock has been set back, and this node's observation if that was late.
+    """
     now = api.now()
-    latest_end_ms = timestamp_ms(timestamp) + lease.ttl_ms + AHEAD_MAX_MS
-    if keyspace != CURRENT_KEYSPACE and latest_end_ms < api.node.time_ms(now):
-        # The superseded entry is never removed, so do not wait out its lease again after each restart.
-        return 0.0
-    return LEASES.get(api).remaining_s((keyspace, name), timestamp, lease.ttl_ms / 1000, now.mono_s)
+    observed_ms = round(1000 * LEASES.get(api).age_s((CURRENT_KEYSPACE, name), timestamp, now.mono_s))
+    return lease.ttl_ms - max(observed_ms, api.node.time_ms(now) - timestamp_ms(timestamp))
 
 
 def ensure_keyspace(api: Api, callback: Callable[[], None], respond: Responder[T]) -> None:
@@ -510,9 +526,10 @@ def compare_and_swap(
             on_conflict()
         elif isinstance(outcome, InDoubt):
             text = f"too few voters responded in time, so the lock {quoted_name(name)} may or may not have changed"
-            hint = "try again; a lease that no client renews ends after its TTL"
             details = (("txid", str(outcome.txid)),)
-            unknown = RequestError("unknown_outcome", text, hint, retryable=True, details=details)
+            unknown = RequestError(
+                "unknown_outcome", text, UNKNOWN_OUTCOME_HINT, retryable=True, details=details
+            )
             respond(to_client_error(api, unknown, KEYSPACE))
         else:
             respond(to_client_error(api, outcome, KEYSPACE))

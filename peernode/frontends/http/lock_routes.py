@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from peernode.protocol.clock import timestamp_ms
 from peernode.protocol.commit.lock_record import decode_lock
 from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE
 from peernode.protocol.limits import SCAN_ITEMS_MAX
 
 from ...api.api import Api
+from ...api.data.lock import holder_left_ms
 from .api_adapter import call_for, params_of
 from .messages import HttpRequest, HttpResponse, encode_json, invalid
 
@@ -48,6 +48,6 @@ def holder_view(api: Api, name: bytes) -> dict[str, object] | None:
     entry = None if isinstance(keyspace, RequestError) else api.store.queries.newest(keyspace.id, name)
     if entry is None or (lease := decode_lock(entry.value)) is None or not lease.holder:
         return None
-    age_ms = max(0, api.node.time_ms(api.now()) - timestamp_ms(entry.hlc))
+    left_ms = holder_left_ms(api, name, entry.hlc, lease)
     view = {"name": name, "holder": lease.holder, "fence": lease.fence, "ttl_ms": lease.ttl_ms}
-    return view | {"expires_in_ms": lease.ttl_ms - age_ms} if age_ms < lease.ttl_ms else None
+    return view | {"expires_in_ms": left_ms} if left_ms > 0 else None

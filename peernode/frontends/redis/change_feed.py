@@ -1,4 +1,4 @@
-"""Dispatches key changes to client tracking, keyspace events, locks and the writer of packed collections.
+"""Dispatches key changes to client tracking, keyspace events and the writer of packed collections.
 
 The node's change feed reports every change that takes effect on this node, whichever node made it, and every
 expiry. The feed is read only while at least one of these consumers needs it.
@@ -7,7 +7,6 @@ expiry. The feed is read only while at least one of these consumers needs it.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Protocol
 
 import trio
 
@@ -30,12 +29,6 @@ from .pubsub_broker import PubSubBroker
 from .tracking import ClientTracking, TrackingClient
 
 
-class LockObserver(Protocol):
-    """Receives the changes outside the Redis databases, which include locks. Implemented by `LockRouter`."""
-
-    def on_change(self, entry: Entry) -> None: ...
-
-
 class ChangeDispatcher:
     """Reads the node's change feed and passes each change to its consumers in the Redis frontend.
 
@@ -48,11 +41,9 @@ class ChangeDispatcher:
         context: RequestContext,
         sessions: Mapping[int, TrackingClient],
         pubsub: PubSubBroker,
-        locks: LockObserver | None,
         nursery: trio.Nursery,
     ) -> None:
         self._context, self._changes = context, context.api.store.queries.change_feed
-        self._locks = locks
         self._databases: list[RedisDatabase] = []
         self.packed = PackedWriter(context, nursery, self.update_subscription)
         self.tracking = ClientTracking(context, sessions, self.update_subscription)
@@ -104,7 +95,7 @@ class ChangeDispatcher:
     def update_subscription(self) -> None:
         """Subscribe to the change feed if any consumer needs it, and unsubscribe otherwise."""
         self.observes_commands = bool(self.tracking.clients) or self.events.is_enabled
-        is_needed = self.observes_commands or self._locks is not None or self.packed.has_recent_writes
+        is_needed = self.observes_commands or self.packed.has_recent_writes
         if is_needed != self.is_subscribed:
             for feed in (self._changes, *(it.queries.change_feed for it in self.shards.values())):
                 (self._follow if is_needed else self._unfollow)(feed)
@@ -226,8 +217,6 @@ class ChangeDispatcher:
             for full_key, entries in group_by_key(change.entries).items():
                 if (number := numbers.get(full_key[0])) is not None:
                     self._on_key_changed(number, entries, change.swept_ms)
-                elif self._locks is not None:
-                    self._locks.on_change(entries[-1])
         self.tracking.flush()
 
     def _on_key_changed(self, number: int, entries: list[Entry], swept_ms: int) -> None:

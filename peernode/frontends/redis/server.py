@@ -59,8 +59,8 @@ class RedisFrontend(PollLoop[PolledClient]):
         super().__init__(config.listener, api, log)
         self.context = RequestContext(api, log, dict(COMPAT_SETTINGS))
         self.sessions: dict[int, RedisSession] = {}
-        self.locks = LockRouter(self.context, config.locks) if config.locks else None
-        self.state = FrontendState(config, self.context, self.sessions, self.locks, nursery)
+        self.locks = LockRouter(config.locks) if config.locks else None
+        self.state = FrontendState(config, self.context, self.sessions, nursery)
         self.shards = ShardServices(LocalPrimaries(self.state), Forwarder(api, nursery), nursery)
         self._cluster_listener = config.cluster_listener
         self._port = ClientPort(api.shared.connection_limit, "the Redis port", CLIENTS_MAX)

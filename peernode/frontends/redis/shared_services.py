@@ -9,7 +9,7 @@ import trio
 
 from ...api.access.control import ACCESS
 from ...net.address import join_address
-from .change_feed import ChangeDispatcher, LockObserver
+from .change_feed import ChangeDispatcher
 from .config import RedisConfig
 from .context import RequestContext
 from .database import RedisDatabase
@@ -37,7 +37,6 @@ class FrontendState:
         config: RedisConfig,
         context: RequestContext,
         sessions: Mapping[int, ServiceClient],
-        locks: LockObserver | None,
         nursery: trio.Nursery,
     ) -> None:
         self.context = context
@@ -57,7 +56,7 @@ class FrontendState:
         self.cursors = ScanCursors()
         self.rng = context.api.runtime.environment.random()
         self.pubsub = PubSubBroker(context, sessions, nursery)
-        self.changes = ChangeDispatcher(context, sessions, self.pubsub, locks, nursery)
+        self.changes = ChangeDispatcher(context, sessions, self.pubsub, nursery)
         self.databases = [
             self.changes.open_database(
                 config.databases.get(client_id) or (f"redis/{client_id}" if client_id else "redis")

@@ -97,6 +97,16 @@ def test_outage_is_a_death_only_after_the_profiles_time(
             net.await_states("hub", dict.fromkeys(dying, "dead"))
 
 
+@pytest.mark.rotating
+def test_default_lease_follows_the_profile_of_the_only_hub(net: Internet) -> None:
+    """Two `lan` sites need their `wan` hub for every majority, so `lock` and `sql keep` tolerate its outage."""
+    net.spawn("hub", "--network", "wan")
+    net.start("a", "b")
+    with net["a"].connect() as site:
+        assert site.acquire("job", wait=DEADLINE_S).ttl_s == 40
+        assert site.info()["outage_ms"] == 15_000
+
+
 def leases(net: Internet) -> list[dict[str, Any]]:
     with net["hub"].connect() as hub:
         return [json.loads(it.value) for it in hub.scan("", keyspace="locks")]

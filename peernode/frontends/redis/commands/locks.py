@@ -4,9 +4,9 @@
 holder gets a higher fencing token than all earlier holders. PEERNODE FENCE returns that token, and the protected
 resource must reject lower ones.
 
-The holder sees its lease expire by the cluster clock. Other clients wait slightly longer before they can acquire
-the lock, because clocks may be wrong: each node measures locally how long it has seen the lock unchanged (see
-api/data/lock.py).
+The holder sees its lease expire by the cluster clock at the latest. Other clients wait slightly longer before they
+can acquire the lock, because clocks may be wrong: each node measures locally how long it has seen the lock unchanged
+(see api/data/lock.py).
 """
 
 from __future__ import annotations
@@ -16,16 +16,13 @@ from functools import partial
 
 import msgspec
 
-from peernode.protocol.clock import timestamp_ms
-from peernode.protocol.commit.lock_record import LockValue, decode_lock
+from peernode.protocol.commit.lock_record import LockValue
 from peernode.protocol.commit.request_types import VersionedValue
-from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 
 from ....api.data import lock
 from ....limits import LOCK_TTL_MS_MAX, LOCK_TTL_MS_MIN
 from ..access.needs import lock_name
-from ..context import RequestContext
 from ..database import to_command_error
 from ..globs import compile_glob
 from ..interfaces import DeferredReply
@@ -208,7 +205,7 @@ class LockCommand:
         other_fences = [claim.lease.fence for claim in lock.superseded_claims(self.api, self.name)]
         if not lease.holder or lease.fence <= max(other_fences, default=0):
             return 0
-        return timestamp_ms(stored.timestamp) + lease.ttl_ms - self.api.node.time_ms(self.api.now())
+        return lock.holder_left_ms(self.api, self.name, stored.timestamp, lease)
 
 
 # Command handlers
@@ -288,8 +285,7 @@ LOCK_HANDLERS: dict[str, Callable[[RedisSession, bytes, list[bytes]], DeferredRe
 class LockRouter:
     """Routes commands on keys that match `--redis-locks` to the lock handlers."""
 
-    def __init__(self, context: RequestContext, patterns: tuple[str, ...]) -> None:
-        self._context = context
+    def __init__(self, patterns: tuple[str, ...]) -> None:
         self._matchers = [compile_glob(pattern.encode()).fullmatch for pattern in patterns]
 
     def run(self, session: RedisSession, command: Command, arguments: list[bytes]) -> DeferredReply | None:
@@ -307,16 +303,6 @@ class LockRouter:
 
     def has_lock(self, keys: list[bytes]) -> bool:
         return any(matches(key) for key in keys for matches in self._matchers)
-
-    def on_change(self, entry: Entry) -> None:
-        """If `entry` changes a lock, start the local timer after which another client may take the lock over."""
-        keyspace = self._context.api.store.queries.resolve_locally(lock.KEYSPACE)
-        if isinstance(keyspace, RequestError) or entry.keyspace != keyspace.id:
-            return
-        if (lease := decode_lock(entry.value)) is not None:
-            lock.time_left_s(
-                self._context.api, entry.key, lock.LockClaim(lock.CURRENT_KEYSPACE, entry.hlc, lease)
-            )
 
 
 COMMANDS = (
