@@ -222,11 +222,11 @@ class StoreComponents(ABC):
             replica, self.keyspaces, self.clock, reader, cache, gate, self.counter_reset
         )
         self.renderer = PackedRenderer(replica, store)
-        replica.horizons.collection_rules = FloorGuard(replica, reader, writer, gate)
         self.majority = MajorityWatermark(
             replica, self.sync_receiver, self.cluster, time, self.config.tombstone_age_s, gate
         )
         sweeper = CollectionSweeper(replica, store, reader, writer, time, self.majority, self.value_purger)
+        replica.horizons.collection_rules = FloorGuard(replica, reader, writer, gate, sweeper)
         self.repair = RepairQueue(replica, store, reader, gate, sweeper, time, self.readiness)
         self.collections = CollectionQueries(replica, store, reader, cache, gate, writer, self.repair)
         self.superseded_headers = SupersededHeaders(replica, reader, writer, gate, self.readiness)

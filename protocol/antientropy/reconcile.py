@@ -200,6 +200,8 @@ class Reconciler(Component, MergeObserver):
         if not state.unlisted:
             self._find_unlisted(state)
         for _ in range(min(len(state.unlisted), GC_ROWS_MAX)):
+            if state.postponed is None and not self._sweep_hidden_rows(turn, *state.unlisted[0]):
+                break
             self._remove_entry(turn, state, *state.unlisted.popleft())
         if state.postponed and not (state.origins or state.unlisted):
             state.unlisted, state.postponed = state.postponed, None
@@ -229,9 +231,22 @@ class Reconciler(Component, MergeObserver):
                 state.origins.pop()
             budget -= len(seqs) + ORIGIN_COST_SEQS
 
+    def _entries_at(self, origin: Origin, seq: int) -> list[Entry]:
+        return list(takewhile(lambda it: it.seq == seq, self._store.by_origin(origin, seq - 1, [])))
+
+    def _sweep_hidden_rows(self, turn: Turn, origin: Origin, seq: int) -> bool:
+        """Return whether a postponed entry hides no deleted row any more. If it does, delete some of them."""
+        rules = self._replica.horizons.collection_rules
+        for entry in self._entries_at(origin, seq):
+            if rules is not None and not rules.sweep(turn, entry, 0):
+                if self._write_gate.try_open(turn):
+                    rules.sweep(turn, entry, GC_ROWS_MAX)
+                return False
+        return True
+
     def _remove_entry(self, turn: Turn, state: Reconciliation, origin: Origin, seq: int) -> None:
         replica, swept_ms = self._replica, self._replica.digests.swept_ms
-        for entry in list(takewhile(lambda it: it.seq == seq, self._store.by_origin(origin, seq - 1, []))):
+        for entry in self._entries_at(origin, seq):
             if entry.keyspace not in replica.horizons.gc_keyspaces or replica.is_staged(
                 (entry.keyspace, entry.key)
             ):

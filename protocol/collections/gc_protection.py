@@ -7,6 +7,8 @@ for *pre-horizon* entries, which are incoming entries that a purged tombstone ma
 (antientropy/pre_horizon.py):
 
 - A key's tombstone is purged only when no row with a value is left under the key.
+- Before a manifest removes a key's entry, the rows below its floor are deleted. The manifest's sender may have
+  received such a row only after it had purged the delete.
 - A header is never treated as pre-horizon. It refreshes an old floor, so it looks like the TTL refresh of a deleted
   value, but lifting it above the horizon or deleting it would move that floor. The rows decide whether the
   collection exists, and they are evaluated one by one.
@@ -49,6 +51,7 @@ from .layout import (
 )
 from .packed import MalformedValue, packed_kind
 from .reader import CollectionReader
+from .sweeper import CollectionSweeper
 from .writer import CollectionWriter
 
 TTL_EVIDENCE_ROWS_MAX = 100
@@ -65,14 +68,26 @@ class FloorGuard:
     """
 
     def __init__(
-        self, replica: Replica, reader: CollectionReader, writer: CollectionWriter, gate: FormatGate
+        self,
+        replica: Replica,
+        reader: CollectionReader,
+        writer: CollectionWriter,
+        gate: FormatGate,
+        sweeper: CollectionSweeper,
     ) -> None:
+        self._sweeper = sweeper
         self._replica, self._reader, self._writer, self._gate = replica, reader, writer, gate
 
     def hides_rows(self, entry: Entry) -> bool:
         if entry.keyspace == MEMBERS_KEYSPACE:
             return entry.value is not None and row_kind(entry.key) is None
         return self._gate.has_rows and self._reader.has_rows((entry.keyspace, entry.key))
+
+    def sweep(self, turn: Turn, entry: Entry, rows_max: int) -> bool:
+        with suppress(*ROW_ERRORS):
+            is_row = entry.keyspace == MEMBERS_KEYSPACE
+            return is_row or self._sweeper.sweep(turn, (entry.keyspace, entry.key), rows_max)
+        return True
 
     def is_exempt(self, entry: Entry) -> bool:
         if entry.keyspace in INTERNAL_KEYSPACES or entry.is_counter or not self._gate.has_rows:

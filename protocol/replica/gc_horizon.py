@@ -82,6 +82,10 @@ class CollectionGcRules(Protocol):
         """Return whether dropping this stored entry could revive deleted or expired collection rows."""
         ...
 
+    def sweep(self, turn: Turn, entry: Entry, rows_max: int) -> bool:
+        """Delete up to `rows_max` of the rows that this stored entry has deleted. Return whether none remain."""
+        ...
+
     def is_exempt(self, entry: Entry) -> bool:
         """Return whether an incoming entry is merged unchanged even if it predates the GC horizon."""
         ...

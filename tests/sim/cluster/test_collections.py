@@ -266,6 +266,12 @@ def key_is_dropped_before_its_rows(patch):
     patch.setattr(FloorGuard, "hides_rows", noop)
 
 
+@caught_by(schedules.deleted_before_it_is_uploaded, r"M\d")
+def manifest_uncovers_deleted_rows(patch):
+    """A manifest removes a key's tombstone although it hides rows that the manifest lists."""
+    patch.setattr(FloorGuard, "sweep", lambda *_: True)
+
+
 @caught_by(schedules.returned_after_a_delete, "M8")
 def lifted_row_counts_as_new(patch):
     """A row that is lifted above the GC horizon counts as written at its new rank."""

@@ -407,6 +407,27 @@ def reconciled_before_the_sweep() -> None:
     script.end_with("")
 
 
+def deleted_before_it_is_uploaded() -> None:
+    """Only the delete of a set has left its node. The members arrive after the others have purged that delete."""
+    script = CollectionScript()
+    a, c = script.a, script.c
+    script.write_everywhere()
+    script.isolate(c)
+    script.add(c, "xy")
+    c.node.components.repair._visit_due = lambda *_: False
+    script.clear(c)
+    script.crash(c)
+    for host in (a, script.b):
+        script.gossip(host, c.disk.get(KEYSPACE, KEY))
+    script.raise_horizons(a)
+    script.until(lambda: not any(it.disk.get(KEYSPACE, KEY) for it in (a, script.b)), 40, "the delete stays")
+    script.boot(c)
+    c.node.components.repair._visit_due = lambda *_: False  # the routine scan reaches the key late
+    script.heal()
+    del c.node.components.repair._visit_due
+    script.end_with("")
+
+
 def string_returns_first() -> None:
     """Isolated nodes write a string and, later, a set under one key. The set must win.
 
