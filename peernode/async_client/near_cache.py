@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 import anyio
 
 from ..client.answers import Item
@@ -19,6 +17,7 @@ from ..client.near_cache import (
     item_from_response,
     tracked_get,
 )
+from ..system.boot_clock import boot_time_s
 from .connection import AsyncChannel
 
 
@@ -31,9 +30,9 @@ async def get_cached(channel: AsyncChannel, near: NearCache, key: Bytes, keyspac
     channel.check_usable()
     if channel.is_foreign_thread:
         return await get_uncached(channel, key, keyspace)
-    if (now_s := time.monotonic()) >= near.next_poll_s:
+    if (now_s := boot_time_s()) >= near.next_poll_s:
         await poll_invalidations(channel, near, now_s)
-        now_s = time.monotonic()
+        now_s = boot_time_s()
     named_key = cache_key(key, keyspace)
     if named_key is None:
         return await get_uncached(channel, key, keyspace)
@@ -46,7 +45,7 @@ async def get_cached(channel: AsyncChannel, near: NearCache, key: Bytes, keyspac
         try:
             with anyio.move_on_after(STALE_FALLBACK_S):
                 return await fetch(channel, near, named_key)
-            near.backoff_until_s = time.monotonic() + channel.timeout_s
+            near.backoff_until_s = boot_time_s() + channel.timeout_s
         except Closed:
             raise
         except (NoDaemon, TimedOut):

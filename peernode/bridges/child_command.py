@@ -25,7 +25,7 @@ from typing import Any
 import click
 
 from ..client import PeernodeError
-from ..system.boot_clock import boot_time_s
+from ..system.boot_clock import boot_time_s, wait_steps
 
 GRACE_S = 5.0
 """How long a command may take to exit after SIGTERM before it is killed."""
@@ -71,11 +71,11 @@ class ProcessTree:
         `sleep` is called to wait between checks. A signal handler may call this method.
         """
         is_overdue = False
-        until_s = time.monotonic() + grace_s
+        until_s = boot_time_s() + grace_s
         signalled: set[int] = set()
         forbidden: set[int] = set()
         while pids := running_pids(self.tag, self.pid) - forbidden:
-            is_overdue = time.monotonic() >= until_s
+            is_overdue = boot_time_s() >= until_s
             for pid in pids if is_overdue else pids - signalled:
                 try:
                     os.kill(pid, signal.SIGKILL if is_overdue else signal.SIGTERM)
@@ -221,8 +221,8 @@ def run_watchdog(channel: socket.socket, process_tree: ProcessTree) -> None:
         os.dup2(devnull, fd)
     until_s = math.inf
     while True:
-        left_s = until_s - LEASE_GRACE_S - boot_time_s()
-        if select.select([channel], [], [], None if left_s == math.inf else max(0, left_s))[0]:
+        steps = [None] if until_s == math.inf else wait_steps(until_s - LEASE_GRACE_S)
+        if any(select.select([channel], [], [], step_s)[0] for step_s in steps):
             if not (message := channel.recv(WATCHDOG_MESSAGE.size, socket.MSG_WAITALL)):
                 process_tree.terminate(0)
                 return

@@ -16,7 +16,7 @@ from pathlib import Path
 from ..system.boot_clock import boot_time_s
 from .calls import requests
 from .errors import Conflict, PeernodeError
-from .lock_timing import Lease, expire_lease, extend_lease, next_renewal_s
+from .lock_timing import Lease, expire_lease, extend_lease, lease_wait_steps, next_renewal_s
 from .transport.channel import Channel
 from .transport.login import Password
 
@@ -36,6 +36,8 @@ def auto_renew(path: Path, timeout_s: float, lease: Lease, password: Password = 
     finally:
         if not lease.is_copy:
             with renew_lock:
+                if lease.left_s <= 0:  # the thread may not have run since a pause or a suspend
+                    lost.append(expire_lease(lease, None))
                 release_if_held(path, password, timeout_s, lease)
     lease.check()
     if lost:
@@ -54,11 +56,14 @@ def renew_loop(
     """Renew `lease` until `in_block` is released. If the lease is lost, append the error to `lost`."""
     if (delay_s := next_renewal_s(lease, None)) is None:
         lost.append(expire_lease(lease, None))
-    while delay_s is not None and not in_block.acquire(timeout=delay_s):
+    while delay_s is not None and not any(
+        in_block.acquire(timeout=it) for it in lease_wait_steps(lease, delay_s)
+    ):
         with renew_lock:
             if not in_block.locked():
                 return
-            failure = renew_once(path, password, min(timeout_s, max(0.0, lease.left_s)), lease)
+            left_s = lease.left_s
+            failure = renew_once(path, password, min(timeout_s, left_s), lease) if left_s > 0 else None
             if (delay_s := next_renewal_s(lease, failure)) is None:
                 lost.append(expire_lease(lease, failure))
 

@@ -1,8 +1,9 @@
 """Client-side lock timing: when a lease expires, when to renew it, and when to retry acquiring a lock."""
 
 import time
+from collections.abc import Iterator
 
-from ..system.boot_clock import boot_time_s
+from ..system.boot_clock import boot_time_s, wait_steps
 from .errors import Conflict, PeernodeError, wrong_process_error
 from .transport.fork_safety import this_process
 
@@ -52,6 +53,11 @@ class Lease:
     def renewal_s(self) -> float:
         """Seconds to wait before the next renewal."""
         return max(0.0, self.left_s) / RENEWALS_PER_TTL
+
+
+def lease_wait_steps(lease: Lease, delay_s: float) -> Iterator[float]:
+    """Yield the timeouts of short waits that last `delay_s` in all, but end with `lease`, also after a suspend."""
+    return wait_steps(min(boot_time_s() + delay_s, lease.until_s))
 
 
 def next_renewal_s(lease: Lease, failure: PeernodeError | None) -> float | None:

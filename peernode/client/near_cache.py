@@ -7,10 +7,10 @@ request was sent. After `STALENESS_MAX_S` without validation, reads go to the da
 This module does no I/O.
 """
 
-import time
 from collections import OrderedDict
 from typing import Any
 
+from ..system.boot_clock import boot_time_s
 from .answers import Item, NearStats
 from .calls.requests import Bytes, NamedKey, RpcRequest, as_item, to_bytes
 from .errors import NotFound, PeernodeError
@@ -86,7 +86,7 @@ class NearCacheEntry:
         self.item, self.generation, self.size = item, generation, size
         left_ms = item.expires_in_ms if item is not None else None
         self.expires_s = read_s + left_ms / 1000 - EXPIRY_MARGIN_S if left_ms else float("inf")
-        """The monotonic time at which the entry expires.
+        """The `boot_time_s` at which the entry expires.
 
         Ephemeral keys (`expires_in_ms` 0) have no deadline, because the daemon invalidates them when their node
         dies.
@@ -113,7 +113,7 @@ class NearCache:
             )
         self.bytes_max, self.serves_stale = bytes_max, serves_stale
         self.next_poll_s = 0.0
-        """The monotonic time at which to poll the socket for invalidations again."""
+        """The `boot_time_s` at which to poll the socket for invalidations again."""
         self.backoff_until_s = 0.0
         """After a timeout, stale values are served without contacting the daemon until this time.
 
@@ -126,7 +126,7 @@ class NearCache:
         self._bytes = 0
         self._generation = 0
         self._validated_s = 0.0
-        """All entries read on the current connection were up to date at this monotonic time or later."""
+        """All entries read on the current connection were up to date at this `boot_time_s` or later."""
         self._last_ping_s = 0.0
         """When the last ping was sent to revalidate the cache."""
         self._in_flight: dict[int, tuple[NamedKey | None, float]] = {}
@@ -184,7 +184,7 @@ class NearCache:
     def on_request(self, msgid: int, params: dict[str, Any]) -> None:
         """Record a request that is about to be sent, so that its response can validate and fill the cache."""
         named_key = (params.get("keyspace", DEFAULT_KEYSPACE), params["key"]) if "track" in params else None
-        self._in_flight[msgid] = named_key, time.monotonic()
+        self._in_flight[msgid] = named_key, boot_time_s()
 
     def on_response(self, msgid: int, error: Any, result: Any) -> None:
         """Revalidate the cache on any response, and cache the result of a tracked read."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from threading import RLock
@@ -20,6 +19,7 @@ from ..client.transport.fork_safety import (
     this_process,
 )
 from ..resilience.health_probes import Health, health_of
+from ..system.boot_clock import boot_time_s
 
 HEALTHY_S, DEGRADED_S, TIMEOUT_S = 0.1, 0.5, 3.0
 PROBE_INTERVAL_S = 1.0
@@ -56,7 +56,7 @@ class NodeMonitor:
             self._last_health, self.is_behind, self.is_unreachable = "unknown", False, False
             self._background.ensure_started()
         process, sent_s = self._pending_probe or (None, 0.0)
-        is_overdue = time.monotonic() - sent_s > DEGRADED_S and process == this_process()
+        is_overdue = boot_time_s() - sent_s > DEGRADED_S and process == this_process()
         return "down" if is_overdue else self._last_health
 
     def stop(self) -> None:
@@ -65,11 +65,11 @@ class NodeMonitor:
     def _probe_loop(self, sleep: InterruptibleSleep) -> None:
         channel: Channel | None = None
         while True:
-            self._pending_probe = _, started_s = this_process(), time.monotonic()
+            self._pending_probe = _, started_s = this_process(), boot_time_s()
             try:
                 channel = channel or self._connect(TIMEOUT_S)
                 methods = channel.call(requests.info())["methods"]
-                self._last_health = health_of(time.monotonic() - started_s, HEALTHY_S, DEGRADED_S)
+                self._last_health = health_of(boot_time_s() - started_s, HEALTHY_S, DEGRADED_S)
                 self._pending_probe, self.is_unreachable = None, False
                 self.is_behind = "kv.token" in methods and self._is_behind_session(channel)
             except PeernodeError as failure:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import http.client
 import io
 import socket
-import time
 from base64 import b64encode
 from contextlib import closing
 from string import punctuation
@@ -14,6 +13,7 @@ from typing import TYPE_CHECKING, Literal, Self
 from urllib.parse import quote, unquote_to_bytes, urlsplit
 
 from ..client.transport.fork_safety import BackgroundThread, InterruptibleSleep, PerProcess
+from ..system.boot_clock import boot_time_s
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
@@ -83,7 +83,7 @@ class HealthCheck:
     @property
     def state(self) -> Health:
         """The result of the last probe, or `down` while a probe has been running for longer than `timeout_s`."""
-        now_s, (health, checked_s) = time.monotonic(), self._last_result
+        now_s, (health, checked_s) = boot_time_s(), self._last_result
         if any(now_s - started_s > self.timeout_s for started_s in [*self._probes_started_s().values()]):
             return "down"
         if self._blocks:
@@ -98,13 +98,13 @@ class HealthCheck:
 
         With asyncio or trio, call this in a thread, or use the context manager instead.
         """
-        probe_id, started_s = object(), time.monotonic()
+        probe_id, started_s = object(), boot_time_s()
         try:
             self._probes_started_s()[probe_id] = started_s
             self.failure = failure = self._probe(started_s + self.timeout_s)
-            self.took_s = took_s = None if failure else time.monotonic() - started_s
+            self.took_s = took_s = None if failure else boot_time_s() - started_s
             health = health_of(took_s, *self._thresholds_s)
-            self._last_result = health, time.monotonic()
+            self._last_result = health, boot_time_s()
         finally:
             self._probes_started_s().pop(probe_id, None)
         return health
@@ -167,7 +167,7 @@ class DeadlineReader(io.RawIOBase):
         return True
 
     def readinto(self, buffer: WriteableBuffer) -> int:
-        if (remaining_s := self._deadline_s - time.monotonic()) <= 0:
+        if (remaining_s := self._deadline_s - boot_time_s()) <= 0:
             raise TimeoutError
         self._sock.settimeout(remaining_s)
         return self._sock.recv_into(buffer)

@@ -27,6 +27,7 @@ from ...limits import (
     LEASE_PER_OUTAGE,
     LOCK_TTL_MS_MAX,
 )
+from ...system.boot_clock import boot_time_s
 from ...text.progress import ProgressBar
 from ..child_command import (
     LEASE_GRACE_S,
@@ -150,7 +151,7 @@ class SqliteFailover:
         self._has_default_ttl = ttl_s is None
         self._lock = f"sql/{bridge.keyspace}"
         self._name = local.file.path.name
-        self._began_s = time.monotonic()
+        self._began_s = boot_time_s()
         self._lock_attempt_s = -math.inf
         self._stop_timeout_s = stop_timeout_s
         self._held: tuple[str | None, float] = None, -math.inf
@@ -250,7 +251,7 @@ class SqliteFailover:
                     self._file.set_read_only()
                 self._local.audit()
                 self._publish_status("copy")
-                is_due = may_write and time.monotonic() > self._lock_attempt_s + LOCK_RETRY_S
+                is_due = may_write and boot_time_s() > self._lock_attempt_s + LOCK_RETRY_S
                 if is_due and (lease := self._acquire()) is not None:
                     return lease
                 if head is not None:
@@ -287,7 +288,7 @@ class SqliteFailover:
         stay writable.
         """
         if self._local.is_source:
-            return self._has_lost_lease or time.monotonic() > self._began_s + 2 * self._ttl_s
+            return self._has_lost_lease or boot_time_s() > self._began_s + 2 * self._ttl_s
         return self._file.checksums.total == head.total
 
     def _standby_message(self, head: FileHead) -> str:
@@ -305,12 +306,12 @@ class SqliteFailover:
 
         Each attempt asks the voters, whereas this node's replica shows a change without any traffic.
         """
-        self._lock_attempt_s = time.monotonic()
+        self._lock_attempt_s = boot_time_s()
         version = None
         with suppress(PeernodeError):  # the attempt reports the cause
             item = self._node.get(self._lock, keyspace=LOCKS_KEYSPACE)
             version = item.version if item else None
-        if version is not None and version == self._held[0] and time.monotonic() < self._held[1]:
+        if version is not None and version == self._held[0] and boot_time_s() < self._held[1]:
             return None
         try:
             return self._node.acquire(self._lock, ttl=self._ttl_s)

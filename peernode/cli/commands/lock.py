@@ -5,13 +5,22 @@ from __future__ import annotations
 import math
 import subprocess
 import time
+from contextlib import suppress
 
 import click
 
-from ...bridges.child_command import GRACE_S, ProcessTree, SignalForwarder, shell_exit_code, watchdog_for
+from ...bridges.child_command import (
+    GRACE_S,
+    LEASE_GRACE_S,
+    ProcessTree,
+    SignalForwarder,
+    shell_exit_code,
+    watchdog_for,
+)
 from ...client import Client, Conflict, Lease, NoDaemon, NotAllowed, PeernodeError
-from ...client.lock_timing import acquire_retry_delay_s
+from ...client.lock_timing import acquire_retry_delay_s, lease_wait_steps
 from ...system import daemon_registry
+from ...system.boot_clock import SuspendDetector
 from ..global_options import Context, Duration, client_command
 from ..log_timestamps import with_timestamps
 from .register import register
@@ -47,8 +56,9 @@ def lock(context: Context, name: str, command: tuple[str, ...], ttl: int | None,
     because a paused holder does not know that its lease has expired.
 
     If the lock is lost, CMD and its descendants receive SIGTERM, then SIGKILL 5 s later, and the exit code is 6. If
-    `peernode lock` is terminated, even by kill -9, they are stopped before the lock becomes free. If CMD exits by
-    itself, any processes that it leaves behind keep running without the lock.
+    it was lost while the machine was suspended, they are stopped within a second of waking. If `peernode lock` is
+    terminated, even by kill -9, they are stopped before the lock becomes free. If CMD exits by itself, any processes
+    that it leaves behind keep running without the lock.
 
     \b
     peernode lock nightly-backup -- ./backup.sh
@@ -101,26 +111,31 @@ def run_with_lease(node: Client, lease: Lease, command: list[str], timeout_s: fl
     the user may no longer renew it, the command is stopped and `NotAllowed` is raised.
     """
     variables = {FENCE_VARIABLE: lease.fence, NAME_VARIABLE: lease.name}
-    tree = ProcessTree()
+    tree, suspends = ProcessTree(), SuspendDetector()
     with SignalForwarder() as signals, watchdog_for(tree) as guard:
         child = tree.start(command, variables)
         guard.set_deadline()
         signals.forward_to(child)
-        while True:
-            try:
-                code = child.wait(lease.renewal_s)
-                break
-            except subprocess.TimeoutExpired:
-                is_held, refusal = renew(node, lease, child, timeout_s)
-                if not is_held:
-                    tree.terminate(GRACE_S)
-                    if refusal is not None:
-                        raise refusal from None
-                    return None
+        while (code := wait_for_exit(child, lease)) is None:
+            is_held, refusal = renew(node, lease, child, timeout_s)
+            has_slept = suspends.take_slept_s() > 0
+            if not is_held:
+                tree.terminate(LEASE_GRACE_S if has_slept else GRACE_S)  # the next holder may be running
+                if refusal is not None:
+                    raise refusal
+                return None
         tree.pid = None  # the pid may have been reused
         if signals.received:
             tree.terminate(min(GRACE_S, lease.left_s / 2))
         return shell_exit_code(code)
+
+
+def wait_for_exit(child: subprocess.Popen[bytes], lease: Lease) -> int | None:
+    """Return the exit code of `child`, or None if it is still running when `lease` is due for renewal."""
+    for step_s in lease_wait_steps(lease, lease.renewal_s):
+        with suppress(subprocess.TimeoutExpired):
+            return child.wait(step_s)
+    return None
 
 
 def renew(

@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
+from ...system.boot_clock import boot_time_s
 from ..calls.requests import TIMEOUT_S, RpcRequest, T
 from ..errors import (
     Closed,
@@ -209,10 +210,10 @@ class Channel:
         return self._connection.is_lost
 
     def _connect(self, last_msgid: int) -> DaemonConnection:
-        deadline_s, login = time.monotonic() + self.timeout_s, login_params(self._password)
+        deadline_s, login = boot_time_s() + self.timeout_s, login_params(self._password)
         while (sock := try_connect(self.path)) is None:
             self.check_usable()
-            if time.monotonic() >= deadline_s:
+            if boot_time_s() >= deadline_s:
                 raise accept_timeout_error(self.path, self.timeout_s)
             self._report_connecting(deadline_s)
             time.sleep(CONNECT_RETRY_S)
@@ -229,7 +230,7 @@ class Channel:
                 lambda: msgid in connection.rpc.responses, time.monotonic() + CONNECT_RETRY_S
             ):
                 self.check_usable()  # `close` cannot interrupt this connection yet
-                if time.monotonic() >= deadline_s:
+                if boot_time_s() >= deadline_s:
                     raise login_timeout_error(self.path, self.timeout_s)
                 self._report_connecting(deadline_s)
             check_login(connection.rpc.pop_response(msgid))
@@ -238,7 +239,7 @@ class Channel:
             raise
 
     def _report_connecting(self, deadline_s: float) -> None:
-        if (remaining_s := deadline_s - time.monotonic()) > OBSERVER_S_MAX:
+        if (remaining_s := deadline_s - boot_time_s()) > OBSERVER_S_MAX:
             report_wait(self.path, LOGIN_METHOD, self.timeout_s - remaining_s)
 
     def _queue(self, method: str, params: dict[str, Any]) -> int:

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ...system import daemon_registry
+from ...system.boot_clock import WAKE_CHECK_S, boot_time_s, wait_steps
 from ...system.large_buffers import prepare_for_chunks
 from ...system.socket_group import is_trusted
 from ..answers import Notice
@@ -198,12 +199,12 @@ class DaemonConnection:
             raise
 
     def wait_response(self, msgid: int, timeout_s: float) -> bool:
-        """Like `wait`, for the response to request `msgid`.
+        """Like `wait`, for the response to request `msgid`. The timeout includes a suspend of the machine.
 
         Usually no other thread is waiting, the request takes one write, and the response takes one read. That case
         is tried first, with less bookkeeping.
         """
-        rpc, waiter, deadline_s = self.rpc, object(), time.monotonic() + timeout_s
+        rpc, waiter, deadline_s = self.rpc, object(), boot_time_s() + timeout_s
         try:
             with self._lock:
                 if msgid in rpc.responses:
@@ -212,7 +213,7 @@ class DaemonConnection:
                 if is_alone := not (self._polling or rpc.unsent or self._failure or msgid in rpc.responses):
                     self._polling[waiter] = threading.get_ident()
             if is_alone:
-                self._response_poller.poll(max(0.0, min(timeout_s, POLL_S_MAX)) * 1000)
+                self._response_poller.poll(max(0.0, min(timeout_s, WAKE_CHECK_S)) * 1000)
                 with self._lock:
                     if self._failure is None:
                         self._read()
@@ -221,7 +222,10 @@ class DaemonConnection:
             with self._lock:
                 self._remove_waiter(waiter)
             raise
-        return msgid in rpc.responses or self.wait(lambda: msgid in rpc.responses, deadline_s)
+        return msgid in rpc.responses or any(
+            self.wait(lambda: msgid in rpc.responses, time.monotonic() + step_s)
+            for step_s in wait_steps(deadline_s)
+        )
 
     def poll(self) -> None:
         """Process any data that has already arrived on the socket."""

@@ -9,6 +9,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+from ...system.boot_clock import boot_time_s
 from ..answers import Item, NearStats
 from ..calls.requests import Bytes, NamedKey, get
 from ..errors import Closed, NoDaemon, NotFound, TimedOut, disconnected_error
@@ -79,10 +80,10 @@ class NearChannel(Channel):
         super().__init__(path, timeout_s=timeout_s, password=password)
 
     def get(self, key: Bytes, keyspace: str | None) -> Item | None:
-        near, now_s = self.near, time.monotonic()
+        near, now_s = self.near, boot_time_s()
         if now_s >= near.next_poll_s:
             self._poll_invalidations(now_s)
-            now_s = time.monotonic()
+            now_s = boot_time_s()
         named_key = cache_key(key, keyspace)
         if named_key is None:
             return self._get_uncached(key, keyspace)
@@ -161,5 +162,5 @@ class NearChannel(Channel):
         failure = TimedOut(f"no answer from {self.path} within {timeout_s:g} s", retryable=True)
         if self.near.backoff_until_s:
             connection.close_with(disconnected_error(self.path))
-        self.near.backoff_until_s = time.monotonic() + self.timeout_s
+        self.near.backoff_until_s = boot_time_s() + self.timeout_s
         raise failure

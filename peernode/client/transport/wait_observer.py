@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Protocol
+
+from ...system.boot_clock import boot_time_s
 
 REPORT_INTERVAL_S = 0.25
 OBSERVER_S_MAX = 1.0
@@ -35,13 +36,13 @@ def wait_observed(
     observer: WaitObserver, path: Path, method: str, wait: Callable[[float], bool], timeout_s: float
 ) -> bool:
     """Call `wait` with short timeouts until it returns True. Return False if `timeout_s` passes first."""
-    started_s, remaining_s = time.monotonic(), timeout_s
+    started_s, remaining_s = boot_time_s(), timeout_s
     try:
         while remaining_s > REPORT_INTERVAL_S + OBSERVER_S_MAX:
             if wait(REPORT_INTERVAL_S):
                 return True
-            observer.on_waiting(path, method, time.monotonic() - started_s)
-            remaining_s = started_s + timeout_s - time.monotonic()
+            observer.on_waiting(path, method, boot_time_s() - started_s)
+            remaining_s = started_s + timeout_s - boot_time_s()
         return wait(max(0.0, remaining_s))
     except KeyboardInterrupt:
         observer.on_interrupted(method)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 import msgpack
@@ -10,6 +9,7 @@ import pytest
 
 from peernode.client.near_cache import NearCache, cache_key, tracked_get
 from peernode.client.transport.rpc import RpcClientState
+from peernode.system.boot_clock import boot_time_s
 
 from ...e2e.harness.daemons import Daemons
 from ...e2e.harness.patched_daemon import patched
@@ -79,7 +79,7 @@ def test_response_is_cached_unless_an_invalidation_follows(is_late: bool) -> Non
     wanted = tracked_get(FULL_KEY)
     messages = [[1, calls.queue(wanted.method, wanted.params), None, GET_RESULT], STALE]
     calls.feed(b"".join(msgpack.packb(it) for it in (messages[::-1] if is_late else messages)))
-    assert (near.find(FULL_KEY, time.monotonic()) is not None) == is_late
+    assert (near.find(FULL_KEY, boot_time_s()) is not None) == is_late
 
 
 def test_reconnect_marks_cached_values_stale() -> None:
@@ -87,10 +87,10 @@ def test_reconnect_marks_cached_values_stale() -> None:
     near = NearCache(1 << 20, serves_stale=True)
     calls, wanted = RpcClientState(near=near), tracked_get(FULL_KEY)
     calls.feed(msgpack.packb([1, calls.queue(wanted.method, wanted.params), None, GET_RESULT]))
-    assert near.find(FULL_KEY, time.monotonic()) is not None
+    assert near.find(FULL_KEY, boot_time_s()) is not None
     RpcClientState(near=near)
-    assert near.find(FULL_KEY, time.monotonic()) is None
-    assert near.find_stale(FULL_KEY, time.monotonic()) is not None
+    assert near.find(FULL_KEY, boot_time_s()) is None
+    assert near.find_stale(FULL_KEY, boot_time_s()) is not None
 
 
 def test_uncacheable_key_has_no_cache_key() -> None:
