@@ -50,6 +50,12 @@ class Tick(Input, frozen=True, gc=False):
     """The timer for `Node.deadline_s` has fired."""
 
 
+class Woke(Input, frozen=True):
+    """The machine was suspended for `slept_s`, which monotonic time includes."""
+
+    slept_s: float
+
+
 class LinkUp(Input, frozen=True):
     """A handshake is complete. `dialled` is the address that this node dialed, or None for an inbound link."""
 

@@ -36,9 +36,12 @@ PING_S, PING_MAX_S = 1.0, 30.0
 """The range of the interval between pings to a neighbor. Within it, four pings fit into a tolerated outage."""
 
 
-def ping_interval_s(dead_after_s: float) -> float:
-    """Return the interval between signs of life on a link whose slower end tolerates an outage of this length."""
-    return min(max(PING_S, dead_after_s // 4), PING_MAX_S)
+def ping_interval_s(dead_after_s: float, silence_s: int = 0) -> float:
+    """Return the interval between signs of life on a link whose slower end tolerates an outage of this length.
+
+    At least three fit into `silence_s`, the shortest silence timeout of the sender's ephemeral keys, unless it is 0.
+    """
+    return max(PING_S, min(dead_after_s // 4, silence_s // 3 if silence_s else inf, PING_MAX_S))
 
 
 def redial_pause_s(silent_s: float, tolerated_s: float, *, is_rejected: bool) -> float:

@@ -18,6 +18,7 @@ from .core.durability_queue import DurabilityQueue
 from .core.effects import Effect, Halt, Reply
 from .core.turn import AfterCommit, Outgoing, Turn
 from .core.write_batching import WriteBatcher
+from .errors import CloseReason
 from .inputs import (
     Barrier,
     Durable,
@@ -29,6 +30,7 @@ from .inputs import (
     Start,
     Tick,
     WaitUntilDurable,
+    Woke,
 )
 from .kv.write_validation import storage_full
 from .links.links import LinkManager
@@ -69,6 +71,7 @@ class Node:
         self._handlers: dict[type, InputHandler] = {
             Start: self._start,
             Tick: self._tick,
+            Woke: self._on_wake,
             LinkUp: self._links.on_link_up,
             LinkDown: self._links.on_link_down,
             Received: self._links.on_received,
@@ -172,6 +175,18 @@ class Node:
             not self.components.membership.dialer.has_seeds and self.components.membership.table.is_alone()
         )
         self.components.write_gate.start(turn, alone=is_alone and not self.components.first_sync.is_pending)
+        self._tick(turn, Tick())
+
+    def _on_wake(self, turn: Turn, woke: Woke) -> None:
+        """Start over with new links. Peers may have closed the old ones unnoticed, and their unread data is old."""
+        turn.log("node.woke", slept_ms=str(round(woke.slept_s * 1000)))
+        for link in list(self.components.links):
+            turn.close_link(link, CloseReason.TIMEOUT, "the machine was suspended")
+        while turn.closed_links:
+            self._links.remove(turn, *turn.closed_links.popitem())
+        self.components.membership.on_wake(turn, woke.slept_s)
+        self.components.completeness.on_wake(turn)
+        self.components.sharding.supervisor.on_wake(turn)
         self._tick(turn, Tick())
 
     def _tick(self, turn: Turn, _: Tick) -> None:

@@ -58,7 +58,7 @@ from .membership.admission.invitations import Invitations
 from .membership.admission.revocation import REVOCATION_RECORD, Revocations
 from .membership.cluster_view import ClusterView
 from .membership.membership import MEMBER_RECORD, Membership
-from .membership.node_ephemeral_keys import EphemeralOwners
+from .membership.node_ephemeral_keys import EphemeralOwners, SilencePublisher
 from .membership.record import HeartbeatPayload
 from .membership.relays import messages as relay_messages
 from .membership.relays.clocks import SharedClocks
@@ -142,7 +142,7 @@ class Components(StoreComponents):
             keyspaces=Keyspaces(partial(holds_keys, store)),
             time=ClusterTime(now, timestamp_ms(stored_hlc(store))),
             cluster=ClusterView(self.membership, *me),
-            ephemeral_owners=EphemeralOwners(me, self.membership.table, store.expired_entries, now),
+            ephemeral_owners=EphemeralOwners(me, self.membership, store.expired_entries, now),
             memory=NodeMemory(config.caches),
             disk=DiskView(),
             pulls=PullControl(),
@@ -165,6 +165,7 @@ class Components(StoreComponents):
         self.tags = TagManager(self.config.tags, self.store.get_meta(TAGS_MARK), self.membership)
         self.renewal = CertificateRenewal(self.keys, self.revocations, self.membership)
         self.voting_status = VotingStatus(self.membership)
+        self.silence_publisher = SilencePublisher(self.membership, self.ephemeral_owners)
         self.shared_clocks = SharedClocks(self.time, self.membership)
         self.keyspace_admin = KeyspaceAdmin(
             self.replica,
@@ -288,6 +289,7 @@ class Components(StoreComponents):
             self.renewal,
             self.tags,
             self.voting_status,
+            self.silence_publisher,
             self.shared_clocks,
             self.drain,
             self.known_peers,

@@ -10,11 +10,13 @@ from peernode.protocol.types import Instant
 class InputBatch:
     """A context manager that makes the core handle all inputs dispatched inside it as one turn.
 
-    Their effects are performed when the block exits.
+    Their effects are performed when the block exits. `prepare` is called before each batch.
     """
 
-    def __init__(self, end_turn: Callable[[], None], read_clock: Callable[[], Instant]) -> None:
-        self._end_turn, self._read_clock = end_turn, read_clock
+    def __init__(
+        self, prepare: Callable[[], None], end_turn: Callable[[], None], read_clock: Callable[[], Instant]
+    ) -> None:
+        self._prepare, self._end_turn, self._read_clock = prepare, end_turn, read_clock
         self._now: Instant | None = None
         self.is_open = False
 
@@ -29,6 +31,7 @@ class InputBatch:
         return self._now
 
     def __enter__(self) -> None:
+        self._prepare()
         self.is_open = True
 
     def __exit__(self, *_: object) -> None:

@@ -52,6 +52,7 @@ from peernode.protocol.inputs import (
     SetExpiry,
     Tick,
     WaitUntilDurable,
+    Woke,
     WriteKeys,
     WriteMembers,
 )
@@ -152,11 +153,13 @@ class Runtime:
         self.first_sync_from: NodeId | None = None
         """The peer of that session."""
 
-        self.batch = InputBatch(self._end_turn, environment.now)
+        self.batch = InputBatch(self.notice_suspend, self._end_turn, environment.now)
         self.last_turn_s = 0.0
         """The monotonic time of the last turn."""
         self.lag_ms = 0.0
         """How late the event loop has recently been for the core's deadline."""
+        self._woke_s = 0.0
+        """When the last suspend was noticed. A suspend is no lag."""
         self._turn: Turn | None = None
         self._is_busy = False
         """Whether the core is handling an input or effects are being performed. New inputs are queued meanwhile.
@@ -216,6 +219,12 @@ class Runtime:
         self._is_busy = False
         if not self.batch.is_open:
             self._end_turn()
+
+    def notice_suspend(self) -> None:
+        """Tell the core if the machine has been suspended. Call this before serving a request outside a batch."""
+        if slept_s := self.environment.take_slept_s():
+            self._woke_s = trio.current_time()
+            self.dispatch(Woke(slept_s))
 
     @property
     def is_busy(self) -> bool:
@@ -325,7 +334,8 @@ class Runtime:
             slept_s = trio.current_time()
             with trio.CancelScope(deadline=self.core.deadline_s) as self._sleep:
                 await trio.sleep_forever()
-            late_ms = max(0.0, trio.current_time() - self._sleep.deadline) * 1000
+            self.notice_suspend()
+            late_ms = max(0.0, trio.current_time() - max(self._sleep.deadline, self._woke_s)) * 1000
             intervals = max(1, round((trio.current_time() - slept_s) / self.node.config.heartbeat_s))
             self.lag_ms = max(late_ms, self.lag_ms * LAG_DECAY**intervals)
             self.core.components.lag_ms = round(self.lag_ms)

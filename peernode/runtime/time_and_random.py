@@ -12,7 +12,7 @@ import trio
 
 from peernode.protocol.types import Instant
 
-from ..system.boot_clock import boot_time_s
+from ..system.boot_clock import SuspendDetector, boot_time_s
 
 
 class Environment(Protocol):
@@ -23,13 +23,16 @@ class Environment(Protocol):
     """
 
     def now(self) -> Instant: ...
+    def take_slept_s(self) -> float: ...
     def entropy(self, size: int) -> bytes: ...
     def random(self) -> random.Random: ...
     async def run_blocking(self, work: Callable[[], None]) -> None: ...
 
 
 class MachineClock(trio.abc.Clock):
-    """The machine's monotonic clock, without the offset that trio adds.
+    """The machine's boot clock, so that every timeout, lease and TTL of the daemon counts a suspend.
+
+    The event loop's own wait stops during a suspend, but the core's timers end it within a second.
 
     All processes on the machine share this clock, so their times are comparable and their heartbeats can be
     aligned.
@@ -38,14 +41,17 @@ class MachineClock(trio.abc.Clock):
     def start_clock(self) -> None:
         pass
 
-    current_time = staticmethod(time.monotonic)
+    current_time = staticmethod(boot_time_s)
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
-        return deadline - time.monotonic()
+        return deadline - boot_time_s()
 
 
 class RealEnvironment:
     """This machine's clocks and randomness. Monotonic time is `trio.current_time`, which timeouts also use."""
+
+    def __init__(self) -> None:
+        self.take_slept_s = SuspendDetector().take_slept_s
 
     def now(self) -> Instant:
         return Instant(trio.current_time(), time.time_ns() // 1_000_000, boot_time_s())

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from ..links.peer import PeerLink
 
 LOST_KEYS_CHECK_S = 1.0
+WAKING_REASON = "its machine was suspended, and it has not yet compared with another member"
 
 
 class CompletenessTracker(Component):
@@ -56,6 +57,8 @@ class CompletenessTracker(Component):
         self._completeness = replica.completeness
         self._started_s = inf
         self._is_starting = True
+        self._has_slept = False
+        """Whether the machine was suspended, and the store has not synced from any peer since."""
         self._uncompared: set[NodeId] = set()
         """The peers that connected at the start, and have not been synced from. Their writes get no grace period."""
         self._sample: dict[Origin, int] = {}
@@ -79,9 +82,16 @@ class CompletenessTracker(Component):
             return reason
         if self._is_lagging or (self._uncompared and self._lacks_from_uncompared()):
             return "it has not yet received writes that other members have"
+        if self.is_waking or (self._has_slept and self._links):
+            return WAKING_REASON
         return (
             "it has just started, and has not yet compared with another member" if self._is_starting else ""
         )
+
+    @property
+    def is_waking(self) -> bool:
+        """Whether the store awaits its first sync after a suspend. That lasts at most `Config.behind_s`."""
+        return self._has_slept and self._is_starting
 
     @property
     def awaits_refetch(self) -> bool:
@@ -107,12 +117,20 @@ class CompletenessTracker(Component):
         """Count the store as behind until it has compared again, because it has ignored its peers for a while."""
         self._started_s, self._is_starting = turn.now.mono_s, True
 
+    def on_wake(self, turn: Turn) -> None:
+        """Discard the evidence from before a suspend of the machine. All links have been closed."""
+        self.restart(turn)
+        self._has_slept = not self._cluster.is_only_holder()
+        self._sync.compared.clear()
+        self._sync.pulls.completed.clear()
+
     @property
     def deadline_s(self) -> float:
         return self._deadline_s
 
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
-        if not self._first_sync.has_synced_this_run or turn.now.mono_s < self._started_s + self._behind_s:
+        has_synced = self._first_sync.has_synced_this_run and not self._has_slept
+        if not has_synced or turn.now.mono_s < self._started_s + self._behind_s:
             self._uncompared.add(link.peer)
 
     def on_peer_lost(self, turn: Turn, node: NodeId) -> None:
@@ -132,7 +150,7 @@ class CompletenessTracker(Component):
 
     def end_turn(self, turn: Turn) -> None:
         # Only a change for the better cannot wait for a tick.
-        if self._is_starting or self._is_lagging or self._uncompared:
+        if self._is_starting or self._is_lagging or self._uncompared or self._has_slept:
             self._update(turn.now.mono_s)
 
     def _complete_copy(self, turn: Turn) -> None:
@@ -146,6 +164,7 @@ class CompletenessTracker(Component):
     def _update(self, now_s: float) -> None:
         if not self._sync.is_storing:
             self._uncompared -= self._sync.compared.keys()
+            self._has_slept &= not self._sync.compared
         if self._uncompared and now_s >= self._started_s + self._behind_s:
             # Gossip may have supplied everything before a failed session is retried.
             announced = self._uncompared & self._sync.peer_heads.keys()
@@ -162,6 +181,8 @@ class CompletenessTracker(Component):
 
     def _has_compared(self, *, is_late: bool) -> bool:
         """Return whether the store has synced with a peer since it started, or has found none to sync with."""
+        if self._has_slept:
+            return is_late
         if self._links:
             return self._first_sync.has_synced_this_run and (is_late or bool(self._sync.pulls.completed))
         return is_late or self._cluster.is_only_holder()

@@ -11,6 +11,7 @@ from shlex import quote
 
 from msgspec.structs import replace
 
+from ..antientropy.completeness import WAKING_REASON
 from ..core.completeness import Completeness
 from ..errors import RequestError
 from ..keyspaces.placement import ShardId
@@ -66,6 +67,8 @@ class Claims:
         """Return why this node does not have its data yet. A node that is behind or damaged stays ready."""
         if (error := self.first_sync_error) is not None:
             return [f"{error.message}; {error.hint}"]
+        if self._root.completeness.is_waking:
+            return [f"this node is waking: {WAKING_REASON}"]
         return [
             f"this member is new, and has not yet received its replicas of {shards_text(name, shards)}; "
             f"to see what they wait for, run: peernode keyspace show {quote(name)} --shards"

@@ -418,6 +418,8 @@ class KeyWriter(Component):
             expires_ms = time_ms + write.ttl_ms if write.ttl_ms else 0
             if write.while_alive:
                 expires_ms = ephemeral_expiry(self._run, write.silence_s)
+                if write.silence_s:
+                    self._cluster.request_silence_timeout(write.silence_s)
                 self._ephemeral_keys.bind(turn, (keyspace, write.key), write.owner)
             return [self._lww_writer.put(turn, (keyspace, write.key), write.value, expires_ms)]
         if isinstance(write, Delete):

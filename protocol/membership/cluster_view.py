@@ -50,6 +50,10 @@ class ClusterView:
         link = self._membership.dialer.active_link(node)
         return link is not None and self._stored_runs.get(node, link.run) != link.run
 
+    def request_silence_timeout(self, silence_s: int) -> None:
+        """Ping often enough that peers can hide a key of this node after `silence_s` without a sign of life."""
+        self._membership.requested_silence_s = min(self._membership.requested_silence_s, silence_s)
+
     def is_only_holder(self) -> bool:
         """Return whether no other member is known to have a copy of this store."""
         return not self.remaining_peers()

@@ -13,6 +13,7 @@ waiting for the next regular heartbeat. heartbeats/sender.py decides how often e
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from math import inf
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -26,6 +27,7 @@ from ..errors import CloseReason, ProtocolViolation, RequestError
 from ..inputs import AddressChanged, DialFailed, Probed
 from ..keyspaces.voter_identity import VoterCandidate
 from ..limits import ALIASES_MAX, HEARTBEAT_REPORTS_MAX
+from ..network_profile import ping_interval_s, slack_s
 from ..types import Instant, Keys, LinkId, NodeId, Payload
 from ..wire.hello import EstablishedLink
 from .admission.revocation import Revocations
@@ -95,6 +97,8 @@ class Membership(Component):
         self.heartbeats = HeartbeatSender(
             config, keys.node_id, self._record, self.dialer, self.table, reported_s, heartbeat_source
         )
+        self.requested_silence_s = inf
+        """The shortest silence timeout of the keys that were written since `SilencePublisher` last reset it."""
         self._now_s = 0.0
         self._pending_leave: PendingLeave | None = None
 
@@ -172,6 +176,16 @@ class Membership(Component):
         if lag_s:
             self.dialer.throttle.overloaded_s = now_s
             self._detector.on_local_pause(lag_s, now_s)
+
+    def on_wake(self, turn: Turn, slept_s: float) -> None:
+        """Suspect the members after a suspend of this machine, as after a start, and dial them at once."""
+        now_s, reason = turn.now.mono_s, "the member was not reached since this machine was suspended"
+        for member in self._overlay.subjects(self.table.members):
+            if member.state is MemberState.ALIVE:
+                member.suspicion, member.had_contact = Suspicion(reason), False
+                self._set_state(turn, member, MemberState.SUSPECT, reason)
+                member.silent_since_s -= slept_s
+        self.dialer.ensure_links(sorted(self.table.members), now_s)
 
     # Links
 
@@ -303,6 +317,22 @@ class Membership(Component):
         """Return whether a link to `node` has received data recently. A missing link is dialed on demand."""
         self.dialer.link_for(node, now_s)
         return self.dialer.is_link_live(node, now_s)
+
+    def silent_since_s(self, member: Member) -> float:
+        """Return since when a member has been silent. The result is in the future if no sign of life is due."""
+        if member.state is not MemberState.ALIVE:
+            return member.silent_since_s
+        active = self.dialer.direct_link(member.node)
+        return inf if active is None else self._last_ping_s(member, active.last_rx_s)
+
+    def _last_ping_s(self, member: Member, last_seen_s: float) -> float:
+        """Undo the dating of a sign of life into the future, for a member that has promised frequent ones."""
+        if not member.record.silence_s:
+            return inf
+        dead_after_s = max(self._record.dead_after_s, member.record.dead_after_s)
+        ping_s = ping_interval_s(dead_after_s, member.record.silence_s)
+        quiet_s = ping_s - self._config.heartbeat_s if self._overlay.is_mesh else 0.0
+        return last_seen_s - slack_s(dead_after_s) - quiet_s
 
     def is_reachable(self, node: NodeId, now_s: float) -> bool:
         """Return whether a request would reach a member. A link that is opened on demand is not asked for."""
@@ -502,6 +532,7 @@ class Membership(Component):
     def update_record(self, **changes: object) -> None:
         """Change fields of this node's member record. Only valid before the current incarnation is sent."""
         self._record = msgspec.structs.replace(self._record, **changes)
+        self.heartbeats.record = self._record
         self.dialer.was_behind_nat |= self._record.is_behind_nat
 
     def on_address_changed(self, turn: Turn, address: str) -> None:
@@ -619,6 +650,9 @@ class Membership(Component):
         if member.state is not state:
             if state is MemberState.DEAD:
                 member.declared_dead = member.record_version
+            if member.state is MemberState.ALIVE:
+                noticed_s = max(member.last_seen_s, turn.now.mono_s - self._config.silence_s)
+                member.silent_since_s = min(turn.now.mono_s, self._last_ping_s(member, noticed_s))
             member.enter_state(state, turn.now)
             self._dirty.add(member.node)
             self._overlay.update_member(member)

@@ -6,24 +6,31 @@ it again if that run returns. Nothing has to be written when a node dies. Entrie
 
 Silence alone does not get a member declared dead without a quorum, which a two-node cluster never has. An entry may
 therefore also specify after how many seconds of its owner's silence it is hidden. Each node measures that time
-itself.
+itself. The owner publishes the shortest such timeout in its member record, and pings often enough for it in every
+network profile.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from math import inf
 
 from ..core.component import Component
 from ..core.rows import Entry
 from ..core.turn import Turn
 from ..expiry_encoding import ephemeral_expiry, pack_run_and_silence, unpack_run_and_silence
 from ..limits import SILENCE_S_MAX
+from ..network_profile import PING_S
 from ..types import Instant, NodeId
 from ..wire.fields import COUNTER_MAX
-from .table import GONE_STATES, Member, MemberState, MemberTable
+from .membership import Membership
+from .table import GONE_STATES, Member, MemberState
 
 LivenessByNode = dict[NodeId, int]
 """For each live node, its run id and its seconds of silence, packed into one integer."""
+
+SILENCE_REVIEW_S = 30.0
+"""How often a node that pings for its silence timeouts checks whether their keys still exist."""
 
 
 class EphemeralOwners(Component):
@@ -35,17 +42,17 @@ class EphemeralOwners(Component):
     def __init__(
         self,
         me: tuple[NodeId, int],
-        table: MemberTable,
+        membership: Membership,
         scan_ephemeral: Callable[[int, int], Iterable[Entry]],
         now: Instant,
     ) -> None:
         self._me = me
-        self._table = table
+        self._membership, self._table = membership, membership.table
         self._scan_ephemeral = scan_ephemeral
-        self._started_s = self._now_s = now.steady_s
+        self._started_s = self._now_s = now.mono_s
 
     def tick(self, turn: Turn) -> None:
-        self._now_s = turn.now.steady_s
+        self._now_s = turn.now.mono_s
 
     def is_hidden(self, entry: Entry) -> bool:
         """Return whether `entry` is ephemeral and its owner is gone or has been silent for too long."""
@@ -89,6 +96,12 @@ class EphemeralOwners(Component):
             and _is_visible(entry, before.get(entry.node, 0)) != _is_visible(entry, after.get(entry.node, 0))
         ]
 
+    def shortest_own_silence_s(self) -> float:
+        """Return the shortest silence timeout of the stored keys that this run owns, or infinity."""
+        entries = self._scan_ephemeral(ephemeral_expiry(0, 1) - 1, COUNTER_MAX)
+        own = (it for it in entries if it.is_ephemeral and (it.node, it.run_and_silence[0]) == self._me)
+        return next((it.run_and_silence[1] for it in own), inf)
+
     def _liveness_of(self, node: NodeId) -> int:
         if node == self._me[0]:
             return self._me[1]
@@ -96,10 +109,31 @@ class EphemeralOwners(Component):
         return _encode_liveness(member, self._silence_s(member)) if member is not None else 0
 
     def _silence_s(self, member: Member) -> int:
-        if member.state is MemberState.ALIVE:
-            return 0
-        since_s = max(member.since_s, self._started_s)
-        return max(0, min(SILENCE_S_MAX, int(self._now_s - since_s)))
+        silence_s = self._now_s - max(self._membership.silent_since_s(member), self._started_s)
+        if member.state is MemberState.ALIVE and silence_s < max(member.record.silence_s, 2 * PING_S):
+            return 0  # the gap between two pings hides no key, and must not wake the watchers
+        return max(0, min(SILENCE_S_MAX, int(silence_s)))
+
+
+class SilencePublisher(Component):
+    """Keeps `MemberRecord.silence_s` up to date."""
+
+    def __init__(self, membership: Membership, owners: EphemeralOwners) -> None:
+        self._membership, self._owners = membership, owners
+        self._stored_s, self._review_at_s = inf, -inf
+
+    def tick(self, turn: Turn) -> None:
+        membership = self._membership
+        if membership.record.silence_s and turn.now.mono_s >= self._review_at_s:
+            self._review_at_s = turn.now.mono_s + SILENCE_REVIEW_S
+            # A recent key may not be stored yet.
+            self._stored_s = min(membership.requested_silence_s, self._owners.shortest_own_silence_s())
+            membership.requested_silence_s = inf
+        shortest_s = min(self._stored_s, membership.requested_silence_s)
+        silence_s = 0 if shortest_s == inf else int(shortest_s)
+        if silence_s != membership.record.silence_s and not membership.is_leaving:
+            turn.log("node.silence", shortest_s=str(silence_s))
+            membership.publish_record(turn, silence_s=silence_s)
 
 
 def _encode_liveness(member: Member, silence_s: int) -> int:

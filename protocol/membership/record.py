@@ -56,7 +56,7 @@ Certificate = Annotated[bytes, msgspec.Meta(max_length=CERTIFICATE_BYTES_MAX)]
 class MemberRecord(Payload, frozen=True):
     """A member's signed description of itself: name, address, versions, tags and certificates."""
 
-    later_fields = 13
+    later_fields = 14
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_CHARS_MAX, pattern=r"^[a-z0-9-]+\Z")]
     address: Address
     software: Text
@@ -103,6 +103,8 @@ class MemberRecord(Payload, frozen=True):
     """The longest outage of the member that is not a death, or 0 for the failure detector's own timeouts."""
     aliases: Annotated[tuple[Address, ...], msgspec.Meta(max_length=ALIASES_MAX)] = ()
     """The addresses at which peers reach the member that cannot reach `address`, newest first. See aliases.py."""
+    silence_s: Counter = 0
+    """The shortest silence timeout of the member's ephemeral keys, or 0. The member pings often enough for it."""
 
     @property
     def is_metered(self) -> bool:

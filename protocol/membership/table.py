@@ -52,6 +52,7 @@ class Member(msgspec.Struct):
     reason: str
     since_ms: int
     since_s: float = 0.0  # when it entered its state, on the steady clock; 0 if before this node started
+    silent_since_s: float = -inf  # when its silence began, if it is not alive
     reached: tuple[int, str] | None = None  # the run that answered our dial, and at which address
     # The run and address at which a probe connected but the handshake did not complete.
     port_seen_open: tuple[int, str] | None = None

@@ -69,6 +69,7 @@ from peernode.protocol.inputs import (
     WaitForReplicas,
     WaitUntilDurable,
     WaitUntilWritable,
+    Woke,
     WriteKeys,
     WriteMembers,
 )
@@ -132,6 +133,7 @@ shards = st.tuples(st.just(UNKNOWN_SHARDED.id), st.integers(0, 2))
 INPUTS: dict[type[Input], st.SearchStrategy[Input]] = {
     Start: st.builds(Start, seeds),
     Tick: st.builds(Tick),
+    Woke: st.builds(Woke, st.floats(0.5, 1e6)),
     LinkDown: st.builds(LinkDown, links, texts, st.none() | st.sampled_from(CloseReason)),
     Probed: st.builds(Probed, addresses, node_ids, st.sampled_from([1_000, 2_000])),
     DialFailed: st.builds(

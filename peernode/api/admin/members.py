@@ -8,6 +8,7 @@ the changes that the daemon observes. The remaining differences are sent afterwa
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 
 import msgspec
@@ -216,5 +217,5 @@ def change_view(api: Api, change: MemberChanged, ago_ms: int = 0) -> dict[str, o
         "why": change.reason,
         "run": member.run,
         "at_ms": member.since_ms,
-        "monotonic_ms": api.now().mono_s * 1000 - ago_ms,
+        "monotonic_ms": time.monotonic() * 1000 - ago_ms,
     }

@@ -113,6 +113,7 @@ class DnsServer:
             account.pin(-len(response))
 
     async def _respond(self, wire: bytes, sender: str, *, is_tcp: bool) -> bytes | None:
+        self._api.runtime.notice_suspend()
         sender_turn = self._sender_turns.get(sender) or self._sender_turns.setdefault(sender, trio.Lock())
         async with sender_turn, self._turn:
             if (query := parse_query(wire)) is None:

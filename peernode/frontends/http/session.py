@@ -110,6 +110,8 @@ class HttpSession:
     async def _handle_request(self) -> HttpResponse:
         """Read one request and return its route's response. The body is read only after the client is admitted."""
         api, head = self._api, await self._connection.read_head()
+        if api is not None:
+            api.runtime.notice_suspend()
         headers = headers_of(head)
         path, _, query = head.target.decode("ascii").partition("?")
         route, key = match_route(head.method.decode("ascii"), path)

@@ -27,6 +27,8 @@ class LinkPace:
         self._config, self.node, self.active, self.is_old = config, node, active, is_old
         self.is_metered = self.is_watched = self.is_chosen_by_peer = False
         self.ping_s, self.heartbeat_s, self._slack_s = PING_S, QUIET_HEARTBEAT_S, 0.0
+        self.own_ping_s = PING_S
+        """The interval between this node's pings. A short silence timeout of its keys puts it below `ping_s`."""
         self.credit_s = 0.0
         """How much later than at the full rate the next sign of life is due."""
         self.sent_s = self.heartbeat_sent_s = self.asked_s = -inf
@@ -49,10 +51,12 @@ class LinkPace:
         self.is_metered = (own.is_metered or theirs.is_metered) and is_mesh and not self.is_old
         self.is_watched = is_chosen or self.is_chosen_by_peer
         self.ping_s = ping_interval_s(dead_after_s)
+        self.own_ping_s = ping_interval_s(dead_after_s, own.silence_s)
+        peer_ping_s = self.ping_s if member is None else ping_interval_s(dead_after_s, theirs.silence_s)
         self.heartbeat_s = METERED_HEARTBEAT_S if self.is_metered else QUIET_HEARTBEAT_S
         self.credit_s = self._slack_s = slack_s(dead_after_s)
         if is_mesh and not self.is_old:
-            self.credit_s += (self.ping_s if self.is_watched else self.heartbeat_s) - self._config.heartbeat_s
+            self.credit_s += (peer_ping_s if self.is_watched else self.heartbeat_s) - self._config.heartbeat_s
 
     @property
     def overdue_s(self) -> float:

@@ -91,7 +91,7 @@ class HeartbeatSender:
         reported_s: dict[NodeId, float],
         source: HeartbeatSource,
     ) -> None:
-        self._config, self._me, self._record, self._source = config, me, record, source
+        self._config, self._me, self.record, self._source = config, me, record, source
         self._dialer, self._table, self._reported_s = dialer, table, reported_s
         self.timer = RoundTimer(config)
         self.links: dict[LinkId, LinkPace] = {}
@@ -313,7 +313,7 @@ class HeartbeatSender:
 
     def _ping_interval_s(self, pace: LinkPace) -> float:
         if pace.is_watched:
-            return pace.ping_s
+            return pace.own_ping_s
         return KEEP_MAPPING_S if pace.is_metered and self._me < pace.node else inf
 
     def _is_full(self, now_s: float) -> bool:
@@ -321,7 +321,7 @@ class HeartbeatSender:
 
     def _update(self, pace: LinkPace) -> None:
         pace.update(
-            self._record,
+            self.record,
             self._table.members.get(pace.node),
             is_chosen=pace.node[:PREFIX_BYTES] in self._standing.neighbors,
             is_mesh=self._dialer.overlay.is_mesh,

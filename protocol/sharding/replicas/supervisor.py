@@ -101,6 +101,13 @@ class ShardSupervisor(Component):
             self._old_copies.update()
             self._check_at_s = 0.0
 
+    def on_wake(self, turn: Turn) -> None:
+        """Make each replica compare with its peers again after a suspend of the machine."""
+        for replica in self._local.replicas.values():
+            own = self._local.turn_of(turn, replica)
+            replica.components.completeness.on_wake(own)
+            replica.role.on_wake(own, sorted(self._map.holders(replica.shard).keys() - {self._map.me}))
+
     def on_damage(self) -> None:
         """Scrub all replicas again, beginning with those that are known to have corrupt rows."""
         replicas = self._local.replicas

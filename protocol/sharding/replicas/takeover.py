@@ -35,6 +35,8 @@ class PrimaryRole:
         self._awaited: dict[NodeId, dict[Origin, int] | None] = {}
         """The peers that the takeover waits for, each with the version vector that it yielded, if it has."""
         self._successors: dict[NodeId, int] = {}
+        self._redialed: tuple[Sequence[NodeId], float] = (), -inf
+        """The replicas that this node has dialed again after a suspend, and until when a takeover waits for them."""
 
     @property
     def is_acting(self) -> bool:
@@ -43,9 +45,17 @@ class PrimaryRole:
 
     def take_over(self, turn: Turn, others: Sequence[NodeId]) -> None:
         """Become the primary once the replicas `others` have yielded."""
+        redialed, until_s = self._redialed
+        others = [*others, *redialed] if turn.now.mono_s < until_s else others
         self.is_preferred, self._attempt = True, next(self._attempts)
         self._unasked, self._awaited = set(others), dict.fromkeys(others)
         self.deadline_s = turn.now.mono_s + self._wait_s
+
+    def on_wake(self, turn: Turn, others: Sequence[NodeId]) -> None:
+        """Wait for the replicas `others` after a suspend, although they have no link: one may have taken over."""
+        self._redialed = others, turn.now.mono_s + self._wait_s
+        if self.is_preferred:
+            self.take_over(turn, ())
 
     def resign(self) -> None:
         self.is_preferred, self.deadline_s, self._awaited = False, inf, {}

@@ -28,6 +28,7 @@ from ..access.users import add_user, login_outcome
 from ..harness.daemons import Daemon, environment
 from ..harness.full_disk import enlarge, fill_up
 from ..harness.patched_daemon import SAME_INODES, patched
+from ..harness.suspend import Machine
 from .testbed import Testbed, await_none
 from .truth import SHARDED
 
@@ -408,6 +409,23 @@ def start_catch_up(bed: Testbed, source: str, target: str) -> None:
     bed.delay("a", "c", 400)
     bed.heal("a", "c")
     wait_until(lambda: bed.insist(target, lambda it: it.get("backlog/10")), 60, "a part of the backlog")
+
+
+# Time
+
+
+@fault
+def suspended_member(bed: Testbed) -> Moments:
+    machine = Machine(bed.home, "a")
+    bed.nodes["a"].prefix = machine.prefix
+    bed.form()
+    with machine.suspended(bed.nodes["a"].daemon.pid):
+        bed.truth.down.add("a")
+        bed.write("bc")
+        yield "a is asleep"
+    bed.truth.down.remove("a")
+    bed.truth.spread()
+    yield "a has just woken"
 
 
 # Members

@@ -94,6 +94,9 @@ class SimEnvironment:
         now_s = trio.current_time()
         return Instant(now_s, EPOCH_MS + self.skew_ms + int(now_s * 1000))
 
+    def take_slept_s(self) -> float:
+        return 0.0
+
     def entropy(self, size: int) -> bytes:
         return self._random.randbytes(size)
 
