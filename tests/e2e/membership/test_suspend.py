@@ -31,9 +31,10 @@ with peernode.connect_sync() as node, node.lock("job", ttl=3000, wait=30):
     input()
 """
 ASYNC_HOLDER = """
-import asyncio, peernode
+import anyio, asyncio, peernode
 async def hold():
     async with peernode.connect() as node, node.lock("job", ttl=3000, wait=30):
+        await anyio.wait_all_tasks_blocked()
         print("held", flush=True)
         await asyncio.sleep(600)
 asyncio.run(hold())
