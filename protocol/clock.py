@@ -5,17 +5,20 @@ machine sleeps. A jump of the wall clock is detected and reported, but has no ef
 difference lasts that long, steady time adopts it, on the assumption that the clock was wrong when the machine
 booted.
 
-*Cluster time* is steady time plus a correction: the median offset of all steady clocks from ours, including our own
-offset of 0. For an even count, the median is the mean of the middle two. A disconnected peer keeps its vote in the
-median. Nodes measure only steady clocks, never corrected ones, so corrections cannot feed back. Of the samples of a
-peer, the one with the smallest possible error is used, which is half its round trip plus the drift since it was
-taken, as in the clock filter of NTP. Heartbeats that a stall has delayed therefore replace no earlier sample.
-If a round trip takes seconds, only the part of the offset that the delay cannot explain is used. Peers supply the
-offsets of members without a direct link (membership/relays/clocks.py).
+*Cluster time* is steady time plus a correction: the median offset from ours of the steady clocks that have the best
+evidence of being right (`Rank`). Of two middle clocks the later one counts, because machines without a battery boot
+in the past. Nodes measure only steady clocks, so corrections cannot feed back. Of the samples of a peer, the one with
+the smallest possible error is used, which is half its round trip plus the drift since it was taken, as in the clock
+filter of NTP. Heartbeats that a stall has delayed therefore replace no earlier sample. If a round trip takes seconds,
+only the part of the offset that the delay cannot explain is used. Peers supply the offsets of members without a
+direct link (membership/relays/clocks.py).
 
-A clock that is more than a day behind its own node's timestamps has *lost* the time, as when a machine without a
-battery boots at some old date. Such a clock has no vote unless all clocks have lost the time. Otherwise the time of
-a two-node cluster would go back by half the error, and new writes would lose against older ones.
+A disconnected peer keeps its vote, but not a rank above `PLAUSIBLE`: a node that restarts would not know that clock,
+and the others' estimates of it drift apart. A node that loses its last synchronized clock goes into *holdover*
+instead. It keeps the correction that it had, and advertises the result as its own clock.
+
+While a member is older than `CLOCK_RANKS_SINCE`, all nodes compute time as that member does: only `LOST` clocks rank
+lower than the others, and the median of an even count is the mean of the middle two.
 
 *Timestamps* are hybrid logical clock (HLC) readings on cluster time: 48 bits of milliseconds and a 16-bit counter
 (Kulkarni and Demirbas, "Logical Physical Clocks", 2014, section 3). Each is greater than every timestamp that the
@@ -27,6 +30,8 @@ is persisted with the rows that carry it. A timestamp more than `AHEAD_MAX_MS` a
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections.abc import Callable
+from enum import IntEnum
 from math import copysign
 from typing import NamedTuple
 
@@ -64,11 +69,48 @@ LOST_MS = 24 * 3600 * 1000
 A smaller difference may be a wrong time zone or an inaccurate clock, and then it is unknown which time is right.
 """
 
-LOST_FLAG = 1 << 61
-"""A flag added to the time that a node advertises while its clock has lost the time (see `LOST_MS`)."""
+RANK_SHIFT = 58
+"""The position of the rank in an advertised time. Older nodes know only `LOST`, and discard other ranked times."""
 
 SUSPECT_MS = 1000
 """The clock error above which the operator is warned. Time services correct smaller errors on their own."""
+
+
+class Rank(IntEnum):
+    """The evidence that a clock is right, from the best to the worst."""
+
+    SYNCHRONIZED = 0
+    """The kernel says that a time service keeps the wall clock right, and steady time agrees with that clock."""
+    HOLDOVER = 1
+    """The clock continues the time of a synchronized one."""
+    PLAUSIBLE = 2
+    BEHIND = 3
+    """The clock is more than `AHEAD_MAX_MS` behind a timestamp that its node had stored before it started."""
+    LOST = 4
+    """The clock is more than `LOST_MS` behind such a timestamp."""
+
+
+RANK_CODES = {Rank.PLAUSIBLE: 0, Rank.SYNCHRONIZED: 1, Rank.HOLDOVER: 2, Rank.BEHIND: 4, Rank.LOST: 8}
+RANKS_BY_CODE = {code: rank for rank, code in RANK_CODES.items()}
+
+
+def with_rank(time_ms: int, rank: Rank) -> int:
+    """Return a time or an offset in the form in which it is advertised."""
+    return time_ms + (RANK_CODES[rank] << RANK_SHIFT)
+
+
+def split_rank(advertised_ms: int) -> tuple[int, Rank]:
+    """Undo `with_rank`. The time may be negative, as the estimate of a clock that has just started in 1970."""
+    code = (advertised_ms + (1 << RANK_SHIFT - 1)) >> RANK_SHIFT
+    rank = RANKS_BY_CODE.get(code, Rank.PLAUSIBLE)
+    return advertised_ms - with_rank(0, rank), rank
+
+
+class Vote(NamedTuple):
+    """A clock's rank, and how far it is ahead of our steady clock."""
+
+    rank: Rank
+    offset_ms: float
 
 
 class Sample(NamedTuple):
@@ -77,16 +119,18 @@ class Sample(NamedTuple):
     offset_ms: float
     round_trip_ms: float
     taken_s: float
+    rank: Rank
 
     def replaces(self, earlier: Sample) -> bool:
         """Return whether this sample is more exact by now, or shows that the peer's clock has changed."""
         drift_ms = DRIFT_MS_PER_S * (self.taken_s - earlier.taken_s)
         has_changed = abs(self.offset_ms - earlier.offset_ms) > NOISE_MS + self.round_trip_ms
-        return has_changed or self.round_trip_ms / 2 <= earlier.round_trip_ms / 2 + drift_ms
+        is_more_exact = self.round_trip_ms / 2 <= earlier.round_trip_ms / 2 + drift_ms
+        return has_changed or is_more_exact or self.rank != earlier.rank
 
 
 class ClusterTime:
-    """This node's estimate of cluster time: its own steady clock plus the median offset of all clocks.
+    """This node's estimate of cluster time: its own steady clock plus the median offset of the best clocks.
 
     `now` is a reading at process start. `high_water_ms` is the time of the highest timestamp of earlier runs.
     """
@@ -94,11 +138,16 @@ class ClusterTime:
     def __init__(self, now: Instant, high_water_ms: int = 0) -> None:
         self._base_ms = now.wall_ms - now.steady_s * 1000
         self._high_water_ms = high_water_ms
-        self._is_lost = now.wall_ms + LOST_MS < high_water_ms
-        self._lost_peers: set[NodeId] = set()
+        self._started_s = now.steady_s
+        self._is_ranked = False
+        self._own_rank = self._rank_by_timestamps()
+        self._holdover_ms: float | None = None
+        self._advertised = self._own_vote = Vote(self._counted(self._own_rank), 0.0)
+        """`_advertised` follows our vote only in `review`, so that the offsets that we share can change with it."""
         self._best: dict[NodeId, Sample] = {}
-        self._clocks: list[tuple[bool, float]] = [(self._is_lost, 0.0)]
-        """The sorted votes for the median: (has lost the time, offset from our clock) for every clock, ours too."""
+        self._votes = [self._own_vote]
+        """The sorted votes of all clocks, ours too."""
+        self._deciding_rank = self._own_vote.rank
         self._jumped_at_s: float | None = None
         self.correction_ms = 0.0
         """The offset that is added to steady time to get cluster time."""
@@ -110,8 +159,8 @@ class ClusterTime:
         return int(self._base_ms + now.steady_s * 1000)
 
     def advertised_ms(self, now: Instant) -> int:
-        """Return the uncorrected time to send to peers, plus `LOST_FLAG` if our clock has lost the time."""
-        return self.steady_ms(now) + (LOST_FLAG if self._is_lost else 0)
+        """Return the time and the rank of our own clock, to send to peers."""
+        return with_rank(self.steady_ms(now) + round(self._advertised.offset_ms), self._advertised.rank)
 
     def time_ms(self, now: Instant) -> int:
         """Return cluster time, in milliseconds since 1970."""
@@ -122,19 +171,33 @@ class ClusterTime:
 
         Returns 0 if too few clocks are known.
         """
-        count, needed = bisect_left(self._clocks, (True,)), member_count // 2 + 1
-        if count < needed:
+        offsets_ms, needed = self._offsets_down_to(Rank.BEHIND), member_count // 2 + 1
+        if len(offsets_ms) < needed:
             return 0
-        return int(self._base_ms + self._clocks[count - needed][1] + now.steady_s * 1000)
+        return int(self._base_ms + offsets_ms[-needed] + now.steady_s * 1000)
 
     @property
     def measured_peers(self) -> int:
         return len(self._best)
 
+    def awaits_clocks(self, peer_count: int) -> bool:
+        """Return whether one of `peer_count` peers is unmeasured, and may outrank all the clocks known so far."""
+        return self._is_ranked and self._deciding_rank > Rank.HOLDOVER and len(self._best) < peer_count
+
+    @property
+    def is_disputed(self) -> bool:
+        """Whether neither most of the best clocks nor most of all plausible ones agree with cluster time."""
+        return not any(
+            2 * sum(abs(ms - self.correction_ms) <= SUSPECT_MS for ms in offsets_ms) > len(offsets_ms)
+            for offsets_ms in map(self._offsets_down_to, (self._deciding_rank, Rank.PLAUSIBLE))
+        )
+
     @property
     def is_suspect(self) -> bool:
-        """Whether this machine's clock is so far off that an operator should check it."""
-        return max(abs(self.correction_ms), abs(self.jump_ms)) > SUSPECT_MS
+        """Whether an operator should check this machine's clock: it is far off, or has won only a tie."""
+        earlier_ms, later_ms = self._middle_ms()
+        is_tie = later_ms - earlier_ms > SUSPECT_MS and self.is_disputed
+        return is_tie or max(abs(self.correction_ms), abs(self.jump_ms)) > SUSPECT_MS
 
     def check_for_jump(self, now: Instant) -> bool:
         """Detect a jump of the wall clock, and adopt one that has lasted for `JUMP_HOLD_S`.
@@ -148,74 +211,133 @@ class ClusterTime:
             self._jumped_at_s = now.mono_s if jump_ms else None
         self.jump_ms = jump_ms
         if self._jumped_at_s is not None and now.mono_s >= self._jumped_at_s + JUMP_HOLD_S:
-            self._is_lost = now.wall_ms + LOST_MS < self._high_water_ms
-            self._accept_jump(jump_ms)
+            self._accept_jump(now)
             return True
         return has_changed
 
+    def review(self, now: Instant, is_absent: Callable[[NodeId], bool], *, is_ranked: bool) -> bool:
+        """Update the ranks, after `check_for_jump`. `is_ranked` is whether all members know them.
+
+        Returns True if this has changed what we advertise, or the rank of a peer.
+        """
+        absent = [peer for peer, it in self._best.items() if it.rank <= Rank.HOLDOVER and is_absent(peer)]
+        for peer in absent:
+            self._best[peer] = self._best[peer]._replace(rank=Rank.PLAUSIBLE)
+        rank = Rank.SYNCHRONIZED if now.is_synchronized and not self.jump_ms else self._rank_by_timestamps()
+        if absent or (rank, is_ranked) != (self._own_rank, self._is_ranked):
+            self._own_rank, self._is_ranked = rank, is_ranked
+            self._count_votes(has_lost_peer=bool(absent))
+        has_changed = self._advertised != self._own_vote
+        self._advertised = self._own_vote
+        return has_changed or bool(absent)
+
     def add_sample(self, peer: NodeId, round_trip_ms: float, advertised_ms: int, now: Instant) -> None:
         """Update a peer's clock offset from the time that it advertised in a message with a known round trip."""
-        is_lost = advertised_ms >= LOST_FLAG
-        steady_ms = advertised_ms - LOST_FLAG if is_lost else advertised_ms
-        offset_ms = steady_ms + round_trip_ms / 2 - (self._base_ms + now.steady_s * 1000)
-        if abs(offset_ms) > OFFSET_MS_MAX:
-            return
-        if (
-            uncertainty_ms := round_trip_ms / 2 - JUMP_MS
-        ) > 0:  # the whole delay may have been in one direction
-            offset_ms = copysign(max(0.0, abs(offset_ms) - uncertainty_ms), offset_ms)
-        if is_lost != (peer in self._lost_peers):
-            self._remove_vote(peer)
-            self._lost_peers ^= {peer}
-        sample, best = Sample(offset_ms, round_trip_ms, now.steady_s), self._best.get(peer)
-        if best is None or sample.replaces(best):
-            self._remove_vote(peer)
-            self._best[peer] = sample
-            insort(self._clocks, (is_lost, offset_ms))
-            self._update_correction()
+        sample, best = self._measure(round_trip_ms, advertised_ms, now), self._best.get(peer)
+        if sample is not None and (best is None or sample.replaces(best)):
+            self._set_sample(peer, sample)
 
     def set_indirect(self, node: NodeId, peer: NodeId, offset_ms: int, now: Instant) -> None:
         """Replace the sample of a node by its offset from a peer's clock. That peer has selected the best one."""
         if (best := self._best.get(peer)) is not None:
-            self.forget(node)
             peer_ms = self.steady_ms(now) + round(best.offset_ms - best.round_trip_ms / 2)
-            self.add_sample(node, best.round_trip_ms, peer_ms + offset_ms, now)
+            self._set_sample(node, self._measure(best.round_trip_ms, peer_ms + offset_ms, now))
 
     def advertised_offset_ms(self, peer: NodeId) -> int | None:
-        """Return what to add to our steady time to get the time that a peer advertises, or None if it is unknown."""
+        """Return what to add to our advertised time, without its rank, to get a peer's. None if it is unknown."""
         best = self._best.get(peer)
-        return None if best is None else round(best.offset_ms) + LOST_FLAG * (peer in self._lost_peers)
+        return (
+            None if best is None else with_rank(round(best.offset_ms - self._advertised.offset_ms), best.rank)
+        )
 
     def forget(self, peer: NodeId) -> None:
         """Remove the clock of a former member from the median."""
-        if peer in self._best:
-            self._remove_vote(peer)
-            self._lost_peers.discard(peer)
-            self._update_correction()
+        self._set_sample(peer, None)
 
     def offsets_ms(self) -> dict[NodeId, float]:
         """Return how far each peer's clock is ahead of ours."""
         return {peer: sample.offset_ms for peer, sample in self._best.items()}
 
-    def _remove_vote(self, peer: NodeId) -> None:
-        best = self._best.pop(peer, None)
-        if best is not None:
-            del self._clocks[bisect_left(self._clocks, (peer in self._lost_peers, best.offset_ms))]
+    def _rank_by_timestamps(self) -> Rank:
+        """The clock is judged as of the start of the process, because waiting does not make a stale one right."""
+        behind_ms = self._high_water_ms - self._base_ms - self._started_s * 1000
+        return (
+            Rank.LOST if behind_ms > LOST_MS else Rank.BEHIND if behind_ms > AHEAD_MAX_MS else Rank.PLAUSIBLE
+        )
 
-    def _update_correction(self) -> None:
-        """Set the correction to the median clock offset. Clocks that lost the time count only if all have."""
-        count = bisect_left(self._clocks, (True,)) or len(self._clocks)
-        self.correction_ms = (self._clocks[(count - 1) // 2][1] + self._clocks[count // 2][1]) / 2
+    def _counted(self, rank: Rank) -> Rank:
+        return rank if self._is_ranked or rank is Rank.LOST else Rank.PLAUSIBLE
 
-    def _accept_jump(self, jump_ms: int) -> None:
-        """Shift steady time by a wall clock jump, and adjust the measured peer offsets to match."""
+    def _measure(self, round_trip_ms: float, advertised_ms: int, now: Instant) -> Sample | None:
+        steady_ms, rank = split_rank(advertised_ms)
+        offset_ms = steady_ms + round_trip_ms / 2 - (self._base_ms + now.steady_s * 1000)
+        if abs(offset_ms) > OFFSET_MS_MAX:
+            return None
+        # The whole delay may have been in one direction.
+        if (uncertainty_ms := round_trip_ms / 2 - JUMP_MS) > 0:
+            offset_ms = copysign(max(0.0, abs(offset_ms) - uncertainty_ms), offset_ms)
+        return Sample(offset_ms, round_trip_ms, now.steady_s, rank)
+
+    def _set_sample(self, peer: NodeId, sample: Sample | None) -> None:
+        if (earlier := self._best.pop(peer, None)) is not None:
+            del self._votes[bisect_left(self._votes, self._vote_of(earlier))]
+        if sample is not None:
+            self._best[peer] = sample
+            insort(self._votes, self._vote_of(sample))
+        self._update_correction()
+
+    def _vote_of(self, sample: Sample) -> Vote:
+        return Vote(self._counted(sample.rank), sample.offset_ms)
+
+    def _count_votes(self, *, has_lost_peer: bool = False) -> None:
+        self._votes = sorted([self._own_vote, *map(self._vote_of, self._best.values())])
+        self._update_correction(has_lost_peer=has_lost_peer)
+
+    def _update_correction(self, *, has_lost_peer: bool = False) -> None:
+        """Cast our own vote, and set the correction to the median offset of the clocks of the best rank."""
+        del self._votes[bisect_left(self._votes, self._own_vote)]
+        self._own_vote = self._cast_vote(has_lost_peer=has_lost_peer)
+        insort(self._votes, self._own_vote)
+        self._deciding_rank = self._votes[0].rank
+        earlier_ms, later_ms = self._middle_ms()
+        if not self._is_ranked:
+            self.correction_ms = (earlier_ms + later_ms) / 2
+        elif self._deciding_rank < Rank.PLAUSIBLE and later_ms - earlier_ms > SUSPECT_MS:
+            # A time service is wrong, so the other clocks break the tie.
+            offsets_ms = self._offsets_down_to(Rank.PLAUSIBLE)
+            self.correction_ms = min(max(earlier_ms, offsets_ms[len(offsets_ms) // 2]), later_ms)
+        else:
+            self.correction_ms = later_ms
+
+    def _cast_vote(self, *, has_lost_peer: bool) -> Vote:
+        """Begin or end the holdover, given the votes of the peers, and return the vote of our own clock."""
+        rank = self._counted(self._own_rank)
+        best_rank = min(rank, self._votes[0].rank) if self._votes else rank
+        was_held = self._deciding_rank is Rank.HOLDOVER and has_lost_peer
+        if best_rank is Rank.SYNCHRONIZED or not self._is_ranked:
+            self._holdover_ms = None
+        elif self._holdover_ms is None and (self._deciding_rank is Rank.SYNCHRONIZED or was_held):
+            self._holdover_ms = self.correction_ms
+        return Vote(rank, 0.0) if self._holdover_ms is None else Vote(Rank.HOLDOVER, self._holdover_ms)
+
+    def _middle_ms(self) -> tuple[float, float]:
+        """Return the two middle offsets of the best rank, which are the same for an odd count."""
+        count = bisect_left(self._votes, (self._votes[0].rank + 1,))
+        return self._votes[(count - 1) // 2].offset_ms, self._votes[count // 2].offset_ms
+
+    def _offsets_down_to(self, rank: Rank) -> list[float]:
+        return sorted(vote.offset_ms for vote in self._votes if vote.rank <= rank)
+
+    def _accept_jump(self, now: Instant) -> None:
+        """Shift steady time by the jump of the wall clock, and all offsets to match. This ends a holdover."""
+        jump_ms = self.jump_ms
         self._base_ms += jump_ms
-        self.jump_ms, self._jumped_at_s = 0, None
+        self.correction_ms -= jump_ms
+        self.jump_ms, self._jumped_at_s, self._holdover_ms = 0, None, None
+        self._own_rank = Rank.SYNCHRONIZED if now.is_synchronized else self._rank_by_timestamps()
         for peer, sample in self._best.items():
             self._best[peer] = sample._replace(offset_ms=sample.offset_ms - jump_ms)
-        peers = ((peer in self._lost_peers, offset_ms) for peer, offset_ms in self.offsets_ms().items())
-        self._clocks = sorted([(self._is_lost, 0.0), *peers])
-        self._update_correction()
+        self._count_votes()
 
 
 class HybridClock:

@@ -190,14 +190,7 @@ class Node:
         self._tick(turn, Tick())
 
     def _tick(self, turn: Turn, _: Tick) -> None:
-        if self.components.time.check_for_jump(turn.now):
-            turn.log(
-                "clock.jumped",
-                by_ms=str(self.components.time.jump_ms),
-                note="write timestamps follow cluster time, the median of the members' clocks",
-            )
-            self.components.shared_clocks.on_jump(turn)
-            self.components.membership.heartbeats.alert(turn.now.mono_s)
+        self.components.shared_clocks.review(turn)
         self._all.tick(turn)
 
     def _on_durable(self, turn: Turn, durable: Durable) -> None:

@@ -10,7 +10,6 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 
 import msgspec
 
-from .clock import SUSPECT_MS
 from .commit.transaction import TxnId, VoterGroup
 from .core.effects import Dial
 from .errors import RequestError
@@ -42,19 +41,15 @@ class ClockSkew(msgspec.Struct, frozen=True):
     """How this machine's clock differs from cluster time.
 
     `jump_ms` is how far the wall clock jumped while this node was running. `is_suspect` means that the difference
-    is larger than is normal for clocks.
+    is larger than is normal for clocks. `is_disputed` means that no majority agrees with cluster time, in which case
+    the local clock may be right.
     """
 
     correction_ms: float
     jump_ms: int
     is_suspect: bool
+    is_disputed: bool
     offsets_ms: Mapping[NodeId, float]
-
-    @property
-    def is_disputed(self) -> bool:
-        """Whether no majority of clocks agrees with cluster time, in which case the local clock may be right."""
-        near = [abs(ms - self.correction_ms) <= SUSPECT_MS for ms in (0.0, *self.offsets_ms.values())]
-        return 2 * sum(near) <= len(near)
 
 
 class NodeQueries:
@@ -242,14 +237,15 @@ class NodeQueries:
     def may_have_live_ticket(self, now: Instant) -> bool:
         """Return whether a ticket can be redeemed here, or may be among the entries that are still to be fetched."""
         is_behind = self.root_store.completeness.awaits_first_sync or self.root_store.is_catching_up
-        return is_behind or self._components.invitations.has_live(now.wall_ms)
+        return is_behind or self._components.invitations.has_live(self.time_ms(now))
 
     def prepare_revocation(
         self, name: str, now: Instant, *, with_invited: bool = False, label: str = ""
     ) -> PreparedRevocation | RequestError:
         """Return the revocation of the member with this name or id, ready to be signed with the cluster key."""
+        at_ms = max(now.wall_ms, self.time_ms(now))  # a stale clock would spare the secrets created since
         return self._components.removal.prepare_revocation(
-            name, now.wall_ms, with_invited=with_invited, label=label
+            name, at_ms, with_invited=with_invited, label=label
         )
 
     @property
@@ -298,6 +294,7 @@ class NodeQueries:
             cluster_time.correction_ms,
             cluster_time.jump_ms,
             cluster_time.is_suspect,
+            cluster_time.is_disputed,
             cluster_time.offsets_ms(),
         )
 

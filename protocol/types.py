@@ -26,6 +26,7 @@ class Instant(msgspec.Struct, frozen=True, gc=False):
     mono_s: float  # monotonic seconds, used for all timeouts
     wall_ms: int  # wall clock milliseconds since 1970, used for timestamps and never for timeouts
     boot_s: float = 0.0  # like `mono_s`, but keeps counting during sleep; 0 if unavailable
+    is_synchronized: bool = False  # whether the kernel says that a time service keeps the wall clock right
 
     @property
     def steady_s(self) -> float:

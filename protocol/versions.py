@@ -103,3 +103,5 @@ ALIASES_SINCE = 8
 """A node tells a peer at which address it has reached it, if the advertised one does not work."""
 RIVALS_SINCE = 8
 """A node confirms that it is still running when another run with its key connects to a peer."""
+CLOCK_RANKS_SINCE = 8
+"""A node advertises the evidence that its clock is right, and cluster time follows the best clocks."""

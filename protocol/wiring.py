@@ -166,7 +166,7 @@ class Components(StoreComponents):
         self.renewal = CertificateRenewal(self.keys, self.revocations, self.membership)
         self.voting_status = VotingStatus(self.membership)
         self.silence_publisher = SilencePublisher(self.membership, self.ephemeral_owners)
-        self.shared_clocks = SharedClocks(self.time, self.membership)
+        self.shared_clocks = SharedClocks(self.time, self.membership, self.config.protocol_max)
         self.keyspace_admin = KeyspaceAdmin(
             self.replica,
             self.keyspaces,
@@ -209,6 +209,7 @@ class Components(StoreComponents):
             self.cluster,
             tickets,
             self.collection_gate.rejection_reason,
+            time=self.time,
             node_tickets=NodeTickets(self.keys, replica, store, revocations),
             user_tickets=UserTickets(
                 self.config.name, replica, self.keyspaces, self.access_writer, revocations

@@ -6,13 +6,18 @@ import os
 import random
 import time
 from collections.abc import Callable
+from math import inf
 from typing import Protocol
 
 import trio
 
 from peernode.protocol.types import Instant
 
+from ..system import clock_sync
 from ..system.boot_clock import SuspendDetector, boot_time_s
+
+CLOCK_SYNC_POLL_S = 1.0
+"""How long the kernel's answer to whether the clock is synchronized is reused."""
 
 
 class Environment(Protocol):
@@ -52,9 +57,14 @@ class RealEnvironment:
 
     def __init__(self) -> None:
         self.take_slept_s = SuspendDetector().take_slept_s
+        self._is_synchronized, self._next_poll_s = False, -inf
 
     def now(self) -> Instant:
-        return Instant(trio.current_time(), time.time_ns() // 1_000_000, boot_time_s())
+        """The kernel is asked before the clock is read, so that a time from before a step never counts as right."""
+        if (mono_s := trio.current_time()) >= self._next_poll_s:
+            self._is_synchronized = clock_sync.is_synchronized()
+            self._next_poll_s = mono_s + CLOCK_SYNC_POLL_S
+        return Instant(mono_s, time.time_ns() // 1_000_000, boot_time_s(), self._is_synchronized)
 
     def entropy(self, size: int) -> bytes:
         return os.urandom(size)

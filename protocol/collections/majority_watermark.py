@@ -11,7 +11,7 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from ..antientropy.receiver import SyncReceiver
-from ..clock import ClusterTime
+from ..clock import ClusterTime, split_rank
 from ..core.component import Component
 from ..core.turn import Turn
 from ..limits import TOMBSTONE_AGE_S
@@ -85,7 +85,7 @@ class MajorityWatermark(Component):
             ):
                 return
             self._synced_ms[link.peer] = sample[1]
-        sent_ms = min(heartbeat.steady_ms, self._time.time_ms(turn.now))
+        sent_ms = min(split_rank(heartbeat.steady_ms)[0], self._time.time_ms(turn.now))
         heads = dict(self._sync.peer_heads.get(link.peer, {}))
         self._samples[link.peer] = turn.now.mono_s + self._interval_s, sent_ms, heads
 

@@ -160,13 +160,13 @@ class TicketRow(msgspec.Struct, frozen=True, array_like=True):
     uses_left: int
     used_by: tuple[bytes, ...] = ()
 
-    def is_live(self, wall_ms: int) -> bool:
-        """Return whether the ticket can still be redeemed at `wall_ms`.
+    def is_live(self, time_ms: int) -> bool:
+        """Return whether the ticket can still be redeemed at `time_ms`.
 
         A used-up ticket stays live until it expires, because a node that used it may have lost the response and
         retry.
         """
-        return wall_ms < self.expires_ms and (self.uses_left > 0 or bool(self.used_by))
+        return time_ms < self.expires_ms and (self.uses_left > 0 or bool(self.used_by))
 
 
 class ClientTicketRow(TicketRow, frozen=True, array_like=True):
@@ -366,7 +366,7 @@ def accept_client_grant(ticket: Ticket, client: NodeId, granted: JoinGranted) ->
 
 
 def check_join_request(
-    row: TicketRow | None, request: JoinRequest, nonce: bytes, own_leaf: bytes, wall_ms: int
+    row: TicketRow | None, request: JoinRequest, nonce: bytes, own_leaf: bytes, time_ms: int
 ) -> TicketRow | RequestError:
     """Validate a join request. Return the ticket's row with this use counted, or the rejection error."""
     transcript = _transcript(nonce, request.nonce, own_leaf, request.node_id)
@@ -377,7 +377,7 @@ def check_join_request(
         return _not_allowed("the joining node's key is weak or its signature is invalid")
     if isinstance(row, ClientTicketRow) != isinstance(request, ClientJoinRequest):
         return _not_allowed(CLIENT_TICKET_ERROR if isinstance(row, ClientTicketRow) else NODE_TICKET_ERROR)
-    if wall_ms >= row.expires_ms:
+    if time_ms >= row.expires_ms:
         return _not_allowed("the ticket has expired")
     is_excess = isinstance(row, SharedTicketRow) and row.is_excess(request.node_id)
     if request.node_id in row.used_by and not is_excess:

@@ -74,9 +74,9 @@ class ClientTickets:
     def ids(self) -> list[bytes]:
         return [suffix for suffix in self._entries(b"") if len(suffix) == ID_BYTES]
 
-    def has_live(self, wall_ms: int) -> bool:
+    def has_live(self, time_ms: int) -> bool:
         rows = map(self.find, self.ids())
-        return any(row is not None and wall_ms < row.expires_ms for row in rows)
+        return any(row is not None and time_ms < row.expires_ms for row in rows)
 
     def share(self, turn: Turn, row: ClientTicketRow) -> Entry:
         return self._put(turn, row.ticket_id, msgspec.msgpack.encode(row))

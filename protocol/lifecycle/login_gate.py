@@ -16,8 +16,9 @@ from ..recovery.write_gate import WriteGate
 class LoginGate(Component):
     """Decides whether logins can rely on this node's access rows.
 
-    A node accepts clients before its first link is up, and a user may have been revoked while it was down. It
-    therefore waits for a sync, but no longer than the write gate does, so that it can also start without its peers.
+    A node accepts clients before its first link is up, and a user may have been revoked, or a password may have
+    expired, while it was down. It therefore waits for a sync and for its peers' clocks, but no longer than the write
+    gate does, so that it can also start without its peers.
     """
 
     def __init__(self, keyspaces: Keyspaces, first_sync: FirstSync, write_gate: WriteGate) -> None:
@@ -28,7 +29,7 @@ class LoginGate(Component):
     def error(self) -> RequestError | None:
         if self._keyspaces.users.damaged:
             return DAMAGED_USERS
-        is_early = self._is_starting and not self._first_sync.is_informed
+        is_early = self._is_starting and (not self._first_sync.is_informed or self._write_gate.awaits_clocks)
         return self._keyspaces.completeness.outdated_error or (JUST_STARTED if is_early else None)
 
     @property

@@ -98,9 +98,9 @@ class NodeTickets:
         signed = _decode(self._entry(ticket_id))
         return signed is not None and signed.terms.issuer == self._keys.node_id
 
-    def has_live(self, wall_ms: int) -> bool:
+    def has_live(self, time_ms: int) -> bool:
         """Return whether a ticket is unexpired. Anyone can trigger this check, so it verifies no signatures."""
-        return any(wall_ms < terms.expires_ms for terms in self._all_terms())
+        return any(time_ms < terms.expires_ms for terms in self._all_terms())
 
     def share(self, turn: Turn, row: TicketRow, secret: bytes) -> Entry:
         keys = self._keys
@@ -125,11 +125,11 @@ class NodeTickets:
             self._put(turn, use.key, None)
         return tombstone
 
-    def drop_expired(self, turn: Turn) -> None:
+    def drop_expired(self, turn: Turn, time_ms: int) -> None:
         """Delete expired tickets. Those of other members get a grace period, because this clock may be ahead."""
         for terms in self._all_terms():
             grace_ms = 0 if terms.issuer == self._keys.node_id else TICKET_TTL_MS_MAX
-            if terms.expires_ms + grace_ms <= turn.now.wall_ms:
+            if terms.expires_ms + grace_ms <= time_ms:
                 self.drop(turn, terms.ticket_id)
         for ticket_id in sorted(self._store.records(SECRET_HASH_RECORD).keys() - self.ids()):
             turn.stage(RecordRow(SECRET_HASH_RECORD, ticket_id, None))

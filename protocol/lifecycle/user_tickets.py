@@ -62,8 +62,8 @@ class UserTickets:
         """Return whether this node holds a ticket. A password's id gives False, so joiners cannot test guesses."""
         return ticket_id in self._directory.ticket_rows
 
-    def has_live(self, wall_ms: int) -> bool:
-        return any(wall_ms < it.expires_ms for user in self._directory.users() for it in _tickets_of(user))
+    def has_live(self, time_ms: int) -> bool:
+        return any(time_ms < it.expires_ms for user in self._directory.users() for it in _tickets_of(user))
 
     def is_revoked(self, client: bytes) -> bool:
         """Return whether a client was revoked, with `user revoke` or with the cluster key."""

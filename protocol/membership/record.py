@@ -169,7 +169,7 @@ class Heartbeat(Payload, frozen=True, dict=True):
     - `streams`: the recently advanced gossip streams, as (author, run, sequence number).
     - `echoes`: receipts for peers' heartbeats. The echoed peer computes its round-trip time from one, and all other
       nodes learn that the author is in contact with that peer.
-    - `steady_ms`: the author's steady clock (see clock.py).
+    - `steady_ms`: the author's steady clock and its rank (see clock.py).
     - `reports`: the author's failure reports, which replace all its earlier ones.
     - `vector` and `rows`: short digests of the author's version vector and of its data at that vector (see
       antientropy/divergence.py).

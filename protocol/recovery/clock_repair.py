@@ -17,10 +17,11 @@ Live entries keep their full TTL. Entries that had expired by the wrong clock ar
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 
 import msgspec
 
-from ..clock import COUNTER_BITS, ClusterTime, HybridClock, timestamp_ms
+from ..clock import COUNTER_BITS, JUMP_HOLD_S, ClusterTime, HybridClock, timestamp_ms
 from ..collections.clock_repair import TimestampRewriter
 from ..core.component import Component
 from ..core.durability_queue import AwaitedCommit
@@ -75,6 +76,7 @@ class ClockRepair(Component):
         self._node = replica.origin[0]
         self.cutoffs: RetractionCutoffs = []
         self._awaited_commit = AwaitedCommit()
+        self._started_s = inf
         self._load()
         self._latest_ms = timestamp_ms(clock.last)
         """The latest time that this node has observed, even by a wrong clock.
@@ -83,13 +85,17 @@ class ClockRepair(Component):
         """
 
     def tick(self, turn: Turn) -> None:
-        """Run the repair if the clocks of most peers show that our timestamps lie in the future."""
+        """Run the repair if the clocks of most peers show that our timestamps lie in the future.
+
+        After a power cut, the first clocks to be measured may all be stale, so the others get time to connect.
+        """
         self._latest_ms = max(self._latest_ms, self._time.time_ms(turn.now))
-        measured = self._time.measured_peers
-        if (
-            not self._clock.is_ahead(self._clock.last, turn.now)
-            or 2 * measured <= self._cluster.expected_count()
-        ):
+        self._started_s = min(self._started_s, turn.now.mono_s)
+        if not self._clock.is_ahead(self._clock.last, turn.now):
+            return
+        peer_count = self._cluster.expected_count()
+        is_early = turn.now.mono_s < self._started_s + JUMP_HOLD_S and self._time.awaits_clocks(peer_count)
+        if is_early or 2 * self._time.measured_peers <= peer_count:
             return
         cutoff = self._time.time_ms(turn.now) << COUNTER_BITS
         entries = self._written_after(cutoff)

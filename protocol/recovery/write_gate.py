@@ -225,6 +225,11 @@ class WriteGate(Component):
         """Whether this store is known to hold every Paxos promise ever made under its store id."""
         return self._is_store_id_durable if self._has_new_store_id else self._is_confirmed
 
+    @property
+    def awaits_clocks(self) -> bool:
+        """Whether a peer whose clock has not been measured yet may show that cluster time is stale."""
+        return self._time.awaits_clocks(self._cluster.expected_count())
+
     def start(self, turn: Turn, *, alone: bool) -> None:
         """Start waiting for a peer to confirm this node's last sequence number.
 
@@ -334,9 +339,10 @@ class WriteGate(Component):
         if not self._is_open:
             is_safe = self._is_confirmed and 2 * self._time.measured_peers > self._cluster.expected_count()
             is_lineage_safe = self._is_lineage_safe
-            if is_safe and not is_lineage_safe:
+            has_all_reports = is_lineage_safe and not self.awaits_clocks
+            if is_safe and not has_all_reports:
                 self.wait_until_s = min(self.wait_until_s, turn.now.mono_s + LAST_REPORTS_S)
-            if not (is_safe and is_lineage_safe) and turn.now.mono_s < self.wait_until_s:
+            if not (is_safe and has_all_reports) and turn.now.mono_s < self.wait_until_s:
                 return False
             if not is_lineage_safe:
                 self._start_new_lineage(
@@ -355,6 +361,8 @@ class WriteGate(Component):
             or self._replica.versions.lineage != identity.lineage
         ):
             return True
+        if self._replica.versions.has_lost_reservation:
+            return False
         peers = self._cluster.remaining_peers().union(
             self._cluster.data_peers()
         )  # also those that were stopped

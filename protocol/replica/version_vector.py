@@ -56,6 +56,8 @@ class VersionVector:
             # Writes within the last reservation may have been acknowledged to clients and then lost.
             self.next_seq = max(self.next_seq, self._reserved.seq + 1)
             clock.observe(self._reserved.hlc)
+        self.has_lost_reservation = self._reserved.lineage > self.lineage
+        """Whether the last run failed to store a new lineage, whose reservation then replaced that of this one."""
         self._skipped = (self.origin, self.own_head, self.next_seq)
         """(origin, head, next sequence number) at startup.
 

@@ -15,7 +15,6 @@ from peernode.protocol.clock import (
     DRIFT_MS_PER_S,
     JUMP_HOLD_S,
     JUMP_MS,
-    LOST_FLAG,
     LOST_MS,
     NOISE_MS,
     SUSPECT_MS,
@@ -31,6 +30,8 @@ from peernode.protocol.types import Instant, NodeId
 from .fixtures.node import Peer, Rig, outcomes, payloads
 
 WALL_MS = 1_000_000
+LOST_FLAG = 1 << 61
+"""What 0.4 adds to a time whose clock is lost."""
 START = Instant(0.0, WALL_MS)
 PEERS = [NodeId(bytes([n]) * 32) for n in range(1, 7)]
 
@@ -121,7 +122,7 @@ def test_adopted_step_counts_as_one_clock_in_the_median(offsets_ms: tuple[float,
     assert time.time_ms(at(100, 8_000)) == at(100).wall_ms + moved_ms
 
 
-# Cluster time
+# Cluster time beside an older member. tests/sim/cluster/test_stale_clocks.py tests the ranks.
 
 
 @pytest.mark.parametrize(
@@ -180,6 +181,7 @@ def test_reset_clock_is_ignored_unless_all_are_reset() -> None:
 
     for second in (0, JUMP_HOLD_S):
         lost.check_for_jump(at(second, year_ms))
+        lost.review(at(second, year_ms), lambda _: False, is_ranked=False)
     assert lost.advertised_ms(at(JUMP_HOLD_S)) == WALL_MS + JUMP_HOLD_S * 1000 + year_ms
 
 

@@ -133,7 +133,7 @@ def create_for_user(
     api: Api, name: str, params: TicketCreate, secret: bytes, uid: int, on_outcome: Callable[[Outcome], None]
 ) -> None:
     """Store a ticket as a credential of a user, and report `TicketCreated` or an error."""
-    keys, expires_ms = api.runtime.keys, api.now().wall_ms + params.ttl_ms
+    keys, expires_ms = api.runtime.keys, api.node.time_ms(api.now()) + params.ttl_ms
     ticket_id = id_of(secret, keys.node_id)
 
     def on_stored(outcome: Outcome) -> None:
@@ -185,7 +185,7 @@ def extra_addresses(api: Api) -> tuple[str, ...]:
 
 
 def list_all(api: Api, _: NoParams, respond: Responder[list[TicketListItem]]) -> None:
-    wall_ms = api.now().wall_ms
+    time_ms = api.node.time_ms(api.now())
     respond(
         [
             {
@@ -194,7 +194,7 @@ def list_all(api: Api, _: NoParams, respond: Responder[list[TicketListItem]]) ->
                 "uses_left": row.uses_left,
                 "used_by": [node_text(node) for node in row.used_by],
                 "client": isinstance(row, ClientTicketRow),
-                "state": "live" if wall_ms < row.expires_ms and row.uses_left else "over",
+                "state": "live" if time_ms < row.expires_ms and row.uses_left else "over",
                 "user": row.user if isinstance(row, UserTicketRow) else None,
                 "admitted": list(map(node_text, api.node.admitted_clients(row))),
             }

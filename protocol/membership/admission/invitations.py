@@ -12,6 +12,7 @@ from typing import Protocol
 
 import msgspec
 
+from ...clock import ClusterTime
 from ...core.component import Component, InputHandler
 from ...core.rows import Entry, RecordRow
 from ...core.turn import Turn
@@ -101,7 +102,7 @@ class ClientTicketStore(Protocol):
     def ids(self) -> list[bytes]: ...
     def is_dropped(self, ticket_id: bytes) -> bool: ...
     def users(self, ticket_id: bytes) -> list[NodeId]: ...
-    def has_live(self, wall_ms: int) -> bool: ...
+    def has_live(self, time_ms: int) -> bool: ...
     def share(self, turn: Turn, row: ClientTicketRow) -> Entry: ...
     def used(self) -> list[ClientTicketRow]: ...
     def record_use(self, turn: Turn, row: ClientTicketRow, client: bytes) -> Entry: ...
@@ -115,12 +116,12 @@ class NodeTicketStore(Protocol):
     def ids(self) -> list[bytes]: ...
     def is_known(self, ticket_id: bytes) -> bool: ...
     def is_own(self, ticket_id: bytes) -> bool: ...
-    def has_live(self, wall_ms: int) -> bool: ...
+    def has_live(self, time_ms: int) -> bool: ...
     def share(self, turn: Turn, row: TicketRow, secret: bytes) -> Entry: ...
     def record_use(self, turn: Turn, ticket_id: bytes, joiner: NodeId) -> Entry: ...
     def withdraw_use(self, turn: Turn, ticket_id: bytes, joiner: NodeId) -> None: ...
     def drop(self, turn: Turn, ticket_id: bytes) -> Entry: ...
-    def drop_expired(self, turn: Turn) -> None: ...
+    def drop_expired(self, turn: Turn, time_ms: int) -> None: ...
 
 
 class UserTicketStore(Protocol):
@@ -131,7 +132,7 @@ class UserTicketStore(Protocol):
     def find(self, ticket_id: bytes) -> UserTicketRow | None: ...
     def listed(self) -> Iterable[UserTicketRow]: ...
     def has_received(self, ticket_id: bytes) -> bool: ...
-    def has_live(self, wall_ms: int) -> bool: ...
+    def has_live(self, time_ms: int) -> bool: ...
     def is_revoked(self, client: bytes) -> bool: ...
     def check_client(self, row: UserTicketRow, request: JoinRequest) -> RequestError | None: ...
     def record_use(self, turn: Turn, row: UserTicketRow, client: NodeId, nonce: bytes) -> Entry | None: ...
@@ -159,13 +160,14 @@ class Invitations(Component):
         client_tickets: ClientTicketStore,
         check_version: Callable[[int], str],
         *,
+        time: ClusterTime,
         node_tickets: NodeTicketStore,
         user_tickets: UserTicketStore,
         replication: ReplicationWaiter,
     ) -> None:
         self._client_tickets, self._node_tickets = client_tickets, node_tickets
         self._user_tickets = user_tickets
-        self._replication = replication
+        self._replication, self._time = replication, time
         self._check_version = check_version
         self._keys = keys
         self._load_records = load_records
@@ -176,13 +178,13 @@ class Invitations(Component):
     def input_handlers(self) -> Mapping[type, InputHandler]:
         return {CreateTicket: self.create, RevokeTicket: self.revoke, RedeemTicket: self.redeem}
 
-    def has_live(self, wall_ms: int) -> bool:
+    def has_live(self, time_ms: int) -> bool:
         """Return whether any ticket can still be redeemed. If none can, joiners are turned away."""
         return (
-            any(row.is_live(wall_ms) for row in self.rows.values())
-            or self._node_tickets.has_live(wall_ms)
-            or self._client_tickets.has_live(wall_ms)
-            or self._user_tickets.has_live(wall_ms)
+            any(row.is_live(time_ms) for row in self.rows.values())
+            or self._node_tickets.has_live(time_ms)
+            or self._client_tickets.has_live(time_ms)
+            or self._user_tickets.has_live(time_ms)
         )
 
     def listed(self) -> list[TicketRow]:
@@ -234,7 +236,7 @@ class Invitations(Component):
         row = row_type(
             command.ticket_id,
             sha256(command.secret).digest(),
-            turn.now.wall_ms + command.ttl_ms,
+            self._time.time_ms(turn.now) + command.ttl_ms,
             command.uses,
         )
         entry = self._store_new(turn, row, command)
@@ -260,7 +262,9 @@ class Invitations(Component):
     def redeem(self, turn: Turn, command: RedeemTicket) -> None:
         request, joiner = command.request, NodeId(command.request.node_id)
         row = self._find(request.ticket_id)
-        outcome = check_join_request(row, request, command.nonce, command.own_leaf, turn.now.wall_ms)
+        outcome = check_join_request(
+            row, request, command.nonce, command.own_leaf, self._time.time_ms(turn.now)
+        )
         if not self._can_decide(turn, request, row):
             turn.reply_after_commit(command.ref, NOT_READY)
         elif row is None and self._has_received(request.ticket_id):
@@ -411,11 +415,12 @@ class Invitations(Component):
         turn.stage(RecordRow(record_kind(row), row.ticket_id, msgspec.msgpack.encode(row)))
 
     def _drop_expired(self, turn: Turn) -> None:
-        expired = [row.ticket_id for row in self.rows.values() if row.expires_ms <= turn.now.wall_ms]
+        time_ms = self._time.time_ms(turn.now)
+        expired = [row.ticket_id for row in self.rows.values() if row.expires_ms <= time_ms]
         for ticket_id in expired:
             self.drop(turn, ticket_id)
         if self._client_tickets.may_write(turn):
-            self._node_tickets.drop_expired(turn)
+            self._node_tickets.drop_expired(turn, time_ms)
 
 
 def check_bounds(ttl_ms: int, uses: int) -> RequestError | None:

@@ -5,8 +5,8 @@ measures in its `Neighbors`, which is enough for members that have a hub in comm
 peer the clocks that none of their common peers lists (`DistantClocks`). As in distance-vector routing, each offset
 counts the links that it has crossed, and the one with the fewest is used, so no estimate feeds back into itself.
 
-Offsets refer to their sender's steady clock. They are therefore applied only with its next heartbeat, which measures
-that clock, and a node whose clock has jumped corrects them before it sends one.
+Offsets include the clock's rank, and refer to the time that their sender advertises. They are therefore applied only
+with its next heartbeat, which measures that time, and a node whose clock has jumped corrects them first.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from ...core.component import Component, MessageHandler, by_peer
 from ...core.turn import Turn
 from ...limits import NEIGHBORS_MAX
 from ...types import NodeId, Payload
-from ...versions import DISTANT_CLOCKS_SINCE
+from ...versions import CLOCK_RANKS_SINCE, DISTANT_CLOCKS_SINCE
 from ..membership import Membership
 from ..table import MemberState
 from .messages import HOPS_MAX, Contact, DistantClock, DistantClocks
@@ -40,7 +40,8 @@ class ClockSource(NamedTuple):
 class SharedClocks(Component):
     """Takes clock offsets from direct peers, and passes them on."""
 
-    def __init__(self, time: ClusterTime, membership: Membership) -> None:
+    def __init__(self, time: ClusterTime, membership: Membership, protocol_max: int) -> None:
+        self._knows_ranks = protocol_max >= CLOCK_RANKS_SINCE
         self._time, self._membership = time, membership
         self._dialer, self._routes, self._table = membership.dialer, membership.routes, membership.table
         self._received: dict[NodeId, dict[NodeId, DistantClock]] = {}
@@ -59,6 +60,21 @@ class SharedClocks(Component):
         if self._dialer.direct_link(link.peer) is None:
             self._forget(link.peer)
 
+    def review(self, turn: Turn) -> None:
+        """Look for a jump of this node's clock and for changed ranks, and tell the peers."""
+        if has_jumped := self._time.check_for_jump(turn.now):
+            note = "write timestamps follow cluster time, the median of the members' best clocks"
+            turn.log("clock.jumped", by_ms=str(self._time.jump_ms), note=note)
+        is_ranked = self._knows_ranks and all(
+            member.record.protocol_max >= CLOCK_RANKS_SINCE or member.state is MemberState.LEFT
+            for member in self._table.members.values()
+        )
+        advertised_ms = self._time.advertised_ms(turn.now)
+        if self._time.review(turn.now, self._is_absent, is_ranked=is_ranked) or has_jumped:
+            self.on_jump(turn)
+        if has_jumped or advertised_ms != self._time.advertised_ms(turn.now):
+            self._membership.heartbeats.alert(turn.now.mono_s)
+
     def on_sample(self, turn: Turn, peer: NodeId) -> None:
         """Use the offsets of a direct peer whose clock has just been measured."""
         self._membership.share_clock(peer, self._time.advertised_offset_ms(peer))
@@ -69,7 +85,7 @@ class SharedClocks(Component):
         self._pass_on(turn, sources)
 
     def on_jump(self, turn: Turn) -> None:
-        """Correct the offsets that peers hold, because this node's steady clock may have changed."""
+        """Correct the offsets that peers hold, because this node's clock or a rank may have changed."""
         for node, member in self._table.members.items():
             if member.clock_ms is not None:
                 self._membership.share_clock(node, self._time.advertised_offset_ms(node))
@@ -78,6 +94,12 @@ class SharedClocks(Component):
     def _on_distant_clocks(self, _: Turn, peer: NodeId, message: DistantClocks) -> None:
         if peer in self._sent:
             self._received[peer] = {NodeId(clock.node): clock for clock in message.clocks}
+
+    def _is_absent(self, node: NodeId) -> bool:
+        """A member of which a peer reports is not absent: that peer lowers its rank when it loses contact."""
+        member = self._table.members.get(node)
+        is_alive = member is not None and member.state is MemberState.ALIVE
+        return not is_alive and self._dialer.active_link(node) is None and not any(self._sources(node))
 
     def _forget(self, peer: NodeId) -> None:
         self._received.pop(peer, None)

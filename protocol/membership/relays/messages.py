@@ -35,7 +35,7 @@ class Contact(IntEnum):
 class Neighbor(msgspec.Struct, frozen=True, array_like=True):
     """The sender's contact with one run of a member. `is_dialable` is None until its address has been probed.
 
-    `clock_ms` is what to add to the sender's steady time to get the time that the member advertises, if it is known.
+    `clock_ms` is what to add to the sender's time to get the time and rank that the member advertises, if known.
     """
 
     node: Id32

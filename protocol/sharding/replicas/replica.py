@@ -461,7 +461,7 @@ class ShardReplica:
             first_run=self.peers.first_run,
             lineage=replica.versions.lineage,
             heads=as_truncated_heads(replica.versions.checkpoints.heads),
-            time_ms=components.time.advertised_ms(turn.now),
+            time_ms=components.time.steady_ms(turn.now),
             vector=vector,
             rows=rows,
             retractions=components.stored_retractions() if replica.retractions.has_any else [],

@@ -12,6 +12,7 @@ import socket
 import sqlite3
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import partial
@@ -29,6 +30,7 @@ from ..harness.daemons import Daemon, environment
 from ..harness.full_disk import enlarge, fill_up
 from ..harness.patched_daemon import SAME_INODES, patched
 from ..harness.suspend import Machine
+from ..harness.wrong_clock import Clock
 from .testbed import Testbed, await_none
 from .truth import SHARDED
 
@@ -426,6 +428,40 @@ def suspended_member(bed: Testbed) -> Moments:
     bed.truth.down.remove("a")
     bed.truth.spread()
     yield "a has just woken"
+
+
+@fault
+def clock_hours_behind(bed: Testbed) -> Moments:
+    yield from stale_clocks(bed, "a", 12 * 3600)
+
+
+@fault
+def clock_in_1970(bed: Testbed) -> Moments:
+    yield from stale_clocks(bed, "a", time.time())
+
+
+@fault
+def most_clocks_behind(bed: Testbed) -> Moments:
+    yield from stale_clocks(bed, "ab", 12 * 3600)
+
+
+def stale_clocks(bed: Testbed, names: str, behind_s: float) -> Moments:
+    """The members boot with stale clocks after a power cut, and are corrected. The clock of c is synchronized."""
+    clocks = {name: Clock(bed.home, name, 0) for name in bed.nodes}
+    clocks["c"].synchronize()
+    for name, node in bed.nodes.items():
+        node.prefix = clocks[name].short_hold_prefix
+    bed.form()
+    bed.kill(names)
+    for name in names:
+        clocks[name].set(-behind_s)
+    bed.start(names)
+    bed.write("abc")
+    yield f"the clocks of {names} are behind"
+    for name in names:
+        clocks[name].synchronize()
+    bed.write("abc")
+    yield "the clocks have just been corrected"
 
 
 # Members

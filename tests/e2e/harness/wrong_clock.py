@@ -7,17 +7,23 @@ from pathlib import Path
 from .patched_daemon import patched
 
 FAKE = """
-import time
+import os, time
+from peernode.system import clock_sync
 real_ns, offset_file = time.time_ns, {path!r}
 def time_ns():
     with open(offset_file) as file:
         return real_ns() + int(float(file.read()) * 1e9)
 time.time_ns = time_ns
+clock_sync.is_synchronized = lambda: os.path.exists(offset_file + ".synchronized")
 """
+SHORT_HOLD = "from peernode.protocol import clock\nclock.JUMP_HOLD_S = 3"
 
 
 class Clock:
-    """The fake wall clock of one daemon. Its offset from real time is read from a file on every use."""
+    """The fake wall clock of one daemon. Its offset from real time is read from a file on every use.
+
+    The daemon's kernel seems to call it synchronized only after `synchronize`, whatever the real one says.
+    """
 
     def __init__(self, directory: Path, name: str, off_s: float) -> None:
         self._file = directory / f"{name}.clock"
@@ -28,6 +34,16 @@ class Clock:
         aside.write_text(str(off_s))
         aside.rename(self._file)
 
+    def synchronize(self) -> None:
+        """Correct the clock, as a time service does."""
+        self.set(0)
+        Path(f"{self._file}.synchronized").touch()
+
     @property
     def prefix(self) -> tuple[str, ...]:
         return patched(FAKE.format(path=str(self._file)))
+
+    @property
+    def short_hold_prefix(self) -> tuple[str, ...]:
+        """Like `prefix`, for a daemon that adopts a jump of its clock after three seconds."""
+        return patched(FAKE.format(path=str(self._file)) + SHORT_HOLD)

@@ -43,7 +43,7 @@ FAULTS = ("none", "partition", "kill", "partition and kill")
 WEIGHTS = {"add": 120, "remove": 35, "take": 20, "delete": 4, "replace": 4, "expire": 2, "persist": 2}
 
 HOST_CLOCK = patched(
-    "from peernode.protocol.clock import ClusterTime; ClusterTime._update_correction = lambda _: None"
+    "from peernode.protocol.clock import ClusterTime; ClusterTime._update_correction = lambda *_, **__: None"
 )
 """Keeps a daemon on the host's clock. Uneven round trips can shift the cluster time by more than `TICK_S`."""
 

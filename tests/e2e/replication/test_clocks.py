@@ -16,7 +16,10 @@ import pytest
 
 from peernode.client import Client, PeernodeError
 
+from ...release import NEWEST
 from ...waiting import wait_until
+from ..access.users import login_outcome, settled_login_outcome
+from ..harness import old_releases
 from ..harness.daemons import Daemon, Daemons
 from ..harness.wrong_clock import Clock
 
@@ -178,6 +181,63 @@ def test_two_nodes_ten_minutes_apart_agree_on_time(daemons: Daemons, tmp_path: P
         with node.connect() as client:
             (reason,) = (it for it in client.health()["reasons"] if "clock" in it)
         assert re.search(rf"\({other}\.\d s\), and no majority agrees on the time", reason)
+
+
+def test_a_site_that_boots_behind_does_not_move_its_hub(daemons: Daemons, tmp_path: Path) -> None:
+    """An expired password or ticket stays expired, TTLs are kept, and `health` names only the site."""
+    (hub, site), clocks = cluster(daemons, tmp_path, 0, 0)
+    clocks[0].synchronize()
+    with hub.connect() as client:
+        client.call("user.add", name="guest")
+        password = client.call("user.password", name="guest", ttl_ms=500)["password"]
+        client.call("ticket.create", ttl_ms=1000)
+        client.put("before", "v", ttl=3600, acks=1)
+        wait_until(lambda: {it["state"] for it in client.call("ticket.list")} == {"over"})
+    refusal = wait_until(lambda: (it := login_outcome(hub, password)) != "guest" and it)
+    site.terminate()
+    clocks[1].set(-12 * 3600)
+    site.start(prefix=clocks[1].prefix)
+
+    assert [settled_login_outcome(node, password) for node in (site, hub)] == [refusal, refusal]
+    wait_until(
+        lambda: clock_of(hub)["offsets_ms"].get("b", 0) < -3_600_000 < 0 < clock_of(site)["correction_ms"]
+    )
+    for node in (hub, site):
+        with node.connect() as client:
+            client.put(node.name, "v", ttl=3600, acks=1)
+            assert abs(client.get(node.name).modified_ms - 1000 * time.time()) < 600_000
+            assert {it["state"] for it in client.call("ticket.list")} == {"over"}
+            reasons = [it for it in client.health()["reasons"] if "clock" in it]
+            assert ["this machine's clock is off" in it for it in reasons] == [True] * (node is site)
+    site.terminate()
+    clocks[1].synchronize()
+    site.start(prefix=clocks[1].prefix)
+    for node in (hub, site):
+        with node.connect() as client:
+            assert [value(client, key) for key in ("before", "a", "b")] == [b"v"] * 3
+        assert "clock.mended" not in node.log.read_text()
+
+
+def test_ranks_start_when_the_last_member_is_upgraded(daemons: Daemons, tmp_path: Path) -> None:
+    """Beside a member of 0.4, a synchronized clock counts like any other, so that both agree on the time."""
+    try:
+        code = old_releases.code_of(NEWEST, tmp_path / "release")
+    except old_releases.NoHistory as missing:
+        old_releases.skip(missing)
+    clock = Clock(tmp_path, "b", 0)
+    clock.synchronize()
+    clock.set(600)
+    old = daemons("a").start(prefix=("env", f"PYTHONPATH={code}"))
+    new = daemons("b").start("--seed", old.address, prefix=clock.prefix)
+
+    def corrections_s() -> list[int]:
+        return [round(clock_of(node)["correction_ms"] / 1000) for node in (old, new)]
+
+    wait_until(lambda: corrections_s() == [300, -300])
+    assert_overwritable([old, new], "k")
+    old.terminate()
+    old.start(prefix=Clock(tmp_path, "a", 0).prefix)
+    wait_until(lambda: corrections_s() == [600, 0])
 
 
 @pytest.fixture

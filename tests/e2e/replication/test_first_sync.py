@@ -17,7 +17,10 @@ from ..harness.clusters import digests, value
 from ..harness.daemons import Daemon, Daemons, cut, daemons_in
 from ..harness.patched_daemon import patched
 
-NO_CLOCK = patched("import time; time.time_ns = lambda: 30 * 10**9; time.time = lambda: 30.0")
+NO_CLOCK = patched(
+    "import time; time.time_ns = lambda: 30 * 10**9; time.time = lambda: 30.0\n"
+    "from peernode.system import clock_sync; clock_sync.is_synchronized = lambda: False"
+)
 """Simulates a machine without a clock battery, whose wall clock reads the same at every boot."""
 
 

@@ -139,6 +139,7 @@ class Host:
 
     def __init__(self, name: str, keys: FakeKeys, skew_ms: int) -> None:
         self.name, self.keys, self.skew_ms = name, keys, skew_ms
+        self.is_synchronized = False  # what the kernel says of the clock
         self.address = f"{name}:1"
         self.disk = Disk()
         # Distinguishes the data directory from a copy of it. A rollback of the whole disk leaves it unchanged.

@@ -92,6 +92,8 @@ class Swarm:
         self.rng = Random(f"swarm {seed}")
         self.now = 0.0
         self.steps = 0
+        self.latency_s = 0.0
+        """A delay of every frame, in addition to the random one."""
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
         self._order = count()
         self._trace = blake2b(digest_size=16)
@@ -210,7 +212,7 @@ class Swarm:
         self.now = end_s
 
     def instant(self, host: Host) -> Instant:
-        return Instant(self.now, self.wall_ms_of(host))
+        return Instant(self.now, self.wall_ms_of(host), is_synchronized=host.is_synchronized)
 
     def wall_ms_of(self, host: Host) -> int:
         return self._true_ms + host.skew_ms
@@ -408,7 +410,7 @@ class Swarm:
             return  # the link is down, and this node will be notified of that
         queue = pipe.queues[host.name, bulk]
         earliest = queue[-1][0] if queue else self.now
-        arrival = max(earliest, self.now + self.rng.uniform(0.0005, 0.02))
+        arrival = max(earliest, self.now + self.latency_s + self.rng.uniform(0.0005, 0.02))
         queue.append((arrival, frame))
         self.trace("send", host.name, pipe.other(host.name)[0], len(frame))
         if len(queue) == 1:

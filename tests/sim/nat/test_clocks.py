@@ -72,12 +72,31 @@ def site_restarts_with_another_clock(network=STAR, profiles=""):
     swarm = started(network, profiles)
     swarm.crash(site := swarm.sites[-1])
     site.skew_ms += 400
+    swarm.latency_s = 0.04  # so that no new sample is more exact than the old one
     swarm.boot(site)
     swarm.advance(10.0)
     require_true_offsets(swarm)
 
 
+def far_site_is_synchronized(network=SITE_BETWEEN_HUBS):
+    """All members follow the only synchronized clock, also while the stale ones between them are corrected."""
+    swarm = started(network)
+    *others, site = swarm.hosts.values()
+    site.is_synchronized = True
+    swarm.advance(5.0)
+    for skew_ms in (-3_600_000, 0):
+        for host in others:
+            host.skew_ms = skew_ms
+        for _ in range(round((JUMP_HOLD_S + 5.0) / 0.02)):
+            swarm.advance(0.02)
+            for host in others:
+                error_ms = host.node.queries.time_ms(swarm.instant(host)) - swarm.wall_ms_of(site)
+                require(abs(error_ms) <= 300, f"T1: cluster time is off by {error_ms} ms on {host.name}")
+
+
 SCENARIOS = {
+    "synchronized-site": partial(far_site_is_synchronized, STAR),
+    "synchronized-far-site": far_site_is_synchronized,
     "linked-hubs": chain_forms,
     "site-between-hubs": partial(chain_forms, SITE_BETWEEN_HUBS),
     "far-site-jumps": partial(clock_jumps, SITE_BETWEEN_HUBS, "n5"),

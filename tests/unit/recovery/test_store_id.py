@@ -8,6 +8,7 @@ from random import Random
 import pytest
 from msgspec.msgpack import encode
 
+from peernode.protocol.clock import Rank
 from peernode.protocol.commit.transaction import TXN_RECORD, AcceptorState, TxnHeader, TxnId, TxnRecord
 from peernode.protocol.core.effects import Effect
 from peernode.protocol.core.rows import MetaRow, RecordRow
@@ -127,7 +128,7 @@ def test_clock_repair_keeps_store_id() -> None:
     rig.handle(Put(None, "default", b"k", b"v"))
     rig.commit()
     rig.join(B)
-    rig.sample_clock(B, ahead_ms=-1_200_000)
+    rig.sample_clock(B, ahead_ms=-1_200_000, rank=Rank.SYNCHRONIZED)
     rig.handle(Tick())
     rig.commit()
     assert rig.node.origin[1] != LINEAGE

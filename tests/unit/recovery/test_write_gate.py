@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 
+import msgspec
 import pytest
 
+from peernode.protocol.clock import Rank
 from peernode.protocol.core.effects import Effect, Reply, Stage
-from peernode.protocol.core.rows import Entry
+from peernode.protocol.core.rows import Entry, MetaRow
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Delete, Put, PutMany
 from peernode.protocol.limits import WRITES_WAITING_MAX
@@ -21,6 +23,8 @@ from peernode.protocol.recovery.write_gate import (
     next_identity,
 )
 from peernode.protocol.replica.messages import DurableAck, Pull
+from peernode.protocol.replica.pending_writes import SeqReservation
+from peernode.protocol.replica.version_vector import RESERVED_META_KEY
 from peernode.protocol.wire.fields import Head
 
 from ...sim.cluster.fakes import Disk
@@ -71,6 +75,18 @@ def dots(effects: list[Effect]) -> list[tuple[int, int]]:
 # Waiting
 
 
+def test_lineage_ends_with_its_reservation() -> None:
+    """A new lineage was lost with its commit, but its reservation was stored. The old lineage is not continued."""
+    disk = disk_of_last_run(B)
+    disk.apply([MetaRow(RESERVED_META_KEY, msgspec.msgpack.encode(SeqReservation(LINEAGE + 1, 100)))])
+    rig = Rig(disk=disk, identity=RunIdentity(THIS_RUN, LAST_RUN, LINEAGE, STORE)).start()
+    rig.link(B)
+    rig.receive(B, B.envelope(pull()))
+    rig.sample_clock(B)
+    ((lineage, _),) = dots(rig.handle(put()) + rig.wait(0.3))
+    assert lineage > LINEAGE + 1
+
+
 def test_first_write_waits_for_confirmation_and_clock_samples() -> None:
     """A peer's confirmation and a clock sample, in either order, open the gate permanently.
 
@@ -87,13 +103,22 @@ def test_first_write_waits_for_confirmation_and_clock_samples() -> None:
     assert dots([*rig.receive(B, B.envelope(pull())), *rig.wait(0.3)]) == [(LINEAGE, 2)]
 
 
+def test_the_last_clock_is_awaited_briefly() -> None:
+    """Without a synchronized clock, the first write waits a moment for the last peer, which may have one."""
+    rig = restarted(B, C, D)
+    for peer in (B, C, D):
+        rig.receive(peer, peer.envelope(pull()))
+    assert [len(written(rig.sample_clock(peer))) for peer in (B, C)] == [0, 0]
+    assert len(written(rig.wait(0.3))) == 1
+
+
 def test_most_clocks_must_be_measured() -> None:
     """Writes wait for clock samples from a majority of the peers: two of three, or both of two."""
     for peers, enough in (((B, C, D), 2), ((B, C), 2), ((B,), 1)):
         rig = restarted(*peers)
         for peer in peers:
             rig.receive(peer, peer.envelope(pull()))
-        counts = [len(written(rig.sample_clock(peer))) for peer in peers]
+        counts = [len(written(rig.sample_clock(peer, rank=Rank.SYNCHRONIZED))) for peer in peers]
         assert counts == [int(number == enough) for number in range(1, len(peers) + 1)]
 
 

@@ -53,13 +53,14 @@ def written_during_a_sync() -> None:
 
 
 def restarted_with_a_slow_clock() -> None:
-    """An isolated node restarts with a clock that was set back, and writes before it learns its peer's time."""
+    """A node restarts with a clock that its time service has set back, and writes."""
     cluster = ScriptedCluster(2)
     a, _ = cluster.nodes
     cluster.put(a, b"before")
     cluster.advance(1)
     cluster.crash(a)
     a.skew_ms -= 4000
+    a.is_synchronized = True
     cluster.boot(a)
     cluster.put(a)
     cluster.heal()
