@@ -141,8 +141,12 @@ class Log:
 
 def format_line(at_ms: int, level: str, event: str, fields: dict[str, str]) -> str:
     when = datetime.fromtimestamp(at_ms / 1000, UTC).isoformat(timespec="milliseconds")
+    return f"{when.removesuffix('+00:00')}Z {format_event(level, event, fields)}"
+
+
+def format_event(level: str, event: str, fields: dict[str, str]) -> str:
     text = " ".join(f"{field}={_quoted(value)}" for field, value in fields.items())
-    return f"{when.removesuffix('+00:00')}Z {level} {event} {text}".rstrip()
+    return f"{level} {event} {text}".rstrip()
 
 
 def _is_writable(out: TextIO) -> bool:

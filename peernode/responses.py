@@ -222,6 +222,8 @@ class Info(TypedDict):
     methods: list[str]
     outage_ms: NotRequired[int]
     """The longest outage that the default leases of this node's clients survive, or 0 on a LAN."""
+    time_ms: NotRequired[int]
+    """Cluster time, in Unix milliseconds. Nodes older than 0.5 omit it."""
 
 
 class CacheStats(TypedDict):

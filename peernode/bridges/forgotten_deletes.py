@@ -22,12 +22,12 @@ from __future__ import annotations
 
 import os
 import re
-import time
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from ..client import Client, Conflict, NotFound, PeernodeError
 from ..responses import DeletesKept
+from .cluster_clock import ClusterClock
 from .replica_freshness import CATCHING_UP, has_all_writes, is_behind, is_half_synced, require_caught_up
 from .version_store import VersionStore, VersionWrite
 from .versions import ID_BYTES, ItemVersion, StoredVersions, WonConflict
@@ -71,8 +71,13 @@ class KnownVersion(NamedTuple):
     @property
     def stored_ms(self) -> int:
         """When a daemon stored the version. Its own time, which a user may have set, is only a fallback."""
-        match = STORE_VERSION.fullmatch(self.own_context)
-        return int(match[1], 16) if match else self.version.at_ms
+        return stored_ms_of(self.own_context, self.version.at_ms)
+
+
+def stored_ms_of(context: str, default_ms: int) -> int:
+    """Return the cluster time of the write that a context names, or `default_ms` if it names none or several."""
+    match = STORE_VERSION.fullmatch(context)
+    return int(match[1], 16) if match else default_ms
 
 
 class ForgottenDeletes:
@@ -84,6 +89,7 @@ class ForgottenDeletes:
         self._node, self._keyspace, self._store, self._delete_body = node, keyspace, store, delete_body
         self._horizons = VersionStore(node, keyspace, lambda body: body is None)
         self._key = HORIZON_KEY + (b"/" + table.encode() if table else b"")
+        self.clock = ClusterClock(node)
         self.horizon_ms = 0
         """The horizon as of the last `refresh`, or 0 if no delete has been forgotten."""
         self.interval_s = SWEEP_INTERVAL_S
@@ -94,7 +100,7 @@ class ForgottenDeletes:
     @property
     def horizon_max_ms(self) -> int:
         """The latest horizon that the cluster can have by now, whatever this node has received."""
-        return int(time.time() * 1000) - self._age_ms
+        return self.clock.now_ms() - self._age_ms
 
     def possible_horizon_ms(self) -> int:
         """Return the latest horizon that any member may have now."""

@@ -24,6 +24,7 @@ from ..client import Client, NotAllowed, PeernodeError
 from ..limits import BRIDGE_PROBLEM_CHARS_MAX, BRIDGE_PROBLEMS_MAX, BRIDGE_RETRY_S
 from ..system import daemon_registry
 from .child_command import TERMINATION_SIGNALS
+from .cluster_clock import ClusterClock
 
 UNUSED_KEYSPACE_HINT = "pass an unused name to --keyspace; the keyspace is created automatically"
 REPORTS_KEYSPACE = "bridges"
@@ -77,6 +78,7 @@ class Bridge:
         is_read_only: bool = False,
     ) -> None:
         self.node, self.location, self.keyspace, self.log = node, location, keyspace, log
+        self.clock = ClusterClock(node)
         self._path = path and path.absolute()
         self._signal: int | None = None
         # Unlocked means "wake up". A signal handler may release a lock, but may not set an Event. SimpleQueue.get can

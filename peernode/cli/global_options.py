@@ -27,11 +27,12 @@ from ..client.errors import NoDaemon, TimedOut
 from ..client.transport.reconnect import Patience, StartupWait
 from ..system import daemon_registry
 from ..text.duration import AMBIGUOUS, parse_ms
+from ..text.point_in_time import InvalidTime, format_time, parse_time
 from . import argument_parsers
 from .aliases import aliases_of, resolve_alias, suggest_command
 from .completion import registry_completer
 from .option_help import GlobalOption, write_options
-from .output import FORMATS, Output
+from .output import FORMATS, Output, format_age
 from .waiting import WaitReporter
 
 T = TypeVar("T")
@@ -69,6 +70,21 @@ class Duration(NumberType):
                 f"{value!r} is not a duration; use a value such as 250ms, 5s, 10m or 24h", param, context
             )
         return duration_ms
+
+
+def read_time(context: Context, option: str, text: str, now_ms: int) -> int:
+    """Return the Unix milliseconds that an option names, and say which instant that is. Raises BadParameter.
+
+    This is no click type, because an age counts back from `now_ms`, which is cluster time if a daemon runs.
+    """
+    try:
+        at_ms = parse_time(text, now_ms)
+    except InvalidTime as error:
+        raise click.BadParameter(f"{text!r} {error}", param_hint=f"'{option}'") from None
+    if not context.output.is_json:
+        age = f"{format_age(now_ms - at_ms)} ago" if at_ms <= now_ms else "in the future"
+        context.output.notice(f"{option} is {format_time(at_ms)}, {age}")
+    return at_ms
 
 
 class Size(NumberType):

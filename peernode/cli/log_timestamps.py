@@ -1,4 +1,4 @@
-"""Timestamps for the log lines of long-running commands, in the format of the daemon's log.
+"""Timestamps for the log lines of long-running commands, in local time with its offset.
 
 Stdout, the output of a child process, and the error with which a command exits get no timestamp.
 """
@@ -8,9 +8,10 @@ from __future__ import annotations
 import time
 from dataclasses import asdict, dataclass, replace
 
+from ..text.point_in_time import format_time
 from ..text.progress import ProgressBar
 from .global_options import Context
-from .output import Output, iso_time
+from .output import Output
 
 
 @dataclass(frozen=True)
@@ -26,7 +27,7 @@ class TimestampedOutput(Output):
 
 
 def timestamped(text: str) -> str:
-    return f"{iso_time(time.time_ns() // 1_000_000)} {text}"
+    return f"{format_time(time.time_ns() // 1_000_000)} {text}"
 
 
 def with_timestamps(context: Context, bar: ProgressBar | None = None) -> Context:

@@ -138,7 +138,7 @@ def printable_line(line: str) -> str:
 
 
 def iso_time(ms: int | None) -> str | None:
-    """Format Unix milliseconds as an ISO 8601 time in UTC. Return None if `ms` is None."""
+    """Format Unix milliseconds as an ISO 8601 time in UTC, for JSON. Return None if `ms` is None."""
     if ms is None:
         return None
     when = datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="milliseconds")

@@ -33,6 +33,7 @@ def info(api: Api, _: NoParams, respond: Responder[Info]) -> None:
             "protocol": protocol,
             "methods": sorted(methods),
             "outage_ms": tolerated_outage_ms(api),
+            "time_ms": api.node.time_ms(api.now()),
         }
     )
 

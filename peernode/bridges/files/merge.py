@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import errno
 import os
-import stat
 import time
 from collections.abc import Callable, Iterable
 
@@ -22,8 +21,9 @@ from ..version_store import VersionWrite
 from ..versions import ID_BYTES, ItemVersion, StoredVersions, nearest_ancestors
 from .disk.directory_io import MISSING_PATH_ERRNOS, SyncedDirectory, UnreadContent, UnsupportedPath
 from .disk.watcher import walk
-from .history.archive import Archive, KeptVersion
+from .history.archive import Archive
 from .history.keeper import NO_ROOM_REASON, VersionKeeper
+from .history.timeline import Timeline
 from .ignore.rules import IGNORE_FILE, IgnoreRules
 from .large.large_files import CHANGED_REASON, LargeFiles, TransferPending
 from .merge_plan import MergePlan, write_order
@@ -92,6 +92,8 @@ class PathMerger:
     ) -> None:
         self._large = large
         self._keeper = VersionKeeper(archive, directory, large)
+        self._clock = store.forgotten.clock
+        self.timeline = Timeline(state_db, self._clock)
         self._is_receive_only = is_receive_only
         self._overrides: dict[bytes, bytes] = {}
         """For each path, the change with which this bridge has last superseded a version whose chunks were lost."""
@@ -231,7 +233,9 @@ class PathMerger:
         horizon_ms = forgotten.horizon_max_ms if stored.doubt else forgotten.horizon_ms
         sent_ms = self._state_db.get(path).unconfirmed_send_ms(on_disk, stored)
         if (sent_ms and sent_ms <= forgotten.possible_horizon_ms()) or (
-            recovered.distrust and not winner and recovered.may_be_old_copy(signature, horizon_ms)
+            recovered.distrust
+            and not winner
+            and recovered.may_be_old_copy(signature, horizon_ms, self._clock.from_local)
         ):
             raise UnsupportedPath(stored.doubt or OLD_COPY_REASON)
         record = recovered._replace(distrust=Distrust.NONE) if is_edit else PathRecord()
@@ -264,7 +268,7 @@ class PathMerger:
             version, context = stored.resend(record.version._replace(body=record.body_to_send(on_disk)))
         record = record._replace(signature=signature)
         if version and winner and resolution is PathResolution.OVERRIDE:
-            version = version._replace(at_ms=max(round(time.time() * 1000), winner.at_ms + 1))
+            version = version._replace(at_ms=max(self._clock.now_ms(), winner.at_ms + 1))
             record = recovered  # if sending fails, the retry must reach the same resolution
         if version is None:
             self._restore_chunks(path, on_disk, signature, stored)
@@ -273,7 +277,7 @@ class PathMerger:
             raise UnsupportedPath(CHANGED_REASON)
         else:
             plan.before[path] = record._replace(
-                signature=None, outgoing=version._replace(body=summary), outgoing_ms=time.time_ns() // 10**6
+                signature=None, outgoing=version._replace(body=summary), outgoing_ms=self._clock.now_ms()
             )
             plan.sent[path] = PathRecord(summarized(version), "", summary, signature)
             plan.add_puts(path, [VersionWrite(path, version, context)])
@@ -299,6 +303,10 @@ class PathMerger:
         winner = resolve_siblings(stored)[0]
         body = body_of(winner)
         signature = record.signature or ()
+        if winner.change not in record.seen_changes:
+            missed = self.timeline.replaced_by(path, record, PathState(), winner, stored)
+            if missed.has_gap:  # a kept version takes its place below
+                self._keeper.keep(missed, b"")
         if record.version and body.summary == body_of(record.version):
             record = record._replace(version=summarized(winner), context=stored.context)
             return self._plan_time(plan, path, record, on_disk, winner)
@@ -315,7 +323,11 @@ class PathMerger:
         if is_kept and stored.is_forgotten and on_disk.kind != DIRECTORY:
             self._save_before_delete(path, on_disk, signature, PathState())
         if is_kept:
-            kept = kept_version(path, record, on_disk, winner.node, body)
+            kept = (
+                self.timeline.replaced_here(path, record, on_disk, winner.node, body)
+                if is_only_copy
+                else self.timeline.replaced_by(path, record, on_disk, winner, stored)
+            )
             self._keeper.keep(kept, on_disk.content, is_only_copy=is_only_copy)
         plan.writes[path] = winner, stored.context
         return record._replace(signature=None, incoming=summarized(winner), incoming_context=stored.context)
@@ -392,7 +404,8 @@ class PathMerger:
             body = body_of(version)
             is_replaced = record.version and version.change == record.version.change and body.kind != ABSENT
             if is_replaced and not body.has_same_content(on_disk):
-                self._keeper.keep(kept_version(path, record, body, self._node, on_disk), body.content)
+                kept = self.timeline.replaced_here(path, record, body, self._node, on_disk)
+                self._keeper.keep(kept, body.content)
 
     def _classify(
         self, path: bytes, record: PathRecord, on_disk: PathState, signature: StatSignature
@@ -450,9 +463,9 @@ class PathMerger:
         if is_preexisting:
             at_ms = PREEXISTING_MS
         elif on_disk.kind == FILE:
-            at_ms = on_disk.modified_ns // 10**6
+            at_ms = self._clock.from_local(on_disk.modified_ns // 10**6)
         else:
-            at_ms = round(time.time() * 1000)
+            at_ms = self._clock.from_local(round(time.time() * 1000))
         past = nearest_ancestors(record.seen_changes)
         body = record.body_to_send(on_disk)
         version = ItemVersion(os.urandom(ID_BYTES), past, at_ms, self._node, body)
@@ -585,13 +598,3 @@ class PathMerger:
         if stored.versions and all(body_of(it).kind != DIRECTORY for it in stored.current):
             version = self._new_version(PathRecord(), directory, is_preexisting=is_preexisting)
             self._store.write([VersionWrite(path, version, "")])
-
-
-def kept_version(path: bytes, record: PathRecord, old: PathState, node: str, new: PathState) -> KeptVersion:
-    """Describe the state `old`, which the member `node` replaces by `new`, for the history."""
-    since_ms = (
-        record.version.at_ms if record.version and not record.has_local_change else old.modified_ns // 10**6
-    )
-    if record.signature and stat.S_ISREG(record.signature[0]):  # the writer's clock may be ahead
-        since_ms = min(since_ms, times_of(record.signature)[1] // 10**6)
-    return KeptVersion(path, old.summary, old.size, since_ms, node, is_deleted=new.kind == ABSENT)

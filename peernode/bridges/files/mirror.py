@@ -30,8 +30,10 @@ from .comparison.verify import FileScrubber
 from .disk.directory_io import SyncedDirectory, UnreadContent
 from .disk.watcher import FileWatcher
 from .history.archive import Archive
+from .history.locations import HistoryHome
 from .ignore.rules import IGNORE_FILE, IgnoreRules, ignored_by_version_0_2
 from .large.large_files import LargeFiles
+from .large.large_format import unpack_file_version
 from .merge import PathMerger
 from .merge_plan import write_order
 from .path_versions import (
@@ -84,6 +86,7 @@ class DirectoryMirror:
         volumes: VolumeMonitor,
         saved: SavedFiles,
         archive: Archive,
+        history_home: HistoryHome,
     ) -> None:
         self._bridge = bridge
         self._directory = directory
@@ -107,8 +110,10 @@ class DirectoryMirror:
         )
         self._volumes = volumes
         self._saved = saved
-        self._archive = archive
-        self._restores = RestoreDetector(directory, state_db, bridge.log, self._recheck, self._horizon_ms)
+        self._archive, self._history_home = archive, history_home
+        self._restores = RestoreDetector(
+            directory, state_db, bridge.log, self._recheck, self._store.forgotten
+        )
         blobs = None if bridge.is_read_only else Blobs(bridge.node, bridge.keyspace)
         self._scrubber = FileScrubber(directory, state_db, self._store, blobs)
         self._ignore_rules = IgnoreRules(directory.root)
@@ -154,6 +159,7 @@ class DirectoryMirror:
                 with responder.responding(self._report) if responder else nullcontext():
                     next_s = self._process_due()
                 self._archive.step()
+                self._history_home.step()
                 bridge.warn("history", self._archive.problem)
                 is_idle = not self._remote_changes and next_s > time.monotonic()
                 next_s = min(next_s, self._reloader.step(is_idle=is_idle))
@@ -210,6 +216,9 @@ class DirectoryMirror:
             if change.type == "delete":
                 self._remote_changes[change.key] = ""
             else:
+                version = unpack_file_version(change.value) if change.value else None
+                if version and change.version:
+                    self._merger.timeline.observe(change.key, version, change.version)
                 self._remote_changes[change.key] = change.version if change.value else None
 
     def _process_due(self) -> float:
@@ -248,9 +257,6 @@ class DirectoryMirror:
             self._merge({path: ready[path] for path in order[start : start + BRIDGE_BATCH_KEYS_MAX]})
         self._stored_keys.difference_update(self._store.forget_old_deletes(now_s))
         return min([self._next_scan_s, self._scrubber.next_s, self._store.next_s, *self._due.values()])
-
-    def _horizon_ms(self) -> int:
-        return self._store.forgotten.horizon_ms
 
     def _defer_for_ignore_files(
         self, ready: dict[bytes, StatSignature], now_s: float

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 import stat
 import time
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from enum import Enum, IntEnum, auto
 from hashlib import blake2b
 from itertools import count, zip_longest
@@ -230,11 +230,13 @@ class PathRecord(NamedTuple):
             else PathResolution.EDIT
         )
 
-    def may_be_old_copy(self, signature: StatSignature, horizon_ms: int) -> bool:
+    def may_be_old_copy(
+        self, signature: StatSignature, horizon_ms: int, to_cluster_ms: Callable[[int], int]
+    ) -> bool:
         """Return whether a file with this record may be one whose delete, by `horizon_ms`, has been forgotten."""
         if self.version or not horizon_ms or not signature or stat.S_ISDIR(signature[0]):
             return False
-        return times_of(signature)[0] // 10**6 <= horizon_ms
+        return to_cluster_ms(times_of(signature)[0] // 10**6) <= horizon_ms
 
     def unconfirmed_send_ms(self, on_disk: PathState, stored: StoredVersions) -> int:
         """Return the time of an interrupted send of this file that a forgotten delete may have followed, or 0."""

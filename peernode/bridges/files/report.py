@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from typing import Any
 
 from ...limits import RECENT_CHANGES_MAX, REPORTED_NAMES_MAX
+from ..forgotten_deletes import stored_ms_of
 from .ignore.rules import IgnoreRules
 from .path_versions import DIRECTORY, FILE, LINK, PathRecord, display_path
 from .state_db import StateDb
@@ -23,7 +23,7 @@ class RecentChanges:
         had_file, has_file = (it.local.kind in (FILE, LINK) for it in (before, after))
         if after.version and before.seen_changes[:1] != after.seen_changes[:1] and (had_file or has_file):
             change = "changed" if had_file and has_file else "added" if has_file else "deleted"
-            at_ms = round(time.time() * 1000)
+            at_ms = stored_ms_of(after.context, after.version.at_ms)
             self.items.appendleft(
                 {
                     "path": display_path(path),

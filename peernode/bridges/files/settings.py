@@ -8,8 +8,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from .history.archive import archive_path
-
 
 class DirectorySettings(NamedTuple):
     keyspace: str
@@ -18,21 +16,18 @@ class DirectorySettings(NamedTuple):
     is_receive_only: bool
 
 
-def settings_path(root: Path) -> Path:
-    return archive_path(root).with_suffix(".settings")
-
-
-def save_settings(root: Path, settings: DirectorySettings) -> None:
-    """Store the settings of the resolved directory `root`. If that fails, leave none rather than outdated ones."""
-    if read_settings(root) != settings:
-        settings_path(root).unlink(missing_ok=True)
-        with suppress(OSError), settings_path(root).open("w") as file:
+def save_settings(history: Path, settings: DirectorySettings) -> None:
+    """Store a directory's settings beside its history. If that fails, leave none rather than outdated ones."""
+    if read_settings(history) != settings:
+        path = history.with_suffix(".settings")
+        path.unlink(missing_ok=True)
+        with suppress(OSError), path.open("w") as file:
             json.dump(settings, file)
             file.flush()
             os.fsync(file.fileno())
 
 
-def read_settings(root: Path) -> DirectorySettings | None:
+def read_settings(history: Path) -> DirectorySettings | None:
     with suppress(OSError, ValueError, TypeError):
-        return DirectorySettings(*json.loads(settings_path(root).read_bytes()))
+        return DirectorySettings(*json.loads(history.with_suffix(".settings").read_bytes()))
     return None

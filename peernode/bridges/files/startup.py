@@ -11,6 +11,7 @@ from ..child_command import check_command
 from ..main_loop import Bridge, exclusive_lock, invalid_error
 from .disk.directory_io import SyncedDirectory
 from .history.archive import Archive, archive_path
+from .history.locations import HistoryHome
 from .mirror import DirectoryMirror
 from .path_versions import (
     Distrust,
@@ -55,10 +56,13 @@ def mirror(
             state_db.set_meta("is_new", True)
         directory = SyncedDirectory(root, bridge.name, file_bytes_max)
         saved = SavedFiles(state_path.with_suffix(".saved"), bridge.log)
-        save_settings(
-            root, DirectorySettings(bridge.keyspace, file_bytes_max, history_s, bridge.is_read_only)
-        )
+        history_home = HistoryHome(root, f"{bridge.cluster_id} {bridge.name} {bridge.keyspace}", bridge.log)
+        history_home.adopt_moved()
         archive = Archive(archive_path(root), history_s, bridge.log)
+        save_settings(
+            archive.path, DirectorySettings(bridge.keyspace, file_bytes_max, history_s, bridge.is_read_only)
+        )
+        history_home.step()
         if state_db.meta.get("is_receive_only") and not bridge.is_read_only:
             distrust_local_changes(state_db)
         state_db.set_meta("is_receive_only", bridge.is_read_only)
@@ -67,7 +71,9 @@ def mirror(
             closing(Reloader(command, state_db, bridge)) as reloader,
             closing(VolumeMonitor(directory, state_db)) as volumes,
         ):
-            DirectoryMirror(bridge, directory, state_db, reloader, volumes, saved, archive).run(bar)
+            DirectoryMirror(bridge, directory, state_db, reloader, volumes, saved, archive, history_home).run(
+                bar
+            )
     return bridge.exit_code
 
 

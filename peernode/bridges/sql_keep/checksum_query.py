@@ -5,12 +5,12 @@ reports.
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Callable
 from contextlib import suppress
 
 from ...bridge_reports import Report, refreshed
 from ...client import Client, PeernodeError
+from ..cluster_clock import ClusterClock
 from ..main_loop import RESPONSE_TIMEOUT_S, request_reports, survey_reports
 from .page_checksums import FileHead
 from .page_store import PageStore
@@ -49,7 +49,8 @@ def statuses(node: Client) -> list[Report]:
         heads = {} if doubts else {name: head_of(node, name) for name in {it["keyspace"] for it in current}}
     finally:
         node.timeout_s = timeout_s
-    return [status_of(it, heads.get(it["keyspace"]), current) for it in current]
+    now_ms = ClusterClock(node).now_ms()
+    return [status_of(it, heads.get(it["keyspace"]), current, now_ms) for it in current]
 
 
 def refresh_reports(node: Client, stored: list[Report]) -> list[Report]:
@@ -72,12 +73,12 @@ def head_of(node: Client, keyspace: str) -> FileHead | None:
     return None
 
 
-def status_of(report: Report, head: FileHead | None, all_reports: list[Report]) -> Report:
+def status_of(report: Report, head: FileHead | None, all_reports: list[Report], now_ms: int) -> Report:
     """Return one file's status. The age of a standby that lags is that of the last commit which it has applied."""
     writers = [it for it in all_reports if it["keyspace"] == report["keyspace"] and it["role"] == "writes"]
     totals = {it["total"] for it in (report, *writers)}
     is_equal = head is not None and head.is_whole and totals == {head.total}
-    age_ms = max(0, round(time.time() * 1000) - report["at_ms"]) if report["at_ms"] else None
+    age_ms = max(0, now_ms - report["at_ms"]) if report["at_ms"] else None
     return {
         "file": report["place"],
         **{name: report[name] for name in ("node", "keyspace", "role", "pages")},

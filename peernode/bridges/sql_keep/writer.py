@@ -130,7 +130,7 @@ class PageShipper:
             total=file.checksums.total,
             schema=header_word(file.first_page, SCHEMA_COOKIE_OFFSET),
             is_whole=True,
-            at_ms=round(time.time() * 1000),
+            at_ms=self._bridge.clock.now_ms(),
         )
         after = self._publish_base(read, after) if as_base else self._publish_pages(read, after)
         self.head = self._local.published_head = after

@@ -96,6 +96,8 @@ class Backend(ABC):
     """All errors that a statement can raise."""
     dialect: dict[str, str]
     allows_null_keys = False
+    has_local_clock = False
+    """Whether changes are logged by the clock of the machine on which the bridge runs."""
     rounds_values = False
     """Whether a column's type can silently drop digits, or parts of a timestamp."""
 

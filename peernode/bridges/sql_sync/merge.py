@@ -9,7 +9,6 @@ both the row and its delete.
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Collection, Iterable
 from contextlib import AbstractContextManager, suppress
 from typing import NamedTuple, TypeVar
@@ -283,7 +282,10 @@ class RowMerger:
                 for outcome in nearest_ancestors(sent, [record.change], record.past)
                 if outcome != change
             )
-            version = ItemVersion(change, past, pending.at_ms, self._node, body).as_edit_of(
+            at_ms = pending.at_ms
+            if at_ms != UNKNOWN_MS and backend.has_local_clock:
+                at_ms = self._old_deletes.of(table.name).clock.from_local(at_ms)
+            version = ItemVersion(change, past, at_ms, self._node, body).as_edit_of(
                 self._bridge_id, record.version
             )
             if change in sent:
@@ -326,7 +328,7 @@ class RowMerger:
             )
         attempt = None
         if current:
-            now_ms = time.time_ns() // 10**6
+            now_ms = self._old_deletes.of(table.name).clock.now_ms()
             attempt = record._replace(
                 outgoing=SendAttempt(version.change, checksum(current), pending.at_ms, now_ms)
             )

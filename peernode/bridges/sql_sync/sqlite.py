@@ -46,6 +46,7 @@ class SqliteBackend(Backend):
     transient_errors = (sqlite3.DatabaseError,)
     race_errors = (FileOverwritten,)
     allows_null_keys = True
+    has_local_clock = True
     errors = (sqlite3.Error, UnicodeError, OverflowError)
     dialect = {  # noqa: RUF012
         "serial": "integer",

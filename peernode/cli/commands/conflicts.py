@@ -13,13 +13,14 @@ import click
 from ...client import Client, Conflict, Item, NotFound, PeernodeError
 from ...client.blob_format import split_value
 from ...text.json_bytes import as_json
+from ...text.point_in_time import format_time
 from .. import argument_parsers
 from ..collection_paging import read_parts
 from ..completion import KEYS
 from ..formats.directory import Skipped
 from ..formats.jsonl import BlobKey, CollectionPart
 from ..global_options import Context, client_command
-from ..output import iso_time, printable
+from ..output import printable
 from ..transfer_summary import TransferSummary
 from .kv_crud import KEYSPACE, encoded, read_value, sibling_json, value_cell
 
@@ -178,7 +179,7 @@ def sibling_rows(item: Undecided) -> list[tuple[object, ...]]:
             "*" if sibling.get("current") else "came back" if sibling.get("came_back") else "",
             "(too large to show)" if sibling["value"] is None else value_cell(sibling["value"]),
             sibling["origin"],
-            iso_time(sibling["modified_ms"]),
+            format_time(sibling["modified_ms"]),
             sibling["version"],
         )
         for sibling in item["siblings"]

@@ -9,12 +9,14 @@ from typing import Any
 import click
 
 from ...bridge_reports import NO_MAJORITY_MESSAGE, NO_RESPONSE_MESSAGE
+from ...bridges.cluster_clock import ClusterClock
 from ...bridges.files.comparison.convergence_check import directory_statuses
 from ...bridges.files.comparison.database_report import database_notes
 from ...bridges.files.comparison.repair import repair
 from ...bridges.files.comparison.verify import compare
 from ...bridges.files.disk.directory_io import SyncedDirectory
 from ...bridges.files.history.archive import Archive, archive_path
+from ...bridges.files.history.locations import find_history
 from ...bridges.files.history.replacer import Replacer
 from ...bridges.files.settings import DirectorySettings, read_settings
 from ...bridges.files.startup import mirror
@@ -188,8 +190,9 @@ def verify(context: Context, folder: Path, keyspace: str | None, repairs: bool) 
         )
     with context.connect() as node:
         name = own_name(node)
+        history = find_history(root) or archive_path(root)
         report = own_report(node, root)  # a bridge of version 0.3 saves no settings
-        settings = read_settings(root) or DirectorySettings(
+        settings = read_settings(history) or DirectorySettings(
             report.get("keyspace", ""), report.get("max_file_size", SYNCED_FILE_BYTES_MAX), math.inf, False
         )
         if repairs and not (keyspace or settings.keyspace):
@@ -209,8 +212,8 @@ def verify(context: Context, folder: Path, keyspace: str | None, repairs: bool) 
         compared, reasons = compare(node, keyspace, directory, bar)
         repaired: list[bytes] = []
         if repairs and reasons:
-            archive = Archive(archive_path(root), settings.history_s, context.note)
-            replacer = Replacer(directory, archive, name, bar, is_undo=False)
+            archive = Archive(history, settings.history_s, context.note)
+            replacer = Replacer(directory, archive, name, ClusterClock(node), bar, is_undo=False)
             repaired, failures = repair(node, keyspace, replacer, reasons)
             compared, reasons = compare(node, keyspace, directory, bar)
             reasons |= {

@@ -4,21 +4,28 @@ from __future__ import annotations
 
 import math
 import os
-import re
 import time
 from contextlib import ExitStack, suppress
-from datetime import datetime, timedelta
-from datetime import time as time_of_day
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import click
 
 from ...bridge_reports import Report
+from ...bridges.cluster_clock import ClusterClock
 from ...bridges.files.comparison.convergence_check import current_reports
 from ...bridges.files.disk.directory_io import SyncedDirectory
 from ...bridges.files.history.archive import Archive, ArchivedVersion, archive_path, read_archive
-from ...bridges.files.history.recovery import History, bring_back, by_path, choose, is_part_of_accident
+from ...bridges.files.history.locations import expire_others, find_history
+from ...bridges.files.history.recovery import (
+    Choice,
+    History,
+    bring_back,
+    by_path,
+    choose,
+    is_part_of_accident,
+    without_gaps,
+)
 from ...bridges.files.history.replacer import Replacer
 from ...bridges.files.ignore.rules import IgnoreRules
 from ...bridges.files.path_versions import DIRECTORY, is_within
@@ -29,51 +36,28 @@ from ...bridges.main_loop import REPORTS_KEYSPACE, invalid_error, own_name, read
 from ...bridges.replica_freshness import POLL_S
 from ...client import Client, NoDaemon, NotAllowed, NotFound
 from ...limits import SYNCED_FILE_BYTES_MAX
-from ...text.duration import parse_ms
-from ...text.pasted_input import normalize_pasted
+from ...text.point_in_time import format_time
 from ...text.progress import ProgressBar, size_text
 from .. import argument_parsers
-from ..global_options import Context, NumberType, client_command
-from ..output import iso_time, printable
+from ..global_options import Context, client_command, read_time
+from ..output import Output, format_age, iso_time, printable
 from .doctor import EXIT_DEGRADED
 
 REFILL_WAIT_S = 15.0
 """How long `recover` waits for the bridges of emptied directories to resume."""
+REFILLED_REASON = "an emptied directory is refilled instead; to roll this back too, name it or pass --before"
+EARLIER_REASON = "it changed before the last accident, or was recovered already; name it or pass --before"
 LOCATION = click.argument(
     "location", metavar="DIR", type=argument_parsers.FileName(file_okay=False, path_type=Path)
 )
 PATH = click.argument("path", metavar="[PATH]", required=False)
 
 
-class PointInTime(NumberType):
-    """The click type for a date, a time of day or an age. Converts to Unix milliseconds."""
-
-    name = "time"
-
-    def convert(self, value: Any, param: click.Parameter | None, context: click.Context | None) -> int:
-        text = normalize_pasted(str(value)).upper().replace(" UTC", "Z")
-        if match := re.fullmatch(r"@?(\d{10}(?:\.\d+)?)|(\d{13})", text):
-            return int(float(match[1]) * 1000) if match[1] else int(match[2])
-        if re.match(r"\d\d?:", text):
-            with suppress(ValueError):
-                clock = time_of_day.fromisoformat(re.sub(r"^\d:", r"0\g<0>", text))
-                today = datetime.combine(datetime.now(clock.tzinfo).date(), clock)
-                return round(1000 * (today - timedelta(days=today.timestamp() > time.time())).timestamp())
-        with suppress(ValueError, OverflowError):
-            return round(datetime.fromisoformat(re.sub(r" (?=[+-]\d)", "", text)).timestamp() * 1000)
-        if (age_ms := parse_ms(text.removesuffix("AGO").strip())) is None:
-            self.fail(
-                f"{value!r} is not a time; use a value such as 10m, 14:05 or 2026-03-01T14:05Z",
-                param,
-                context,
-            )
-        return max(0, round(time.time() * 1000) - age_ms)
-
-
 class Selection(NamedTuple):
     """The history of the synchronized directory `root`, and the path in it that the user has named."""
 
     root: Path
+    archive: Path
     history: History
     scope: bytes
     damaged: list[Path]
@@ -92,14 +76,16 @@ def history(context: Context, location: Path, path: str | None) -> int:
     """
     selection = select(context, location, path)
     paths = (it for it in selection.history if is_within(it, [selection.scope]))
-    versions = sorted((kept for it in paths for kept in selection.history[it]), key=lambda it: it.at_ms)
+    versions = sorted(
+        (kept for it in paths for kept in without_gaps(selection.history[it])), key=lambda it: it.at_ms
+    )
     rows = list(map(describe, versions))
     if context.output.is_json:
         context.output.document(rows)
     elif rows:
         context.output.table(
             ("TIME", "CHANGE", "BY", "SIZE", "PATH"),
-            [[it["time"], it["change"], it["node"], size_cell(it), it["path"]] for it in rows],
+            [[format_time(it["at_ms"]), it["change"], it["node"], size_cell(it), it["path"]] for it in rows],
         )
     else:
         context.output.notice("this machine has kept no earlier version")
@@ -111,107 +97,165 @@ def history(context: Context, location: Path, path: str | None) -> int:
 @PATH
 @click.option(
     "--before",
-    "before_ms",
-    type=PointInTime(),
     metavar="TIME",
     help="Undo the changes since this time, such as 10m, 14:05 or a time from `files history`.",
 )
 @click.option("--dry-run", is_flag=True, help="Only list what would be brought back.")
-def recover(context: Context, location: Path, path: str | None, before_ms: int | None, dry_run: bool) -> int:
+def recover(context: Context, location: Path, path: str | None, before: str | None, dry_run: bool) -> int:
     """Bring back earlier versions from this machine's history, as new edits that reach all machines.
 
     The file PATH gets its newest kept version. In DIR or its subdirectory PATH, so does each file that is missing, or
     was replaced within ten minutes of the last change. With --before, each file gets the version that it had at that
     time. Nothing is deleted, and the content that is replaced is kept in the history.
-    Exit 3 if there is nothing to bring back, and 8 if something could not be.
+    Paths that are left alone are named. Exit 3 if there is nothing to bring back, and 8 if something could not be.
 
     \b
     peernode files recover /etc/nginx/sites shop.conf
     peernode files recover /etc/nginx/sites --before 10m
     """
-    root, kept_versions, scope, damaged = select(context, location, path)
+    selection = select(context, location, path)
+    root, output = selection.root, context.output
     if not root.is_dir():
         raise invalid_error(f"the directory {root} does not exist", "mount its volume, or create it")
-    chosen, started_ms = choose(kept_versions, scope, before_ms), round(time.time() * 1000)
+    settings = read_settings(selection.archive)
     name, report, emptied, failures = "", dict[str, Any](), list[str](), dict[str, str]()
-    with suppress(NoDaemon), context.connect() as node:
-        name, reports = own_name(node), reports_for(node, root)
-        report = reports.get(f"{root} on {name}", {})
-        if report and not scope:
-            emptied, failures = refill(node, root, reports, dry_run=dry_run)
-    is_receive_only = bool((settings := read_settings(root)) and settings.is_receive_only)
-    is_noticed = bool(report) and (report["files"] == 0 or bool(report["paused"]))
-    if not (is_noticed or is_receive_only or has_files(root, IgnoreRules(root))):
-        raise invalid_error(
-            f"{root} is empty, and a partial recovery would make `peernode files` delete the other files everywhere",
-            f"start `peernode files {root}`, wait until `peernode files status` lists it, and try again",
-        )
-    if not (chosen or emptied or failures):
-        raise NotFound(
-            f"this machine has kept no version of {root / os.fsdecode(scope)}"
-            + (
+    with ExitStack() as stack:
+        node = None
+        with suppress(NoDaemon):
+            name = own_name(connected := stack.enter_context(context.connect()))
+            node = connected
+        clock = ClusterClock(node)
+        started_ms = clock.now_ms()
+        before_ms = None if before is None else read_time(context, "--before", before, started_ms)
+        choice = choose(selection.history, selection.scope, before_ms)
+        if node:
+            reports = reports_for(node, root)
+            report = reports.get(f"{root} on {name}", {})
+            if report and not selection.scope:
+                emptied, failures = refill(node, root, reports, dry_run=dry_run)
+        is_receive_only = bool(settings and settings.is_receive_only)
+        is_noticed = bool(report) and (report["files"] == 0 or bool(report["paused"]))
+        if not (is_noticed or is_receive_only or has_files(root, IgnoreRules(root))):
+            raise invalid_error(
+                f"{root} is empty, and a partial recovery would make `peernode files` delete "
+                "the other files everywhere",
+                f"start `peernode files {root}`, wait until `peernode files status` lists it, and try again",
+            )
+        if not (choice.versions or choice.unknown or emptied or failures):
+            when = (
                 ""
                 if before_ms is None
-                else f" from before {iso_time(before_ms)} that has been replaced since"
-            ),
-            hint=f"see `peernode files history {root}`, here and on the other machines",
-        )
-    directory = SyncedDirectory(root, name, SYNCED_FILE_BYTES_MAX)
-    archive = Archive(archive_path(root), math.inf, context.note)
-    bar = ProgressBar(quiet=context.output.is_json or context.output.quiet)
-    replacer, recovered = Replacer(directory, archive, name, bar, is_undo=True), []
-    is_refilled = bool((emptied or failures) and before_ms is None)  # the accident has not replaced any file
-    last_ms = max((it.at_ms for it in chosen.values()), default=0)
-    with ExitStack() if dry_run else replacer.writing():
-        for target, kept in chosen.items():
-            try:
-                if is_refilled and (directory.signature(target) or not kept.version.is_deleted):
-                    continue
-                is_implied = before_ms is None and target != scope
-                if is_implied and not is_part_of_accident(replacer, kept_versions, kept, last_ms):
-                    continue
-                if bring_back(replacer, kept_versions, kept, dry_run=dry_run):
-                    recovered.append(describe(kept))
-            except OSError as error:
-                failures[printable(target)] = error.strerror or str(error)
-    if context.output.is_json:
-        failed = [{"path": name, "why": why} for name, why in failures.items()]
-        context.output.document(
-            {"folder": str(root), "recovered": recovered, "refilled": emptied, "failed": failed}
-        )
-    else:
-        for it in recovered:
-            print(
-                printable(
-                    f"{it['path']}: the version that {it['node']} {it['change']} at {it['time']}".encode()
-                )
+                else f" from before {format_time(before_ms)} that has been replaced since"
             )
-        for line in (
-            *(f"{it} was emptied, and is filled from the cluster" for it in emptied if it not in failures),
-            *(f"not recovered: {name}: {why}" for name, why in failures.items()),
-            summary(
-                len(recovered),
-                started_ms,
-                is_running=bool(report),
-                is_receive_only=is_receive_only,
-                dry_run=dry_run,
-            ),
-        ):
-            context.output.notice(line)
-    return EXIT_DEGRADED if failures or damaged else 0
+            raise NotFound(
+                f"this machine has kept no version of {root / os.fsdecode(selection.scope)}{when}",
+                hint=f"see `peernode files history {root}`, here and on the other machines",
+            )
+        if before_ms is not None and settings and before_ms < started_ms - settings.history_s * 1000:
+            age = format_age(round(settings.history_s * 1000))
+            failures[str(root / os.fsdecode(selection.scope))] = (
+                f"versions that ended over {age} ago may have expired"
+            )
+        directory = SyncedDirectory(root, name, SYNCED_FILE_BYTES_MAX)
+        archive = Archive(selection.archive, math.inf, context.note)
+        bar = ProgressBar(quiet=output.is_json or output.quiet)
+        replacer = Replacer(directory, archive, name, clock, bar, is_undo=True)
+        if before_ms is None:
+            is_refilled = bool(emptied or report.get("paused"))
+            choice = only_accident(replacer, selection, choice, is_refilled=is_refilled)
+        recovered, errors = write_back(replacer, selection.history, choice, dry_run=dry_run)
+    failures |= {printable(target): why for target, why in errors.items()}
+    skipped = {printable(target): why for target, why in choice.skipped.items()}
+    print_recovery(output, root, recovered, emptied, skipped, failures)
+    if not output.is_json:
+        reach = reach_text(selection, is_running=bool(report), is_receive_only=is_receive_only)
+        output.notice(summary(len(recovered), started_ms, reach, dry_run=dry_run))
+    return EXIT_DEGRADED if failures or selection.damaged else 0
+
+
+def only_accident(replacer: Replacer, selection: Selection, choice: Choice, *, is_refilled: bool) -> Choice:
+    """Skip the versions that the last accident has not replaced. Emptying a directory replaces none."""
+    last_ms = max((it.at_ms for it in choice.versions.values()), default=0)
+    versions, skipped = {}, dict(choice.skipped)
+    for target, kept in choice.versions.items():
+        reason = ""
+        with suppress(OSError):  # `write_back` reports it
+            if is_refilled and (replacer.directory.signature(target) or not kept.version.is_deleted):
+                reason = REFILLED_REASON
+            elif target != selection.scope and not is_part_of_accident(
+                replacer, selection.history, kept, last_ms
+            ):
+                reason = EARLIER_REASON
+            if reason and replacer.read(target).summary.has_same_content(kept.version.summary):
+                continue
+        if reason:
+            skipped[target] = reason
+        else:
+            versions[target] = kept
+    return Choice(versions, choice.unknown, skipped)
+
+
+def write_back(
+    replacer: Replacer, kept_versions: History, choice: Choice, *, dry_run: bool
+) -> tuple[list[ArchivedVersion], dict[bytes, str]]:
+    """Return the versions that were brought back, and the reason for each path that could not be."""
+    recovered, failures = [], dict(choice.unknown)
+    with ExitStack() if dry_run else replacer.writing():
+        for target, kept in choice.versions.items():
+            try:
+                if bring_back(replacer, kept_versions, kept, dry_run=dry_run):
+                    recovered.append(kept)
+            except OSError as error:
+                failures[target] = error.strerror or str(error)
+    return recovered, failures
+
+
+def print_recovery(
+    output: Output,
+    root: Path,
+    recovered: list[ArchivedVersion],
+    emptied: list[str],
+    skipped: dict[str, str],
+    failures: dict[str, str],
+) -> None:
+    if output.is_json:
+        output.document(
+            {
+                "folder": str(root),
+                "recovered": list(map(describe, recovered)),
+                "refilled": emptied,
+                "failed": [{"path": name, "why": why} for name, why in failures.items()],
+                "skipped": [{"path": name, "why": why} for name, why in skipped.items()],
+            }
+        )
+        return
+    for kept in recovered:
+        row = describe(kept)
+        text = f"the version that {row['node']} {row['change']} at {format_time(kept.at_ms)}"
+        if kept.version.has_gap:
+            text = f"the version of {format_time(kept.version.since_ms)}; this machine has missed later ones"
+        print(printable(f"{row['path']}: {text}".encode()))
+    for line in (
+        *(f"{it} was emptied, and is filled from the cluster" for it in emptied if it not in failures),
+        *(f"left alone: {name}: {why}" for name, why in skipped.items()),
+        *(f"not recovered: {name}: {why}" for name, why in failures.items()),
+    ):
+        output.notice(line)
 
 
 def select(context: Context, location: Path, path: str | None) -> Selection:
     """Read the history of the synchronized directory that is or contains `location`."""
     location = location.resolve()
-    root = next((it for it in (location, *location.parents) if archive_path(it).is_dir()), None)
-    if root is None:
+    candidates = ((it, archive) for it in (location, *location.parents) if (archive := find_history(it)))
+    if (found := next(candidates, None)) is None:
         raise NotFound(
             f"there is no history of {location} in {archive_path(location).parent}",
             hint="use the directory, the Unix user and the PEERNODE_HOME of `peernode files`",
         )
+    root, archive_directory = found
+    expire_others(archive_directory, context.note)
     damaged: list[Path] = []
-    kept_versions = by_path(read_archive(archive_path(root), damaged))
+    kept_versions = by_path(read_archive(archive_directory, damaged))
     for segment in damaged:
         context.note(f"some versions are not listed, because {segment} cannot be read")
     # A shell completes PATH relative to the current directory. A link is recovered itself, so it is not resolved.
@@ -225,7 +269,7 @@ def select(context: Context, location: Path, path: str | None) -> Selection:
     if not scopes:
         raise invalid_error(f"{path} is not inside {root}", "give PATH relative to DIR")
     scope = next((it for it in scopes if any(is_within(kept, [it]) for kept in kept_versions)), scopes[0])
-    return Selection(root, kept_versions, scope, damaged)
+    return Selection(root, archive_directory, kept_versions, scope, damaged)
 
 
 def own_report(node: Client, root: Path) -> dict[str, Any]:
@@ -297,14 +341,17 @@ def size_cell(row: dict[str, Any]) -> str:
     )
 
 
-def summary(count: int, started_ms: int, *, is_running: bool, is_receive_only: bool, dry_run: bool) -> str:
+def reach_text(selection: Selection, *, is_running: bool, is_receive_only: bool) -> str:
+    """Return the end of a sentence that says whether recovered files reach the other machines."""
+    if is_receive_only:
+        return ", on this machine only, because the directory is receive-only"
+    if selection.archive != archive_path(selection.root):
+        return "; the directory was renamed, so recover again once `peernode files` has synchronized it"
+    return "" if is_running else "; the other machines get them once `peernode files` runs here"
+
+
+def summary(count: int, started_ms: int, reach: str, *, dry_run: bool) -> str:
     paths = f"{count} path{'s' * (count != 1)}"
     if dry_run or not count:
         return f"{paths} would be brought back" if dry_run else "no path was changed here"
-    if is_receive_only:
-        reach = ", on this machine only, because the directory is receive-only"
-    else:
-        reach = "" if is_running else "; the other machines get them once `peernode files` runs here"
-    return (
-        f"{paths} brought back{reach}. To get the replaced content again, use --before {iso_time(started_ms)}"
-    )
+    return f"{paths} brought back{reach}. To get the replaced content again, use --before {format_time(started_ms)}"

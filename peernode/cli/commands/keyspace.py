@@ -9,10 +9,11 @@ import click
 from ...client import Conflict
 from ...client.answers import Keyspace, Voter
 from ...text.placement import short_list, state_text
+from ...text.point_in_time import format_time
 from .. import argument_parsers
 from ..completion import KEYSPACES
 from ..global_options import Context, client_command, plain_group
-from ..output import Output, iso_time
+from ..output import Output
 from ..placement_output import (
     idle_member_fields,
     parameters_text,
@@ -174,7 +175,7 @@ def show(context: Context, name: str, by_shard: bool) -> None:
         forced = info["forced"]
         lost = ", ".join(forced["lost"])
         fields["forced"] = (
-            f"{iso_time(forced['at_ms'])} by {forced['by']}: writes stored only on {lost} may be lost"
+            f"{format_time(forced['at_ms'])} by {forced['by']}: writes stored only on {lost} may be lost"
         )
     if not info["defined"]:
         fields["note"] = "the keyspace was never created explicitly, so it has the lww policy"
@@ -311,7 +312,7 @@ def primary(context: Context, name: str, member: str | None) -> None:
         {
             "primary": info["primary"] or "none yet: a majority of the voters must be reachable",
             "state": info["state"] or "-",
-            "since": iso_time(since_ms) if since_ms is not None else "-",
+            "since": format_time(since_ms) if since_ms is not None else "-",
             "lag": f"{lag_ms} ms on this node" if lag_ms is not None else "unknown on this node",
         }
     )
@@ -427,7 +428,7 @@ def note_of(info: Keyspace) -> str:
     if info["conflict"]:
         keys = f"{info['keys']} keys on this node" if info["keys"] != 1 else "1 key on this node"
         contents = parameters_text(placement) if placement else keys
-        return f"conflict: {contents}, created {iso_time(info['made_ms'])} on {info['made_by']}"
+        return f"conflict: {contents}, created {format_time(info['made_ms'] or 0)} on {info['made_by']}"
     if not info["defined"]:
         return (
             "never created"

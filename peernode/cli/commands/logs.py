@@ -10,8 +10,9 @@ import click
 
 from ...client import Client
 from ...client.diagnostic_reports import collect_reports, missing_report_reason
-from ...log import LEVELS, format_line
+from ...log import LEVELS, format_event
 from ...responses import LogLine, LogPage
+from ...text.point_in_time import format_time
 from ..global_options import Context, client_command
 from ..output import one_line
 from ..polling import poll
@@ -109,7 +110,8 @@ def show(context: Context, name: str, line: LogLine, reader: ClusterLogReader) -
         fields = {
             it: reader.names.get(text, text) if it == "peer" else text for it, text in line["fields"].items()
         }
-        text, width = format_line(line["at_ms"], line["level"], line["event"], fields), reader.name_width
+        text = f"{format_time(line['at_ms'])} {format_event(line['level'], line['event'], fields)}"
+        width = reader.name_width
         print(one_line(f"{name:<{width}}  {text}" if width else text), flush=True)
 
 

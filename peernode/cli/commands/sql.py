@@ -15,10 +15,11 @@ from ...bridges.sql_sync import operator_commands
 from ...bridges.sql_sync import verify as verifying
 from ...bridges.sql_sync.row_versions import LAST, POLICIES, as_text
 from ...bridges.sql_sync.syncer import sync as sync_tables
+from ...text.point_in_time import format_time
 from .. import argument_parsers
 from ..global_options import Context, client_command, plain_group
 from ..log_timestamps import with_timestamps
-from ..output import iso_time, one_line
+from ..output import one_line
 from .doctor import EXIT_DEGRADED
 from .sql_keep import keep, show_keep_status, verify_replica
 
@@ -187,7 +188,7 @@ def conflicts(context: Context, database: str) -> None:
         return
     for conflict in records:
         state = "is in an unresolved conflict" if conflict["open"] else "has lost a conflict"
-        when = f" at {iso_time(conflict['at_ms'])}" if conflict["at_ms"] else ""
+        when = f" at {format_time(conflict['at_ms'])}" if conflict["at_ms"] else ""
         print(
             one_line(
                 f"{conflict['id']}  {conflict['table']} {as_text(conflict['key'])[1:-1]}: "

@@ -6,10 +6,10 @@ from typing import Any
 
 import click
 
+from ...text.point_in_time import format_time
 from .. import argument_parsers
 from ..confirmations import call_confirmed
 from ..global_options import Context, Duration, client_command, plain_group
-from ..output import iso_time
 
 TTL = click.option(
     "--ttl",
@@ -54,7 +54,7 @@ def invite(context: Context, ttl: int, uses: int, client: bool, user: str | None
         context.output.document({**created, "command": line})
         return
     context.output.notice(
-        f"valid for {uses} node{'s' if uses > 1 else ''} until {iso_time(created['expires_ms'])}; "
+        f"valid for {uses} node{'s' if uses > 1 else ''} until {format_time(created['expires_ms'])}; "
         "run this on the new machine:"
     )
     print(line)
@@ -66,7 +66,7 @@ def show_client_ticket(context: Context, created: dict[str, Any], uses: int) -> 
         return
     clients = "1 client" if uses == 1 else f"{uses} clients"
     context.output.notice(
-        f"valid for {clients} until {iso_time(created['expires_ms'])}; for usage, see: peernode invite --help"
+        f"valid for {clients} until {format_time(created['expires_ms'])}; for usage, see: peernode invite --help"
     )
     print(created["ticket"])
 
@@ -108,7 +108,8 @@ def print_tickets(context: Context, tickets: list[dict[str, Any]]) -> None:
     """Print a table of tickets, and one of their clients. Users and clients appear only if there are any."""
     header = ["ID", "STATE", "USES LEFT", "USED", "EXPIRES"]
     rows = [
-        [t["id"], t["state"], t["uses_left"], len(t["used_by"]), iso_time(t["expires_ms"])] for t in tickets
+        [t["id"], t["state"], t["uses_left"], len(t["used_by"]), format_time(t["expires_ms"])]
+        for t in tickets
     ]
     if any(t.get("user") for t in tickets):
         header.append("USER")

@@ -13,9 +13,10 @@ from ...client.diagnostic_reports import collect_reports, missing_report_reason
 from ...client.errors import NotFound, PeernodeError
 from ...responses import KeyTrace, TraceStep, Write
 from ...text.json_bytes import jsonable
+from ...text.point_in_time import format_time
 from .. import argument_parsers
 from ..global_options import Context, client_command
-from ..output import format_age, iso_time, one_line, printable
+from ..output import format_age, one_line, printable
 from .kv_crud import KEYSPACE
 
 MemberTraces = list[tuple[Member, KeyTrace | None]]
@@ -185,7 +186,7 @@ def format_timeline(timeline: WriteTimeline, all_timelines: list[WriteTimeline])
     }
     holders = f"; now on {', '.join(timeline['held_by'])}" if timeline["held_by"] else ""
     yield (
-        f"{timeline['what']} by {timeline['by'] or 'the voters'} at {iso_time(timeline['at_ms'])}, "
+        f"{timeline['what']} by {timeline['by'] or 'the voters'} at {format_time(timeline['at_ms'])}, "
         f"version {timeline['version']}{holders}"
     )
     width = max(len(step["node"]) for step in timeline["steps"])
@@ -198,7 +199,7 @@ def format_timeline(timeline: WriteTimeline, all_timelines: list[WriteTimeline])
 
 
 def time_of_day(timeline: WriteTimeline) -> str:
-    return (iso_time(timeline["at_ms"]) or "").partition("T")[2]
+    return format_time(timeline["at_ms"]).partition("T")[2]
 
 
 def format_delay(ms: int) -> str:

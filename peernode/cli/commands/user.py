@@ -9,10 +9,10 @@ import click
 
 from ...text.json_bytes import jsonable
 from ...text.pasted_input import as_utf8, normalize_pasted
+from ...text.point_in_time import format_time
 from .. import argument_parsers
 from ..confirmations import confirmation_wait_ms
 from ..global_options import Context, Duration, client_command, plain_group
-from ..output import iso_time
 
 PAGE_ROWS = 1000
 PASSWORD_FILE_BYTES_MAX = 16 << 10
@@ -155,7 +155,9 @@ def password(context: Context, name: str, ttl: int | None, from_file: str | None
                 "warning: the file begins with what looks like a comment, but all of it is the password"
             )
     response = change(context, "user.password", name=name, ttl_ms=ttl, password=given)
-    expiry = f"expires at {iso_time(response['expires_ms'])}" if response["expires_ms"] else "does not expire"
+    expiry = (
+        f"expires at {format_time(response['expires_ms'])}" if response["expires_ms"] else "does not expire"
+    )
     text = f"the password with the id {response['id']}, which {expiry}"
     report(context, response, f"{name} now has {text}", f"nothing changed: {name} already has {text}")
     if given is None and not context.output.is_json:
@@ -212,7 +214,7 @@ def show(context: Context, name: str) -> None:
         return
     rows = [("grant", it["text"] + mark(it)) for it in found["grants"]]
     for it in found["credentials"]:
-        expiry = f"  {'expired' if it['expired'] else 'expires'} at {iso_time(it['expires_ms'])}"
+        expiry = f"  {'expired' if it['expired'] else 'expires'} at {format_time(it['expires_ms'])}"
         ticket = f"  from the ticket {it['ticket']}" if it["ticket"] else ""
         rows.append((it["kind"], it["id"] + (expiry if it["expires_ms"] else "") + ticket + mark(it)))
     if note := user_note(found):
@@ -234,7 +236,7 @@ def log(context: Context, name: str | None) -> None:
             changes += ({**it, "grant": it["grant"] and jsonable(it["grant"])} for it in page)
     rows = [
         (
-            iso_time(it["at_ms"]),
+            format_time(it["at_ms"]),
             *(it[field] for field in ("node", "uid", "user", "change")),
             it["grant"]["text"] if it["grant"] else it["credential"] or "",
         )

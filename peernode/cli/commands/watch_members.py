@@ -7,8 +7,9 @@ from typing import Any
 import click
 
 from ...bridges.child_command import run_to_completion
+from ...text.point_in_time import format_time
 from ..global_options import Context, client_command
-from ..output import iso_time, one_line
+from ..output import one_line
 
 STATES = ("alive", "stalled", "suspect", "dead", "left")
 
@@ -59,7 +60,7 @@ def handle_change(context: Context, change: dict[str, Any], command: list[str]) 
         context.output.lines([fields])
     else:
         texts = [one_line(fields[name]) for name in ("name", "state", "why")]
-        print(iso_time(fields["at_ms"]), *texts, sep="  ", flush=True)
+        print(format_time(fields["at_ms"]), *texts, sep="  ", flush=True)
 
 
 def run_handler(context: Context, change: dict[str, Any], command: list[str]) -> None:

@@ -12,6 +12,7 @@ import os
 import random
 import signal
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -285,6 +286,23 @@ def empty_directory_believed() -> None:
 def pause_not_stored() -> None:
     """Keep a pause out of the stored report, as if that were still on its way."""
     wrap_attribute(Bridge, "_publish", lambda publish, it: it._report.get("paused") or publish(it))
+
+
+def clock_behind() -> None:
+    _shift_clock(-12 * 3600)
+
+
+def clock_ahead() -> None:
+    _shift_clock(3650 * 86400)
+
+
+def clock_in_1970() -> None:
+    _shift_clock(1000 - int(time.time()))
+
+
+def _shift_clock(by_s: int) -> None:
+    wrap_attribute(time, "time", lambda read: read() + by_s)
+    wrap_attribute(time, "time_ns", lambda read: read() + by_s * 10**9)
 
 
 if __name__ == "__main__":

@@ -147,6 +147,7 @@ def test_damaged_and_dropped_versions_are_not_recovered(bridges):
         if (content := file.read_bytes()) == B:
             file.unlink()
         else:
+            file.chmod(0o600)
             file.write_bytes(content.replace(b"small file", b"SMALL FILE").replace(A[-20:], B[-20:]))
     failed = {it["path"]: it["why"].split()[-1] for it in on_n2(pair, "recover", code=8)["failed"]}
     assert failed == {"a": "damaged", "b": "one", "c": "damaged"}

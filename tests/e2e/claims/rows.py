@@ -8,6 +8,8 @@ The rows with a hub and its sites are in hub_rows.py.
 
 from __future__ import annotations
 
+import os
+import re
 import socket
 import sqlite3
 import subprocess
@@ -17,6 +19,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import partial
 from itertools import product
+from unittest.mock import patch
 
 from peernode.client import Client
 from peernode.runtime.fault_injection import set_packet_loss
@@ -462,6 +465,20 @@ def stale_clocks(bed: Testbed, names: str, behind_s: float) -> Moments:
         clocks[name].synchronize()
     bed.write("abc")
     yield "the clocks have just been corrected"
+
+
+@fault
+def time_zones(bed: Testbed) -> Moments:
+    for name, zone in zip("abc", ("EST5EDT,M3.2.0,M11.1.0", "IST-5:30", "<+14>-14"), strict=True):
+        bed.nodes[name].prefix = ("env", f"TZ={zone}")
+    bed.resources.enter_context(patch.dict(os.environ, TZ="<-0930>9:30"))
+    bed.form()
+    bed.insist("a", lambda it: it.put("zone", "any"))
+    for command in (("logs", "--all"), ("trace", "zone"), ("invite",), ("ticket", "list")):
+        result = bed.command("a", *command)
+        offsets = re.findall(r"\dT[\d:.]+(Z|[+-][\d:]{5})", result.stdout + result.stderr)
+        assert set(offsets) == {"-09:30"}, result
+    yield from cut_replicas(bed)
 
 
 # Members

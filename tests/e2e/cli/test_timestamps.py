@@ -28,7 +28,7 @@ LOG_LINE = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z [a-z/]")
     ],
 )
 def test_log_lines_start_with_a_timestamp(daemons: Daemons, tmp_path: Path, command: str) -> None:
-    """The first line on stderr has one timestamp, in the same format as the daemon's log."""
+    """The first line on stderr has one timestamp, which in UTC has the format of the daemon's log."""
     daemon = daemons("a").start()
     (tmp_path / "shared").mkdir()
     with closing(sqlite3.connect(tmp_path / "app.db")) as database:

@@ -24,7 +24,7 @@ LOCAL = {
     r"(?<=files )/etc/nginx/|(?<=[yr] )/etc/nginx/|(?<=[f.] )/etc/nginx/|(?<=files )/srv/": "",
     r"/etc/nginx/|/srv/": ".../",
     r"\bDIR\b": "sites",
-    r"\d{4}-\d\d-\d\dT\S+Z|[\d.]+ ([MG]iB|%)": "...",
+    r"\d{4}-\d\d-\d\dT[\d:.]+(Z|[+-][\d:]+)|[\d.]+ ([MG]iB|%)": "...",
 }
 """Puts the directories into each machine's working directory, and leaves out times and sizes."""
 

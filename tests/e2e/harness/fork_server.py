@@ -14,6 +14,7 @@ import resource
 import runpy
 import socket
 import sys
+import time
 from collections.abc import Callable
 from functools import partial
 
@@ -95,6 +96,7 @@ def inherit(
     os.umask(umask)
     os.environ.clear()
     os.environ.update(env)
+    time.tzset()
     resource.setrlimit(resource.RLIMIT_NOFILE, open_files)
 
 

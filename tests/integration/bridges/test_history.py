@@ -1,20 +1,21 @@
-"""The limits of a directory's history, the choice of versions, and the times that `files recover` accepts."""
+"""The limits of a directory's history, its expiry, and the choice of versions."""
 
 import os
 import time
 from contextlib import nullcontext
-from datetime import UTC, datetime
+from zlib import crc32
 
-import click
+import msgpack
 import pytest
 
+from peernode.bridges.cluster_clock import ClusterClock
 from peernode.bridges.files.disk.directory_io import SyncedDirectory
+from peernode.bridges.files.history import age_clock
 from peernode.bridges.files.history import archive as archive_module
 from peernode.bridges.files.history.archive import Archive, ArchivedVersion, KeptVersion, read_archive
-from peernode.bridges.files.history.recovery import by_path, choose, is_part_of_accident
+from peernode.bridges.files.history.recovery import by_path, choose, content_of, is_part_of_accident
 from peernode.bridges.files.history.replacer import Replacer
-from peernode.bridges.files.path_versions import DIRECTORY, FILE, LargeContent, PathState
-from peernode.cli.commands.files_history import PointInTime
+from peernode.bridges.files.path_versions import ABSENT, DIRECTORY, FILE, LargeContent, PathState
 from peernode.client.blobs import chunk_of, reference_of
 from peernode.text.progress import ProgressBar
 
@@ -56,15 +57,68 @@ def test_large_files_are_dropped_first_and_stay_listed(tmp_path, monkeypatch):
     assert disk_bytes(archive) <= 1 << 20 and listed(archive)["tiny299"] and "small" not in listed(archive)
 
 
-def test_old_versions_expire(tmp_path, monkeypatch):
-    """A version is removed when it is older than the limit, without any further change."""
-    add(archive := Archive(tmp_path, 3600, print), "small", 10)
-    add(archive, "large", 300_000)
-    now_s = time.time()
-    for age_s, count in ((3500, 3), (3700, 0)):
-        monkeypatch.setattr(time, "time", lambda age_s=age_s: now_s + age_s)
-        Archive(tmp_path, 3600, print).step()
-        assert len(list(tmp_path.iterdir())) == count
+class Machine:
+    """The clocks of a machine with a history whose limit is an hour."""
+
+    def __init__(self, directory, monkeypatch):
+        self.path, self._boot_id = directory / "a.history", directory / "boot_id"
+        self.wall_s = time.time()
+        self.reboot(0)
+        monkeypatch.setattr(age_clock, "BOOT_ID", self._boot_id)
+        monkeypatch.setattr(age_clock, "boot_time_s", lambda: self.boot_s)
+        monkeypatch.setattr(time, "time", lambda: self.wall_s)
+
+    def reboot(self, off_s):
+        self._boot_id.write_text(os.urandom(8).hex())
+        self.boot_s, self.wall_s = 1, self.wall_s + off_s
+
+    def fill(self):
+        add(archive := Archive(self.path, 3600, print), "small", 10)
+        add(archive, "large", 300_000)
+
+    def files_after(self, elapsed_s):
+        self.boot_s, self.wall_s = self.boot_s + elapsed_s, self.wall_s + elapsed_s
+        Archive(self.path, 3600, print).step()
+        return len(list(self.path.iterdir()))
+
+
+@pytest.fixture
+def machine(tmp_path, monkeypatch):
+    return Machine(tmp_path, monkeypatch)
+
+
+@pytest.mark.parametrize("jump_s", [0, 10**9, -(10**9)])
+def test_old_versions_expire(machine, jump_s):
+    """A version is removed when it is older than the limit, without any further change, however the clock is set."""
+    machine.fill()
+    machine.wall_s += jump_s
+    assert [machine.files_after(it) for it in (0, 3500, 200)] == [3, 3, 0]
+
+
+@pytest.mark.parametrize(("off_s", "left_s"), [(600, 3000), (10**9, 1800), (-(10**9), 3600)])
+def test_a_reboot_counts_for_at_most_half_of_the_limit(machine, off_s, left_s):
+    """Time without power counts, but a wrong clock at boot neither empties nor preserves a history."""
+    machine.fill()
+    machine.reboot(off_s)
+    assert machine.files_after(0) == 3
+    machine.wall_s -= off_s
+    assert [machine.files_after(it) for it in (left_s - 100, 200)] == [3, 0]
+
+
+@pytest.mark.parametrize("error_s", [0, 10**9])
+def test_history_of_version_0_4_opens_and_expires(machine, error_s):
+    """Its versions keep their dates and come before newer ones. They expire even if its clock was ahead."""
+    state, at_s = PathState(FILE, b"text"), int(machine.wall_s + error_s)
+    header = msgpack.packb([(b"old", state.summary, 4, 5, "n1", True, False)])
+    machine.path.mkdir()
+    (machine.path / f"{at_s * 10**9:020d}-{len(header)}-{crc32(header)}.versions").write_bytes(
+        header + b"text"
+    )
+    machine.fill()
+    old = next(read_archive(machine.path, []))
+    with content_of(old) as (content, _):
+        assert (content, old.at_ms, old.version.has_gap) == (b"text", at_s * 1000, False)
+    assert [machine.files_after(it) for it in (3500, 200)] == [4, 0]
 
 
 @pytest.mark.slow
@@ -87,7 +141,9 @@ def test_a_command_does_not_displace_what_it_has_just_kept(tmp_path, monkeypatch
     monkeypatch.setattr(archive_module, "FILE_HISTORY_BYTES_MAX", 1 << 20)
     (root := tmp_path / "root").mkdir()
     archive = Archive(tmp_path / "history", 3600, print)
-    replacer = Replacer(SyncedDirectory(root, "n1"), archive, "n1", ProgressBar(quiet=True), is_undo=False)
+    replacer = Replacer(
+        SyncedDirectory(root, "n1"), archive, "n1", ClusterClock(None), ProgressBar(quiet=True), is_undo=False
+    )
     for name in "abc":
         (root / name).write_bytes(os.urandom(400_000))
         with pytest.raises(OSError, match="no room") if name == "c" else nullcontext():
@@ -98,7 +154,9 @@ def test_a_command_does_not_displace_what_it_has_just_kept(tmp_path, monkeypatch
 @pytest.mark.parametrize(("age_ms", "is_included"), [(0, True), (3_600_000, False)])
 def test_subtree_keeps_files_that_were_replaced_before_the_accident(tmp_path, age_ms, is_included):
     """A deliberate edit from an hour before the last change is not rolled back, unless the file is missing."""
-    replacer = Replacer(SyncedDirectory(tmp_path, "n1"), None, "n1", ProgressBar(quiet=True), is_undo=True)
+    replacer = Replacer(
+        SyncedDirectory(tmp_path, "n1"), None, "n1", ClusterClock(None), ProgressBar(quiet=True), is_undo=True
+    )
     kept = version(b"a", 1, 10)
     assert is_part_of_accident(replacer, {b"a": [kept]}, kept, 10 + age_ms)
     (tmp_path / "a").touch()
@@ -149,35 +207,21 @@ HISTORY = by_path(
 )
 def test_choice_of_versions(scope, before_ms, expected):
     """Each path gets its newest version, or the one that it had at a time. Nothing is written below a file."""
-    assert {path: it.version.since_ms for path, it in choose(HISTORY, scope, before_ms).items()} == expected
+    assert {
+        path: it.version.since_ms for path, it in choose(HISTORY, scope, before_ms).versions.items()
+    } == expected
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        "2026-03-01T14:05:00.000Z",
-        "'2026-03-01 14:05 UTC'",
-        "2026-03-01 15:05:00 +0100",
-        "2026-03-01t09:05-05:00\r\n",
-        "@1772373900",
-        "1772373900000",
-    ],
-)
-def test_times_as_people_type_them(text):
-    """The output of `files history`, of `date` and of `stat` are all accepted."""
-    assert (
-        PointInTime().convert(text, None, None) == datetime(2026, 3, 1, 14, 5, tzinfo=UTC).timestamp() * 1000
+def test_paths_without_a_known_version_are_named():
+    """A version counts only until its successor. Gaps, newer paths and paths below a file are reported."""
+    history = by_path(
+        [
+            version(b"kept", 1, 20, until_ms=20, certain_ms=10),
+            version(b"unseen", 0, 20, ABSENT, until_ms=20, certain_ms=1),
+        ]
     )
-
-
-def test_ages_and_times_of_day(monkeypatch):
-    """An age counts back from now, a time of day is the last one that has passed, and other text is refused."""
-    now_s = int(time.time())
-    monkeypatch.setattr(time, "time", lambda: now_s)
-    assert {PointInTime().convert(it, None, None) for it in ("90m", "1h30m ago", "90 minutes ago")} == {
-        (now_s - 5400) * 1000
-    }
-    at_s = PointInTime().convert("9:05", None, None) / 1000
-    assert at_s <= now_s and time.localtime(at_s)[3:5] == (9, 5)
-    with pytest.raises(click.BadParameter, match="is not a time"):
-        PointInTime().convert("03/01/2026", None, None)
+    assert [list(it) for it in choose(history, b"", 10)] == [[b"kept"], [b"unseen"], []]
+    assert [list(it) for it in choose(history, b"", 11)] == [[], [b"kept", b"unseen"], []]
+    assert [list(it) for it in choose(history, b"", None)] == [[b"kept"], [], []]
+    assert list(choose(HISTORY, b"", 10).skipped) == [b"created"]
+    assert list(choose(HISTORY, b"", None).skipped) == [b"dir/file"]

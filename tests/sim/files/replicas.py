@@ -7,7 +7,9 @@ as siblings. The writes of a deleted key can be purged, and a sync can break aft
 from functools import partial
 from itertools import count
 from typing import NamedTuple
+from unittest.mock import patch
 
+from peernode.bridges.cluster_clock import ClusterClock
 from peernode.client import Conflict, NotFound
 
 
@@ -155,6 +157,11 @@ class Replica:
 
 def numbers_in(context):
     return {int(version.rpartition("-")[2], 16) for version in context.split()}
+
+
+def right_clocks(now_s):
+    """Return a context in which `now_s` is cluster time, and the time of every machine."""
+    return patch.multiple(ClusterClock, now_ms=lambda _: now_s() * 1000, from_local=lambda _, at_ms: at_ms)
 
 
 def replicas(size, now_s):

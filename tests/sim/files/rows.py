@@ -22,7 +22,7 @@ from peernode.bridges.sql_sync.sqlite import SqliteBackend
 from peernode.bridges.version_store import VersionStore
 from peernode.bridges.versions import unpack_version
 
-from .replicas import replicas
+from .replicas import replicas, right_clocks
 from .simulation import QUIET_ROUNDS_MAX, Crash
 
 NAMES = "a", "b", "c"
@@ -205,9 +205,7 @@ def simulation_in(home, seed=0, policy=LAST):
     """Yield a simulation in which all machines have the rows `NAMES`. The bridges use its clock and randomness."""
     with ExitStack() as stack:
         simulation = stack.enter_context(closing(Simulation(home, Random(seed), policy)))
-        clock = SimpleNamespace(time=lambda: simulation.now_s, time_ns=lambda: simulation.now_s * 10**9)
-        for module in (merge, forgotten_deletes):
-            stack.enter_context(patch.object(module, "time", clock))
+        stack.enter_context(right_clocks(lambda: simulation.now_s))
         for module in (merge, forgotten_deletes, backend):
             stack.enter_context(patch.object(module, "os", SimpleNamespace(urandom=simulation.rng.randbytes)))
         for name in NAMES:

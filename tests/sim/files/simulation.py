@@ -38,7 +38,7 @@ from peernode.bridges.versions import unpack_version
 
 from ..mutation import noop
 from .disks import Disk, syncing_to
-from .replicas import replicas
+from .replicas import replicas, right_clocks
 
 NAME = "a.conf"
 """Users change only this file and its conflict copies, so that many of its versions are concurrent."""
@@ -299,9 +299,9 @@ def simulation_in(home, seed=0):
     """Yield a simulation whose directories are in `home`. The bridges use its clock and its random numbers."""
     with ExitStack() as stack:
         simulation = stack.enter_context(closing(Simulation(home, Random(seed))))
-        for module, now_s in ((merge, simulation.tick), (forgotten_deletes, simulation.now_s)):
-            clock = SimpleNamespace(time=now_s, time_ns=lambda: simulation.now_s() * 10**9)
-            stack.enter_context(patch.object(module, "time", clock))
+        stack.enter_context(patch.object(merge, "time", SimpleNamespace(time=simulation.tick)))
+        stack.enter_context(right_clocks(simulation.now_s))
+        for module in (merge, forgotten_deletes):
             stack.enter_context(patch.object(module, "os", SimpleNamespace(urandom=simulation.rng.randbytes)))
         stack.enter_context(syncing_to([it.disk for it in simulation.machines], simulation.maybe_crash))
         yield simulation

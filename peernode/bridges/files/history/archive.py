@@ -2,10 +2,12 @@
 
 The archive is a directory of two kinds of files, and has no index that could be lost or need space:
 
-- A segment, `TIME-LENGTH-CRC.versions`, describes the versions that were replaced together at TIME, in nanoseconds.
-  Its header, which has that length and checksum, is a MessagePack array of `KeptVersion`. The contents of the small
-  files and links follow.
-- `HASH.content` is the content of a large file, which was moved or copied there.
+- A segment, `TIME-LENGTH-CRC.changes`, describes the versions that were added together at TIME, in nanoseconds of the
+  archive's `AgeClock`. Its header, which has that length and checksum, is a MessagePack array of `KeptVersion`. The
+  contents of the small files and links follow. Version 0.4 wrote `.versions`, in which TIME is that of the wall
+  clock, and is the only date of the changes.
+- `HASH.content` is the content of a large file, which was moved or copied there. Once it is read-only, its
+  modification time is the `AgeClock`'s time of that.
 
 To free space, a content file is deleted or a segment is cut after its header. Both work on a full disk. The header
 stays, so that `recover` can name what it cannot bring back.
@@ -17,6 +19,7 @@ import errno
 import math
 import os
 import re
+import stat
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, suppress
@@ -33,20 +36,25 @@ from ....system import daemon_registry
 from ..disk.directory_io import OPEN_DIRECTORY_FLAGS, open_fd
 from ..disk.staged_file import StagedFile
 from ..path_versions import PathState, display_path
+from .age_clock import AgeClock, Reading
 
-SEGMENT_NAME = re.compile(r"(\d{20})-(\d+)-(\d+)\.versions")
+SEGMENT_NAME = re.compile(r"(\d{20})-(\d+)-(\d+)\.(?:changes|(versions))")
 CONTENT_SUFFIX = ".content"
+DATED_CONTENT_MODE = 0o400
 HEADERS_SHARE = 1 / 16
 """The part of the archive's size that the headers of dropped contents may take."""
+DOWNTIME_SHARE = 1 / 2
+"""The part of the age limit that one reboot can use up, so that a clock that is ahead cannot empty the archive."""
 PRUNE_INTERVAL_S = 10.0
 REMEMBERED_PATHS_MAX = 10_000
 
 
 class KeptVersion(NamedTuple):
-    """A version that `path` had from `since_ms` until the member `node` replaced or deleted it.
+    """A version that `path` had from `since_ms`. The member `node` had replaced or deleted it by `until_ms`.
 
     `summary` is the version's `PathState.summary`, and `size` the length of its content. `is_undo` marks a version
-    that `files recover` replaced.
+    that `files recover` replaced. From `certain_ms` to `until_ms`, the path had versions that this machine missed.
+    An entry with an empty `summary` records only such a gap. The times are in cluster time.
     """
 
     path: bytes
@@ -56,6 +64,17 @@ class KeptVersion(NamedTuple):
     node: str
     is_deleted: bool
     is_undo: bool = False
+    until_ms: int = 0
+    certain_ms: int = 0
+
+    @property
+    def has_gap(self) -> bool:
+        return self.certain_ms < self.until_ms
+
+    @property
+    def undated(self) -> KeptVersion:
+        """This version without its end, which may differ when a replacement is retried."""
+        return self._replace(until_ms=0, certain_ms=0)
 
     @property
     def inline_bytes(self) -> int:
@@ -83,12 +102,18 @@ class Usage(Enum):
 class ArchiveFile(NamedTuple):
     created_s: float
     disk_bytes: int
+    is_dated: bool = True
+    """Whether `created_s` is a time of the archive's clock, and not of the wall clock."""
+
+
+def histories_path() -> Path:
+    return daemon_registry.home().resolve() / ".files"
 
 
 def archive_path(root: Path) -> Path:
     """Return where the history of the resolved directory `root` is kept."""
     name = blake2b(os.fsencode(root), digest_size=8).hexdigest()
-    return daemon_registry.home().resolve() / ".files" / f"{name}.history"
+    return histories_path() / f"{name}.history"
 
 
 class Archive:
@@ -107,6 +132,8 @@ class Archive:
         self._listed_ns = -1
         """The directory's modification time when `_files` was last up to date. Other processes may add files."""
         self._next_prune_s = -math.inf
+        self._clock: AgeClock | None = None
+        self._downtime_s_max = (age_s if age_s < math.inf else 0) * DOWNTIME_SHARE
         self._last_kept: dict[bytes, KeptVersion] = {}
         """For recent paths, the last version that was added, because a replacement that fails is retried."""
 
@@ -120,7 +147,7 @@ class Archive:
 
     def add(self, versions: Sequence[tuple[KeptVersion, bytes]]) -> bool:
         """Store versions durably, with the contents of those that are not large. Return whether that succeeded."""
-        versions = [it for it in versions if self._last_kept.get(it[0].path) != it[0]]
+        versions = [it for it in versions if self._last_kept.get(it[0].path) != it[0].undated]
         if not versions:
             return True
         header = msgpack.packb([version for version, _ in versions])
@@ -129,7 +156,7 @@ class Archive:
             self._refresh()
             with self.open_directory() as directory, closing(StagedFile(directory)) as staged:
                 staged.fill(sum(map(len, parts)), [b"".join(parts)])
-                name = f"{time.time_ns():020d}-{len(header)}-{crc32(header)}.versions"
+                name = f"{int(self._now_s() * 1e9):020d}-{len(header)}-{crc32(header)}.changes"
                 staged.link(directory, name.encode())
             self._adopt(name)
         except OSError as error:
@@ -137,7 +164,7 @@ class Archive:
             return False
         if len(self._last_kept) > REMEMBERED_PATHS_MAX:
             self._last_kept.clear()
-        self._last_kept |= {version.path: version for version, _ in versions}
+        self._last_kept |= {version.path: version.undated for version, _ in versions}
         self.problem = ""
         return True
 
@@ -151,9 +178,7 @@ class Archive:
             self.content_path(summary).unlink(missing_ok=True)
             with self.open_directory() as directory:
                 staged.link(directory, content_name(summary).encode())
-        self.content_path(summary).chmod(
-            0o600
-        )  # also sets the inode's change time, from which its age counts
+        self._date(content_name(summary))
         self._adopt(content_name(summary))
 
     def report_failure(self, path: bytes, error: OSError) -> None:
@@ -179,6 +204,18 @@ class Archive:
         self._register(*classified(name, (self.path / name).lstat()))
         self._prune()
 
+    def _now_s(self) -> float:
+        if self._clock is None:
+            self._refresh()
+        assert self._clock is not None
+        return self._clock.now_s()
+
+    def _date(self, name: str) -> None:
+        """Let the age of a file count from now."""
+        os.utime(self.path / name, (now_s := self._now_s(), now_s))
+        if name.endswith(CONTENT_SUFFIX):
+            (self.path / name).chmod(DATED_CONTENT_MODE)
+
     def _refresh(self) -> None:
         with self.open_directory() as directory:
             if (modified_ns := os.fstat(directory).st_mtime_ns) == self._listed_ns:
@@ -187,13 +224,22 @@ class Archive:
             for entry in os.scandir(directory):
                 with suppress(FileNotFoundError):
                     files.append(classified(entry.name, entry.stat(follow_symlinks=False)))
+        newest_s = max((file.created_s for *_, file in files if file.is_dated), default=0.0)
+        if self._clock is None:
+            changed_s = min(modified_ns / 1e9, time.time())
+            last = Reading(newest_s or changed_s, changed_s)
+            self._clock = AgeClock(self.path.with_suffix(".clock"), last, self._downtime_s_max)
+        self._clock.advance_to(newest_s)
         self._files, self._bytes = {it: {} for it in Usage}, dict.fromkeys(Usage, 0)
-        for file in sorted(files, key=lambda it: it[2]):
-            self._register(*file)
+        for name, usage, file in sorted(files, key=lambda it: it[2]):
+            if file.created_s > (now_s := self._clock.now_s()):  # by a wall clock that was ahead
+                with suppress(FileNotFoundError):
+                    self._date(name)
+            self._register(name, usage, file._replace(created_s=min(file.created_s, now_s)))
         self._listed_ns = modified_ns
 
     def _prune(self) -> None:
-        oldest_s, bytes_max = time.time() - self.age_s, self._bytes_max(0)
+        oldest_s, bytes_max = self._now_s() - self.age_s, self._bytes_max(0)
         for usage, files in self._files.items():
             while files and next(iter(files.values())).created_s <= oldest_s:
                 self._drop(usage, keeps_header=False)
@@ -202,6 +248,8 @@ class Archive:
             usage = Usage.HEADER if is_crowded else next(it for it in Usage if self._files[it])
             self._drop(usage, keeps_header=usage is Usage.SMALL)
         self._listed_ns = self.path.stat().st_mtime_ns
+        if self._clock and self.age_s:
+            self._clock.save()
 
     def _drop(self, usage: Usage, *, keeps_header: bool) -> None:
         name = next(iter(self._files[usage]))
@@ -232,9 +280,12 @@ def classified(name: str, status: os.stat_result) -> tuple[str, Usage, ArchiveFi
     """Describe a file of the archive. A temporary file that a crash has left behind counts as a large file."""
     disk_bytes = max(status.st_blocks * 512, min(status.st_size, status.st_blksize))
     if (match := SEGMENT_NAME.fullmatch(name)) is None:
-        return name, Usage.LARGE, ArchiveFile(status.st_ctime, disk_bytes)
+        is_dated = stat.S_IMODE(status.st_mode) == DATED_CONTENT_MODE
+        created_s = status.st_mtime if is_dated or not name.endswith(CONTENT_SUFFIX) else status.st_ctime
+        return name, Usage.LARGE, ArchiveFile(created_s, disk_bytes, is_dated)
     usage = Usage.SMALL if status.st_size > int(match[2]) else Usage.HEADER
-    return name, usage, ArchiveFile(int(match[1]) / 1e9, disk_bytes)
+    created_s = min(int(match[1]) / 1e9, status.st_mtime if match[4] else math.inf)
+    return name, usage, ArchiveFile(created_s, disk_bytes, is_dated=not match[4])
 
 
 def content_name(summary: PathState) -> str:
@@ -244,8 +295,9 @@ def content_name(summary: PathState) -> str:
 def read_archive(path: Path, damaged: list[Path]) -> Iterator[ArchivedVersion]:
     """Yield the versions in an archive, oldest first, and add unreadable segments to `damaged`. Raises OSError."""
     names = {it.name for it in path.iterdir()}
-    for match in filter(None, map(SEGMENT_NAME.fullmatch, sorted(names))):
-        segment, at_ms, offset = path / match[0], int(match[1]) // 10**6, int(match[2])
+    matches = filter(None, map(SEGMENT_NAME.fullmatch, names))
+    for match in sorted(matches, key=lambda it: (not it[4], it[0])):
+        segment, added_ms, offset = path / match[0], int(match[1]) // 10**6, int(match[2])
         try:
             with segment.open("rb") as file:
                 header, length = file.read(offset), os.fstat(file.fileno()).st_size
@@ -258,6 +310,7 @@ def read_archive(path: Path, damaged: list[Path]) -> Iterator[ArchivedVersion]:
             continue
         for kept_path, summary, *fields in msgpack.unpackb(header):
             version = KeptVersion(kept_path, PathState(*summary), *fields)
+            at_ms = version.until_ms or added_ms
             if version.summary.large_size:
                 name = content_name(version.summary)
                 yield ArchivedVersion(version, at_ms, path / name, 0, name in names)

@@ -7,17 +7,21 @@ import time
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from typing import NamedTuple
 
 from ....client.blobs import Chunk, chunk_of, reference_of
+from ....text.point_in_time import format_time
 from ..disk.directory_io import UnsupportedPath, open_fd
 from ..ignore.databases import Databases
 from ..large.large_format import read_chunks
-from ..path_versions import DIRECTORY, LargeContent, PathState, is_safe_path, is_within, parents_of
+from ..path_versions import ABSENT, DIRECTORY, LargeContent, PathState, is_safe_path, is_within, parents_of
 from .archive import ArchivedVersion
 from .replacer import Replacer
 
 DROPPED_REASON = "this machine has not kept its content; try another one"
 DAMAGED_REASON = "its content in the history is damaged"
+TOO_NEW_REASON = "it did not exist at that time, or this machine has not kept the version that it had"
+BELOW_FILE_REASON = "a file is brought back in place of its directory"
 
 ACCIDENT_MS = 600_000
 """Changes this close to the last one in a subtree count as the same accident."""
@@ -45,31 +49,63 @@ def by_path(versions: Iterable[ArchivedVersion]) -> History:
     return history
 
 
-def choose(history: History, scope: bytes, before_ms: int | None) -> dict[bytes, ArchivedVersion]:
-    """Return the version to bring back for each path in `scope`, parents first. An empty scope covers all paths.
+class Choice(NamedTuple):
+    """The version to bring back for each path, parents first, and the reasons why other paths have none.
+
+    The paths in `unknown` had a version that this machine has missed. Those in `skipped` are left alone on purpose.
+    """
+
+    versions: dict[bytes, ArchivedVersion]
+    unknown: dict[bytes, str]
+    skipped: dict[bytes, str]
+
+
+def choose(history: History, scope: bytes, before_ms: int | None) -> Choice:
+    """Choose a version for each path in `scope`. An empty scope covers all paths.
 
     With `before_ms`, that is the version that the path had just before then. A path that has not changed since is
     left out, unless it is the file `scope` itself and was deleted earlier. Otherwise it is the newest version, not
     counting those that a recovery has replaced, so that a second recovery does not undo the first.
     """
-    chosen: dict[bytes, ArchivedVersion] = {}
+    chosen, unknown, skipped = choice = Choice({}, {}, {})
     for path in sorted(it for it in history if is_within(it, [scope])):
-        versions = history[path]
+        versions = without_gaps(history[path])
         if before_ms is None:
             kept = next((it for it in reversed(versions) if not it.version.is_undo), None)
+        elif reason := gap_reason(history[path], before_ms):
+            unknown[path] = reason
+            continue
         elif kept := next((it for it in versions if it.at_ms >= before_ms), None):
-            kept = kept if kept.version.since_ms < before_ms else None
-        elif (
-            path == scope
-            and versions[-1].version.is_deleted
-            and versions[-1].version.summary.kind != DIRECTORY
-        ):
-            kept = versions[-1]
-        if kept and all(
-            chosen[it].version.summary.kind == DIRECTORY for it in parents_of(path) if it in chosen
-        ):
+            if kept.version.since_ms >= before_ms:
+                skipped[path] = TOO_NEW_REASON
+                continue
+        elif path == scope and versions and versions[-1].version.is_deleted:
+            kept = versions[-1] if versions[-1].version.summary.kind != DIRECTORY else None
+        if not kept:
+            continue
+        if all(chosen[it].version.summary.kind == DIRECTORY for it in parents_of(path) if it in chosen):
             chosen[path] = kept
-    return chosen
+        else:
+            skipped[path] = BELOW_FILE_REASON
+    return choice
+
+
+def without_gaps(entries: Iterable[ArchivedVersion]) -> list[ArchivedVersion]:
+    """Return the entries that describe a version, and not only a gap."""
+    return [it for it in entries if it.version.summary.kind != ABSENT]
+
+
+def gap_reason(entries: list[ArchivedVersion], before_ms: int) -> str:
+    """Return why this machine cannot know the version that a path had just before a time, or "" if it can."""
+    gap = next(
+        (it.version for it in entries if it.version.certain_ms < before_ms <= it.version.until_ms), None
+    )
+    if gap is None:
+        return ""
+    reason = f"this machine has missed versions before {format_time(gap.until_ms)}; try another machine"
+    if gap.summary.kind == ABSENT:
+        return reason
+    return f"{reason}, or get an older version with --before {format_time(gap.certain_ms)}"
 
 
 def is_part_of_accident(replacer: Replacer, history: History, kept: ArchivedVersion, last_ms: int) -> bool:
@@ -80,7 +116,7 @@ def is_part_of_accident(replacer: Replacer, history: History, kept: ArchivedVers
     path = kept.version.path
     if not replacer.directory.signature(path):
         return True
-    earlier = [it for it in history[path] if it.at_ms < kept.at_ms][-1:]
+    earlier = [it for it in without_gaps(history[path]) if it.at_ms < kept.at_ms][-1:]
     is_undone = any(it.version.summary.has_same_content(replacer.read(path).summary) for it in earlier)
     return kept.at_ms >= last_ms - ACCIDENT_MS and not is_undone
 

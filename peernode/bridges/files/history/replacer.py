@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 
 from ....text.progress import ProgressBar
+from ...cluster_clock import ClusterClock
 from ..comparison.verify import read_fully
 from ..disk.directory_io import SyncedDirectory, UnsupportedPath
 from ..disk.staged_file import StagedFile
@@ -26,10 +27,17 @@ class Replacer:
     """
 
     def __init__(
-        self, directory: SyncedDirectory, archive: Archive, node: str, bar: ProgressBar, *, is_undo: bool
+        self,
+        directory: SyncedDirectory,
+        archive: Archive,
+        node: str,
+        clock: ClusterClock,
+        bar: ProgressBar,
+        *,
+        is_undo: bool,
     ) -> None:
         self.directory, self._archive, self._node, self._bar = directory, archive, node, bar
-        self._is_undo = is_undo
+        self._clock, self._is_undo = clock, is_undo
         self._kept_bytes = 0
         """What this command has kept. It must not displace that with what it keeps next."""
 
@@ -69,9 +77,11 @@ class Replacer:
             ):
                 staged.fill(summary.large_size, read_chunks(file))
                 archive.add_content(summary, staged)
-        since_ms = (
-            min(current.modified_ns, os.lstat(self.directory.root / os.fsdecode(path)).st_ctime_ns) // 10**6
+        changed_ms = os.lstat(self.directory.root / os.fsdecode(path)).st_ctime_ns // 10**6
+        now_ms = self._clock.now_ms()
+        since_ms = min(current.modified_ns // 10**6, self._clock.from_local(changed_ms), now_ms - 1)
+        version = KeptVersion(
+            path, summary, current.size, since_ms, self._node, is_deleted, self._is_undo, now_ms, now_ms
         )
-        version = KeptVersion(path, summary, current.size, since_ms, self._node, is_deleted, self._is_undo)
         if not archive.add([(version, current.content)]):
             raise UnsupportedPath(archive.problem or NO_ROOM_REASON)

@@ -8,14 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from zlib import crc32
 
 from ..disk.directory_io import SyncedDirectory
+from ..history.age_clock import BOOT_ID
 from ..path_versions import FILE, Distrust
 from ..state_db import StateDb
-
-BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 @contextmanager

@@ -25,6 +25,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import NamedTuple
 
+from ...forgotten_deletes import ForgottenDeletes
 from ..comparison.verify import FileHasher
 from ..disk.directory_io import SyncedDirectory, UnreadContent, signature_of
 from ..path_versions import (
@@ -88,8 +89,7 @@ class ObservedChange(NamedTuple):
 class RestoreDetector:
     """Collects recent local changes, and marks the paths in directories that were restored from a backup.
 
-    `now_s` arguments are monotonic times. `recheck` is called with paths that must be examined again. `horizon_ms`
-    returns the time up to which deletes have been forgotten.
+    `now_s` arguments are monotonic times. `recheck` is called with paths that must be examined again.
     """
 
     def __init__(
@@ -98,9 +98,9 @@ class RestoreDetector:
         state_db: StateDb,
         log: Callable[[str], None],
         recheck: Callable[[Iterable[bytes]], None],
-        horizon_ms: Callable[[], int],
+        forgotten: ForgottenDeletes,
     ) -> None:
-        self._horizon_ms = horizon_ms
+        self._forgotten = forgotten
         self._synced_dir, self._state_db, self._log, self._recheck = directory, state_db, log, recheck
         self._observed: dict[bytes, ObservedChange] = {}
         self._waiting: set[bytes] = set()
@@ -253,7 +253,7 @@ class RestoreDetector:
         is_directory = bool(signature) and stat.S_ISDIR(signature[0])
         if not signature or (record.local.kind == DIRECTORY and not is_directory):
             return None if record.local.kind == ABSENT else PathChange.MISSING
-        if record.may_be_old_copy(signature, self._horizon_ms()):
+        if record.may_be_old_copy(signature, self._forgotten.horizon_ms, self._forgotten.clock.from_local):
             return None if record.distrust else PathChange.UNDELETED  # a held file is no new evidence
         if record.version is None:
             return None if is_directory else PathChange.NEW_CONTENT
@@ -363,7 +363,7 @@ class RestoreDetector:
 
         A directory that was just renamed or copied in has an old modification time too.
         """
-        known, horizon_ms = known_version(self._state_db.get(directory)), self._horizon_ms()
+        known, horizon_ms = known_version(self._state_db.get(directory)), self._forgotten.horizon_ms
         return 0 if known and known.stored_ms > horizon_ms else horizon_ms * 10**6
 
     def _outdated(self) -> set[bytes]:

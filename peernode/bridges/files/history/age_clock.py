@@ -1,0 +1,67 @@
+"""The clock by which a history ages. No change of the machine's clock can empty a history, or stop its expiry."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from ....system.boot_clock import boot_time_s
+
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+SAVE_INTERVAL_S = 600.0
+"""Bounds the running time that goes uncounted if the machine reboots with a clock that is behind."""
+
+
+class Reading(NamedTuple):
+    """The time of an `AgeClock`, with those of the boot clock and the wall clock at the same moment."""
+
+    time_s: float
+    wall_s: float
+    boot_id: str = ""
+    boot_s: float = math.inf
+
+
+class AgeClock:
+    """Advances with the boot clock, and is kept in `path`. If that is missing, it continues from `last`.
+
+    Only the wall clock can tell how long the machine was off. It is believed for at most `downtime_s_max`.
+    """
+
+    def __init__(self, path: Path, last: Reading, downtime_s_max: float) -> None:
+        self._path, self._boot_id, self._next_save_s = path, "", -math.inf
+        with suppress(OSError):
+            self._boot_id = BOOT_ID.read_text()
+        with suppress(OSError, ValueError, TypeError):
+            time_s, wall_s, boot_id, boot_s = json.loads(path.read_bytes())
+            last = Reading(float(time_s), float(wall_s), boot_id, float(boot_s))
+        boot_s = boot_time_s()
+        if last.boot_id == self._boot_id and last.boot_s <= boot_s:
+            elapsed_s = boot_s - last.boot_s
+        else:
+            elapsed_s = max(min(time.time() - last.wall_s, downtime_s_max), boot_s if last.boot_id else 0)
+        self._boot_at_s = last.time_s + elapsed_s - boot_s
+
+    def now_s(self) -> float:
+        return self._boot_at_s + boot_time_s()
+
+    def advance_to(self, time_s: float) -> None:
+        """Catch up with a time that this clock had reached before, but had not saved."""
+        self._boot_at_s += max(0.0, time_s - self.now_s())
+
+    def save(self) -> None:
+        """Store a reading, if one is due and the disk has room."""
+        if (boot_s := boot_time_s()) < self._next_save_s:
+            return
+        self._next_save_s = boot_s + SAVE_INTERVAL_S
+        temporary = self._path.with_suffix(f".{os.getpid()}")
+        with suppress(OSError):
+            try:
+                temporary.write_text(json.dumps(Reading(self.now_s(), time.time(), self._boot_id, boot_s)))
+                temporary.replace(self._path)
+            finally:
+                temporary.unlink(missing_ok=True)

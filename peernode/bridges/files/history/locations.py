@@ -1,0 +1,113 @@
+"""Finds the history of a directory that was renamed or moved, and expires the histories that no bridge maintains.
+
+A history is named after its directory's path. The file `ID.origin` beside it records which directory that was.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from ....limits import FILE_HISTORY_DEFAULT_S
+from ..safeguards.mount_monitor import birth_time_ns
+from ..settings import read_settings
+from .archive import Archive, archive_path, histories_path
+
+STEP_INTERVAL_S = 60.0
+
+
+class Origin(NamedTuple):
+    """The directory of a history. `source` names the member and the keyspace with which it was synchronized."""
+
+    path: str
+    identity: str
+    source: str
+
+
+class HistoryHome:
+    """Looks after the histories for the bridge of the resolved directory `root`."""
+
+    def __init__(self, root: Path, source: str, log: Callable[[str], None]) -> None:
+        self._root, self._source, self._log = root, source, log
+        self._path, self._next_s = archive_path(root), -math.inf
+
+    def adopt_moved(self) -> None:
+        """Take over the history that the directory had under another path, unless it has one already."""
+        if earlier := moved_history(self._root, self._source):
+            with suppress(OSError):  # that history stays where it is, and expires there
+                earlier.rename(self._path)
+                for suffix in (".clock", ".origin", ".settings"):
+                    self._path.with_suffix(suffix).unlink(missing_ok=True)
+                    with suppress(FileNotFoundError):
+                        earlier.with_suffix(suffix).rename(self._path.with_suffix(suffix))
+
+    def step(self) -> None:
+        """At intervals, record the directory, which may have been replaced, and expire the other histories."""
+        if time.monotonic() < self._next_s:
+            return
+        self._next_s = time.monotonic() + STEP_INTERVAL_S
+        origin = Origin(str(self._root), identity_of(self._root), self._source)
+        if origin.identity and origin != read_origin(self._path):
+            with suppress(OSError):
+                self._path.with_suffix(".origin").write_text(json.dumps(origin))
+        expire_others(self._path, self._log)
+
+
+def find_history(root: Path) -> Path | None:
+    """Return the history of the resolved directory `root`, also if its bridge has not run since it was renamed."""
+    own = archive_path(root)
+    return (None if has_versions(own) else moved_history(root)) or (own if own.is_dir() else None)
+
+
+def moved_history(root: Path, source: str | None = None) -> Path | None:
+    """Return the history that `root` had under another path.
+
+    A move to another file system changes a directory's identity. Then `source` counts, if the old path is gone.
+    """
+    identity, by_source = identity_of(root), None
+    for path in other_histories(archive_path(root)):
+        if (origin := read_origin(path)) is None:
+            continue
+        successor = identity_of(Path(origin.path))
+        if origin.identity == identity != successor:
+            return path
+        if origin.source == source and not successor:
+            by_source = path
+    return by_source
+
+
+def expire_others(own: Path, log: Callable[[str], None]) -> None:
+    """Apply its own age limit to every history but `own`, because its directory or its bridge may be gone."""
+    for path in other_histories(own):
+        settings = read_settings(path)
+        Archive(path, settings.history_s if settings else FILE_HISTORY_DEFAULT_S, log).step()
+
+
+def other_histories(own: Path) -> Iterator[Path]:
+    return (it for it in sorted(histories_path().glob("*.history")) if it != own and has_versions(it))
+
+
+def has_versions(path: Path) -> bool:
+    with suppress(OSError), os.scandir(path) as entries:
+        return any(entries)
+    return False
+
+
+def read_origin(history: Path) -> Origin | None:
+    with suppress(OSError, ValueError, TypeError):
+        return Origin(*map(str, json.loads(history.with_suffix(".origin").read_bytes())))
+    return None
+
+
+def identity_of(directory: Path) -> str:
+    """Return a text that a rename leaves as it is, or "" if the directory is missing."""
+    with suppress(OSError):
+        status = directory.stat()
+        return f"{status.st_ino} {birth_time_ns(os.fsencode(directory)) or status.st_dev}"
+    return ""

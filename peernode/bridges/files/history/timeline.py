@@ -1,0 +1,81 @@
+"""Dates the versions of a history by their changes, in cluster time.
+
+A change is dated by the daemon that first stored it, so its time does not depend on when it reaches this machine, or
+on a modification time that a user has set. A version is known to have been current only until its direct successor.
+If this machine has missed that, the history has a gap, in which `files recover` does not guess.
+"""
+
+from __future__ import annotations
+
+from ...cluster_clock import ClusterClock
+from ...forgotten_deletes import stored_ms_of
+from ...versions import ItemVersion, StoredVersions, nearest_ancestors
+from ..path_versions import ABSENT, FILE, PathRecord, PathState, body_of, times_of
+from ..state_db import StateDb
+from .archive import KeptVersion
+
+SUCCESSORS_MAX = 10_000
+"""How many changes are remembered between their announcement and their merge. Any others may leave a gap."""
+
+
+class Timeline:
+    """Describes the versions that a bridge replaces, with the period in which each was current."""
+
+    def __init__(self, state_db: StateDb, clock: ClusterClock) -> None:
+        self._state_db, self._clock = state_db, clock
+        self._replaced_ms: dict[tuple[bytes, bytes], int] = {}
+        """When each change of a path was replaced. The empty change stands for the time before the path's first."""
+
+    def observe(self, path: bytes, version: ItemVersion, context: str) -> None:
+        """Note a version that the watch has announced. A later one may replace it before it is merged."""
+        if version.change not in self._state_db.get(path).seen_changes:
+            if len(self._replaced_ms) >= SUCCESSORS_MAX:
+                del self._replaced_ms[next(iter(self._replaced_ms))]
+            self._replaced_ms.setdefault((path, parent_of(version)), changed_ms(version, context))
+
+    def replaced_here(
+        self, path: bytes, record: PathRecord, old: PathState, node: str, new: PathState
+    ) -> KeptVersion:
+        """Describe the state `old`, which ends now, and on this machine."""
+        since_ms = self._since_ms(path, record, old)
+        until_ms = max(self._clock.now_ms(), since_ms + 1)
+        is_deleted = new.kind == ABSENT
+        return KeptVersion(path, old.summary, old.size, since_ms, node, is_deleted, False, until_ms, until_ms)
+
+    def replaced_by(
+        self, path: bytes, record: PathRecord, old: PathState, winner: ItemVersion, stored: StoredVersions
+    ) -> KeptVersion:
+        """Describe the state `old`, which the cluster has replaced by `winner`, perhaps long ago."""
+        since_ms = self._since_ms(path, record, old)
+        context = stored.sibling_contexts.get(winner.change, stored.context)
+        if (until_ms := changed_ms(winner, context)) <= since_ms:  # an earlier change has won a conflict
+            until_ms = max(stored_ms_of(context, winner.at_ms), since_ms + 1)
+        change = record.version.change if record.version else b""
+        if parent_of(winner) == change and not stored.is_forgotten:
+            certain_ms = until_ms
+        else:
+            certain_ms = min(max(self._replaced_ms.get((path, change), 0), since_ms + 1), until_ms)
+        is_deleted = body_of(winner).kind == ABSENT
+        return KeptVersion(
+            path, old.summary, old.size, since_ms, winner.node, is_deleted, False, until_ms, certain_ms
+        )
+
+    def _since_ms(self, path: bytes, record: PathRecord, old: PathState) -> int:
+        if record.has_local_change and old.kind == FILE and record.signature:
+            return min(
+                old.modified_ns // 10**6, self._clock.from_local(times_of(record.signature)[1] // 10**6)
+            )
+        if record.version is None:
+            return 0
+        return stored_ms_of(self._state_db.first_context(path) or record.context, record.version.at_ms)
+
+
+def parent_of(version: ItemVersion) -> bytes:
+    return next(iter(nearest_ancestors(version.past)), b"")
+
+
+def changed_ms(version: ItemVersion, context: str) -> int:
+    """Return when a version was made. A `touch` stores it again, but leaves its own time as it was."""
+    stored_ms, body = stored_ms_of(context, version.at_ms), body_of(version)
+    is_touched = body.kind == FILE and 0 < version.at_ms < body.modified_ns // 10**6 <= stored_ms
+    return version.at_ms if is_touched else stored_ms
