@@ -34,7 +34,7 @@ from .entry import dead_since_ms, is_zero_based_counter, outranks
 from .messages import Horizon
 from .seq_ranges import Coverage
 from .store import Origin, Store
-from .write_provenance import SourceIndex
+from .write_provenance import SourceIndex, is_copy
 
 HORIZON_RECORD = "horizon"
 
@@ -168,6 +168,10 @@ class GcHorizons:
         is_gc_enabled = entry.keyspace in self.gc_keyspaces or entry.keyspace in self.peer_gc_keyspaces
         if entry.refreshed_hlc != EARLIEST_HLC or not entry.is_counter or not is_gc_enabled:
             return False
+        if tombstone.is_lifted and is_copy(
+            entry
+        ):  # the answer to a copy keeps the counter's timestamp, which is 1
+            return False
         # The delete of a lifted counter keeps that counter's timestamp, so only its rank shows that it is later.
         if tombstone.is_deleted_counter and max(tombstone.hlc, tombstone.value_hlc) >= entry.hlc:
             return False
@@ -221,7 +225,7 @@ class GcHorizons:
         not be behind the GC horizon: it can have the entry from a node that resurrected it without knowing of the
         delete. `is_remembered` is `UncoveredWrites.includes`.
 
-        A counter that starts from zero has no timestamp that orders it against its delete, so its lifted copy is
+        A counter that starts from zero has no timestamp that orders it against its delete, so a copy of it is
         judged in the same way even if nothing has been purged here.
         """
         if entry.is_versioned:  # other nodes may cover this placeholder without receiving it again

@@ -22,7 +22,7 @@ from .observers import MergeObserver
 from .record_table import RecordTable
 from .store import Store
 from .version_vector import VersionVector
-from .write_provenance import SourceIndex, original_dot, pack_source
+from .write_provenance import SourceIndex, is_copy, original_dot, pack_source
 
 UNCOVERED_WRITE_RECORD = "uncovered"
 
@@ -42,11 +42,11 @@ class UncoveredWrites(MergeObserver):
     def includes(self, entry: Entry) -> bool:
         """Return whether this store has replaced the write whose value `entry` carries, without covering it.
 
-        A counter that only increments have created is no write of its own (see kv/counters/stranded.py). Only its
-        lifted copy counts, and does so even if it is covered, as no other rule detects it.
+        A counter that only increments have created is no write of its own (see kv/counters/stranded.py). Only a
+        copy of it counts, and does so even if it is covered, as no other rule detects it.
         """
         if entry.refreshed_hlc and is_zero_based_counter(entry):
-            dot = original_dot(entry) if entry.is_lifted else b""
+            dot = original_dot(entry) if is_copy(entry) else b""
             return bool(dot) and (self._is_covered(dot) or self.dots.get(dot) is not None)
         if self.dots.is_empty or not self._is_tracked(entry):
             return False

@@ -28,6 +28,11 @@ def is_zero_based_counter(entry: Entry) -> bool:
     return entry.is_counter and (entry.value or b"0").startswith(b"0")
 
 
+def is_copy(entry: Entry) -> bool:
+    """Return whether a node has lifted the entry or has rewritten it as an orphan, and no client has written it."""
+    return entry.is_lifted or len(entry.source) > DOT_BYTES_MAX
+
+
 def pack_source(origin: Origin, seq: int) -> bytes:
     """Return the short form of a dot: a hash of the origin, then the sequence number."""
     return _origin_tag(origin) + seq.to_bytes((seq.bit_length() + 7) // 8, "big")
@@ -39,7 +44,7 @@ def source_of(entry: Entry) -> bytes:
     A lifted (re-ranked) value without a source stands in for the original write, because its timestamp does not
     show which nodes have had it. So does a counter that starts from zero, until it is lifted or rewritten.
     """
-    if is_zero_based_counter(entry) and not entry.is_lifted and len(entry.source) <= DOT_BYTES_MAX:
+    if is_zero_based_counter(entry) and not is_copy(entry):
         return pack_source(entry.origin, entry.seq)
     is_original = not entry.refreshed_hlc or (entry.is_lifted and not entry.source and not entry.is_counter)
     return pack_source(entry.origin, entry.seq) if is_original else entry.source

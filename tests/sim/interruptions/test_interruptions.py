@@ -14,7 +14,7 @@ from peernode.protocol.kv.counters.reset import CounterReset
 from peernode.protocol.kv.counters.stranded import StrandedCounters
 from peernode.protocol.kv.watcher import WatchCursor
 from peernode.protocol.outcomes import Done
-from peernode.protocol.replica import gc_horizon, replica
+from peernode.protocol.replica import gc_horizon, replica, uncovered_writes
 from peernode.protocol.replica.gc_horizon import GcHorizons
 from peernode.protocol.replica.stand_ins import StandIns
 from peernode.protocol.replica.uncovered_writes import UNCOVERED_WRITE_RECORD, UncoveredWrites
@@ -197,6 +197,27 @@ def lifted_counter_is_lifted_again():
 
 def lifted_counter_is_lifted_again_after_the_purge():
     counter_is_lifted_after_its_delete(is_copied_again=True, is_purged=True)
+
+
+def late_counter_is_rewritten_as_an_orphan():
+    """A node gets a counter only after the others have purged its delete, and rewrites it as an orphan."""
+    cluster = started(3)
+    deleter, holder, author = cluster.nodes
+    cluster.delete_and_purge(holder)
+    cluster.isolate(holder)
+    cluster.fill(author, 1)
+    cluster.handle(author, ADD)
+    cluster.advance(0.5)
+    counter = author.disk.get(KEYSPACE, KEY)
+    cluster.delete(deleter)
+    cluster.delete_and_purge(deleter)
+    cluster.crash(author)  # it would recognize the lifted copy
+    cluster.deliver_entry(holder, counter)
+    cluster.advance(0.3)
+    holder.node.components.cluster.may_be_writing = lambda _: False
+    cluster.until(lambda: holder.disk.get(KEYSPACE, KEY).origin != counter.origin, 40, "it is not rewritten")
+    del holder.node.components.cluster.may_be_writing
+    require_deleted(cluster)
 
 
 def lifted_counter_is_rewritten_after_its_delete():
@@ -411,6 +432,18 @@ def judges_copies_only_after_a_purge(patch):
 def forgets_uncovered_counters(patch):
     """A counter counts as seen only if the version vector covers it."""
     patch.setattr(UncoveredWrites, "_remember", noop)
+
+
+@caught_by(late_counter_is_rewritten_as_an_orphan, "R2")
+def takes_an_orphan_for_a_new_counter(patch):
+    """Only a lifted copy of a counter is recognized by its source."""
+    patch.setattr(uncovered_writes, "is_copy", lambda entry: entry.is_lifted)
+
+
+@caught_by(late_counter_is_rewritten_as_an_orphan, "R2|C1")
+def orphan_beats_its_delete(patch):
+    """The copy wins against the tombstone that answers it, like a counter that was created after a purge."""
+    patch.setattr(gc_horizon, "is_copy", noop)
 
 
 @caught_by(lifted_counter_is_lifted_again, "R2")
