@@ -7,6 +7,7 @@ explicit version (a tombstone): a key that is merely missing from the keyspace n
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -16,6 +17,11 @@ from ..limits import ANCESTORS_KEPT
 from .version_vector import EditHistory, history_of, is_history, merged
 
 ID_BYTES = 8
+DATE = struct.Struct(">q8s2x")
+"""The time and id of a change that was sent late, as an element of its `past`.
+
+It has the size of a version vector, so every bridge takes it for that of another change, and not for an ancestor.
+"""
 
 
 class ItemVersion(NamedTuple):
@@ -38,6 +44,16 @@ class ItemVersion(NamedTuple):
     @property
     def history(self) -> EditHistory:
         return history_of(self.change, self.past)
+
+    @property
+    def date_ms(self) -> int:
+        """When the change was made, if it was sent late, and otherwise 0. Unlike `at_ms`, no user can set it."""
+        dates = (DATE.unpack(element) for element in self.past if len(element) == DATE.size)
+        return next((date_ms for date_ms, change in dates if change == self.change), 0)
+
+    def with_date(self, date_ms: int) -> ItemVersion:
+        """Return this version with a `date_ms`. An empty `past` marks a first version, so it stays empty."""
+        return self._replace(past=(*self.past, DATE.pack(date_ms, self.change))) if self.past else self
 
     def as_edit_of(self, author: str, *parents: ItemVersion | None) -> ItemVersion:
         """Return this new version with the version vector of `author`'s edit of `parents`."""

@@ -93,7 +93,7 @@ class PathMerger:
         self._large = large
         self._keeper = VersionKeeper(archive, directory, large)
         self._clock = store.forgotten.clock
-        self.timeline = Timeline(state_db, self._clock)
+        self.timeline = Timeline(directory.root, state_db, self._clock)
         self._is_receive_only = is_receive_only
         self._overrides: dict[bytes, bytes] = {}
         """For each path, the change with which this bridge has last superseded a version whose chunks were lost."""
@@ -263,6 +263,8 @@ class PathMerger:
             else:
                 is_preexisting = record.version is None and winner is not None
                 version = self._new_version(record, on_disk, is_preexisting=is_preexisting)
+                if resolution is PathResolution.EDIT and not recovered.distrust:
+                    version = self.timeline.dated(path, record, version)
                 context = stored.context_after(record.version, context)
         elif record.version and stored.has_lost(record.version.change, record.version.past):
             version, context = stored.resend(record.version._replace(body=record.body_to_send(on_disk)))
@@ -281,7 +283,7 @@ class PathMerger:
             )
             plan.sent[path] = PathRecord(summarized(version), "", summary, signature)
             plan.add_puts(path, [VersionWrite(path, version, context)])
-            self._keep_overwritten(path, record, on_disk, stored)
+            self._keep_overwritten(path, record, version, stored)
 
     def _without_sending(self, record: PathRecord, stored: StoredVersions) -> PathRecord:
         """Return the record of a path in a receive-only directory. Raises UnsupportedPath instead of a rollback."""
@@ -324,7 +326,7 @@ class PathMerger:
             self._save_before_delete(path, on_disk, signature, PathState())
         if is_kept:
             kept = (
-                self.timeline.replaced_here(path, record, on_disk, winner.node, body)
+                self.timeline.replaced_here(path, record, on_disk, winner)
                 if is_only_copy
                 else self.timeline.replaced_by(path, record, on_disk, winner, stored)
             )
@@ -394,7 +396,7 @@ class PathMerger:
             self._large.upload(path, signature)
 
     def _keep_overwritten(
-        self, path: bytes, record: PathRecord, on_disk: PathState, stored: StoredVersions
+        self, path: bytes, record: PathRecord, new: ItemVersion, stored: StoredVersions
     ) -> None:
         """Keep the version that a local change replaces, while the daemon still has it. A large one is only listed.
 
@@ -403,8 +405,8 @@ class PathMerger:
         for version in stored.versions:
             body = body_of(version)
             is_replaced = record.version and version.change == record.version.change and body.kind != ABSENT
-            if is_replaced and not body.has_same_content(on_disk):
-                kept = self.timeline.replaced_here(path, record, body, self._node, on_disk)
+            if is_replaced and not body.has_same_content(body_of(new)):
+                kept = self.timeline.replaced_here(path, record, body, new, new.date_ms)
                 self._keeper.keep(kept, body.content)
 
     def _classify(

@@ -488,6 +488,8 @@ class DirectoryMirror:
             self._debouncing[path] = signature, now_s
             self._large.release(path)
             self._restores.observe(path, signature, now_s)
+            if record.version:
+                self._merger.timeline.observe_local(path, is_missing=not signature)
         return signature
 
     def _find_obstacle(self, path: bytes, signature: StatSignature) -> str:

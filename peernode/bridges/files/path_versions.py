@@ -331,9 +331,10 @@ def resolve_siblings(stored: StoredVersions) -> tuple[ItemVersion, list[ItemVers
     generations = zip_longest(winner.past, *(it.past for it in losers), fillvalue=b"")
     ancestors = (change for generation in generations for change in generation if change != winner.change)
     past = nearest_ancestors(sorted(it.change for it in losers), ancestors)
-    return winner._replace(past=past).with_merged_history(stored.versions), [
-        it for it in by_content.values() if it is not winner
-    ]
+    resolved = winner._replace(past=past).with_merged_history(stored.versions)
+    if winner.date_ms and not losers:  # bridges of all releases must resolve a conflict to the same value
+        resolved = resolved.with_date(winner.date_ms)
+    return resolved, [it for it in by_content.values() if it is not winner]
 
 
 def is_deleted_copy(version: ItemVersion, siblings: list[ItemVersion]) -> bool:

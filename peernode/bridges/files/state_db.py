@@ -17,6 +17,7 @@ from zlib import crc32
 import msgpack
 
 from ...limits import EARLIER_CONTENTS_KEPT
+from ..forgotten_deletes import stored_ms_of
 from ..versions import ItemVersion
 from .path_versions import ABSENT, CONFLICT_SUFFIX, FILE, LINK, Distrust, PathRecord, PathState
 
@@ -26,7 +27,7 @@ CREATE TABLE IF NOT EXISTS paths (path blob PRIMARY KEY, known blob) WITHOUT ROW
 CREATE TABLE IF NOT EXISTS facts (name text PRIMARY KEY, value int);
 CREATE TABLE IF NOT EXISTS volumes (path blob PRIMARY KEY, identity text) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS earlier (path blob PRIMARY KEY, digests blob) WITHOUT ROWID;
-CREATE TABLE IF NOT EXISTS first_contexts (path blob PRIMARY KEY, context text) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS content_times (path blob PRIMARY KEY, since_ms int) WITHOUT ROWID;
 """
 """The exclusive mode needs no memory-mapped `-shm` file, through which a full disk could raise SIGBUS."""
 DIGEST_BYTES = 8
@@ -66,7 +67,7 @@ class StateDb:
             )
             self._connection.executemany("INSERT OR REPLACE INTO paths VALUES (?, ?)", rows)
             for path, record in paths:
-                self._track_first_context(path, record)
+                self._track_content_time(path, record)
                 if (before := self.get(path).local).kind != ABSENT and not before.has_same_content(
                     record.local
                 ):
@@ -82,7 +83,7 @@ class StateDb:
     def forget(self, paths: list[bytes]) -> None:
         """Remove all that is recorded about paths that no longer exist."""
         with self._connection:
-            for table in ("paths", "earlier", "first_contexts"):
+            for table in ("paths", "earlier", "content_times"):
                 self._connection.executemany(f"DELETE FROM {table} WHERE path = ?", zip(paths))
         for path in paths:
             self._cache_record(path, PathRecord())
@@ -100,12 +101,14 @@ class StateDb:
         """Return whether `path` once was a large file of `size` bytes, which was then replaced or deleted."""
         return size.to_bytes(DIGEST_BYTES) in self._earlier_digests(path)
 
-    def first_context(self, path: bytes) -> str:
-        """Return the context with which `path` got its content, or "" if that is still its record's."""
+    def content_since_ms(self, path: bytes, record: PathRecord) -> int:
+        """Return the cluster time at which `path` got the content of the record's version, or 0 if it has none."""
+        if record.version is None:
+            return 0
         row = self._connection.execute(
-            "SELECT context FROM first_contexts WHERE path = ?", (path,)
+            "SELECT since_ms FROM content_times WHERE path = ?", (path,)
         ).fetchone()
-        return row[0] if row else ""
+        return row[0] if row else record.version.date_ms or stored_ms_of(record.context, record.version.at_ms)
 
     def set_volume(self, path: bytes, identity: str) -> None:
         """Record what is mounted at a path. An empty identity means that nothing is."""
@@ -120,15 +123,14 @@ class StateDb:
                 self._connection.execute("INSERT OR REPLACE INTO facts VALUES (?, ?)", (name, value))
             self.meta[name] = value
 
-    def _track_first_context(self, path: bytes, record: PathRecord) -> None:
-        """Remember a context that only a new mode, owner or modification time has replaced."""
+    def _track_content_time(self, path: bytes, record: PathRecord) -> None:
+        """Remember the time of a version that only a new mode, owner or modification time has replaced."""
         before = self.get(path)
         if not before.local.has_same_content(record.local):
-            self._connection.execute("DELETE FROM first_contexts WHERE path = ?", (path,))
+            self._connection.execute("DELETE FROM content_times WHERE path = ?", (path,))
         elif before.local.kind != ABSENT and before.context not in ("", record.context):
-            self._connection.execute(
-                "INSERT OR IGNORE INTO first_contexts VALUES (?, ?)", (path, before.context)
-            )
+            since_ms = self.content_since_ms(path, before)
+            self._connection.execute("INSERT OR IGNORE INTO content_times VALUES (?, ?)", (path, since_ms))
 
     def _earlier_digests(self, path: bytes) -> list[bytes]:
         row = self._connection.execute("SELECT digests FROM earlier WHERE path = ?", (path,)).fetchone()

@@ -118,6 +118,12 @@ def recover(context: Context, location: Path, path: str | None, before: str | No
     if not root.is_dir():
         raise invalid_error(f"the directory {root} does not exist", "mount its volume, or create it")
     settings = read_settings(selection.archive)
+    is_receive_only = bool(settings and settings.is_receive_only)
+    if selection.archive != archive_path(root) and not (dry_run or is_receive_only):
+        raise invalid_error(
+            f"{root} was renamed, so `peernode files` would turn recovered files into conflict copies",
+            f"start `peernode files {root}`, wait until `peernode files status` calls it equal, and try again",
+        )
     name, report, emptied, failures = "", dict[str, Any](), list[str](), dict[str, str]()
     with ExitStack() as stack:
         node = None
@@ -133,7 +139,6 @@ def recover(context: Context, location: Path, path: str | None, before: str | No
             report = reports.get(f"{root} on {name}", {})
             if report and not selection.scope:
                 emptied, failures = refill(node, root, reports, dry_run=dry_run)
-        is_receive_only = bool(settings and settings.is_receive_only)
         is_noticed = bool(report) and (report["files"] == 0 or bool(report["paused"]))
         if not (is_noticed or is_receive_only or has_files(root, IgnoreRules(root))):
             raise invalid_error(
@@ -168,7 +173,7 @@ def recover(context: Context, location: Path, path: str | None, before: str | No
     skipped = {printable(target): why for target, why in choice.skipped.items()}
     print_recovery(output, root, recovered, emptied, skipped, failures)
     if not output.is_json:
-        reach = reach_text(selection, is_running=bool(report), is_receive_only=is_receive_only)
+        reach = reach_text(is_running=bool(report), is_receive_only=is_receive_only)
         output.notice(summary(len(recovered), started_ms, reach, dry_run=dry_run))
     return EXIT_DEGRADED if failures or selection.damaged else 0
 
@@ -341,12 +346,10 @@ def size_cell(row: dict[str, Any]) -> str:
     )
 
 
-def reach_text(selection: Selection, *, is_running: bool, is_receive_only: bool) -> str:
+def reach_text(*, is_running: bool, is_receive_only: bool) -> str:
     """Return the end of a sentence that says whether recovered files reach the other machines."""
     if is_receive_only:
         return ", on this machine only, because the directory is receive-only"
-    if selection.archive != archive_path(selection.root):
-        return "; the directory was renamed, so recover again once `peernode files` has synchronized it"
     return "" if is_running else "; the other machines get them once `peernode files` runs here"
 
 

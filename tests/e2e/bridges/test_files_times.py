@@ -66,6 +66,31 @@ def test_machine_that_was_away_dates_versions_by_their_changes(bridges, changes)
     assert texts(pair.two)["sub/c"] == "c"
 
 
+def test_changes_are_dated_when_they_are_made_although_sent_later(bridges):
+    """Deliberate changes from while the bridge was stopped stay. A tree that was swapped in later does not."""
+    pair = DirectoryPair(bridges, FILES | {"mistake": "good"})
+    sender = bridges.all[0]
+    sender.stop()
+    write(pair.one, {"a": "deliberate", "mistake": "better"})
+    (pair.one / "b").unlink()
+    write(pair.one.parent, {"prepared/d": "bad"})
+    before_s = time.time() + 0.1
+    wait_until(lambda: time.time() > before_s + 0.1, TIMEOUT_S)
+    (pair.one / "sub/deep").rename(pair.one.parent / "replaced")
+    (pair.one.parent / "prepared").rename(pair.one / "sub/deep")
+    write(pair.two, {"incoming": "new"})  # changes the other directory before its delete is sent
+    wait_until(lambda: pair.node.get("incoming", keyspace=bridges.keyspace), TIMEOUT_S)
+    wait_until(lambda: time.time() > before_s + 1, TIMEOUT_S)
+    sender.start()
+    expected = {"a": "deliberate", "incoming": "new", "sub/c": "c", "sub/deep/d": "bad"}
+    pair.wait_for_files(expected | {"mistake": "better"})
+    change(pair, "mistake", "bad")
+    pair.wait_for_files(expected | {"mistake": "bad"})
+    for root in (pair.one, pair.two):
+        result = on_n2(pair, "recover", "--before", f"@{before_s}", "--dry-run", root=root)
+        assert [(it["path"], it["size"]) for it in result["recovered"]] == [("mistake", 6), ("sub/deep/d", 1)]
+
+
 @pytest.mark.rotating
 def test_new_modes_and_times_do_not_date_a_version(bridges):
     """A version stays recoverable after a later `chmod` or `touch`, and whatever modification time replaces it."""
@@ -161,6 +186,8 @@ def test_history_follows_its_directory(bridges, is_renamed):
     if is_renamed:
         old.rename(pair.two)
         assert history(pair) == [("a", "replaced", "n1")]
+        assert paths(on_n2(pair, "recover", "a", "--dry-run"), "recovered") == ["a"]
+        on_n2(pair, "recover", "a", code=2)  # the bridge would make it a conflict copy
     else:
         shutil.copytree(old, pair.two)
         shutil.rmtree(old)

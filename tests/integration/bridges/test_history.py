@@ -10,7 +10,7 @@ import pytest
 
 from peernode.bridges.cluster_clock import ClusterClock
 from peernode.bridges.files.disk.directory_io import SyncedDirectory
-from peernode.bridges.files.history import age_clock
+from peernode.bridges.files.history import age_clock, locations
 from peernode.bridges.files.history import archive as archive_module
 from peernode.bridges.files.history.archive import Archive, ArchivedVersion, KeptVersion, read_archive
 from peernode.bridges.files.history.recovery import by_path, choose, content_of, is_part_of_accident
@@ -225,3 +225,17 @@ def test_paths_without_a_known_version_are_named():
     assert [list(it) for it in choose(history, b"", None)] == [[b"kept"], [], []]
     assert list(choose(HISTORY, b"", 10).skipped) == [b"created"]
     assert list(choose(HISTORY, b"", None).skipped) == [b"dir/file"]
+
+
+def test_a_reused_inode_number_gets_no_history(tmp_path, monkeypatch):
+    """Without birth times, a new directory cannot be told from a renamed one, so only its keyspace counts."""
+    monkeypatch.setenv("PEERNODE_HOME", str(tmp_path))
+    monkeypatch.setattr(locations, "birth_time_ns", lambda _: 0)
+    old, new = tmp_path / "secrets", tmp_path / "public"
+    old.mkdir()
+    archive_module.histories_path().mkdir()
+    add(archive := Archive(archive_module.archive_path(old), 3600, print), "key", 10)
+    locations.HistoryHome(old, "secrets", print).step()
+    old.rename(new)
+    assert locations.find_history(new) is locations.moved_history(new, "public") is None
+    assert locations.moved_history(new, "secrets") == archive.path

@@ -53,7 +53,7 @@ class HistoryHome:
             return
         self._next_s = time.monotonic() + STEP_INTERVAL_S
         origin = Origin(str(self._root), identity_of(self._root), self._source)
-        if origin.identity and origin != read_origin(self._path):
+        if self._root.is_dir() and origin != read_origin(self._path):
             with suppress(OSError):
                 self._path.with_suffix(".origin").write_text(json.dumps(origin))
         expire_others(self._path, self._log)
@@ -68,16 +68,16 @@ def find_history(root: Path) -> Path | None:
 def moved_history(root: Path, source: str | None = None) -> Path | None:
     """Return the history that `root` had under another path.
 
-    A move to another file system changes a directory's identity. Then `source` counts, if the old path is gone.
+    A directory may have no identity, and a move to another file system changes it. Then `source` counts, if the old
+    path is gone.
     """
     identity, by_source = identity_of(root), None
     for path in other_histories(archive_path(root)):
         if (origin := read_origin(path)) is None:
             continue
-        successor = identity_of(Path(origin.path))
-        if origin.identity == identity != successor:
+        if identity and origin.identity == identity != identity_of(Path(origin.path)):
             return path
-        if origin.source == source and not successor:
+        if origin.source == source and not os.path.lexists(origin.path):
             by_source = path
     return by_source
 
@@ -106,8 +106,8 @@ def read_origin(history: Path) -> Origin | None:
 
 
 def identity_of(directory: Path) -> str:
-    """Return a text that a rename leaves as it is, or "" if the directory is missing."""
+    """Return a text that a rename leaves as it is, or "" without a birth time: inode numbers alone are reused."""
     with suppress(OSError):
-        status = directory.stat()
-        return f"{status.st_ino} {birth_time_ns(os.fsencode(directory)) or status.st_dev}"
+        if born_ns := birth_time_ns(os.fsencode(directory)):
+            return f"{directory.stat().st_ino} {born_ns}"
     return ""

@@ -105,7 +105,7 @@ def gap_reason(entries: list[ArchivedVersion], before_ms: int) -> str:
     reason = f"this machine has missed versions before {format_time(gap.until_ms)}; try another machine"
     if gap.summary.kind == ABSENT:
         return reason
-    return f"{reason}, or get an older version with --before {format_time(gap.certain_ms)}"
+    return f"{reason}, or get an older version by naming only this path with --before {format_time(gap.certain_ms)}"
 
 
 def is_part_of_accident(replacer: Replacer, history: History, kept: ArchivedVersion, last_ms: int) -> bool:

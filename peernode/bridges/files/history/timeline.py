@@ -1,16 +1,22 @@
 """Dates the versions of a history by their changes, in cluster time.
 
 A change is dated by the daemon that first stored it, so its time does not depend on when it reaches this machine, or
-on a modification time that a user has set. A version is known to have been current only until its direct successor.
+on a modification time that a user has set. A change that is sent late, as after its bridge was stopped, carries the
+time that its inodes show. A version is known to have been current only until its direct successor.
 If this machine has missed that, the history has a gap, in which `files recover` does not guess.
 """
 
 from __future__ import annotations
 
-from ...cluster_clock import ClusterClock
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from ....limits import DIRECTORY_PATHS_MAX
+from ...cluster_clock import TOLERANCE_MS, ClusterClock
 from ...forgotten_deletes import stored_ms_of
 from ...versions import ItemVersion, StoredVersions, nearest_ancestors
-from ..path_versions import ABSENT, FILE, PathRecord, PathState, body_of, times_of
+from ..path_versions import ABSENT, FILE, PathRecord, PathState, body_of, parents_of, times_of
 from ..state_db import StateDb
 from .archive import KeptVersion
 
@@ -21,10 +27,12 @@ SUCCESSORS_MAX = 10_000
 class Timeline:
     """Describes the versions that a bridge replaces, with the period in which each was current."""
 
-    def __init__(self, state_db: StateDb, clock: ClusterClock) -> None:
-        self._state_db, self._clock = state_db, clock
+    def __init__(self, root: Path, state_db: StateDb, clock: ClusterClock) -> None:
+        self._root, self._state_db, self._clock = root, state_db, clock
         self._replaced_ms: dict[tuple[bytes, bytes], int] = {}
         """When each change of a path was replaced. The empty change stands for the time before the path's first."""
+        self._local_ms: dict[bytes, int] = {}
+        """By when each path had last been changed here, by this machine's clock."""
 
     def observe(self, path: bytes, version: ItemVersion, context: str) -> None:
         """Note a version that the watch has announced. A later one may replace it before it is merged."""
@@ -33,14 +41,38 @@ class Timeline:
                 del self._replaced_ms[next(iter(self._replaced_ms))]
             self._replaced_ms.setdefault((path, parent_of(version)), changed_ms(version, context))
 
+    def observe_local(self, path: bytes, *, is_missing: bool) -> None:
+        """Note by when a local change had been made, before the bridge itself changes the directory.
+
+        A path also changes when one of its parents is renamed, and a delete shows only in the parents.
+        """
+        changed_ns = 0
+        for name in (path, *parents_of(path)):
+            if name or is_missing:
+                with suppress(OSError):
+                    changed_ns = max(changed_ns, (self._root / os.fsdecode(name)).lstat().st_ctime_ns)
+        if len(self._local_ms) >= DIRECTORY_PATHS_MAX:
+            self._local_ms.clear()
+        self._local_ms[path] = changed_ns // 10**6
+
+    def dated(self, path: bytes, record: PathRecord, edit: ItemVersion) -> ItemVersion:
+        """Return a local edit with the time by which it had been made, if that was a while ago."""
+        date_ms = self._clock.from_local(self._local_ms.get(path, 0))
+        is_late = (
+            self._state_db.content_since_ms(path, record) < date_ms < self._clock.now_ms() - TOLERANCE_MS
+        )
+        return edit.with_date(date_ms) if is_late else edit
+
     def replaced_here(
-        self, path: bytes, record: PathRecord, old: PathState, node: str, new: PathState
+        self, path: bytes, record: PathRecord, old: PathState, new: ItemVersion, at_ms: int = 0
     ) -> KeptVersion:
-        """Describe the state `old`, which ends now, and on this machine."""
+        """Describe the state `old`, which `new` replaces on this machine, now or at `at_ms`."""
         since_ms = self._since_ms(path, record, old)
-        until_ms = max(self._clock.now_ms(), since_ms + 1)
-        is_deleted = new.kind == ABSENT
-        return KeptVersion(path, old.summary, old.size, since_ms, node, is_deleted, False, until_ms, until_ms)
+        until_ms = max(at_ms or self._clock.now_ms(), since_ms + 1)
+        is_deleted = body_of(new).kind == ABSENT
+        return KeptVersion(
+            path, old.summary, old.size, since_ms, new.node, is_deleted, False, until_ms, until_ms
+        )
 
     def replaced_by(
         self, path: bytes, record: PathRecord, old: PathState, winner: ItemVersion, stored: StoredVersions
@@ -65,9 +97,7 @@ class Timeline:
             return min(
                 old.modified_ns // 10**6, self._clock.from_local(times_of(record.signature)[1] // 10**6)
             )
-        if record.version is None:
-            return 0
-        return stored_ms_of(self._state_db.first_context(path) or record.context, record.version.at_ms)
+        return self._state_db.content_since_ms(path, record)
 
 
 def parent_of(version: ItemVersion) -> bytes:
@@ -78,4 +108,4 @@ def changed_ms(version: ItemVersion, context: str) -> int:
     """Return when a version was made. A `touch` stores it again, but leaves its own time as it was."""
     stored_ms, body = stored_ms_of(context, version.at_ms), body_of(version)
     is_touched = body.kind == FILE and 0 < version.at_ms < body.modified_ns // 10**6 <= stored_ms
-    return version.at_ms if is_touched else stored_ms
+    return version.date_ms or (version.at_ms if is_touched else stored_ms)
