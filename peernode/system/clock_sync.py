@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
@@ -19,7 +20,13 @@ UNSYNCHRONIZED_ERROR_US = 16_000_000
 `timedatectl` uses the same test. The flag STA_UNSYNC would not do, because chrony may leave it set.
 """
 
-PROBE = "import ctypes; ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(512))"
+PROBE = """
+import ctypes
+libc = ctypes.CDLL(None)
+libc.prctl(4, ctypes.c_ulong(0))  # PR_SET_DUMPABLE: leave no core dump
+libc.adjtimex(ctypes.create_string_buffer(512))
+print("survived")
+"""
 PROBE_TIMEOUT_S = 10
 
 
@@ -31,16 +38,26 @@ class Timex(ctypes.Structure):
         ("offset", ctypes.c_long),
         ("freq", ctypes.c_long),
         ("maxerror", ctypes.c_long),
+        ("esterror", ctypes.c_long),
+        ("status", ctypes.c_int),
+        ("constant", ctypes.c_long),
+        ("precision", ctypes.c_long),
+        ("tolerance", ctypes.c_long),
+        ("time_s", ctypes.c_ulong),
         ("rest", ctypes.c_char * 512),
     )
 
 
 def is_synchronized() -> bool:
-    """Return whether the kernel considers the wall clock synchronized."""
-    state = Timex(maxerror=UNSYNCHRONIZED_ERROR_US)
+    """Return whether the kernel considers the wall clock synchronized, and this process sees that clock.
+
+    A library such as libfaketime shows a process another time, of which the kernel knows nothing.
+    """
+    state, before_s = Timex(maxerror=UNSYNCHRONIZED_ERROR_US), time.time_ns() // 10**9
     if (adjtimex := _find_adjtimex()) is not None:
         adjtimex(ctypes.byref(state))  # a call that fails leaves the state as it is
-    return bool(state.maxerror < UNSYNCHRONIZED_ERROR_US)
+    is_same_clock = before_s <= state.time_s <= time.time_ns() // 10**9
+    return bool(is_same_clock and state.maxerror < UNSYNCHRONIZED_ERROR_US)
 
 
 @cache
@@ -51,13 +68,14 @@ def _find_adjtimex() -> Callable[[object], int] | None:
 
 
 def _is_survivable() -> bool:
-    """A seccomp filter, such as systemd's `SystemCallFilter=`, may kill the caller, so a child tries first."""
+    """A seccomp filter, such as systemd's `SystemCallFilter=`, may kill the caller, so a child tries first.
+
+    Its output decides, because its exit status reads as 0 if this process has inherited an ignored SIGCHLD.
+    """
     try:
         if b"Seccomp:\t2" not in Path("/proc/self/status").read_bytes():
             return True
         command = (sys.executable, "-I", "-S", "-c", PROBE)
-        return (
-            subprocess.run(command, capture_output=True, timeout=PROBE_TIMEOUT_S, check=False).returncode == 0
-        )
+        return bool(subprocess.run(command, capture_output=True, timeout=PROBE_TIMEOUT_S, check=False).stdout)
     except (OSError, subprocess.TimeoutExpired):
         return False
