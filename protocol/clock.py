@@ -136,9 +136,9 @@ class ClusterTime:
     """
 
     def __init__(self, now: Instant, high_water_ms: int = 0) -> None:
-        self._base_ms = now.wall_ms - now.steady_s * 1000
+        self._base_ms = now.wall_ms - now.mono_s * 1000
         self._high_water_ms = high_water_ms
-        self._started_s = now.steady_s
+        self._started_s = now.mono_s
         self._is_ranked = False
         self._own_rank = self._rank_by_timestamps()
         self._holdover_ms: float | None = None
@@ -156,7 +156,7 @@ class ClusterTime:
 
     def steady_ms(self, now: Instant) -> int:
         """Return steady time: the wall clock at process start, advanced by a monotonic clock."""
-        return int(self._base_ms + now.steady_s * 1000)
+        return int(self._base_ms + now.mono_s * 1000)
 
     def advertised_ms(self, now: Instant) -> int:
         """Return the time and the rank of our own clock, to send to peers."""
@@ -164,7 +164,7 @@ class ClusterTime:
 
     def time_ms(self, now: Instant) -> int:
         """Return cluster time, in milliseconds since 1970."""
-        return int(self._base_ms + self.correction_ms + (now.boot_s or now.mono_s) * 1000)
+        return int(self._base_ms + self.correction_ms + now.mono_s * 1000)
 
     def confirmed_ms(self, now: Instant, member_count: int) -> int:
         """Return the latest time that the clocks of a majority of `member_count` members have reached.
@@ -174,11 +174,16 @@ class ClusterTime:
         offsets_ms, needed = self._offsets_down_to(Rank.BEHIND), member_count // 2 + 1
         if len(offsets_ms) < needed:
             return 0
-        return int(self._base_ms + offsets_ms[-needed] + now.steady_s * 1000)
+        return int(self._base_ms + offsets_ms[-needed] + now.mono_s * 1000)
 
     @property
     def measured_peers(self) -> int:
         return len(self._best)
+
+    def is_synchronized(self, peer: NodeId | None = None) -> bool:
+        """Return whether the clock of a peer, or else our own, counts as synchronized."""
+        clock = self._advertised if peer is None else self._best.get(peer)
+        return clock is not None and clock.rank is Rank.SYNCHRONIZED
 
     def awaits_clocks(self, peer_count: int) -> bool:
         """Return whether one of `peer_count` peers is unmeasured, and may outrank all the clocks known so far."""
@@ -204,7 +209,7 @@ class ClusterTime:
 
         Returns True if a jump appeared, changed, disappeared or was adopted.
         """
-        deviation_ms = round(now.wall_ms - self._base_ms - now.steady_s * 1000)
+        deviation_ms = round(now.wall_ms - self._base_ms - now.mono_s * 1000)
         jump_ms = deviation_ms if abs(deviation_ms) > JUMP_MS else 0
         has_changed = abs(jump_ms - self.jump_ms) > JUMP_MS
         if has_changed:
@@ -270,13 +275,13 @@ class ClusterTime:
 
     def _measure(self, round_trip_ms: float, advertised_ms: int, now: Instant) -> Sample | None:
         steady_ms, rank = split_rank(advertised_ms)
-        offset_ms = steady_ms + round_trip_ms / 2 - (self._base_ms + now.steady_s * 1000)
+        offset_ms = steady_ms + round_trip_ms / 2 - (self._base_ms + now.mono_s * 1000)
         if abs(offset_ms) > OFFSET_MS_MAX:
             return None
         # The whole delay may have been in one direction.
         if (uncertainty_ms := round_trip_ms / 2 - JUMP_MS) > 0:
             offset_ms = copysign(max(0.0, abs(offset_ms) - uncertainty_ms), offset_ms)
-        return Sample(offset_ms, round_trip_ms, now.steady_s, rank)
+        return Sample(offset_ms, round_trip_ms, now.mono_s, rank)
 
     def _set_sample(self, peer: NodeId, sample: Sample | None) -> None:
         if (earlier := self._best.pop(peer, None)) is not None:

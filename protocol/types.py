@@ -23,15 +23,14 @@ IssuerEdge = tuple[NodeId, NodeId]  # (member, the member that admitted it)
 class Instant(msgspec.Struct, frozen=True, gc=False):
     """A point in time, as the runtime read it from the monotonic clock and the wall clock."""
 
-    mono_s: float  # monotonic seconds, used for all timeouts
+    mono_s: float  # monotonic seconds, used for all timeouts; they include a suspend of the machine
     wall_ms: int  # wall clock milliseconds since 1970, used for timestamps and never for timeouts
-    boot_s: float = 0.0  # like `mono_s`, but keeps counting during sleep; 0 if unavailable
     is_synchronized: bool = False  # whether the kernel says that a time service keeps the wall clock right
 
     @property
     def steady_s(self) -> float:
-        """Monotonic seconds that include the time that the machine slept, if the platform has such a clock."""
-        return self.boot_s or self.mono_s
+        """Another name for `mono_s`."""
+        return self.mono_s
 
 
 class Grant(msgspec.Struct, frozen=True):

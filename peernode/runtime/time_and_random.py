@@ -64,7 +64,7 @@ class RealEnvironment:
         if (mono_s := trio.current_time()) >= self._next_poll_s:
             self._is_synchronized = clock_sync.is_synchronized()
             self._next_poll_s = mono_s + CLOCK_SYNC_POLL_S
-        return Instant(mono_s, time.time_ns() // 1_000_000, boot_time_s(), self._is_synchronized)
+        return Instant(mono_s, time.time_ns() // 1_000_000, self._is_synchronized)
 
     def entropy(self, size: int) -> bytes:
         return os.urandom(size)

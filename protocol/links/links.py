@@ -197,6 +197,6 @@ class LinkManager:
         round_trip_ms = self._components.membership.receive_heartbeat(turn, link.id, link.peer, heartbeat)
         if round_trip_ms is not None:
             self._components.time.add_sample(link.peer, round_trip_ms, heartbeat.steady_ms, turn.now)
-            if self._components.membership.routes.has_nat and link.established.via is None:
+            if link.established.via is None:
                 self._components.shared_clocks.on_sample(turn, link.peer)
         self._all.on_heartbeat(turn, link, heartbeat)

@@ -64,7 +64,7 @@ class LeaseCheck:
             for callback in waiting:
                 callback(turn, False)
             return
-        full_key, requested_s = (keyspace, LEASE_KEY), turn.now.steady_s
+        full_key, requested_s = (keyspace, LEASE_KEY), turn.now.mono_s
 
         def done(turn: Turn, result: QuorumResult | None) -> None:
             self._running.discard(keyspace)

@@ -102,7 +102,7 @@ class PrimaryPoller:
             self._staleness.stop_timing(keyspace)
         is_monitored = keyspace in self._monitored_until_s
         interval_s = self._config.primary_poll_s if is_monitored else BACKOFF_FRACTION * unread_s
-        if current is None or turn.now.steady_s - self._last_request_s.get(keyspace, 0.0) < interval_s:
+        if current is None or turn.now.mono_s - self._last_request_s.get(keyspace, 0.0) < interval_s:
             return
         if is_used or self._is_responsible(keyspace, current.lease.node):
             self._request(turn, keyspace, current)
@@ -128,12 +128,12 @@ class PrimaryPoller:
         )
 
     def _request(self, turn: Turn, keyspace: int, current: FencedLease) -> None:
-        self._last_request_s[keyspace] = turn.now.steady_s
+        self._last_request_s[keyspace] = turn.now.mono_s
         if self._leases.is_own(current):
             self._lease_check.confirm(turn, keyspace, lambda *_: None)
             return
         self._last_request_id += 1
-        self._requests.append((self._last_request_id, keyspace, turn.now.steady_s))
+        self._requests.append((self._last_request_id, keyspace, turn.now.mono_s))
         self._unicast.send(turn, current.lease.node, ReadIndexRequest(self._last_request_id, keyspace))
 
     def _alert_voters(self, turn: Turn, keyspace: int, current: FencedLease) -> None:

@@ -36,7 +36,7 @@ class Staleness:
     def lag_ms(self, keyspace: int, now: Instant) -> int | None:
         """Return an upper bound on the local replica's lag for a keyspace, or None if there is none yet."""
         as_of_s = self._current_as_of_s.get(keyspace)
-        return None if as_of_s is None else max(0, ceil((now.steady_s - as_of_s) * 1000))
+        return None if as_of_s is None else max(0, ceil((now.mono_s - as_of_s) * 1000))
 
     def silence_s(self, keyspace: int, now: Instant) -> float:
         """Return the seconds since the primary of a keyspace was last known to be working.
@@ -44,17 +44,17 @@ class Staleness:
         The time counts from the sending of the last request that the primary responded to, or from `start_timing`.
         It is 0 while the primary is not polled.
         """
-        return now.steady_s - self._last_contact_s.get(keyspace, now.steady_s)
+        return now.mono_s - self._last_contact_s.get(keyspace, now.mono_s)
 
     def start_timing(self, keyspace: int, now: Instant) -> None:
-        self._last_contact_s.setdefault(keyspace, now.steady_s)
+        self._last_contact_s.setdefault(keyspace, now.mono_s)
 
     def stop_timing(self, keyspace: int) -> None:
         self._last_contact_s.pop(keyspace, None)
 
     def reset_silence(self, keyspace: int, now: Instant) -> None:
         """Restart the silence timer of a keyspace, so that a new primary gets the full timeout to respond."""
-        self._on_contact(keyspace, now.steady_s)
+        self._on_contact(keyspace, now.mono_s)
 
     def _on_contact(self, keyspace: int, at_s: float) -> None:
         if keyspace in self._last_contact_s:

@@ -66,8 +66,8 @@ def test_steady_time_includes_suspend() -> None:
 
     Otherwise, in a two-node cluster, cluster time would fall back by half of the suspend for a minute.
     """
-    time = ClusterTime(Instant(5.0, WALL_MS, 5.0))
-    woken = Instant(6.0, WALL_MS + 3_601_000, 3606.0)
+    time = ClusterTime(Instant(5.0, WALL_MS))
+    woken = Instant(3606.0, WALL_MS + 3_601_000)
     assert [time.check_for_jump(woken), time.jump_ms, time.steady_ms(woken)] == [False, 0, woken.wall_ms]
 
 

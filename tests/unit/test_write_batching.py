@@ -13,7 +13,7 @@ LONG_DELAY_S = 4.0
 
 def turn(number: int, now_s: float = 0.0, *, can_wait: bool | None = None) -> Turn:
     """Return a turn that stages one row, or no row if `can_wait` is None."""
-    current = Turn(Instant(now_s, 0, now_s), CommitNumber(number))
+    current = Turn(Instant(now_s, 0), CommitNumber(number))
     if can_wait is not None:
         current.stage(MetaRow("number", b"%d" % number), can_wait=can_wait)
     return current

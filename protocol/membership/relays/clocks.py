@@ -5,6 +5,9 @@ measures in its `Neighbors`, which is enough for members that have a hub in comm
 peer the clocks that none of their common peers lists (`DistantClocks`). As in distance-vector routing, each offset
 counts the links that it has crossed, and the one with the fewest is used, so no estimate feeds back into itself.
 
+A cluster that is too large for a mesh has too many clocks to pass on. There, a node whose clock is not synchronized
+sends only the nearest one that is.
+
 Offsets include the clock's rank, and refer to the time that their sender advertises. They are therefore applied only
 with its next heartbeat, which measures that time, and a node whose clock has jumped corrects them first.
 """
@@ -47,6 +50,7 @@ class SharedClocks(Component):
         self._received: dict[NodeId, dict[NodeId, DistantClock]] = {}
         self._sent: dict[NodeId, list[DistantClock]] = {}
         """What each direct peer that understands `DistantClocks` has been told on its current link."""
+        self._is_mesh = True
 
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
         return {DistantClocks: by_peer(self._on_distant_clocks)}
@@ -57,7 +61,8 @@ class SharedClocks(Component):
             self._sent[link.peer] = []
 
     def on_link_down(self, turn: Turn, link: PeerLink) -> None:
-        if self._dialer.direct_link(link.peer) is None:
+        active = self._dialer.direct_link(link.peer)  # the dialer removes the link after this call
+        if active is None or active.link == link.id:
             self._forget(link.peer)
 
     def review(self, turn: Turn) -> None:
@@ -70,14 +75,19 @@ class SharedClocks(Component):
             for member in self._table.members.values()
         )
         advertised_ms = self._time.advertised_ms(turn.now)
-        if self._time.review(turn.now, self._is_absent, is_ranked=is_ranked) or has_jumped:
+        was_mesh, self._is_mesh = self._is_mesh, self._dialer.overlay.is_mesh
+        has_new_ranks = self._time.review(turn.now, self._is_absent, is_ranked=is_ranked)
+        if has_new_ranks or has_jumped or was_mesh != self._is_mesh:
             self.on_jump(turn)
         if has_jumped or advertised_ms != self._time.advertised_ms(turn.now):
             self._membership.heartbeats.alert(turn.now.mono_s)
 
     def on_sample(self, turn: Turn, peer: NodeId) -> None:
         """Use the offsets of a direct peer whose clock has just been measured."""
-        self._membership.share_clock(peer, self._time.advertised_offset_ms(peer))
+        if self._routes.has_nat:
+            self._membership.share_clock(peer, self._time.advertised_offset_ms(peer))
+        elif self._is_mesh:
+            return
         sources = self._best_sources()
         for node, source in sources.items():
             if source.peer == peer:
@@ -96,27 +106,32 @@ class SharedClocks(Component):
             self._received[peer] = {NodeId(clock.node): clock for clock in message.clocks}
 
     def _is_absent(self, node: NodeId) -> bool:
-        """A member of which a peer reports is not absent: that peer lowers its rank when it loses contact."""
+        """A member of which a peer reports is not absent: that peer lowers its rank when it loses contact.
+
+        Without a mesh, a live member may never be measured again.
+        """
         member = self._table.members.get(node)
-        is_alive = member is not None and member.state is MemberState.ALIVE
-        return not is_alive and self._dialer.active_link(node) is None and not any(self._sources(node))
+        is_expected = self._is_mesh and member is not None and member.state is MemberState.ALIVE
+        return not is_expected and self._dialer.active_link(node) is None and not any(self._sources(node))
 
     def _forget(self, peer: NodeId) -> None:
         self._received.pop(peer, None)
         self._sent.pop(peer, None)
 
     def _best_sources(self) -> dict[NodeId, ClockSource]:
+        members = self._table.members
         return {
             node: source
-            for node, member in self._table.members.items()
-            if member.state is not MemberState.LEFT
+            for node in (members if self._is_mesh else sorted(set().union(*self._received.values())))
+            if (member := members.get(node)) is not None
+            and member.state is not MemberState.LEFT
             and self._dialer.direct_link(node) is None
             and (source := min(self._sources(node), default=None))
         }
 
     def _sources(self, node: NodeId) -> Iterator[ClockSource]:
         """A peer that has lost its link to the member comes last, because the clock may have changed since."""
-        for peer, contacts in self._routes.peer_contacts.items():
+        for peer, contacts in self._routes.peer_contacts.items() if self._is_mesh else ():
             if (neighbor := contacts.members.get(node)) is not None and neighbor.clock_ms is not None:
                 hops = 1 if neighbor.contact == Contact.LINKED else HOPS_MAX + 1
                 yield ClockSource(hops, peer, neighbor.clock_ms)
@@ -127,9 +142,12 @@ class SharedClocks(Component):
     def _pass_on(self, turn: Turn, sources: dict[NodeId, ClockSource]) -> None:
         """Send each peer the clocks that it lacks, and a heartbeat with which it applies them."""
         hops = {node: source.hops + 1 for node, source in sources.items() if source.hops < HOPS_MAX}
-        for node, member in self._table.members.items():
-            if member.clock_ms is None and not self._routes.accepts_links and self._dialer.direct_link(node):
-                hops[node] = 1
+        if not self._is_mesh:
+            hops = self._nearest_synchronized(hops | dict.fromkeys(self._sent, 1))
+        elif not self._routes.accepts_links:
+            for node, member in self._table.members.items():
+                if member.clock_ms is None and self._dialer.direct_link(node):
+                    hops[node] = 1
         for peer, sent in self._sent.items():
             clocks = [
                 DistantClock(node, hops[node], offset_ms)
@@ -142,8 +160,17 @@ class SharedClocks(Component):
                 turn.send((active.link,), DistantClocks(clocks))
                 self._membership.heartbeats.ask(peer, turn.now.mono_s)
 
+    def _nearest_synchronized(self, hops: dict[NodeId, int]) -> dict[NodeId, int]:
+        """Return the item of `hops` that is worth passing on without a mesh, if any."""
+        if self._time.is_synchronized():
+            return {}
+        ranked = sorted((count, node) for node, count in hops.items() if self._time.is_synchronized(node))
+        return {node: count for count, node in ranked[:1]}
+
     def _lacking(self, peer: NodeId, nodes: set[NodeId]) -> set[NodeId]:
         """Return the nodes that neither a peer nor one of its relays is in contact with, as far as is known here."""
+        if not self._is_mesh:
+            return nodes - {peer}
         all_contacts = self._routes.peer_contacts
         if not nodes or (contacts := all_contacts.get(peer)) is None:
             return set()

@@ -66,6 +66,7 @@ class Plan:
     """The nodes behind a NAT: they can dial their peers, but their advertised address refuses connections."""
     networks: tuple[Network, ...] = ()
     """The network profile of each node, in the order of their names. The others are on a LAN."""
+    mesh_max: int = 64
 
     def config_of(self, name: str, address: str) -> Config:
         tombstones = {"tombstones_kept": self.tombstones_kept, "tombstone_age_s": self.tombstone_age_s}
@@ -73,6 +74,7 @@ class Plan:
             name,
             address,
             network={f"n{number}": it for number, it in enumerate(self.networks, 1)}.get(name, Network.LAN),
+            mesh_max=self.mesh_max,
             sync_rows_max=self.sync_rows_max,
             snapshot_keys_min=self.snapshot_keys_min,
             checkpoint_origins_min=self.fold_min,

@@ -25,13 +25,14 @@ from peernode.protocol.core.rows import Entry
 from peernode.protocol.inputs import Put
 from peernode.protocol.lifecycle.users import ChangeAccess
 from peernode.protocol.membership.admission.invitations import CreateTicket
+from peernode.protocol.membership.relays.clocks import SharedClocks
 from peernode.protocol.queries import NodeQueries
 from peernode.protocol.recovery.write_gate import WriteGate
 from peernode.protocol.versions import PROTOCOL_MAX
 
 from ..mutation import caught_by, mutants_of, noop, wrap
 from .hosts import Host, Plan
-from .scenarios.membership import start_cluster
+from .scenarios.membership import START_S, start_cluster, until_alive
 from .simulation import Swarm
 
 HOUR_MS = 3_600_000
@@ -50,13 +51,21 @@ CASES = list(product((True, False), BOOT_TIMES, SIZES))
 class PowerCut(Swarm):
     """A cluster whose last members lose power. The first member, the hub, runs on with the right time."""
 
-    def __init__(self, seed: int, nodes: int, stale: int, *, is_synchronized: bool = True) -> None:
-        super().__init__(seed, Plan(nodes=nodes, protocol=PROTOCOL_MAX, faults_s=0, steps_max=10**6))
+    def __init__(
+        self, seed: int, nodes: int, stale: int, *, is_synchronized: bool = True, mesh_max: int = 64
+    ) -> None:
+        super().__init__(
+            seed, Plan(nodes=nodes, protocol=PROTOCOL_MAX, faults_s=0, steps_max=10**6, mesh_max=mesh_max)
+        )
         self.hub, *_ = self.nodes = list(self.hosts.values())
         self.stale, self.hub.is_synchronized = self.nodes[-stale:], is_synchronized
         self._lasting: dict[bytes, int] = {}
         """The timestamp of each acknowledged key that has an hour to live."""
-        start_cluster(self)
+        if nodes <= mesh_max:
+            start_cluster(self)
+        else:
+            self.start()
+            until_alive(self, START_S)
         self.advance(1)
         self.handle(self.hub, ChangeAccess(noop, bytes(16), AccessRow("reader")))
 
@@ -189,6 +198,33 @@ def hub_is_lost() -> Iterator[str]:
         yield from swarm.watch(1, swarm.stale)
 
 
+def cluster_has_no_mesh() -> Iterator[str]:
+    """The only synchronized clock counts for members that have no link to it, and no longer after its loss."""
+    swarm = PowerCut(1, 14, 13, mesh_max=4)
+    first, second = sorted(
+        swarm.stale[-2:], key=lambda it: it.node.queries.node_id
+    )  # the lower id is preferred
+    first.is_synchronized, swarm.hub.is_synchronized = True, False
+    others, far = [it for it in swarm.nodes if it is not first], swarm.stale[:2]
+    for host in others:
+        swarm.crash(host, power=False)
+        host.skew_ms = -5000  # too little for the stored timestamps to contradict it
+    swarm.block(*(it for host in far for it in ((host.name, first.name), (first.name, host.name))))
+    for host in others:
+        swarm.boot(host)
+    swarm.advance(CONNECT_S)
+    yield from swarm.watch(1, swarm.nodes)
+    swarm.crash(first)
+    yield from swarm.watch(6, others, 1)
+    swarm.crash(second)
+    second.skew_ms, second.is_synchronized = -HOUR_MS, True
+    swarm.boot(second)
+    swarm.advance(CONNECT_S)
+    for host in others:
+        if abs(swarm.error_ms(host) + HOUR_MS) > TOLERANCE_MS:
+            yield f"T6: {host.name} does not follow the only synchronized clock"
+
+
 def clock_comes_back(is_synchronized: bool) -> Iterator[str]:
     """Two nodes that have followed a clock that is ahead return with it, and then accept each other's writes."""
     swarm = PowerCut(1, 2, 1, is_synchronized=is_synchronized)
@@ -224,6 +260,7 @@ def test_power_cut(seed: int) -> None:
 SCENARIOS = {
     "hub-is-reached-late": hub_is_reached_late,
     "hub-is-lost": hub_is_lost,
+    "cluster-has-no-mesh": cluster_has_no_mesh,
     "clock-comes-back": partial(clock_comes_back, False),
     "synchronized-clock-comes-back": partial(clock_comes_back, True),
     "time-service-is-wrong": time_service_is_wrong,
@@ -302,6 +339,18 @@ def has_no_holdover(patch):
 def absent_clock_keeps_its_rank(patch):
     """Only the nodes that have not restarted follow a synchronized clock that is gone."""
     wrap(patch, ClusterTime, "review", lambda review, time, now, _, **it: review(time, now, noop, **it))
+
+
+@caught_by(cluster_has_no_mesh, "T1")
+def passes_on_no_clock_without_a_mesh(patch):
+    """A synchronized clock counts only for the members that have a link to it."""
+    patch.setattr(SharedClocks, "_nearest_synchronized", lambda *_: {})
+
+
+@caught_by(cluster_has_no_mesh, "T6")
+def keeps_the_clocks_of_a_closed_link(patch):
+    """A synchronized clock is still passed on when its link is gone."""
+    patch.setattr(SharedClocks, "on_link_down", noop)
 
 
 @caught_by(SCENARIOS["clock-comes-back"], "T1")

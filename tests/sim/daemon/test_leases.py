@@ -139,7 +139,7 @@ def shift_monotonic_clock(cluster: Cluster, shift_s: float) -> None:
 
 
 def shifted(now: Instant, shift_s: float) -> Instant:
-    return Instant(now.mono_s + shift_s, now.wall_ms, now.steady_s)
+    return Instant(now.mono_s + shift_s, now.wall_ms)
 
 
 @script

@@ -34,7 +34,7 @@ class FakeStore:
 
 
 def at(seconds: float, slept_s: float = 0.0, wall_ms: int = 0) -> Instant:
-    return Instant(seconds, wall_ms, seconds + slept_s)
+    return Instant(seconds + slept_s, wall_ms)
 
 
 def up_to(head: int) -> Heads:

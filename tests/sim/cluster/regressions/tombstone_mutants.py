@@ -241,7 +241,7 @@ def accepts_stale_chunk(patch):
 
     def never_stuck(original, self, turn, *rest):
         for session in self._running.values():
-            session.requested_s = turn.now.steady_s
+            session.requested_s = turn.now.mono_s
         original(self, turn, *rest)
 
     wrap(patch, SyncReceiver, "on_chunk", never_stuck)
