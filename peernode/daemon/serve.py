@@ -284,6 +284,7 @@ def open_api(runtime: Runtime, setup: DaemonSetup, services: tuple[Service, ...]
     api = shared.root_view()
     shared.certificate = setup.certificate
     if setup.certificate is not None:
+        setup.certificate.time_ms = lambda: api.node.time_ms(api.now())
         runtime.nursery.start_soon(setup.certificate.reload_periodically)
     shared.metrics = None if setup.http is None else NodeMetrics(runtime)
     for start in services:
@@ -309,25 +310,37 @@ async def report_ready(
     elif node.root_store.completeness.awaits_first_sync or node.members:
         with trio.move_on_after(FIRST_SYNC_S):
             await runtime.first_sync.wait()
+    if runtime.first_sync.is_set():  # a stale clock defers the entries of that session until it is corrected
+        with trio.move_on_after(FIRST_SYNC_S):
+            await wait_for_turn(runtime, lambda: not node.root_store.completeness.awaits_first_sync)
     if node.root_store.completeness.awaits_first_sync:
         runtime.log.warning("node.out_of_touch", why=FIRST_SYNC_PENDING.message, hint=FIRST_SYNC_PENDING.hint)
     on_ready(runtime, runtime.first_sync_from)
     await keep_notified(runtime)
 
 
-async def wait_until_formed(runtime: Runtime) -> None:
-    """Wait until a node with a secret has formed or joined its cluster. Log its progress at growing intervals."""
-    formed = trio.Event()
+async def wait_for_turn(runtime: Runtime, condition: Callable[[], bool]) -> None:
+    """Wait until `condition` holds, which is checked now and after each turn."""
+    is_met = trio.Event()
 
     def check() -> None:
-        if not runtime.node.record.forming:
-            formed.set()
+        if condition():
+            is_met.set()
 
+    check()
     runtime.after_turn.append(check)
+    try:
+        await is_met.wait()
+    finally:
+        runtime.after_turn.remove(check)
+
+
+async def wait_until_formed(runtime: Runtime) -> None:
+    """Wait until a node with a secret has formed or joined its cluster. Log its progress at growing intervals."""
     interval_s = NOT_READY_S
-    while not formed.is_set():
+    while runtime.node.record.forming:
         with trio.move_on_after(interval_s):
-            await formed.wait()
+            await wait_for_turn(runtime, lambda: not runtime.node.record.forming)
         if (error := runtime.node.claims.first_sync_error) is not None:
             failures = (
                 f"seed {seed}: {why}" for seed, why in sorted(runtime.links.dialer.unreachable_seeds.items())
@@ -336,7 +349,6 @@ async def wait_until_formed(runtime: Runtime) -> None:
             runtime.log.warning("node.not_ready", why=why, hint=error.hint)
             notify(STATUS=why)
         interval_s = min(NOT_READY_MAX_S, 2 * interval_s)
-    runtime.after_turn.remove(check)
 
 
 def seed_refusals(runtime: Runtime) -> list[str]:

@@ -28,8 +28,10 @@ class ServerCertificate:
     An expired certificate does not prevent a start, because the cluster may need this node's data and votes.
     """
 
-    def __init__(self, cert_file: Path, key_file: Path, log: Log, wall_ms: Callable[[], int]) -> None:
-        self._cert_file, self._key_file, self.log, self._wall_ms = cert_file, key_file, log, wall_ms
+    def __init__(self, cert_file: Path, key_file: Path, log: Log, time_ms: Callable[[], int]) -> None:
+        self._cert_file, self._key_file, self.log = cert_file, key_file, log
+        self.time_ms = time_ms
+        """The clock by which validity is judged. It becomes cluster time once the node runs."""
         self.current = load_certificate(cert_file, key_file)
         """The certificate for new connections."""
         self._has_just_failed = False
@@ -90,7 +92,7 @@ class ServerCertificate:
 
     def _validity_problem(self, certificate: x509.Certificate, margin_s: float = 0) -> str:
         """Return why a certificate is not valid from now until `margin_s` later, or an empty string."""
-        now = datetime.fromtimestamp(self._wall_ms() / 1000, UTC)
+        now = datetime.fromtimestamp(self.time_ms() / 1000, UTC)
         start, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
         if now < start:
             return f"is not valid before {format_time(start)}"

@@ -325,7 +325,8 @@ def process_started(pid: int) -> str | None:
         state, *fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         if state in "ZX" and int(fields[16]) <= 1:  # a zombie
             return None
-        return fields[18]  # even for a zombie with live threads, which keep its files and ports open
+        # A zombie with live threads counts as alive, because they keep its files and ports open.
+        return str(int(fields[18]) - _boot_offset_ticks())
     except FileNotFoundError:
         if Path("/proc/self/stat").exists():
             return None
@@ -338,3 +339,11 @@ def process_started(pid: int) -> str | None:
     except PermissionError:
         pass
     return "unknown"
+
+
+def _boot_offset_ticks() -> int:
+    """Return what the kernel adds to the start times that this process reads. See time_namespaces(7)."""
+    with suppress(OSError):
+        *_, seconds, nanoseconds = Path("/proc/self/timens_offsets").read_text().split()
+        return (int(seconds) * 10**9 + int(nanoseconds)) * os.sysconf("SC_CLK_TCK") // 10**9
+    return 0

@@ -312,7 +312,7 @@ class MemberRemoval(Component):
             self._forgotten_incarnation, self._last_refute_s = -1, turn.now.mono_s
 
     def _forget(self, turn: Turn, member: Member) -> None:
-        self._membership.forget(turn, member)
+        self._membership.forget(turn, member, self._time.time_ms(turn.now))
         self._time.forget(member.node)
         self._sync.forget(member.node)
 

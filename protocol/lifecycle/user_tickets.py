@@ -86,9 +86,11 @@ class UserTickets:
             TOO_MANY_ROWS if len(self._directory.rows) + len(self._writer.staged) >= ACCESS_ROWS_MAX else None
         )
 
-    def record_use(self, turn: Turn, row: UserTicketRow, client: NodeId, nonce: bytes) -> Entry | None:
+    def record_use(
+        self, turn: Turn, row: UserTicketRow, client: NodeId, nonce: bytes, time_ms: int
+    ) -> Entry | None:
         """Record a use unless that was done before, and return its entry. `nonce` must be random."""
-        use = _use_of(row, client, RowAuthor(self._node_name, at_ms=turn.now.wall_ms))
+        use = _use_of(row, client, RowAuthor(self._node_name, at_ms=time_ms))
         if (row_id := self._find_use(use)) is not None:
             return self._entry(row_id)
         return self._writer.put(turn, sha256(nonce + client).digest()[:ROW_ID_BYTES], use)

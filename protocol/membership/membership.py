@@ -347,10 +347,10 @@ class Membership(Component):
         """Return whether `node` has proved its membership and has not been revoked."""
         return node in self.table.members and node not in self.dialer.banned
 
-    def forget(self, turn: Turn, member: Member) -> None:
-        """Drop a member from the member list until it publishes a newer record."""
+    def forget(self, turn: Turn, member: Member, time_ms: int) -> None:
+        """Drop a member from the member list, at cluster time `time_ms`, until it publishes a newer record."""
         turn.log("member.forgotten", member=member.record.name)
-        purged = self.table.forget(member, turn.now.wall_ms)
+        purged = self.table.forget(member, time_ms)
         self._dirty.add(member.node, *purged)
         for node in purged:
             self.dialer.purge(node)

@@ -91,14 +91,14 @@ class Member(msgspec.Struct):
         return False if self.failed_probes >= FAILED_PROBES_MIN else None
 
     def enter_state(self, state: MemberState, now: Instant) -> None:
-        self.state, self.since_ms, self.since_s = state, now.wall_ms, now.steady_s
+        self.state, self.since_ms, self.since_s = state, now.wall_ms, now.mono_s
 
     def entered_ms(self, now: Instant) -> int:
         """Return the wall time at which the member entered its state, corrected for clock steps since then.
 
         The correction is needed because a machine may boot with a wrong clock.
         """
-        clock_step_ms = now.wall_ms - self.since_ms - round((now.steady_s - self.since_s) * 1000)
+        clock_step_ms = now.wall_ms - self.since_ms - round((now.mono_s - self.since_s) * 1000)
         return self.since_ms + (clock_step_ms if self.since_s and abs(clock_step_ms) > JUMP_MS else 0)
 
     def heartbeat_sent_s(self, timestamp_ms: int) -> float:
@@ -264,12 +264,12 @@ class MemberTable:
         member = self.find(node)
         return member.frame if member is not None and member.run > run else None
 
-    def forget(self, member: Member, wall_ms: int) -> list[NodeId]:
+    def forget(self, member: Member, time_ms: int) -> list[NodeId]:
         """Move a member to `forgotten`. Return the ids of forgotten members purged for age or capacity."""
         del self.members[member.node]
-        member.forgotten_ms = wall_ms
+        member.forgotten_ms = time_ms
         self.add(member)
-        purged = [node for node, other in self.forgotten.items() if _can_purge(other, wall_ms)]
+        purged = [node for node, other in self.forgotten.items() if _can_purge(other, time_ms)]
         purged += list(self.forgotten)[: max(0, len(self.forgotten) - len(purged) - MEMBERS_MAX)]
         for node in purged:
             self.forgotten.pop(node, None)
@@ -314,9 +314,9 @@ class MemberTable:
         return node + run.to_bytes(8, "big") + incarnation.to_bytes(8, "big") + seq
 
 
-def _can_purge(member: Member, wall_ms: int) -> bool:
+def _can_purge(member: Member, time_ms: int) -> bool:
     """Return whether a member was forgotten so long ago that no peer can still hold its old record.
 
     A member whose record retracts entries is kept, because its retractions must stay in force.
     """
-    return wall_ms - member.forgotten_ms > FORGOTTEN_KEPT_MS and not member.record.voided
+    return time_ms - member.forgotten_ms > FORGOTTEN_KEPT_MS and not member.record.voided

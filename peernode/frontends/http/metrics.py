@@ -222,7 +222,8 @@ def voting_metrics(api: Api) -> Iterator[Metric]:
         tolerance,
         "keyspace",
     )
-    ages_ms = [api.now().wall_ms - timestamp_ms(timestamp) for timestamp in api.node.timestamps_in_doubt()]
+    time_ms = api.node.time_ms(api.now())
+    ages_ms = [time_ms - timestamp_ms(timestamp) for timestamp in api.node.timestamps_in_doubt()]
     yield gauge(
         "transactions_in_doubt",
         "Transactions that this node has voted on and whose outcome it does not know.",

@@ -135,7 +135,9 @@ class UserTicketStore(Protocol):
     def has_live(self, time_ms: int) -> bool: ...
     def is_revoked(self, client: bytes) -> bool: ...
     def check_client(self, row: UserTicketRow, request: JoinRequest) -> RequestError | None: ...
-    def record_use(self, turn: Turn, row: UserTicketRow, client: NodeId, nonce: bytes) -> Entry | None: ...
+    def record_use(
+        self, turn: Turn, row: UserTicketRow, client: NodeId, nonce: bytes, time_ms: int
+    ) -> Entry | None: ...
 
 
 class ReplicationWaiter(Protocol):
@@ -403,7 +405,7 @@ class Invitations(Component):
         if isinstance(row, SharedTicketRow):
             return self._node_tickets.record_use(turn, row.ticket_id, joiner)
         if isinstance(row, UserTicketRow):
-            return self._user_tickets.record_use(turn, row, joiner, nonce)
+            return self._user_tickets.record_use(turn, row, joiner, nonce, self._time.time_ms(turn.now))
         if self.rows.get(row.ticket_id, row) != row:
             self._save(turn, row)
         if isinstance(row, ClientTicketRow) and self._client_tickets.may_write(turn):

@@ -7,6 +7,7 @@ import math
 import re
 import shutil
 import signal
+import subprocess
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -16,6 +17,7 @@ import pytest
 
 from peernode.client import Client, PeernodeError
 
+from ...integration.net.certificates import ROOT, Issued, install
 from ...release import NEWEST
 from ...waiting import wait_until
 from ..access.users import login_outcome, settled_login_outcome
@@ -238,6 +240,30 @@ def test_ranks_start_when_the_last_member_is_upgraded(daemons: Daemons, tmp_path
     old.terminate()
     old.start(prefix=Clock(tmp_path, "a", 0).prefix)
     wait_until(lambda: corrections_s() == [600, 0])
+
+
+def test_site_that_boots_in_1970_enrols_and_serves(daemons: Daemons, tmp_path: Path) -> None:
+    """It has the data when it prints `ready`, and judges its TLS certificate by cluster time."""
+    hub, site, server = daemons("hub").start(), daemons("site"), Issued("server", ROOT)
+    with hub.connect() as node:
+        node.put("k", "v", ttl=3600)
+    ticket = daemons.command("ticket", "create").stdout.strip()
+    cert_file, key_file = map(str, install(tmp_path, server.pem, server.key_pem))
+    options = ("--ticket", ticket, "--http", "127.0.0.1:0", "--tls-cert", cert_file, "--tls-key", key_file)
+    site.start(*options, prefix=Clock(tmp_path, "site", 60 - time.time()).prefix)
+    with site.connect() as node:
+        assert "--tls-cert" not in daemons.command("health", "--node", "site").stdout
+        assert node.get("k") is not None
+    assert "node.out_of_touch" not in site.log.read_text()
+
+
+def test_commands_find_a_daemon_in_a_time_namespace(daemons: Daemons) -> None:
+    """The start time of a process, by which a daemon is recognized, depends on the namespace of its reader."""
+    prefix = ("unshare", "--time", "--boottime", "100000")
+    if subprocess.run([*prefix, "true"], capture_output=True, check=False).returncode:
+        pytest.skip("needs root and time namespaces")
+    daemons("a").start(prefix=prefix)
+    assert daemons.command("put", "k", "v").returncode == 0
 
 
 @pytest.fixture
