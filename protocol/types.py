@@ -27,11 +27,6 @@ class Instant(msgspec.Struct, frozen=True, gc=False):
     wall_ms: int  # wall clock milliseconds since 1970, used for timestamps and never for timeouts
     is_synchronized: bool = False  # whether the kernel says that a time service keeps the wall clock right
 
-    @property
-    def steady_s(self) -> float:
-        """Another name for `mono_s`."""
-        return self.mono_s
-
 
 class Grant(msgspec.Struct, frozen=True):
     """The certificates that make a node a member, as two chains: leaf first, root last."""

@@ -325,8 +325,8 @@ class PullSession(msgspec.Struct):
         self.next_index += 1
         self.last_wait_s = now.mono_s - self.waiting_since_s
         self.waiting_since_s = now.mono_s if self.requested_index >= self.next_index else inf
-        self.requested_s = self.received_s if self.prefetch else now.steady_s
-        self.received_s = now.steady_s
+        self.requested_s = self.received_s if self.prefetch else now.mono_s
+        self.received_s = now.mono_s
 
     def on_chunk_staged(self, turn: Turn) -> None:
         """Record that a chunk is staged, and request more unless too many are waiting for the disk."""

@@ -399,7 +399,7 @@ class SyncReceiver(Component):
             self._timeouts.on_late_chunk(link, session, turn.now.mono_s)
             return
         session.check_order(chunk)
-        if turn.now.steady_s > session.requested_s + self._config.tombstone_age_s / 2:
+        if turn.now.mono_s > session.requested_s + self._config.tombstone_age_s / 2:
             # This process was paused for so long that a key in the chunk may have been deleted and its tombstone
             # purged.
             self._abort_and_requeue(turn, session)
@@ -712,7 +712,7 @@ class SyncReceiver(Component):
         established = self._peer_links[queued.link].established
         session.peer_run = established.run
         session.started_s = session.waiting_since_s = now_s
-        session.requested_s = session.received_s = turn.now.steady_s
+        session.requested_s = session.received_s = turn.now.mono_s
         session.resurrected_before = self.pre_horizon.resurrected_count
         if self._replica.completeness.filling_error is not None:
             session.staged_max = self._config.caches.first_sync_chunks

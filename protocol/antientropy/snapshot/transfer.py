@@ -106,7 +106,7 @@ class SnapshotReceiver:
             return  # a GC flag makes the replica hash its rows again, so it should take effect while there are few
         has_room = len(session.staged_commits) < self._config.caches.snapshot_blocks
         if session.snapshot and not session.awaits_block and has_room:
-            session.awaits_block, session.requested_s = True, turn.now.steady_s
+            session.awaits_block, session.requested_s = True, turn.now.mono_s
             turn.emit(FetchBlock(session.node, BlockRequest(session.id, session.snapshot.after)))
 
     def on_block(self, turn: Turn, session: PullSession, fetched: BlockFetched) -> ResumePoint | None:
@@ -145,7 +145,7 @@ class SnapshotReceiver:
         )
 
     def _obstacle(self, turn: Turn, session: PullSession) -> str:
-        if turn.now.steady_s > session.requested_s + self._config.tombstone_age_s / 2:
+        if turn.now.mono_s > session.requested_s + self._config.tombstone_age_s / 2:
             return "a block was delayed for so long that it may contain deleted keys"
         return "" if self._may_insert else "this replica has skipped its first sync, or has removed entries"
 
