@@ -83,6 +83,7 @@ METHOD_TABLE = {
     "node.log": NODE_QUERY.handled_by("admin.log.log"),
     "node.tags": ADMIN.handled_by("admin.tags.tags", is_node_local=True),
     "members.list": QUERY.handled_by("admin.members.list_all"),
+    "members.roster": QUERY.handled_by("admin.members.roster"),
     "members.subscribe": QUERY.handled_by("admin.members.subscribe", http_alternative=USE_SOCKET),
     "kv.put": WRITE.handled_by("data.kv.put", sharded=AT_KEY, shares_turn=True),
     "kv.get": READ.handled_by("data.read_tracking.get_for", sharded=AT_KEY, on_replica="data.kv.get"),

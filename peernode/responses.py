@@ -41,6 +41,27 @@ class Member(TypedDict):
     """The longest outage of the member that is not a death, or 0 for the timeouts of a LAN."""
     aliases: NotRequired[list[str]]
     """The addresses at which members reach it that cannot reach `address`. Since 0.5."""
+    last_seen_ms: NotRequired[int | None]
+    """As in `RosterMember`. It is None too if the member is not on the roster. Since 0.5."""
+
+
+class RosterMember(TypedDict):
+    """A member that is present or expected back, even if the member list has dropped it."""
+
+    name: str
+    id: str
+    address: str
+    state: MemberState
+    why: str
+    tags: dict[str, str]
+    version: str
+    self: bool
+    present: bool
+    """Whether this node or a peer hears the member. For this node itself, it is false while it is cut off."""
+    last_seen_ms: int | None
+    """The cluster time at which the member was last heard, or None if this node has never heard it."""
+    away_ms: int
+    """How long the member is known to have been away. Time in which this node was down or cut off does not count."""
 
 
 class ServiceInstance(TypedDict):

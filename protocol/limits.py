@@ -243,6 +243,12 @@ DEPARTED_MAX = 256
 FORGOTTEN_KEPT_MS = 7 * 24 * 3600 * 1000
 """How long a node remembers a member that was removed from the list. A returning node may still have that member's
 old record."""
+ROSTER_UNLISTED_MAX = 1024
+"""Absent members that stay on the roster after the member list has dropped them. It allows for a whole fleet."""
+ROSTER_REMOVED_KEPT_S = 30 * 24 * 3600.0
+"""How long a node tells its peers that a member was removed from the roster. Each new link carries that."""
+ROSTER_SAVE_S = 900.0
+"""The longest interval between checkpoints of the roster, which a crash can lose. A shorter one wears SD cards."""
 SEEDS_MAX = 32
 """Seed addresses, which are dialed without knowing which node is there."""
 KNOWN_PEERS_MAX = 8

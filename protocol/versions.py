@@ -105,3 +105,5 @@ RIVALS_SINCE = 8
 """A node confirms that it is still running when another run with its key connects to a peer."""
 CLOCK_RANKS_SINCE = 8
 """A node advertises the evidence that its clock is right, and cluster time follows the best clocks."""
+ROSTER_SINCE = 8
+"""A node keeps a roster of absent members, and tells its peers which ones were removed from it."""

@@ -46,6 +46,7 @@ from .lifecycle.known_peers import KnownPeers
 from .lifecycle.login_gate import LoginGate
 from .lifecycle.node_tickets import NodeTickets
 from .lifecycle.removal import MemberRemoval
+from .lifecycle.roster import ROSTER_RECORD, Roster
 from .lifecycle.user_tickets import UserTickets
 from .lifecycle.users import AccessWriter
 from .limits import DIGEST_HISTORY_MAX, ORIGINS_MAX, TOMBSTONE_AGE_S
@@ -158,7 +159,7 @@ class Components(StoreComponents):
         self._build_consensus()
         self._build_messaging()
         self.sharding = Sharding(self, self.membership, self.keyspace_admin, rng)
-        self._build_lifecycle()
+        self._build_lifecycle(now)
         self._build_claims()
 
     def _build_administration(self) -> None:
@@ -197,7 +198,7 @@ class Components(StoreComponents):
             config, self.keys, self.identity.run, self.registry, self.membership, self.gossip
         )
 
-    def _build_lifecycle(self) -> None:
+    def _build_lifecycle(self, now: Instant) -> None:
         replica, store, revocations = self.replica, self.store, self.revocations
         self.login_gate = LoginGate(self.keyspaces, self.first_sync, self.write_gate)
         self.access_writer = AccessWriter(replica, self.keyspaces, self.readiness, self.time)
@@ -225,12 +226,23 @@ class Components(StoreComponents):
             self.config, self.keys, self.identity.run, self.registry, self.membership, self.links
         )
         self.bans = Bans(self.config, self.keys, self.membership, revocations)
+        self.roster = Roster(
+            self.config,
+            self.keys.node_id,
+            self.membership,
+            revocations,
+            self.time,
+            self.disk,
+            store.records(ROSTER_RECORD),
+            now,
+        )
         self.removal = MemberRemoval(
             self.keys,
             self.identity.run,
             membership=self.membership,
             revocations=revocations,
             bans=self.bans,
+            roster=self.roster,
             invitations=self.invitations,
             keyspaces=self.keyspaces,
             time=self.time,
@@ -296,6 +308,7 @@ class Components(StoreComponents):
             self.known_peers,
             self.formation,
             self.membership,
+            self.roster,
         )
         claims = (self.overrides, self.state_publisher, self.surveyor)
         return (

@@ -37,6 +37,7 @@ from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation, RequestError
 from ..inputs import Input
 from ..keyspaces.index import Keyspaces
+from ..keyspaces.voter_identity import VoterCandidate, VoterId
 from ..kv.keyspace_admin import ID_CHARS_MIN, find_members
 from ..limits import DEPARTED_KEPT_MS, DEPARTED_MAX, MEMBERS_MAX
 from ..links.peer import PeerLink
@@ -50,6 +51,7 @@ from ..types import Keys, LinkId, NodeId, Payload, node_text, parse_node_id
 from ..versions import REVOCATION_SINCE
 from ..wire.fields import Head
 from .bans import Bans, admitted_by
+from .roster import Roster
 
 REFUTE_INTERVAL_S = 0.1
 """The minimum interval at which this node republishes its record after peers have forgotten it.
@@ -110,6 +112,7 @@ class MemberRemoval(Component):
         membership: Membership,
         revocations: Revocations,
         bans: Bans,
+        roster: Roster,
         invitations: Invitations,
         keyspaces: Keyspaces,
         time: ClusterTime,
@@ -120,6 +123,7 @@ class MemberRemoval(Component):
         self._keys, self._run, self._links, self._close_counts = keys, run, links, close_counts
         self._membership, self._revocations, self._invitations = membership, revocations, invitations
         self._bans, self._keyspaces, self._time, self._sync = bans, keyspaces, time, sync
+        self._roster = roster
         self._last_scan_s = self._last_refute_s = -inf
         self._forgotten_incarnation = -1
         """The incarnation of this node's record that peers have dropped from their member lists, or -1 if no
@@ -203,7 +207,18 @@ class MemberRemoval(Component):
         member = self.find(text)
         if isinstance(member, RequestError) and member.code == "not_found":
             member = self._find(text, self._membership.table.forgotten)  # it may rejoin
+        if isinstance(member, RequestError) and member.code == "not_found":
+            return self._find_unlisted(text)
         return member if isinstance(member, RequestError) else member.node
+
+    def _find_unlisted(self, text: str) -> NodeId | RequestError:
+        """Find a member that only the roster still has."""
+        unlisted = [
+            VoterCandidate(entry.name, VoterId(node, b""), False, "", False, True, False)
+            for node, entry in sorted(self._roster.unlisted().items())
+        ]
+        matches = find_members(unlisted, (text,))
+        return matches if isinstance(matches, RequestError) else matches[0].voter.node
 
     def find(
         self, text: str, states: Container[MemberState] = frozenset(MemberState)
@@ -234,6 +249,16 @@ class MemberRemoval(Component):
     def forget(self, turn: Turn, request: ForgetMember) -> None:
         """Handle a request to forget a member. If a name is ambiguous, prefer the member that is gone."""
         member = self.find(request.name, FORGETTABLE)
+        if isinstance(member, RequestError) and member.code == "not_found":
+            unlisted = self._find_unlisted(request.name)
+            if not isinstance(unlisted, RequestError):
+                entry = self._roster.unlisted()[unlisted]
+                self._roster.dismiss(turn, (unlisted, *entry.record_version))
+                turn.reply_after_commit(request.ref, MemberForgotten(entry.name, unlisted))
+                return
+            if unlisted.code != "not_found":
+                turn.reply_after_commit(request.ref, unlisted)
+                return
         if isinstance(member, RequestError):
             live = self.find(request.name)
             if isinstance(live, RequestError):
@@ -245,6 +270,7 @@ class MemberRemoval(Component):
                 member = RequestError("conflict", text, "peernode revoke removes a member permanently")
             turn.reply_after_commit(request.ref, member)
             return
+        self._roster.dismiss(turn, (member.node, *member.record_version))
         self._forget_and_announce(turn, [member])
         turn.reply_after_commit(request.ref, MemberForgotten(member.record.name, member.node))
 
@@ -416,4 +442,5 @@ class MemberRemoval(Component):
         if node == self._keys.node_id:
             return self._membership.record.name
         member = self._membership.table.find(node)
-        return member.record.name if member is not None else node_text(node)[:ID_CHARS_MIN]
+        named = member.record if member is not None else self._roster.unlisted().get(node)
+        return named.name if named is not None else node_text(node)[:ID_CHARS_MIN]

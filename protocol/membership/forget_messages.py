@@ -15,7 +15,7 @@ import msgspec
 
 from ..limits import MEMBERS_MAX
 from ..types import Payload
-from ..versions import FORGETTING_SINCE
+from ..versions import FORGETTING_SINCE, ROSTER_SINCE
 from ..wire.fields import Head
 from ..wire.registry import MessageRoute, MessageStream
 
@@ -33,7 +33,14 @@ class ForgottenBefore(Forgotten, frozen=True):
     """
 
 
+class Dismissed(Payload, frozen=True):
+    """Members that are not expected back, and are removed from the roster (lifecycle/roster.py)."""
+
+    members: Annotated[list[Head], msgspec.Meta(max_length=MEMBERS_MAX)]
+
+
 ROUTES = (
     MessageRoute(14, ForgottenBefore, MessageStream.LINK, since=FORGETTING_SINCE),
+    MessageRoute(19, Dismissed, MessageStream.LINK, since=ROSTER_SINCE),
     MessageRoute(1011, Forgotten, MessageStream.GOSSIP, since=FORGETTING_SINCE),
 )

@@ -343,6 +343,20 @@ class Membership(Component):
             return member.state is MemberState.ALIVE
         return self.has_live_link(node, now_s)
 
+    def heard_members(self, now: Instant) -> set[NodeId]:
+        """Return the members that this node or a peer hears. A record that a peer has relayed may be old."""
+        linked, others = set(), []
+        for node, member in self.table.members.items():
+            if member.state in (MemberState.ALIVE, MemberState.SUSPECT):
+                has_link = self.dialer.direct_link(node) and self.dialer.is_link_live(node, now.mono_s)
+                if has_link and member.suspicion is None:
+                    linked.add(node)
+                else:
+                    others.append(member)
+        return (
+            linked.union(it.node for it in self._detector.heard_by_peers(others, now)) if others else linked
+        )
+
     def is_member(self, node: NodeId) -> bool:
         """Return whether `node` has proved its membership and has not been revoked."""
         return node in self.table.members and node not in self.dialer.banned

@@ -148,6 +148,7 @@ METHOD_NEEDS: dict[str, NeedsRule] = {
     "auth.login": _always(),
     "auth.whoami": _always(),
     "members.list": _always(),
+    "members.roster": _always(),
     "members.subscribe": _always(),
     "node.status": _always(READ_STATUS),
     "node.health": _always(READ_STATUS),

@@ -16,12 +16,14 @@ import msgspec
 from peernode.protocol.core.effects import MemberChanged
 from peernode.protocol.errors import RequestError
 from peernode.protocol.events.bus import RESERVED_TOPIC_PREFIX, PublishLocal
+from peernode.protocol.lifecycle.roster import Attendance
 from peernode.protocol.membership.record import MemberRecord
 from peernode.protocol.membership.table import GONE_STATES, Member, MemberState
-from peernode.protocol.types import node_text
+from peernode.protocol.types import NodeId, node_text
 
 from ...limits import FIRST_SYNC_S
 from ...responses import Member as MemberView
+from ...responses import RosterMember
 from ..api import Api, FeatureState
 from ..display_names import name_of
 from ..rpc_types import NoParams, Params, Responder, SubscribeResponse
@@ -68,7 +70,9 @@ def members_view(api: Api) -> list[MemberView]:
     others = sorted(api.node.members.values(), key=lambda member: (member.record.name, member.node))
     rows = [own_view(api), *(member_view(api, member) for member in others)]
     names = live_names(api)
+    seen_ms = {node_text(node): it.last_seen_ms for node, it in api.node.attendance(api.now()).items()}
     for row in rows:
+        row["last_seen_ms"] = seen_ms.get(row["id"])
         if names[row["name"]] > 1 and row["state"] not in GONE_STATES:
             row["why"] = f"{row['why']}; {DUPLICATE_NAME_NOTE}"
     return rows
@@ -119,6 +123,42 @@ def member_view(api: Api, member: Member) -> MemberView:
         "network": member.record.network or "lan",
         "dead_after_ms": member.record.dead_after_ms,
         "aliases": list(member.record.aliases),
+    }
+
+
+def roster(api: Api, _: NoParams, respond: Responder[list[RosterMember]]) -> None:
+    respond(roster_view(api))
+
+
+def roster_view(api: Api) -> list[RosterMember]:
+    """Describe the members that are present or expected back: this node first, then the others sorted by name."""
+    own, *others = (roster_member(api, node, it) for node, it in api.node.attendance(api.now()).items())
+    return [own, *sorted(others, key=lambda member: (member["name"], member["id"]))]
+
+
+def roster_member(api: Api, node: NodeId, attendance: Attendance) -> RosterMember:
+    entry, is_self = attendance.entry, node == api.node.node_id
+    if is_self:
+        state, why = MemberState.ALIVE, "this node" if attendance.is_present else "this node is cut off"
+    elif (member := api.node.members.get(node)) is not None:
+        state, why = member.state, member.reason
+    else:
+        state, why = (
+            MemberState.LEFT if entry.has_stopped else MemberState.DEAD,
+            "no longer in the member list",
+        )
+    return {
+        "name": entry.name,
+        "id": node_text(node),
+        "address": entry.address,
+        "state": state.value,
+        "why": why,
+        "tags": dict(entry.tags),
+        "version": entry.software,
+        "self": is_self,
+        "present": attendance.is_present,
+        "last_seen_ms": attendance.last_seen_ms,
+        "away_ms": attendance.away_ms,
     }
 
 

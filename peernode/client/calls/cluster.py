@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from operator import itemgetter
 from typing import cast
 
-from ..answers import Health, Info, KeyLocation, Keyspace, Member, Primary, Status, SyncStatus
+from ..answers import Health, Info, KeyLocation, Keyspace, Member, Primary, RosterMember, Status, SyncStatus
 from . import requests
 from .decorator import ClientCall
 from .requests import RpcRequest, no_result, server_timeout_ms
@@ -22,6 +22,14 @@ class ClusterCalls:
         `state` is `alive`, `stalled`, `suspect`, `dead` or `left`.
         """
         return requests.members()
+
+    @ClientCall
+    def roster(self) -> RpcRequest[list[RosterMember]]:
+        """Return all members that are present or expected back, this node first, with `last_seen_ms` and `away_ms`.
+
+        Unlike `members`, it has a member until that leaves, or is forgotten, revoked or replaced.
+        """
+        return RpcRequest("members.roster", {})
 
     @ClientCall
     def tags(self) -> RpcRequest[dict[str, str]]:

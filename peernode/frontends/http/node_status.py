@@ -65,6 +65,11 @@ async def members(api: Api, request: HttpRequest) -> HttpResponse:
     return HttpResponse(encode_json(await call_for(api, request, "members.list", {})))
 
 
+async def roster(api: Api, request: HttpRequest) -> HttpResponse:
+    """List all members that are present or expected back, with how long each has been away."""
+    return HttpResponse(encode_json(await call_for(api, request, "members.roster", {})))
+
+
 async def targets(api: Api, request: HttpRequest) -> HttpResponse:
     """List the members that serve HTTP, for Prometheus service discovery (`http_sd_configs`). Dead members are
     included, so that Prometheus reports them as down."""

@@ -102,6 +102,7 @@ ROUTES = (
     HttpRoute("GET", "/v1/status", node_status.status, needs=STATUS),
     HttpRoute("GET", "/v1/health", node_status.health, needs=STATUS),
     HttpRoute("GET", "/v1/members", node_status.members, needs=STATUS),
+    HttpRoute("GET", "/v1/roster", node_status.roster, needs=STATUS),
     HttpRoute("GET", "/v1/sd/prometheus", node_status.targets, needs=STATUS),
     HttpRoute(
         "GET", "/v1/catalog", catalog_routes.catalog, JSON, "catalog.list", ("service",), needs=BY_METHOD

@@ -8,8 +8,9 @@ from math import inf
 import msgspec
 
 from ...config import Config
-from ...types import NodeId
+from ...types import Instant, NodeId
 from ..record import PREFIX_BYTES, Heartbeat, Pace
+from ..relays.messages import Contact
 from ..relays.routes import Routes
 from ..table import GONE_STATES, Member, MemberState, MemberTable
 from ..topology.dialer import Dialer
@@ -125,6 +126,15 @@ class MeshDetector(QuorumDetector):
             and members[observer].suspicion is None
             for observer, report in self._reports_by_subject.get(node, {}).items()
         )
+
+    def heard_by_peers(self, members: list[Member], now: Instant) -> list[Member]:
+        view = self._observer_view(now.mono_s)
+        return [
+            it
+            for it in members
+            if view.in_contact_with(it, now.mono_s)
+            or Contact.LINKED in self._routes.contacts_with(it).values()
+        ]
 
     def evaluate(self, now_s: float) -> list[StateChange]:
         self.deadline_s, self._evaluated_s = inf, now_s

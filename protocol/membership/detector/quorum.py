@@ -63,7 +63,7 @@ import msgspec
 
 from ...config import Config
 from ...core.turn import Turn
-from ...types import NodeId
+from ...types import Instant, NodeId
 from ..record import PREFIX_BYTES, Echo, Heartbeat
 from ..table import Member, MemberState, MemberTable
 from ..topology.dialer import Dialer
@@ -209,6 +209,10 @@ class QuorumDetector(ABC):
     @abstractmethod
     def is_reported_failed(self, node: NodeId) -> bool:
         """Return whether another observer reports this member as CLOSED or UNREACHABLE."""
+
+    @abstractmethod
+    def heard_by_peers(self, members: list[Member], now: Instant) -> list[Member]:
+        """Return those of `members` with which a peer is in contact."""
 
     @abstractmethod
     def evaluate(self, now_s: float) -> list[StateChange]:

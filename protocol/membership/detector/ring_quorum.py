@@ -26,7 +26,7 @@ from math import inf
 from ...config import Config
 from ...core.effects import Send
 from ...core.turn import Turn
-from ...types import LinkId, NodeId
+from ...types import Instant, LinkId, NodeId
 from ..record import Heartbeat
 from ..ring_messages import FailureReports, RingReport
 from ..table import GONE_STATES, Member, MemberState, MemberTable, ReportSet
@@ -217,6 +217,19 @@ class RingDetector(QuorumDetector):
     def is_reported_failed(self, node: NodeId) -> bool:
         reports = self._ring_reports.get(node, {})
         return any(it.evidence in FAILURE_EVIDENCE for author, it in reports.items() if author != self._me)
+
+    def heard_by_peers(self, members: list[Member], now: Instant) -> list[Member]:
+        """Observers report only failures, so a member counts as heard once their reports could have arrived."""
+        links = [it for node, it in self._dialer.linked() if self._dialer.is_link_live(node, now.mono_s)]
+        delay_s = self._config.unlinked_s
+        if not any(now.mono_s >= it.since_s + delay_s for it in links):
+            return []
+        return [
+            it
+            for it in members
+            if now.mono_s >= it.since_s + delay_s
+            and (it.state is MemberState.ALIVE or not self.is_reported_failed(it.node))
+        ]
 
     def evaluate(self, now_s: float) -> list[StateChange]:
         self._note_returns(now_s)
