@@ -9,6 +9,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has declared {{ $value }} member(s) dead"
           description: "Run 'peernode members' to see which members are dead, and why. If one is permanently gone, run 'peernode forget NAME'."
+      - alert: PeernodeMemberAway
+        # One alert for each member, whatever its state. The range keeps it firing while the reporting node restarts.
+        expr: max by (job, member) (last_over_time(peernode_member_away_seconds[5m])) > 600
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.member }} has been away for {{ $value | humanizeDuration }}"
+          description: "Run 'peernode members --away 10m' to see when it was last heard. If it is permanently gone, run 'peernode forget NAME'."
       - alert: PeernodeIsolated
         expr: peernode_isolated == 1
         for: 1m

@@ -12,18 +12,20 @@ from typing import Any
 
 import click
 
-from ...client.answers import Member
+from ...client.answers import Member, RosterMember
 from ...client.errors import NoDaemon, NotAllowed, PeernodeError, TimedOut
 from ...system import daemon_registry
 from ...text.pasted_input import as_utf8
+from ...text.point_in_time import format_time
 from .. import argument_parsers
 from ..completion import MEMBERS
 from ..confirmations import call_confirmed
-from ..global_options import Context, client_command, client_group
+from ..global_options import Context, Duration, client_command, client_group
 from ..output import format_age, one_line, profile_text
 from ..waiting import NOTICE_AFTER_S
+from .doctor import EXIT_DEGRADED
 from .tags import own_tags
-from .watch_members import STATES, watch
+from .watch_members import STATES, is_away, watch
 
 HANDOFF_TIMEOUT_S = 7 * 86_400.0
 """How long `leave` waits for shard replicas to move. The daemon itself waits indefinitely."""
@@ -149,7 +151,7 @@ def is_needed_by_sites(members: Sequence[Mapping[str, Any]]) -> bool:
 def forget(context: Context, name: str) -> None:
     """Remove a dead or departed member from all member lists.
 
-    The member rejoins automatically if it starts again.
+    This also ends its absence in `members --away`. The member rejoins automatically if it starts again.
 
     \b
     peernode forget b
@@ -256,16 +258,29 @@ def read_key_file(file: Path) -> bytes:
     metavar="K[=V]",
     help="List only members with this tag. All given tags must match.",
 )
-def members(context: Context, state: str | None, tags: tuple[str, ...]) -> None:
+@click.option(
+    "--away",
+    "away_ms",
+    type=Duration(),
+    metavar="10m",
+    help="List only members that have been away for longer, and exit with 8 if there are any.",
+)
+def members(context: Context, state: str | None, tags: tuple[str, ...], away_ms: int | None) -> int:
     """List all known members, starting with this node.
 
     The WHY column gives the reason for each member's state. Use `members watch` to follow changes.
 
+    --away also lists stopped members, and those that have been gone for so long that the member list has dropped
+    them. Time in which this node was down or cut off does not count. A node that is cut off lists itself.
+
     \b
     peernode members
     peernode members --state dead --json
+    peernode members --away 10m
     peernode members watch -- ./notify.sh
     """
+    if away_ms is not None:
+        return list_away(context, state, tags, away_ms)
     with context.connect() as node:
         if tags:
             node.status()  # refuses a user from whom tags are hidden, and who would get an empty list
@@ -291,9 +306,38 @@ def members(context: Context, state: str | None, tags: tuple[str, ...]) -> None:
         output.table(header, rows)
         for line in may_fail:
             output.notice(line)
+    return 0
 
 
-def matches(member: Member, state: str | None, tags: tuple[str, ...]) -> bool:
+def list_away(context: Context, state: str | None, tags: tuple[str, ...], away_ms: int) -> int:
+    with context.connect() as node:
+        if tags:
+            node.status()  # as in `members`
+        away = [it for it in node.roster() if is_away(it, away_ms) and matches(it, state, tags)]
+    output = context.output
+    if output.form == "json":
+        output.document(away)
+    elif output.form == "jsonl":
+        output.lines(away)
+    elif away:
+        output.table(("NAME", "STATE", "AWAY", "LAST SEEN", "ID", "TAGS", "WHY"), list(map(away_row, away)))
+    else:
+        output.notice("no member is known to have been away for that long")
+    return EXIT_DEGRADED if away else 0
+
+
+def away_row(member: RosterMember) -> tuple[object, ...]:
+    seen_ms = member["last_seen_ms"]
+    seen = "-" if seen_ms is None else format_time(seen_ms)
+    away = format_age(member["away_ms"])
+    return (member["name"], member["state"], away, seen, member["id"][:8], tags_text(member), member["why"])
+
+
+def tags_text(member: Member | RosterMember) -> str:
+    return ",".join(f"{key}={value}" for key, value in sorted(member["tags"].items())) or "-"
+
+
+def matches(member: Member | RosterMember, state: str | None, tags: tuple[str, ...]) -> bool:
     member_tags = {text for key, value in member["tags"].items() for text in (key, f"{key}={value}")}
     return state in (None, member["state"]) and {*map(argument_parsers.to_nfc, member_tags)}.issuperset(
         map(argument_parsers.to_nfc, tags)
@@ -302,12 +346,11 @@ def matches(member: Member, state: str | None, tags: tuple[str, ...]) -> bool:
 
 def member_row(member: Member, now_ms: int) -> tuple[object, ...]:
     rtt = "-" if member["rtt_ms"] is None else f"{member['rtt_ms']:.1f}ms"
-    tags = ",".join(f"{key}={value}" for key, value in sorted(member["tags"].items())) or "-"
     since = format_age(now_ms - member["since_ms"])
     name, state, address = member["name"], member["state"], member["address"]
     notes = ["witness"] * ("witness" in member["roles"]) + ["behind NAT"] * member.get("behind_nat", False)
     reason = "; ".join(filter(None, (*notes, profile_text(member), member["why"])))
-    return (name, state, since, address, member["id"][:8], rtt, tags, reason)
+    return (name, state, since, address, member["id"][:8], rtt, tags_text(member), reason)
 
 
 members.add_command(watch)

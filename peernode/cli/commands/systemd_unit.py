@@ -21,8 +21,20 @@ from ..formats.daemon_environment import variables_in_use
 from ..global_options import JSON, OUTPUT, InheritingCommand
 from ..output import Output
 
-LONG_RUNNING_COMMANDS = ("run", "watch", "register", "lock", "subscribe", "reply", "tunnel", "files", "sql")
+LONG_RUNNING_COMMANDS = (
+    "run",
+    "watch",
+    "register",
+    "lock",
+    "subscribe",
+    "reply",
+    "tunnel",
+    "files",
+    "sql",
+    "members",
+)
 """The commands that run until they are stopped, and can therefore be services."""
+LONG_RUNNING_SUBCOMMANDS = ("keep", "sync", "watch")
 SAFE_WORD = re.compile(r"[\w@+=:,./-]+", re.ASCII)
 
 DAEMON_SETTINGS = """\
@@ -40,7 +52,11 @@ CLIENT_SETTINGS = """\
 Type=exec
 Restart=always
 KillMode=mixed"""
-"""The systemd settings for client commands. SIGTERM goes only to peernode, which then stops its child process."""
+"""The systemd settings for client commands. SIGTERM goes only to peernode, which then stops its child process.
+
+The unit is only ordered after the daemon's. With `Requires=`, a restart of the daemon would end it, also the one that
+a command of `reply` has asked for.
+"""
 STOP_MARGIN_S = 60
 """The time that `sql keep` gets, beyond --stop-timeout, to send the last writes and release its lock."""
 CLIENT_VARIABLES = ("PEERNODE_NODE", "PEERNODE_SOCKET", "PEERNODE_PASSWORD_FILE")
@@ -86,6 +102,7 @@ def service(context: click.Context, words: tuple[str, ...], output: str | None) 
     peernode service run --config /etc/peernode.toml
     peernode service files /etc/nginx/sites -- systemctl reload nginx
     peernode service sql keep app.db -- ./serve
+    peernode service members watch --away 10m -- ./notify.sh
     """
     words = words or ("run",)
     parsed = parse_command(context, words)
@@ -165,9 +182,13 @@ def parse_command(context: click.Context, words: tuple[str, ...]) -> click.Conte
             context,
         )
     name, *rest = words
+    if name == "members" and rest[:1] != ["watch"]:
+        raise click.UsageError(
+            "`members` is not a long-running command; use `members watch`, followed by its options", context
+        )
     if isinstance(command, click.Group):
         subcommand = rest.pop(0) if rest and (name == "sql" or rest[0] in command.commands) else "keep"
-        if subcommand not in ("keep", "sync"):
+        if subcommand not in LONG_RUNNING_SUBCOMMANDS or subcommand not in command.commands:
             raise click.UsageError(
                 f"`{name} {subcommand}` is not a long-running command, so it cannot be a service", context
             )

@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
+import time
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import click
 
 from ...bridges.child_command import run_to_completion
+from ...client.answers import RosterMember
 from ...text.point_in_time import format_time
-from ..global_options import Context, client_command
+from ..global_options import Context, Duration, client_command
 from ..output import one_line
+from ..polling import poll
 
 STATES = ("alive", "stalled", "suspect", "dead", "left")
 
 FIELDS = ("name", "id", "address", "state", "why")
 """The member fields passed to the user's command as PEERNODE_MEMBER_NAME, PEERNODE_MEMBER_ID and so on."""
+
+POLL_MIN_S, POLL_MAX_S = 0.25, 5.0
+"""The range of the interval at which --away reads the roster. Within it, ten polls fit into that time."""
 
 
 @client_command("watch")
@@ -25,8 +32,15 @@ FIELDS = ("name", "id", "address", "state", "why")
     type=click.Choice(STATES),
     help="Report only changes to this state.",
 )
+@click.option(
+    "--away",
+    "away_ms",
+    type=Duration(),
+    metavar="10m",
+    help="Report instead when a member has been away for longer than this, and when it returns.",
+)
 @click.argument("command", nargs=-1, metavar="[-- CMD...]")
-def watch(context: Context, states: tuple[str, ...], command: tuple[str, ...]) -> None:
+def watch(context: Context, states: tuple[str, ...], away_ms: int | None, command: tuple[str, ...]) -> None:
     """Print membership changes until interrupted.
 
     Each line includes the time and the reason. If the daemon restarts, the command prints a notice, waits for it,
@@ -36,10 +50,19 @@ def watch(context: Context, states: tuple[str, ...], command: tuple[str, ...]) -
     PEERNODE_MEMBER_STATE, PEERNODE_MEMBER_WHY, PEERNODE_MEMBER_ID and PEERNODE_MEMBER_ADDRESS. If CMD fails, the
     failure is reported and the next change is processed.
 
+    With --away, the state is `away` or `returned`, and CMD also receives PEERNODE_MEMBER_LAST_SEEN. Each absence
+    is reported once, even if the daemon restarts. At its start, the command reports those already away.
+
     \b
     peernode members watch
     peernode members watch --state dead -- sh -c 'mail -s "$PEERNODE_MEMBER_NAME is dead" me < /dev/null'
+    peernode members watch --away 10m -- ./notify.sh
     """
+    if away_ms is not None:
+        if states:
+            raise click.UsageError("--away reports members in any state, so it cannot be used with --state")
+        watch_absences(context, away_ms, list(command))
+        return
     with context.connect_persistent() as node, node.members_subscribe() as notices:
         context.output.notice("watching; press Ctrl-C to stop")
         for notice in context.stream(notices.hear):
@@ -49,24 +72,56 @@ def watch(context: Context, states: tuple[str, ...], command: tuple[str, ...]) -
                     f"{lost} changes were lost because this command read them too slowly; see: peernode members"
                 )
             elif not states or notice.params["state"] in states:
-                handle_change(context, notice.params, list(command))
+                change = {name: notice.params[name] for name in (*FIELDS, "run", "at_ms")}
+                report(context, change, list(command), {})
 
 
-def handle_change(context: Context, change: dict[str, Any], command: list[str]) -> None:
-    fields = {name: change[name] for name in (*FIELDS, "run", "at_ms")}
+def watch_absences(context: Context, away_ms: int, command: list[str]) -> None:
+    context.connect_persistent().close()  # waits for the daemon to start
+    context.output.notice("watching; press Ctrl-C to stop")
+    interval_s = min(max(away_ms / 10_000, POLL_MIN_S), POLL_MAX_S)
+    reported: dict[str, str] = {}
+    for roster in poll(context, lambda node: node.roster(), lambda _: interval_s):
+        for member, state in absence_changes(roster, away_ms, reported):
+            seen_ms = member["last_seen_ms"]
+            change = {**member, "state": state, "at_ms": int(time.time() * 1000)}
+            report(context, change, command, {"last_seen": "" if seen_ms is None else format_time(seen_ms)})
+
+
+def absence_changes(
+    roster: list[RosterMember], away_ms: int, reported: dict[str, str]
+) -> Iterator[tuple[RosterMember, str]]:
+    """Yield the members that are newly `away` or have `returned`, and update `reported`, their names by id.
+
+    A machine that was reinstalled returns with another id. A member that was removed is not reported again.
+    """
+    by_id = {it["id"]: it for it in roster}
+    present_by_name = {it["name"]: it for it in roster if it["present"]}
+    for node, name in list(reported.items()):
+        member = by_id.get(node) or present_by_name.get(name)
+        if member is None or member["present"]:
+            del reported[node]
+            if member is not None:
+                yield member, "returned"
+    for member in roster:
+        if is_away(member, away_ms) and member["id"] not in reported:
+            reported[member["id"]] = member["name"]
+            yield member, "away"
+
+
+def is_away(member: RosterMember, for_ms: int) -> bool:
+    return member["away_ms"] > for_ms
+
+
+def report(context: Context, change: dict[str, Any], command: list[str], extra: Mapping[str, str]) -> None:
+    """Print a change, or run the user's command with its `FIELDS` and `extra` in the environment."""
     if command:
-        run_handler(context, fields, command)
+        fields = {**{name: change[name] for name in FIELDS}, **extra}
+        variables = {f"PEERNODE_MEMBER_{name.upper()}": value for name, value in fields.items()}
+        if code := run_to_completion(command, variables).returncode:
+            context.output.notice(f"{command[0]} failed for {change['name']}, {change['state']}: exit {code}")
     elif context.output.is_json:
-        context.output.lines([fields])
+        context.output.lines([change])
     else:
-        texts = [one_line(fields[name]) for name in ("name", "state", "why")]
-        print(format_time(fields["at_ms"]), *texts, sep="  ", flush=True)
-
-
-def run_handler(context: Context, change: dict[str, Any], command: list[str]) -> None:
-    variables = {f"PEERNODE_MEMBER_{name.upper()}": change[name] for name in FIELDS}
-    result = run_to_completion(command, variables)
-    if result.returncode:
-        context.output.notice(
-            f"{command[0]} failed for {change['name']}, {change['state']}: exit {result.returncode}"
-        )
+        texts = [one_line(change[name]) for name in ("name", "state", "why")]
+        print(format_time(change["at_ms"]), *texts, sep="  ", flush=True)

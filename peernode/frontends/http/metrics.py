@@ -43,6 +43,7 @@ async def metrics(api: Api, request: HttpRequest) -> HttpResponse:
     groups = (
         node_metrics(api, status, is_healthy=health["healthy"]),
         member_metrics(api, status),
+        roster_metrics(api),
         store_metrics(api, status),
         transfer_metrics(api),
         shard_metrics(api),
@@ -140,6 +141,30 @@ def member_metrics(api: Api, status: Status) -> Iterator[Metric]:
     yield gauge("member_rtt_seconds", "Round-trip time to a member.", rtts_s, "member", "id")
     yield gauge("sync_behind", "Writes that a member has, and this node lacks.", behind, "member", "id")
     yield gauge("sync_ahead", "Writes that this node has, and a member lacks.", ahead, "member", "id")
+
+
+def roster_metrics(api: Api) -> Iterator[Metric]:
+    """A large cluster has series only for the members that are away, because an alert needs no others."""
+    roster = api.node.attendance(api.now())
+    by_labels = {
+        (it.entry.name, node_text(node)[:8]): it
+        for node, it in roster.items()
+        if it.away_ms or len(roster) - 1 <= METRICS_MEMBERS_MAX
+    }
+    seen_s = {
+        labels: it.last_seen_ms / 1000 for labels, it in by_labels.items() if it.last_seen_ms is not None
+    }
+    away_s = {labels: it.away_ms / 1000 for labels, it in by_labels.items()}
+    yield gauge(
+        "member_last_seen_timestamp_seconds",
+        "When a member was last heard, in cluster time.",
+        seen_s,
+        "member",
+        "id",
+    )
+    yield gauge(
+        "member_away_seconds", "How long a member is known to have been away.", away_s, "member", "id"
+    )
 
 
 def store_metrics(api: Api, status: Status) -> Iterator[Metric]:

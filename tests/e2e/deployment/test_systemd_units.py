@@ -72,3 +72,22 @@ def test_systemd_waits_for_the_stop_timeout(unit_of, tmp_path):
     (file := tmp_path / "app.service").write_text(unit["text"])
     done = subprocess.run(["systemd-analyze", "verify", file], capture_output=True, text=True, check=False)
     assert (done.returncode, "app.service" in done.stderr) == (0, False), done.stderr
+
+
+@pytest.mark.parametrize("line", ["members watch --away 10m -- notify", "reply upgrade -- upgrade"])
+def test_fleet_units_outlive_the_daemon(unit_of, tmp_path, line):
+    """The units of `members watch` and `reply` are valid, and a restart of the daemon's unit does not end them."""
+    require_program("systemd-analyze", "systemd")
+    unit = unit_of(*line.split())
+    assert unit["ExecStart"].endswith(line)
+    assert set(unit.parser["Unit"]) == {"description", "after", "startlimitintervalsec", "text"}
+    (file := tmp_path / "app.service").write_text(unit["text"])
+    done = subprocess.run(["systemd-analyze", "verify", file], capture_output=True, text=True, check=False)
+    assert (done.returncode, "app.service" in done.stderr) == (0, False), done.stderr
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize("line", ["members", "members --away 10m", "members watch --away soon", "sql watch"])
+def test_other_forms_of_members_are_no_service(line):
+    """A command that would exit at once is refused."""
+    assert run(["service", *line.split()]) == 2

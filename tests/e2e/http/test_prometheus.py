@@ -34,6 +34,7 @@ def programs() -> None:
 def prometheus(directory: Path, first: HttpClient) -> Iterator[Callable[[str], list[Any]]]:
     """Run Prometheus, and yield a function that returns the series of a PromQL expression."""
     rules = re.sub(r"for: \w+", "for: 0s", (FILES / "alerts.yml").read_text()).replace("[5m]", "[2s]")
+    rules = rules.replace("> 600", "> 1")
     config = (FILES / "prometheus.yml").read_text().replace("15s", "300ms").replace(":7750", f":{first.port}")
     (directory / "alerts.yml").write_text(rules)
     (directory / "prometheus.yml").write_text(config)
@@ -70,9 +71,9 @@ def test_each_alert_fires_for_its_fault(daemons: Daemons, tmp_path: Path) -> Non
     a.start()
     with small_disk(c.daemon.directory), prometheus(tmp_path, a) as query, a.daemon.connect() as node:
 
-        def fires(alert: str, at: str) -> None:
+        def fires(alert: str, at: str, label: str = "node") -> None:
             wait_until(
-                lambda: query(f'ALERTS{{alertname="{alert}",node="{at}",alertstate="firing"}}'), what=alert
+                lambda: query(f'ALERTS{{alertname="{alert}",{label}="{at}",alertstate="firing"}}'), what=alert
             )
             fired.add(alert)
 
@@ -107,6 +108,7 @@ def test_each_alert_fires_for_its_fault(daemons: Daemons, tmp_path: Path) -> Non
             if c.daemon.process is not None:
                 c.daemon.kill()
         fires("PeernodeMemberDead", "a")
+        fires("PeernodeMemberAway", "c", "member")
         fires("PeernodeNoFailureTolerance", "a")
         fires("PeernodeShardsDegraded", "a")
 
@@ -121,6 +123,39 @@ def test_disk_alert_fires_a_day_ahead(tmp_path: Path) -> None:
     ]
     labels = 'ALERTS{alertname="PeernodeDiskFull",alertstate="firing",instance="small",severity="critical"}'
     expected = {"expr": "ALERTS", "eval_time": "2h", "exp_samples": [{"labels": labels, "value": 1}]}
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": [expected]}
+    (tmp_path / "test.yml").write_text(
+        json.dumps({"rule_files": [str(FILES / "alerts.yml")], "tests": [test]})
+    )
+
+    subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
+
+
+@pytest.mark.parametrize(
+    ("away_s", "at", "firing"),
+    [
+        pytest.param({"a": "0+60x20", "b": "0x20"}, "10m", "", id="a short outage"),
+        pytest.param({"a": "0+60x20", "b": "0x20"}, "11m", "a", id="a shop is powered off"),
+        pytest.param(
+            {"a": "0+60x20", "b": "0+60x20", "c": "0x20"}, "11m", "ab", id="two of three are offline"
+        ),
+        pytest.param({"a": "0+60x1600"}, "26h", "a", id="a shop is dead for more than a day"),
+        pytest.param({"a": "0+60x12 stale _ _ 780"}, "15m", "a", id="the hub restarts"),
+        pytest.param({"a": "0+60x12 0"}, "13m", "", id="the shop returns"),
+    ],
+)
+def test_away_alert_fires_once_for_each_absent_member(
+    tmp_path: Path, away_s: dict[str, str], at: str, firing: str
+) -> None:
+    """The alert names each member that has been away for ten minutes, once, although two hubs report it."""
+    series = [
+        {"series": f'peernode_member_away_seconds{{instance="{hub}",member="{name}"}}', "values": values}
+        for hub in ("hub1", "hub2")
+        for name, values in away_s.items()
+    ]
+    labels = 'ALERTS{alertname="PeernodeMemberAway",alertstate="firing",severity="warning",member="%s"}'
+    samples = [{"labels": labels % name, "value": 1} for name in firing]
+    expected = {"expr": "ALERTS", "eval_time": at, "exp_samples": samples}
     test = {"interval": "1m", "input_series": series, "promql_expr_test": [expected]}
     (tmp_path / "test.yml").write_text(
         json.dumps({"rule_files": [str(FILES / "alerts.yml")], "tests": [test]})
