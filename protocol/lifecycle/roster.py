@@ -333,8 +333,12 @@ class Roster(Component):
             return True
         if member.state is MemberState.ALIVE:
             return False
-        if member.state is MemberState.SUSPECT and is_chain and not self._entries[node].was_heard:
-            return False
+        if member.state is MemberState.SUSPECT:
+            # Without a mesh, a broken path shows only in that the other observers report nothing.
+            is_mesh = self._membership.dialer.overlay.is_mesh
+            awaits_reports = not is_mesh and now.mono_s < member.since_s + self._config.unlinked_s
+            if awaits_reports or (is_chain and not self._entries[node].was_heard):
+                return False
         if self._heard_s.get(node, -inf) > self._resumed_s:
             return True
         is_dialed = not (self._clocks.is_site or member.record.is_behind_nat or member.record.is_metered)

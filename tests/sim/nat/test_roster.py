@@ -35,8 +35,8 @@ ERROR_S = 3.0
 class RosterSwarm(NatSwarm):
     """Checks A1 every second. The hosts in `cut` have lost their uplink."""
 
-    def __init__(self, layout, profiles=""):
-        super().__init__(0, layout, quiet_plan(layout, profiles, skew_ms=0))
+    def __init__(self, layout, profiles="", **changes):
+        super().__init__(0, layout, quiet_plan(layout, profiles, skew_ms=0, **changes))
         self.cut, self.saves = set(), Counter()
         self._away_s, self._back_s = Counter(), Counter()
         self.form()
@@ -172,6 +172,19 @@ def one_link_is_broken():
     swarm.advance(150.0)
 
 
+def cluster_has_no_mesh():
+    """In a large cluster, a node also lists a member that it does not observe, and not one behind a broken link."""
+    swarm = RosterSwarm(" ".join("H" * 12), mesh_max=4)
+    off, *others = swarm.hubs
+    swarm.advance(5.0)
+    assert not all(it.node.components.membership.dialer.overlay.observes(off.keys.node_id) for it in others)
+    partition(swarm, ["n2"], ["n3", "n4"])
+    swarm.crash(off, power=False)
+    swarm.advance(20.0)
+    for host in others:
+        swarm.require_away(host, off, 12.0, swarm.wall_ms_of(host))
+
+
 def metered_sites_are_quiet():
     """Sites with rare heartbeats are never away, and an idle node writes one checkpoint in a quarter of an hour."""
     swarm = RosterSwarm("H a b", "lan metered metered")
@@ -195,6 +208,8 @@ def member_table_drops_a_shop():
         swarm.until(lambda: gone.keys.node_id not in hub.node.queries.members, 200.0, "it is not dropped")
     swarm.advance(5.0)
     swarm.require_away(hub, gone, 50.0)
+    del hub.node.components.membership.table.forgotten[gone.keys.node_id]  # as after a week
+    assert hub.node.queries.prepare_revocation(gone.name, swarm.instant(hub)).node == gone.keys.node_id
     swarm.stop(late)
     outcomes = []
     swarm.handle(asked, ForgetMember(outcomes.append, gone.name))
@@ -261,6 +276,7 @@ SCHEDULES = {
         for it in (
             hub_restarts_every_night,
             one_link_is_broken,
+            cluster_has_no_mesh,
             metered_sites_are_quiet,
             member_table_drops_a_shop,
             shop_leaves,
