@@ -80,6 +80,7 @@ REPORT_SHAPES = {
         **_PROGRESS,
         problems=_list(_text),
         max_file_size=_integer,
+        changed_ms=_integer,
         scanning=_flag,
         responds=_flag,
         saved_in=_nullable(_text),

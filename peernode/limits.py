@@ -219,7 +219,7 @@ DNS_HOST_WAIT_S = 0.8
 # The dashboard
 
 DASHBOARD_ROWS_MAX = 100
-"""Locks, services, bridges, logins or members of a collection that the dashboard lists, and keys in one of its
+"""Locks, services, logins or members of a collection that the dashboard lists, and keys in one of its
 scans."""
 DASHBOARD_SCANS_MAX = 50
 """Scans for one list of the dashboard, or for one page of its tree of prefixes."""
@@ -227,6 +227,12 @@ DASHBOARD_SCAN_BYTES_MAX = 4 * 1024 * 1024
 """Bytes of values after which the dashboard stops reading for one list."""
 DASHBOARD_EPHEMERAL_KEYS_MAX = 2000
 """Ephemeral keys among which the dashboard looks for registered services."""
+DASHBOARD_BRIDGES_MAX = 512
+"""Bridges that the dashboard lists and remembers: eight on each member of the largest cluster with relays."""
+STOPPED_BRIDGE_KEPT_S = 7 * 86400
+"""How long the dashboard lists a bridge that has stopped on a live member. By then it was stopped on purpose."""
+WATCH_BYTES_PER_DAY = 750_000
+"""What a metered member pays for answering all dashboards and `top` commands, and again for feeding its own."""
 DASHBOARD_PATHS_MAX = 10
 """Paths in each list that the dashboard shows for a synchronized directory, such as that of the skipped files."""
 DASHBOARD_PREVIEW_BYTES = 400

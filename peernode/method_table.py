@@ -84,6 +84,7 @@ METHOD_TABLE = {
     "node.tags": ADMIN.handled_by("admin.tags.tags", is_node_local=True),
     "members.list": QUERY.handled_by("admin.members.list_all"),
     "members.roster": QUERY.handled_by("admin.members.roster"),
+    "members.reports": NODE_QUERY.handled_by("diagnostics.member_reports.reports"),
     "members.subscribe": QUERY.handled_by("admin.members.subscribe", http_alternative=USE_SOCKET),
     "kv.put": WRITE.handled_by("data.kv.put", sharded=AT_KEY, shares_turn=True),
     "kv.get": READ.handled_by("data.read_tracking.get_for", sharded=AT_KEY, on_replica="data.kv.get"),

@@ -107,3 +107,5 @@ CLOCK_RANKS_SINCE = 8
 """A node advertises the evidence that its clock is right, and cluster time follows the best clocks."""
 ROSTER_SINCE = 8
 """A node keeps a roster of absent members, and tells its peers which ones were removed from it."""
+COLLECTORS_SINCE = 8
+"""A node serves its diagnostic report, and those that it has collected, on a bulk connection."""

@@ -6,10 +6,13 @@ The daemon's side is in `api/diagnostics/report_responder.py`.
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from ..method_table import REPORT_TOPIC
+from .calls.requests import server_timeout_ms
+from .errors import PeernodeError
 
 if TYPE_CHECKING:
     from .answers import Member
@@ -27,6 +30,29 @@ def collect_reports(node: Client, about: str, **params: object) -> list[tuple[Me
         with suppress(ValueError, TypeError, KeyError):
             payload = json.loads(reply.data or b"")
             reports[payload["id"]] = payload[about]
+    return _by_member(node, reports)
+
+
+def watch_reports(node: Client, ask: Sequence[str]) -> list[tuple[Member, Any]]:
+    """Return the `figures` like `collect_reports`, but with older ones of the metered members that `ask` omits.
+
+    Each report has `age_ms`, which is None if it is new.
+    """
+    try:
+        response = node.call("members.reports", ask=list(ask), timeout_ms=server_timeout_ms(node.timeout_s))
+    except PeernodeError as error:
+        if error.code != "unknown_method":  # a daemon of version 0.4 or earlier
+            raise
+        return collect_reports(node, "figures")
+    reports = {}
+    for reply in response["replies"]:
+        with suppress(ValueError, TypeError, KeyError):
+            payload = json.loads(reply["data"])
+            reports[payload["id"]] = payload["figures"] | {"age_ms": reply["age_ms"]}
+    return _by_member(node, reports)
+
+
+def _by_member(node: Client, reports: dict[str, Any]) -> list[tuple[Member, Any]]:
     return [(member, reports.get(member["id"])) for member in node.members() if member["state"] != "left"]
 
 

@@ -11,7 +11,7 @@ from ..api.access import startup as access
 from ..api.admin import members
 from ..api.api import Api
 from ..api.data import event, lock_lease_tracking, ttl_cache_methods, watch
-from ..api.diagnostics import advisories, report_responder, voter_availability
+from ..api.diagnostics import advisories, member_reports, report_responder, voter_availability
 from ..api.sharding import routing as sharding
 
 Service = Callable[[Api], None]
@@ -29,6 +29,7 @@ READ_ONLY_SERVICES: tuple[Service, ...] = (
 SERVICES: tuple[Service, ...] = (
     *READ_ONLY_SERVICES,
     report_responder.start,
+    member_reports.start,
     access.start,
     lock_lease_tracking.start,
     ttl_cache_methods.start_sweeping,

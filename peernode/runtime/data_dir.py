@@ -223,6 +223,13 @@ class DataDir:
             (self.path / "losses").unlink(missing_ok=True)
             (self.path / "losses.json").unlink(missing_ok=True)
 
+    def known_bridges(self) -> bytes:
+        """Return what the dashboard remembers of bridges. Raises `OSError`."""
+        return (self.path / "bridges").read_bytes()
+
+    def save_known_bridges(self, content: bytes) -> None:
+        self._write("bridges", content)
+
     def location_id(self) -> bytes:
         """Return an identifier that distinguishes this data directory from any copy of it.
 

@@ -17,6 +17,7 @@ from peernode.protocol.core.effects import (
 from peernode.protocol.errors import CloseReason, ProtocolViolation
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.inputs import Input, LinkDown, LinkUp, Received
+from peernode.protocol.limits import MEMBERS_MAX
 from peernode.protocol.membership.detector.evidence import TcpAckState
 from peernode.protocol.queries import NodeQueries
 from peernode.protocol.types import LinkId, NodeId, node_text
@@ -67,6 +68,8 @@ class PeerLinks:
         self.faults = faults
         """The fault injector, which exists only in tests: see fault_injection.py."""
         self.by_id: dict[LinkId, Link] = {}
+        self.last_hosts: dict[NodeId, str] = {}
+        """The IP address at the other end of each member's latest direct link."""
         self.traffic = TrafficCounters()
         self.read_loop = ReadLoop(owner.batch)
         self.dialer = OutboundConnector(self, node, owner.keys, contexts, owner.environment, owner.log)
@@ -167,6 +170,8 @@ class PeerLinks:
         self.log.event("link.up", link=str(link_id), peer=node_text(peer)[:8])
         self.dispatch(LinkUp(link_id, handshake.established, dialled, seed, credential_of(stream)))
         if link_id in self.by_id:
+            if handshake.established.via is None and (host := link.remote_host()):
+                self._note_host(peer, host)
             self.bulk.on_link_up(link_id, handshake.established, dialled)
             self._owner.blobs.on_link_up()
         peer_close = await link.run(self._receive, self._abort)
@@ -191,6 +196,11 @@ class PeerLinks:
         for link in self.by_id.values():
             self._link_quality.record(link.peer, link.path_stats())
         return self._link_quality.degraded_paths()
+
+    def _note_host(self, peer: NodeId, host: str) -> None:
+        if len(self.last_hosts) >= MEMBERS_MAX:
+            self.last_hosts = {node: it for node, it in self.last_hosts.items() if node in self.node.members}
+        self.last_hosts[peer] = host
 
     def _receive(self, link_id: LinkId, envelopes: tuple[bytes, ...]) -> None:
         if self.faults is not None:

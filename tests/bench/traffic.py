@@ -7,7 +7,9 @@ import json
 import os
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from threading import Event
 
@@ -17,6 +19,16 @@ from .results import Table
 CLONE_NEWNET = 0x40000000
 SETTLE_S = 15.0
 """How long a cluster is left alone before it counts as idle."""
+POLLER = """
+import itertools, time, urllib.request
+PERIODS = {"v1/overview": 2, "v1/kv?limit=25": 2, "v1/conflicts": 2, "v1/overview/others": 5,
+           "v1/overview/clients": 5, "metrics": 30, "v1/sd/prometheus": 30}
+for tick in itertools.count():
+    for path in (path for path, period in PERIODS.items() if tick % period == 0):
+        urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://127.0.0.1:7750/{path}").read()
+    time.sleep(0.5)
+"""
+"""A program that makes the requests of an open dashboard and of Prometheus, at their rates."""
 
 
 def enter_private_network() -> bool:
@@ -87,8 +99,43 @@ def measure_metered(home: Path, idle_s: float, table: Table, size: int = 10) -> 
         assert not net.deaths(), net.deaths()
 
 
+def measure_watched(home: Path, idle_s: float, table: Table) -> None:
+    """Measure what watching adds to two `metered` sites. `a` is only watched, and `b` also watches."""
+    rates = []
+    for watchers in ((), ("hub", "hub2", "b")):
+        (directory := home / f"watched-by-{len(watchers)}").mkdir(parents=True)
+        rates.append(site_rates(directory, idle_s, watchers))
+    for name, idle in rates[0].items():
+        table.row(f"Watching adds to the site `{name}`", "2").add("", "peernode", rates[1][name] - idle)
+
+
+def site_rates(home: Path, seconds: float, watchers: Sequence[str], sites: str = "ab") -> dict[str, float]:
+    """Return the MB a day of each site, while each watcher has a dashboard, `top` and Prometheus open."""
+    with internet_in(home) as net, ExitStack() as stack:
+        for name in ("hub", "hub2", *sites):
+            net.spawn(name, "--http", *(("--network", "metered") if name in sites else ()))
+        net.await_alive()
+        for name in ("hub", *sites):
+            (home / name).mkdir()
+            stack.enter_context(net.background(name, "files", str(home / name)))
+        hooks = {"input": "iifname eth0", "output": "oifname eth0"}
+        counters = [
+            ByteCounter(f"at_{hook}", hook, [condition], net.hosts[name].prefix)
+            for name in sites
+            for hook, condition in hooks.items()
+        ]
+        Event().wait(SETTLE_S)
+        for name in watchers:
+            stack.enter_context(net.background(name, "top", "--count", "1000000", stdout=subprocess.DEVNULL))
+            poller = subprocess.Popen([*net.hosts[name].prefix, sys.executable, "-c", POLLER])
+            stack.callback(stack.enter_context(poller).kill)
+        Event().wait(SETTLE_S)
+        rates = mb_per_day(counters, seconds)
+        return {name: sum(rates[2 * place : 2 * place + 2]) for place, name in enumerate(sites)}
+
+
 def hub_names(count: int) -> list[str]:
     return ["hub", *(f"hub{it}" for it in range(2, count + 1))]
 
 
-PROFILES = {"wan": measure_wan, "metered": measure_metered}
+PROFILES = {"wan": measure_wan, "metered": measure_metered, "watched": measure_watched}

@@ -149,6 +149,7 @@ METHOD_NEEDS: dict[str, NeedsRule] = {
     "auth.whoami": _always(),
     "members.list": _always(),
     "members.roster": _always(),
+    "members.reports": _always(READ_STATUS),
     "members.subscribe": _always(),
     "node.status": _always(READ_STATUS),
     "node.health": _always(READ_STATUS),

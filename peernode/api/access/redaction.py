@@ -91,6 +91,7 @@ Redaction = Callable[[Login, Any], object]
 REDACTIONS: dict[str, Redaction] = {
     "members.list": _members,
     "members.roster": _members,
+    "members.reports": visible_reports,
     "node.log": _log,
     "txn.status": _transaction,
     "txn.list": lambda login, statuses: [_transaction(login, it) for it in statuses],

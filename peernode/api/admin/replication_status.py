@@ -6,7 +6,7 @@ initial sync when no peer is left to sync from.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Annotated, Literal, TypedDict
 
@@ -28,6 +28,7 @@ from peernode.protocol.types import NodeId
 
 from ...responses import SyncPeer, SyncStatus
 from ..api import Api
+from ..diagnostics.member_reports import metered_names
 from ..diagnostics.transfers import NamedBlob, TransferReport, own_transfers, survey_peers
 from ..display_names import version_of
 from ..rpc_types import EmptyResponse, NoParams, Params, Responder
@@ -39,7 +40,7 @@ HeldBlobs = dict[NodeId, set[NamedBlob]]
 
 
 class SyncStatusParams(Params, frozen=True):
-    """With `passive`, a node with indirect peers surveys no member, because that would keep a link to each open."""
+    """With `passive`, no member is surveyed if that would use a metered link, or keep relayed links open."""
 
     passive: bool = False
 
@@ -67,13 +68,17 @@ class SyncKeysResponse(TypedDict):
 
 def status(api: Api, params: SyncStatusParams, respond: Responder[SyncStatus]) -> None:
     """Report how many writes this node is behind and ahead of each member, including superseded writes."""
-    if params.passive and api.node.indirect_peers:
-        report_lag(api, respond, api.node.survey_without_peers())
+    if params.passive and (api.node.indirect_peers or metered_names(api)):
+        is_metered, members = api.node.record.is_metered, api.node.members.values()
+        unasked = {it.node for it in members if is_metered or it.record.is_metered}
+        report_lag(api, respond, api.node.survey_without_peers(), unasked)
     else:
         survey_stores(api, partial(report_lag, api, respond))
 
 
-def report_lag(api: Api, respond: Responder[SyncStatus], survey: Survey) -> None:
+def report_lag(
+    api: Api, respond: Responder[SyncStatus], survey: Survey, unasked: Collection[NodeId] = ()
+) -> None:
     others = [
         member for _, member in sorted(api.node.members.items()) if member.state is not MemberState.LEFT
     ]
@@ -100,7 +105,7 @@ def report_lag(api: Api, respond: Responder[SyncStatus], survey: Survey) -> None
         )
 
     if has_blobs:
-        survey_peers(api, (), respond_with, skipped=uncompared)
+        survey_peers(api, (), respond_with, skipped={*uncompared, *unasked})
     else:
         respond_with({})
 

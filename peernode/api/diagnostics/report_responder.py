@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 
@@ -51,10 +51,7 @@ class ReportRequest(msgspec.Struct, frozen=True):
     with_shard_counts: bool = False
 
 
-class ReportSender(Protocol):
-    """Replies to a request with `report`. `fields` are placed beside the report."""
-
-    def __call__(self, report: object, **fields: object) -> None: ...
+ReportSender = Callable[[object], None]
 
 
 def start(api: Api) -> None:
@@ -63,12 +60,7 @@ def start(api: Api) -> None:
     api.runtime.nursery.start_soon(probe_runner.run)
     own_id = node_text(api.node.node_id)
 
-    def send_figures(_: ReportRequest, send_report: ReportSender) -> None:
-        findings = list(health_findings(api))
-        send_report(metrics_report(api, findings), reason_kinds=[kind_of(it) for it in findings])
-
     reports: dict[str, Callable[[ReportRequest, ReportSender], None]] = {
-        "figures": send_figures,
         "log": lambda request, send_report: send_report(
             read_log_page(api, request.after.get(own_id), request.last)
         ),
@@ -80,20 +72,15 @@ def start(api: Api) -> None:
         if method == "event":
             request = decode_request(params["data"])
 
-            def send_report(report: object, **fields: object) -> None:
-                document = {"id": own_id, request.about: report, **fields}
-                if request.with_links:
-                    document["links"] = [
-                        node_text(it)
-                        for it in api.node.live_peers(api.now())
-                        if it not in api.node.indirect_peers
-                    ]
-                if request.with_shard_counts:
-                    document["shard_counts"] = shard_counts(api)
-                payload = msgspec.json.encode(document)
+            def send(payload: bytes) -> None:
                 event.reply(api, event.EventReplyParams(params["request"], payload), lambda _: None, sink)
 
-            if request.about in reports:
+            def send_report(report: object) -> None:
+                send(encode_reply(api, request, report))
+
+            if request.about == "figures":
+                send(figures_reply(api, request))
+            elif request.about in reports:
                 reports[request.about](request, send_report)
             else:
                 send_report(None)
@@ -101,6 +88,23 @@ def start(api: Api) -> None:
 
     sink = NotificationSink(on_notification)
     event.answer_requests(api, REPORT_TOPIC, sink)
+
+
+def encode_reply(api: Api, request: ReportRequest, report: object, **fields: object) -> bytes:
+    document = {"id": node_text(api.node.node_id), request.about: report, **fields}
+    if request.with_links:
+        document["links"] = [
+            node_text(it) for it in api.node.live_peers(api.now()) if it not in api.node.indirect_peers
+        ]
+    if request.with_shard_counts:
+        document["shard_counts"] = shard_counts(api)
+    return msgspec.json.encode(document)
+
+
+def figures_reply(api: Api, request: ReportRequest) -> bytes:
+    findings = list(health_findings(api))
+    kinds = [kind_of(it) for it in findings]
+    return encode_reply(api, request, metrics_report(api, findings), reason_kinds=kinds)
 
 
 def decode_request(data: bytes) -> ReportRequest:

@@ -554,6 +554,7 @@ class DirectoryMirror:
                 self._databases.checksum(self._stored_keys),
                 is_receive_only=self._bridge.is_read_only,
             ),
+            "changed_ms": state_db.changed_ms,
             "recent": list(self._recent.items),
             "is_emptied": self._root.is_emptied,
             **self._databases.fields(),

@@ -141,6 +141,8 @@ class StateDb:
         self.conflicts: set[bytes] = set()
         self.local_changes: set[bytes] = set()
         self.file_count = self.checksum = 0
+        self.changed_ms = 0
+        """The time of the newest version that the directory has applied or sent, including deletes."""
         self._connection = sqlite3.connect(path)
         self._connection.executescript(SCHEMA)
         self.meta: dict[str, int] = dict(self._connection.execute("SELECT name, value FROM facts"))
@@ -168,6 +170,8 @@ class StateDb:
             self.file_count += sign * (counted.local.kind in (FILE, LINK))
             if counted.version and counted.local.kind != ABSENT and not counted.is_leftover:
                 self.checksum += sign * crc32(path + counted.version.change)
+        if record.version:
+            self.changed_ms = max(self.changed_ms, record.version.at_ms)
         self.records[path] = record
         self.conflicts.discard(path)
         if record.local.kind != ABSENT and CONFLICT_SUFFIX.search(path):

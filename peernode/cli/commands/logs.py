@@ -17,7 +17,7 @@ from ..global_options import Context, client_command
 from ..output import one_line
 from ..polling import poll
 
-POLL_INTERVAL_S = 0.3
+POLL_INTERVAL_S, METERED_POLL_INTERVAL_S = 0.3, 10.0
 
 
 class LogBatch(NamedTuple):
@@ -36,6 +36,7 @@ class ClusterLogReader:
         self._unresponsive: set[str] = set()
         self.names: dict[str, str] = {}
         """Member names, keyed by the short node id that appears in the `peer` field of log lines."""
+        self.interval_s = POLL_INTERVAL_S
         self.name_width = 0
         """The length of the longest member name, or 0 if only the local log is read."""
 
@@ -53,6 +54,8 @@ class ClusterLogReader:
         reports = collect_reports(node, "log", after=self._cursors, last=self._last)
         self.names |= {member["id"][:8]: member["name"] for member, _ in reports}
         self.name_width = max(self.name_width, *(len(member["name"]) for member, _ in reports))
+        if any(member.get("network") == "metered" for member, _ in reports):
+            self.interval_s = METERED_POLL_INTERVAL_S
         unresponsive = {member["id"]: member for member, page in reports if page is None}
         for member in (unresponsive[it] for it in unresponsive.keys() - self._unresponsive):
             self._context.output.notice(
@@ -84,14 +87,14 @@ def logs(context: Context, follow: bool, of_all: bool, last: int, level: str) ->
     """Print the recent log of this node, or of all members.
 
     A daemon keeps its last 1,000 lines in memory until it exits. With --follow --all, the lines of an unreachable
-    member are printed when it becomes reachable again.
+    member are printed when it becomes reachable again. That also asks metered members, every 10 s.
 
     \b
     peernode logs
     peernode logs -f --all
     """
     reader, lines = ClusterLogReader(context, last, all_members=of_all), []
-    for batch in poll(context, reader.read, lambda it: 0 if it.has_more else POLL_INTERVAL_S):
+    for batch in poll(context, reader.read, lambda it: 0 if it.has_more else reader.interval_s):
         lines += batch.lines
         if batch.has_more:
             continue

@@ -6,15 +6,18 @@ import io
 import shutil
 import sys
 from contextlib import redirect_stdout
+from functools import partial
 from itertools import islice, pairwise
 
 import click
 
+from ...client import Client, NotFound
+from ...client.diagnostic_reports import watch_reports
 from ...text.terminal import truncate
 from ..global_options import Context, Duration, client_command
-from ..output import Output
+from ..output import Output, format_age
 from ..polling import poll
-from .status_all import Row, collect_rows, key_count_text, problem_summary
+from .status_all import Row, key_count_text, problem_summary, row_of
 
 COLUMNS = (
     "NAME",
@@ -47,7 +50,10 @@ CLEAR_SCREEN = "\x1b[H\x1b[J"
     metavar="N",
     help="Exit after N updates. Default: unlimited for a table in a terminal, otherwise 1.",
 )
-def top(context: Context, every_ms: int, count: int | None) -> None:
+@click.option(
+    "--ask", multiple=True, metavar="NAME", help="Ask this metered member for each update. Repeatable."
+)
+def top(context: Context, every_ms: int, count: int | None, ask: tuple[str, ...]) -> None:
     """Show the load of every member, updated each second until interrupted.
 
     KEYS is counted as by `status`. CALLS counts client requests, WRITES the writes made on that node, and STORED the
@@ -55,12 +61,14 @@ def top(context: Context, every_ms: int, count: int | None) -> None:
     a commit waits for the disk, and LOOP is the event loop's lag. BEHIND is the number of writes that the node has
     not received yet. WRONG shows the problems that `health` reports on that node.
 
+    A metered member is asked only every few minutes. Its row has no rates, and STATE shows the age of its figures.
+
     \b
     peernode top
     peernode top --count 1 --json
     """
     is_live = sys.stdout.isatty() and not context.output.is_json
-    samples = pairwise(poll(context, collect_rows, lambda _: every_ms / 1000))
+    samples = pairwise(poll(context, partial(watch_rows, ask=ask), lambda _: every_ms / 1000))
     for before, now in islice(samples, count or (None if is_live else 1)):
         earlier = {row["id"]: row for row in before}
         rows = [row | rates_of(row, earlier.get(row["id"])) for row in now]
@@ -73,12 +81,27 @@ def top(context: Context, every_ms: int, count: int | None) -> None:
             sys.stdout.flush()
 
 
+def watch_rows(node: Client, ask: tuple[str, ...]) -> list[Row]:
+    """Return a row for each member that has not left. `age_ms` is None unless it has an older report."""
+    reports = watch_reports(node, ask)
+    if unknown := sorted({*ask} - {member["name"] for member, _ in reports}):
+        raise NotFound(f"no member is named {unknown[0]}", hint="see peernode members")
+    rows = []
+    for member, report in reports:
+        row: Row = {"age_ms": None, **row_of(member, report)}
+        is_spared = member.get("network") == "metered" and member["name"] not in ask
+        if report is None and is_spared and member["state"] == "alive":
+            row["reasons"] = [f"no report yet from this metered member; use --ask {member['name']}"]
+        rows.append(row)
+    return rows
+
+
 def rates_of(row: Row, before: Row | None) -> Row:
     """Return a member's per-second rates between two samples.
 
     The rates are None if the member did not respond both times, or was restarted in between.
     """
-    has_samples = before is not None and None not in (row["uptime_ms"], before["uptime_ms"])
+    has_samples = all(it and it["uptime_ms"] is not None and it["age_ms"] is None for it in (row, before))
     if before is None or not has_samples or (elapsed_ms := row["uptime_ms"] - before["uptime_ms"]) <= 0:
         return {f"{name}_per_s": None for name in COUNTERS}
     return {
@@ -95,7 +118,8 @@ def cells_of(row: Row) -> tuple[object, ...]:
     if row["keys"] is not None:
         keys = key_count_text(row)
         others = [f"{row['sync_ms']:.1f}ms", f"{row['loop_lag_ms']:.0f}ms", row["behind"]]
-    return row["name"], row["state"], keys, *rates, *others, problem_summary(row)
+    state = row["state"] if row["age_ms"] is None else f"{row['state']} ({format_age(row['age_ms'])} old)"
+    return row["name"], state, keys, *rates, *others, problem_summary(row)
 
 
 def abbreviate(number: float) -> str:

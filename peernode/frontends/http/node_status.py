@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from peernode.protocol.errors import RequestError
 from peernode.protocol.membership.table import MemberState
+from peernode.protocol.network_profile import Network
 from peernode.protocol.types import node_text
 
 from ...api.admin.members import members_view
@@ -72,10 +73,13 @@ async def roster(api: Api, request: HttpRequest) -> HttpResponse:
 
 async def targets(api: Api, request: HttpRequest) -> HttpResponse:
     """List the members that serve HTTP, for Prometheus service discovery (`http_sd_configs`). Dead members are
-    included, so that Prometheus reports them as down."""
+    included, so that Prometheus reports them as down. Other metered members are left out, unless `ask` names them."""
+    asked = request.query.get("ask", b"").decode(errors="replace").split(",")
     all_members, groups = members_view(api), []
     hidden = {node_text(node) for node in api.node.members if not is_reachable_here(api, node)}
     for member in all_members:
+        if member["network"] == Network.METERED and not (member["self"] or member["name"] in asked):
+            continue
         is_hidden = member["id"] in hidden
         target = scrape_target(
             member["tags"].get(TAG, ""), member["address"], all_members[0]["address"], is_hidden=is_hidden

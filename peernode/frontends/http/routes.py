@@ -64,6 +64,7 @@ async def openapi(api: Api, request: HttpRequest) -> HttpResponse:
 
 
 STATUS = (READ_STATUS,)
+ASK_HELP, FLAG_HELP = "A metered member to include.", "A flag, whose value is ignored."
 BY_METHOD = ()
 """The needs of a route that touches only what its API method has checked."""
 WRITE_PARAMS = ("keyspace", "acks", "acks_wait_ms", "after")
@@ -75,7 +76,7 @@ ROUTES = (
     HttpRoute("GET", "/page.js", assets.script, assets.SCRIPT, needs=page_needs),
     HttpRoute("GET", "/modules/{name}", assets.script_module, assets.SCRIPT, needs=page_needs),
     HttpRoute("GET", "/v1/overview", cluster.overview, needs=STATUS),
-    HttpRoute("GET", "/v1/overview/others", cluster.others, needs=STATUS),
+    HttpRoute("GET", "/v1/overview/others", cluster.others, query=("ask",), needs=STATUS),
     HttpRoute("GET", "/v1/overview/clients", clients.clients, needs=page_needs),
     HttpRoute(
         "GET",
@@ -103,7 +104,7 @@ ROUTES = (
     HttpRoute("GET", "/v1/health", node_status.health, needs=STATUS),
     HttpRoute("GET", "/v1/members", node_status.members, needs=STATUS),
     HttpRoute("GET", "/v1/roster", node_status.roster, needs=STATUS),
-    HttpRoute("GET", "/v1/sd/prometheus", node_status.targets, needs=STATUS),
+    HttpRoute("GET", "/v1/sd/prometheus", node_status.targets, query=("ask",), needs=STATUS),
     HttpRoute(
         "GET", "/v1/catalog", catalog_routes.catalog, JSON, "catalog.list", ("service",), needs=BY_METHOD
     ),
@@ -256,7 +257,7 @@ def body_of(route: HttpRoute) -> dict[str, Any]:
 def schema_of(method: str, name: str) -> dict[str, Any]:
     """Return the JSON schema of a query parameter. Byte strings and the duration `ttl` are strings."""
     if not method:
-        return {"type": "string", "description": "A flag, whose value is ignored."}
+        return {"type": "string", "description": ASK_HELP if name == "ask" else FLAG_HELP}
     params = METHODS[method].params
     if name in ("ttl", "keyspace") or scalar_fields(params).get(name) in (bytes, str):
         return {"type": "string"}

@@ -14,6 +14,7 @@ from ...net.listener import accept
 from ..tls_socket import TlsSocket
 from .config import HttpConfig
 from .connection import HttpConnection
+from .dashboard.bridge_memory import BRIDGE_MEMORY
 from .https_stream import HttpsStream
 from .session import HttpSession
 
@@ -53,5 +54,7 @@ async def serve(config: HttpConfig, api: Api | None) -> None:
         async with trio.open_nursery() as nursery:
             if config.token is not None or (api is not None and api.node.config.requires_user):
                 nursery.start_soon(port.enforce_login_deadline)
+            if api is not None:
+                nursery.start_soon(BRIDGE_MEMORY.get(api).run)
             while True:
                 nursery.start_soon(serve_one, *await accept(listener, on_accept_error))

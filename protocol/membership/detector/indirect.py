@@ -163,7 +163,7 @@ class IndirectRules:
         if self._waits_until(self._reprieves.silent_since_s(member) + self._config.outage_s, now_s):
             return ""
         unlinked_s = max(self._reprieves.tolerated_s(member), self._config.outage_s)
-        return f"no link to {self._config.name} for {unlinked_s:g} s"
+        return f"it did not reconnect to {self._config.name} within {unlinked_s:g} s"
 
     def _doubt(
         self, member: Member, contacts: dict[NodeId, int], own: Contact | None, now_s: float

@@ -252,7 +252,7 @@ class Observer:
                 turn.close_link(
                     active.link,
                     CloseReason.TIMEOUT,
-                    f"the member has been silent for {self._config.silent_link_close_s:.0f} s",
+                    f"nothing arrived within {self._config.silent_link_close_s:.0f} s",
                 )
                 continue
             if member is not None and member.run == active.run and self._dialer.overlay.observes(node):
@@ -405,7 +405,7 @@ class Observer:
         ):
             member.suspicion = Suspicion(STILL_ACKING_REASON, Evidence.STALLED, now_s)
         elif was_unsuspected and now_s >= suspect_s:
-            member.suspicion = Suspicion(f"the member has been silent for {now_s - member.last_seen_s:.1f} s")
+            member.suspicion = Suspicion("the member has gone silent")
         if active.probe_started_s is None:
             self.deadline_s = min(self.deadline_s, probe_s)
         if member.suspicion is None:

@@ -154,11 +154,13 @@ class Internet:
         return done.stdout
 
     @contextmanager
-    def background(self, name: str, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
+    def background(
+        self, name: str, *arguments: str, stdout: int | None = None
+    ) -> Iterator[subprocess.Popen[bytes]]:
         """Run a `peernode` command for a node during the block."""
         socket = self[name].directory / "sock"
         command = [sys.executable, "-P", "-m", "peernode", "--socket", socket, *arguments]
-        with subprocess.Popen(command) as process:
+        with subprocess.Popen(command, stdout=stdout) as process:
             try:
                 yield process
             finally:

@@ -40,7 +40,11 @@ def test_a_directory_is_up_to_date_only_while_its_bridges_confirm_it(daemons: Da
     ):
 
         def await_states(*states: str) -> None:
-            wait_until(lambda: sorted(browser.texts("#bridges .line span")) == [*states], what=str(states))
+            def shown() -> list[str]:
+                current = ["up to date" for _ in browser.texts("#bridges .chips li")]
+                return sorted(browser.texts("#bridges .state") + current)
+
+            wait_until(lambda: shown() == [*states], what=str(states))
 
         browser(POLL_OFTEN)
         browser.reload()
@@ -50,14 +54,15 @@ def test_a_directory_is_up_to_date_only_while_its_bridges_confirm_it(daemons: Da
 
         (one / NAME).write_bytes(bytes(300_000))
         browser.wait_for_text('#bridges [aria-label="Skipped"]', f"{SHOWN_NAME}: the file is larger")
-        await_states("needs attention", "not in sync")
+        await_states("needs attention", "up to date")
+        browser.wait_for_text("#bridges .tally.suspect", "1 of 2")
         assert browser("page.locator('img').count()") == 0
         check_layout(browser)
 
         (one / NAME).unlink()
         await_states("up to date", "up to date")
         second.send_signal(signal.SIGSTOP)
-        await_states("needs attention", "unconfirmed")
+        await_states("needs attention", "up to date")
         second.kill()
         await_states("up to date")
         assert "bridges.files" not in browser("page.innerText('#events')")

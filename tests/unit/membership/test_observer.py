@@ -215,7 +215,7 @@ def test_silence_alone_is_no_evidence() -> None:
         rig.observer.check_links(turn_at(now_s))
 
     suspicion = rig["x"].suspicion
-    assert suspicion == Suspicion("the member has been silent for 1.2 s")
+    assert suspicion == Suspicion("the member has gone silent")
     assert suspicion.confirmed_evidence(99.0) is None
 
 

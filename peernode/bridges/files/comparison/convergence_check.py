@@ -29,7 +29,7 @@ from ..ignore.rules import IGNORE_FILE
 from ..path_versions import display_path
 
 PROGRESS_FIELDS = ("bytes_done", "bytes_remaining")
-INTERNAL_FIELDS = ("place", "total", "scanning", "responds", "max_file_size", "is_emptied")
+INTERNAL_FIELDS = ("place", "total", "scanning", "responds", "max_file_size", "is_emptied", "changed_ms")
 REQUESTS_MAX = 64
 
 
@@ -109,7 +109,7 @@ class FilesStatusResponder:
             fields = {
                 name: value
                 for name, value in report().items()
-                if name in ("total", "is_emptied", *OUT_OF_SYNC_FIELDS, *PROGRESS_FIELDS)
+                if name in ("total", "changed_ms", "is_emptied", *OUT_OF_SYNC_FIELDS, *PROGRESS_FIELDS)
             }
             data = json.dumps(fields | {"node": self._bridge.name, "place": self._bridge.location})
             for request in requests:

@@ -23,6 +23,7 @@ MODULES = tuple(
     f"{it}.js"
     for it in (
         "api",
+        "bridges",
         "clients",
         "cluster",
         "dom",
@@ -31,6 +32,7 @@ MODULES = tuple(
         "format",
         "json",
         "keys",
+        "members",
         "sections",
         "undo",
     )

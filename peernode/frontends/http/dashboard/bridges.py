@@ -1,4 +1,9 @@
-"""What the dashboard shows of the bridges. A directory is `equal` on the same evidence as in `files status`."""
+"""What the dashboard shows of the bridges: which copies of each directory and database have the current version.
+
+A bridge stores a new report whenever its state changes, so the evidence arrives without polling. The bridges of a
+directory are also asked to confirm their reports, unless the cluster has a metered member, which that broadcast
+would reach. `equal` needs this confirmation, as in `files status`.
+"""
 
 from __future__ import annotations
 
@@ -8,10 +13,12 @@ import trio
 
 from peernode.protocol.membership.table import MemberState
 
+from ....api.access.method_needs import BRIDGES_KEYSPACE
 from ....api.api import Api
+from ....api.diagnostics.member_reports import metered_names
 from ....bridge_reports import (
-    COMMANDS,
     NO_MAJORITY_MESSAGE,
+    OUT_OF_SYNC_FIELDS,
     Report,
     confirm_directories,
     decode_replies,
@@ -23,19 +30,30 @@ from ....bridge_reports import (
 from ....limits import DASHBOARD_PATHS_MAX
 from ..api_adapter import call_for
 from ..messages import HttpError, HttpRequest
+from .bridge_memory import BRIDGE_MEMORY, as_running
 from .cluster import PEER_REPORT_TIMEOUT_MS
+from .grants import may_read
+from .incoming_changes import INCOMING_CHANGES
 
-COMMON_FIELDS = ("command", "node", "place", "keyspace", "problems")
+COMMON_FIELDS = ("command", "node", "place", "keyspace", "problems", "version", "is_confirmed", "gone_ms")
 SHOWN_FIELDS = {
     "files": (
         *("files", "pending", "paused", "equal", "doubts", "receive_only", "bytes_remaining"),
         *("left_out_count", "conflict_count", "local_change_count"),
     ),
-    "sql keep": ("role",),
-    "sql sync": ("tables", "pending", "paused"),
+    "sql keep": ("role", "doubts"),
+    "sql sync": ("tables", "pending", "paused", "doubts"),
 }
 """The further fields of a row, by command. Others are left out, because their types were not checked."""
-DEFAULTS: Report = {"role": None, "files": None, "tables": (), "pending": 0, "paused": None, "problems": ()}
+DEFAULTS: Report = {
+    "role": None,
+    "files": None,
+    "tables": (),
+    "pending": 0,
+    "paused": None,
+    "problems": (),
+    "equal": None,
+}
 PATH_LISTS = ("left_out", "conflicts", "local_changes", "recent")
 INCOMPLETE_MESSAGE = (
     "not all bridges are listed here, so the copies were not compared: see peernode files status"
@@ -46,33 +64,68 @@ OLD_BRIDGE_MESSAGE = "a bridge of version 0.2 cannot confirm its report: upgrade
 def stored_row(key: bytes, value: bytes) -> Report | None:
     """Return the report in an entry of the keyspace `bridges`, or only `doubts` if it cannot be read."""
     if report := decode_report(key, value):
-        return report | {"command": COMMANDS[key.partition(b"/")[0].decode()], "doubts": []}
+        return as_running(key, report)
     return {"command": None, "doubts": [doubt]} if (doubt := unreadable_report_doubt(key)) else None
 
 
 async def bridge_rows(
     api: Api, request: HttpRequest, stored: Sequence[Report], *, is_complete: bool
 ) -> list[Report]:
-    """Return a row for each report among the results of `stored_row`. `equal` is None where it is unknown."""
+    """Return a row for each report among the results of `stored_row`, and for each bridge that is gone.
+
+    `version` is `current`, `older`, `other`, or None if that is unknown. For a bridge with `gone_ms`, it describes
+    the last report.
+    """
     reports = [it for it in stored if it["command"]]
     doubts = [doubt for it in stored for doubt in it["doubts"]][:1]
     doubts += [INCOMPLETE_MESSAGE] * (not is_complete) + [NO_MAJORITY_MESSAGE] * (not _reaches_majority(api))
-    groups: dict[str, list[Report]] = {}
-    for report in reports:
-        if report["command"] == "files":
-            groups.setdefault(report["keyspace"], []).append(report)
+    memory = BRIDGE_MEMORY.get(api)
+    gone = [it for it in memory.gone() if may_read(request.login, BRIDGES_KEYSPACE, it["key"].encode())]
+    groups: dict[tuple[str, str], list[Report]] = {}
+    for report in (reports := reports + gone):
+        groups.setdefault((report["command"], report["keyspace"]), []).append(report)
     async with trio.open_nursery() as nursery:
-        for group in groups.values():
-            nursery.start_soon(_compare, api, request, group, doubts)
-    return [_row(it) for it in reports]
+        for (command, _), group in groups.items():
+            for report in group:
+                report["doubts"] = doubts
+            if not doubts:
+                nursery.start_soon(COMPARISONS[command], api, request, group)
+    members = api.node.members.values()
+    present = {api.node.config.name, *(it.record.name for it in members if it.state is MemberState.ALIVE)}
+    return [_row(it) | {"is_away": it["node"] not in present} for it in reports]
 
 
-async def _compare(api: Api, request: HttpRequest, group: list[Report], doubts: list[str]) -> None:
-    """Set `equal` and `doubts` in the reports of one keyspace, and update them from their bridges' replies."""
-    current = group
-    if not all(it.get("responds") for it in group):
-        doubts = [*doubts, OLD_BRIDGE_MESSAGE]
-    if not doubts and reports_agree(group):
+async def _compare_directories(api: Api, request: HttpRequest, group: list[Report]) -> None:
+    """The current version is that of the bridges with the newest change. If they differ, no copy has it."""
+    running = [it for it in group if it["gone_ms"] is None]
+    if running and not metered_names(api):
+        await _confirm(api, request, running)
+    newest_ms = max(map(_changed_ms, group))
+    newest = [it for it in group if _changed_ms(it) == newest_ms and _is_settled(it)]
+    totals = {it["total"] for it in [it for it in newest if it["gone_ms"] is None] or newest}
+    for report in group:
+        if report["doubts"] or report.get("no_response"):
+            continue
+        if totals == {report["total"]} and _is_settled(report):
+            report["version"] = "current"
+        else:
+            is_older = _changed_ms(report) < newest_ms and not report.get("local_change_count")
+            report["version"] = "older" if is_older and report["total"] not in totals else "other"
+
+
+def _changed_ms(report: Report) -> int:
+    """Return the time of a directory's newest change. A bridge of 0.4 knows only those since its start."""
+    return int(report.get("changed_ms") or max((it["at_ms"] for it in report.get("recent", ())), default=0))
+
+
+def _is_settled(report: Report) -> bool:
+    return not any(report.get(name) for name in OUT_OF_SYNC_FIELDS)
+
+
+async def _confirm(api: Api, request: HttpRequest, group: list[Report]) -> None:
+    """Update the reports of one directory from their bridges' replies, and set `equal` and `doubts` in them."""
+    current, doubts = group, [OLD_BRIDGE_MESSAGE]
+    if all(it.get("responds") for it in group):
         params = {"topic": topic_of(group[0]["keyspace"]), "timeout_ms": PEER_REPORT_TIMEOUT_MS}
         try:
             replies = (await call_for(api, request, "event.request", params))["replies"]
@@ -84,7 +137,35 @@ async def _compare(api: Api, request: HttpRequest, group: list[Report], doubts: 
     is_known = not doubts and not any(it.get("no_response") for it in current)
     verdict = {"equal": reports_agree(current) if is_known else None, "doubts": doubts}
     for report, update in zip(group, current, strict=True):
-        report.update(update | verdict | {"command": "files"})
+        own = {"is_confirmed": not (doubts or update.get("no_response")), "command": "files"}
+        report.update(update | verdict | own | {"version": None, "gone_ms": None})
+
+
+async def _compare_files(api: Api, request: HttpRequest, group: list[Report]) -> None:
+    """The current version of a file of `sql keep` is that of its only writer."""
+    writers = [it for it in group if it["role"] == "writes" and it["gone_ms"] is None]
+    if len(writers) == 1 and _has_checksum(writers[0]):
+        for report in filter(_has_checksum, group):
+            report["version"] = "current" if report["total"] == writers[0]["total"] else "other"
+
+
+def _has_checksum(report: Report) -> bool:
+    return report["total"] is not None and not (report.get("problems") or report.get("transfer"))
+
+
+async def _compare_tables(api: Api, request: HttpRequest, group: list[Report]) -> None:
+    """A database of `sql sync` is current if it has nothing to send, and has received all changes of this node."""
+    if not may_read(request.login, group[0]["keyspace"]):
+        return
+    for report in group:
+        if any(report.get(name) for name in ("pending", "paused", "held", "problems")):
+            report["version"] = "other"
+        elif report.get("token"):
+            lacks_changes = await INCOMING_CHANGES.get(api).exist(report["keyspace"], report["token"])
+            report["version"] = {True: "older", False: "current", None: None}[lacks_changes]
+
+
+COMPARISONS = {"files": _compare_directories, "sql keep": _compare_files, "sql sync": _compare_tables}
 
 
 def _reaches_majority(api: Api) -> bool:

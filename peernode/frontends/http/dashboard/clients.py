@@ -22,6 +22,7 @@ from ....api.api import Api
 from ....api.data.catalog import instance_view
 from ....api.display_names import name_of
 from ....limits import (
+    DASHBOARD_BRIDGES_MAX,
     DASHBOARD_EPHEMERAL_KEYS_MAX,
     DASHBOARD_PREVIEW_BYTES,
     DASHBOARD_ROWS_MAX,
@@ -54,12 +55,32 @@ async def clients(api: Api, request: HttpRequest) -> HttpResponse:
         "services": _services(api, request.login),
         "logins": _logins(api, request.login),
         "keyspaces": keyspace_names(api, request.login),
+        "keys_are_metered": _keys_are_metered(api),
     }
     return HttpResponse(encode_json(document))
 
 
+def _keys_are_metered(api: Api) -> bool:
+    """Return whether listing keys or conflicts can use a metered link, to reach a shard or a primary."""
+    metered = {it.node for it in api.node.members.values() if it.record.is_metered}
+    for keyspace in api.node.keyspaces():
+        if keyspace.placement:
+            servers = {node for it in api.node.claims.locations(keyspace.id) for node in it.ready}
+        elif keyspace.rules.has_primary:
+            servers = {it.node for it in api.node.voters(keyspace.id)}
+        else:
+            continue
+        if api.node.record.is_metered or servers & metered:
+            return True
+    return False
+
+
 async def _scan(
-    api: Api, request: HttpRequest, keyspace: str, row_of: Callable[[bytes, bytes], Row | None]
+    api: Api,
+    request: HttpRequest,
+    keyspace: str,
+    row_of: Callable[[bytes, bytes], Row | None],
+    rows_max: int = DASHBOARD_ROWS_MAX,
 ) -> Listing | None:
     if not (prefixes := readable_prefixes(request.login, keyspace)):
         return None
@@ -75,10 +96,10 @@ async def _scan(
         size += sum(len(it["value"] or b"") for it in page["items"])
         if (after := page["next"]) is None:
             del prefixes[0]
-        if not prefixes or len(rows) > DASHBOARD_ROWS_MAX or size >= DASHBOARD_SCAN_BYTES_MAX:
+        if not prefixes or len(rows) > rows_max or size >= DASHBOARD_SCAN_BYTES_MAX:
             break
         await trio.lowlevel.checkpoint()
-    return _listing(rows, more=bool(prefixes))
+    return _listing(rows, more=bool(prefixes), rows_max=rows_max)
 
 
 def _lock_row(api: Api, name: bytes, value: bytes) -> Row | None:
@@ -87,7 +108,9 @@ def _lock_row(api: Api, name: bytes, value: bytes) -> Row | None:
 
 
 async def _bridges(api: Api, request: HttpRequest) -> Listing | None:
-    if (listing := await _scan(api, request, BRIDGES_KEYSPACE, stored_row)) is not None:
+    if (
+        listing := await _scan(api, request, BRIDGES_KEYSPACE, stored_row, DASHBOARD_BRIDGES_MAX)
+    ) is not None:
         is_complete = not listing["more"] and may_read(request.login, BRIDGES_KEYSPACE)
         stored = listing["items"]
         listing["items"] = await bridge_rows(api, request, stored, is_complete=is_complete)
@@ -130,5 +153,5 @@ def _logins(api: Api, caller: Login | None) -> Listing:
     )
 
 
-def _listing(rows: Sequence[Row], *, more: bool = False) -> Listing:
-    return {"items": rows[:DASHBOARD_ROWS_MAX], "more": more or len(rows) > DASHBOARD_ROWS_MAX}
+def _listing(rows: Sequence[Row], *, more: bool = False, rows_max: int = DASHBOARD_ROWS_MAX) -> Listing:
+    return {"items": rows[:rows_max], "more": more or len(rows) > rows_max}

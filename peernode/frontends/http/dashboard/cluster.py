@@ -7,6 +7,7 @@ from contextlib import suppress
 import msgspec
 
 from peernode.protocol.errors import DECODE_ERRORS
+from peernode.protocol.types import node_text
 
 from ....api.access.redaction import visible_finding
 from ....api.admin.key_counts import ShardCounts
@@ -16,7 +17,6 @@ from ....api.diagnostics.findings import bridge_prefix
 from ....api.diagnostics.health import health_findings
 from ....api.diagnostics.reported_findings import kind_of, legacy_kind, reported_findings
 from ....api.sharding.placement_view import placement_view
-from ....method_table import REPORT_TOPIC
 from ....responses import FindingKind, NodeFinding
 from ....text.placement import state_text
 from ..api_adapter import call_for
@@ -24,7 +24,7 @@ from ..messages import HttpRequest, HttpResponse, encode_json
 from .grants import keyspace_names, may_read
 from .key_counts import key_counts
 
-PEER_REPORT_TIMEOUT_MS = 1500
+PEER_REPORT_TIMEOUT_MS, ASKED_TIMEOUT_MS = 1500, 8000
 OVERVIEW_METHODS = {"status": "node.status", "members": "members.list"}
 
 
@@ -52,6 +52,9 @@ async def overview(api: Api, request: HttpRequest) -> HttpResponse:
     names of the `keyspaces`, the `placements` of the sharded ones, and `counts` (counters for computing rates)."""
     document = {name: await call_for(api, request, method, {}) for name, method in OVERVIEW_METHODS.items()}
     document["sync"] = await call_for(api, request, "sync.status", {"passive": True})
+    hosts = {node_text(node): host for node, host in api.runtime.links.last_hosts.items()}
+    document["members"] = [it | {"seen_at": hosts.get(it["id"])} for it in document["members"]]
+    document["now_ms"] = api.now().wall_ms
     traffic = api.runtime.links.traffic
     counts = {
         "entries": api.runtime.write_trace.stored_count,
@@ -72,22 +75,37 @@ async def overview(api: Api, request: HttpRequest) -> HttpResponse:
 
 async def others(api: Api, request: HttpRequest) -> HttpResponse:
     """Return as `troubles` the problems that only other members report, such as a full disk. `reports` has the
-    `links` and `problems` of each member that responded, and `key_counts` the size of each keyspace."""
-    data = '{"about": "figures", "with_links": true, "with_shard_counts": true}'
-    params = {"topic": REPORT_TOPIC, "data": data, "timeout_ms": PEER_REPORT_TIMEOUT_MS}
+    `links` and `problems` of each member that responded, and `key_counts` the size of each keyspace.
+
+    A report with `age_ms` is an older one, because asking would use a metered link. `ask` names a member to
+    ask anyway.
+    """
+    ask = request.query.get("ask", b"").decode(errors="replace")
+    params = {"ask": [ask] if ask else [], "timeout_ms": ASKED_TIMEOUT_MS if ask else PEER_REPORT_TIMEOUT_MS}
     seen: set[object] = set()
     for finding in health_findings(api):
         text = visible_finding(request.login, finding)["text"]
         seen |= {subject_of(kind_of(finding)), subject_of(legacy_kind(text)), text}
     troubles, reports, shard_counts = [], [], {}
-    for reply in (await call_for(api, request, "event.request", params))["replies"]:
+    replies = (await call_for(api, request, "members.reports", params))["replies"]
+    for reply in sorted(replies, key=lambda it: it.get("age_ms") or 0):
         with suppress(*DECODE_ERRORS, KeyError):  # on older nodes, any client can reply on this topic
             report = msgspec.json.decode(reply["data"], type=MemberReport)
-            reasons, name = report.figures.reasons, reply["origin"]
+            reasons, name, age_ms = report.figures.reasons, reply["origin"], reply["age_ms"]
             findings = reported_findings(reasons, report.reason_kinds)
-            row = {"id": report.id, "name": name, "links": report.links, "problems": reasons}
+            row = {
+                "id": report.id,
+                "name": name,
+                "links": report.links,
+                "problems": reasons,
+                "age_ms": age_ms,
+            }
             reports.append(row | bridge_fields(findings))
-            shard_counts[report.id] = report.shard_counts
+            if age_ms is None:
+                shard_counts[report.id] = report.shard_counts
+            else:  # this node has newer knowledge of the members' states
+                findings = [it for it in findings if it["check"] != "members"]
+                name += f", as of {age_ms // 60_000 + 1} min ago"
             for finding in findings:
                 if seen.isdisjoint(marks := (subject_of(finding), finding["text"])):
                     troubles.append(f"On {name}: {finding['text']}")

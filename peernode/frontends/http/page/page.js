@@ -1,11 +1,12 @@
 // The dashboard's main loop. It polls the daemon once a second, and at once when a member changes.
 
 import { hasGrant, isInternal, read, session, whoami } from "./modules/api.js";
-import { showClients, withoutVerdicts } from "./modules/clients.js";
+import { withoutVerdicts } from "./modules/bridges.js";
+import { showClients } from "./modules/clients.js";
 import { showCluster, showTroubles } from "./modules/cluster.js";
-import { html, setText, setVisible, show } from "./modules/dom.js";
+import { byId, html, setText, setVisible, show } from "./modules/dom.js";
 import { closeStreams, followEvents } from "./modules/events.js";
-import { duration, escapeInvisible } from "./modules/format.js";
+import { clock, duration, escapeInvisible, toBytes } from "./modules/format.js";
 import { initKeys, refreshKeys } from "./modules/keys.js";
 import { initSections } from "./modules/sections.js";
 
@@ -32,7 +33,7 @@ async function refresh() {
   if (overview?.detail) return showFailure(overview);
   timer = setTimeout(refresh, POLL_MS);
   showHeader(overview);
-  setVisible({ health: overview, cluster: overview, "rates-card": overview });
+  setVisible({ health: overview, cluster: overview, "ring-card": overview, "rates-card": overview });
   if (overview) showCluster(overview, others);
   showClients(clients, others.reports);
   followEvents(refreshSoon);
@@ -60,7 +61,24 @@ function throttled(intervalMs, task) {
   };
 }
 
-const pollKeys = throttled(0, refreshKeys);
+// Where reading keys uses a metered link, they are read once, and then only when the user asks.
+const pollKeys = throttled(0, async () => {
+  setVisible({ "keys-paused": clients.keys_are_metered });
+  if (clients.keys_are_metered && byId("keys-read").textContent) return;
+  await reloadKeys();
+});
+
+async function reloadKeys() {
+  await refreshKeys();
+  setText("keys-read", clock(Date.now()));
+}
+
+async function askMember({ target: button }) {
+  if (!button.matches("button")) return;
+  const result = await read("v1/overview/others", { ask: toBytes(button.dataset.name) });
+  if (!result.detail) others = result;
+  refreshSoon();
+}
 
 const pollOthers = throttled(SLOW_POLL_MS, async () => {
   const result = await read("v1/overview/others");
@@ -71,7 +89,7 @@ const pollOthers = throttled(SLOW_POLL_MS, async () => {
 
 const pollClients = throttled(SLOW_POLL_MS, async () => {
   const result = await read("v1/overview/clients"), failed = { items: [], error: result.detail };
-  clients = result.detail ? Object.fromEntries(Object.entries(clients).map(([name, it]) => [name, it && failed])) : result;
+  clients = result.detail ? Object.fromEntries(Object.entries(clients).map(([name, it]) => [name, it?.items ? failed : it])) : result;
   session.keyspaces = result.keyspaces ?? session.keyspaces;
   session.bridgeKeyspaces = [...new Set([...session.bridgeKeyspaces, ...(result.bridges?.items ?? []).map((it) => it.keyspace)])];
   showKeyCount();
@@ -79,6 +97,7 @@ const pollClients = throttled(SLOW_POLL_MS, async () => {
 });
 
 function dropVerdicts() {
+  others = NO_REPORTS;
   clients = withoutVerdicts(clients);
   showClients(clients, others.reports);
 }
@@ -116,5 +135,7 @@ function showFailure({ status, detail }) {
 
 initKeys();
 initSections();
+byId("members").onclick = askMember;
+byId("keys-reload").onclick = reloadKeys;
 document.onvisibilitychange = refresh;
 refresh();

@@ -1,10 +1,10 @@
 // Shows the health of the cluster, its members and their links, the rates of this node, and the placement of shards.
 
 import { byId, faint, html, line, setText, show, svg } from "./dom.js";
-import { counted, number, preview } from "./format.js";
+import { counted, duration, number, preview } from "./format.js";
+import { showMembers, SIGNS } from "./members.js";
 
-const SAMPLE_INTERVAL_MS = 500, SAMPLES_MAX = 61, RING_MAX = 256, RING_NAMES_MAX = 12, LINK_NAMES_MAX = 8;
-const SIGNS = { alive: "✓", suspect: "?", stalled: "‖", dead: "✕", left: "–" };
+const SAMPLE_INTERVAL_MS = 500, SAMPLES_MAX = 61, RING_MAX = 256, RING_NAMES_MAX = 12;
 const GRID_CELLS_MAX = 4096;
 const REPLICA_SIGNS = { primary: "★", ready: "●", filling: "◐", "handing off": "→", missing: "○" };
 const SHARD_COLORS = { ok: "alive", moving: "suspect", degraded: "dead", unavailable: "dead" };
@@ -15,8 +15,9 @@ const samples = [];
 export function showCluster(overview, { troubles, reports }) {
   const all = [...overview.troubles, ...troubles], links = linksOf(overview, reports);
   showTroubles(all.length ? "Problems found" : "Healthy", all);
-  showMembers(overview, links);
-  showRing(overview, links);
+  showBasis(overview, reports);
+  showMembers(overview, reports, links);
+  showRing(overview, links, new Set(reports.filter((it) => it.age_ms !== null).map((it) => it.id)));
   showRates(overview);
   showShards(overview);
 }
@@ -29,39 +30,23 @@ export function showTroubles(verdict, reasons) {
   show("troubles", reasons.map((reason) => html("li", {}, withCommands(reason))));
 }
 
-// Maps the id of each member that has reported its links to the ids of its peers.
+function showBasis({ members }, reports) {
+  const ages = reports.map((it) => it.age_ms).filter((it) => it !== null);
+  const missing = members.filter((member) => member.state === "alive" && !reports.some((it) => it.id === member.id));
+  setText("basis", [
+    ages.length && `To spare metered links, this uses ${counted(ages.length, "report")} from up to ${duration(Math.max(...ages))} ago.`,
+    missing.length && `There is no report from ${counted(missing.length, "live member")}.`,
+  ].filter(Boolean).join(" "));
+}
+
+// Maps the id of each member that has just reported its links to the ids of its peers.
 function linksOf({ members }, reports) {
   const known = new Set(members.map((it) => it.id));
-  return new Map(reports.filter((it) => it.links).map(({ id, links }) => [id, new Set(links.filter((it) => known.has(it)))]));
-}
-
-function linksText(member, peers, members) {
-  if (!peers) return member.state === "alive" && "links not reported";
-  if (!peers.size || peers.size > LINK_NAMES_MAX) return counted(peers.size, "link");
-  return `links to ${members.filter((it) => peers.has(it.id)).map((it) => it.name).join(", ")}`;
-}
-
-function showMembers({ members, sync }, links) {
-  show("members", members.map((member) => {
-    const lag = sync.peers.find((it) => it.name === member.name && it.state === member.state);
-    const lags = member.self || !lag || lag.compared === false ? [] : [
-      lag.ahead && `lacks ${counted(lag.ahead, "write")}`,
-      lag.behind && `has ${counted(lag.behind, "write")} that this node lacks`,
-      lag.pending_shards && `${counted(lag.pending_shards, "shard")} pending`,
-      lag.pending_blobs && `is fetching ${counted(lag.pending_blobs, "blob")}`,
-      lag.pending_blobs === null && "blobs unconfirmed",
-    ];
-    if (lags.length && !lags.some(Boolean)) lags.push(sync.pending_blobs ? "same writes" : "in sync");
-    const state = html("span", { class: member.state }, `${SIGNS[member.state]} ${member.state}`);
-    const trip = !member.self && member.rtt_ms !== null && `${member.rtt_ms.toFixed(1)} ms`;
-    const profile = member.dead_after_ms > 0 && `${member.network}, dead after ${member.dead_after_ms / 1000} s`;
-    return html("li", {}, line(html("strong", {}, member.name), state, faint(member.address)),
-      faint(member.behind_nat && "behind NAT", profile, member.why !== "linked" && member.why, trip, ...lags, linksText(member, links.get(member.id), members)));
-  }));
+  return new Map(reports.filter((it) => it.links && it.age_ms === null).map(({ id, links }) => [id, new Set(links.filter((it) => known.has(it)))]));
 }
 
 // This node is at the top. A line is drawn only for a direct link that at least one of its ends has reported.
-function showRing({ members: [self, ...others] }, links) {
+function showRing({ members: [self, ...others] }, links, unasked) {
   const isDrawnLast = (member) => others.length >= RING_MAX && member.state === "alive";
   const present = [self, ...others.filter((it) => it.state !== "left").sort((one, other) => isDrawnLast(one) - isDrawnLast(other))];
   const points = present.slice(0, RING_MAX).map((member, index, all) => {
@@ -70,7 +55,7 @@ function showRing({ members: [self, ...others] }, links) {
   });
   const lines = points.flatMap((from, index) => points.slice(index + 1).flatMap((to) => {
     const ends = [links.get(from.id)?.has(to.id), links.get(to.id)?.has(from.id)].filter(Boolean).length;
-    const attributes = { class: ends === 2 ? "alive" : "suspect", x1: from.x, y1: from.y, x2: to.x, y2: to.y };
+    const attributes = { class: ends === 2 || unasked.has(from.id) || unasked.has(to.id) ? "alive" : "suspect", x1: from.x, y1: from.y, x2: to.x, y2: to.y };
     return ends ? [svg("line", attributes, svg("title", {}, [from.name, to.name].sort().join(" – ")))] : [];
   }));
   const scale = Math.min(1, RING_NAMES_MAX / points.length), omitted = present.length - points.length;

@@ -9,6 +9,7 @@ const UTF8 = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 
 export const number = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 }).format;
 export const clock = (ms) => new Date(ms).toLocaleTimeString();
+export const moment = (ms) => new Date(ms).toLocaleString(undefined, { month: "short", day: "numeric", hour: "2-digit", minute: "2-digit" });
 export const counted = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
 
 export function duration(ms) {

@@ -1,0 +1,63 @@
+"""Finds out from the watch token in its report whether a `sql sync` bridge lacks changes that this node has."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from typing import Any
+
+import trio
+
+from ....api.api import Api, FeatureState
+from ....api.subscriptions import NotificationSink
+from ....limits import DASHBOARD_BRIDGES_MAX
+from ..api_adapter import call_method
+from ..messages import HttpError
+
+CATCH_UP_S = 0.2
+"""How long one check reads this node's changes. The next one continues from there."""
+
+
+class IncomingChanges:
+    """Resumes the watches of bridges on this node. Each check starts where the last one for that token has ended."""
+
+    def __init__(self, api: Api) -> None:
+        self._api = api
+        self._checked: dict[str, str] = {}
+
+    async def exist(self, keyspace: str, token: str) -> bool | None:
+        """Return whether the keyspace has changed after `token`, or None if that is unknown."""
+        if any(it.name == keyspace and it.placement for it in self._api.node.keyspaces()):
+            return None  # no bridge uses a sharded keyspace, and its watch would poll other members
+        send, notifications = trio.open_memory_channel[dict[str, Any]](1)
+
+        def on_notification(method: str, params: dict[str, Any], always: bool) -> bool:
+            with suppress(trio.WouldBlock):
+                send.send_nowait(params)
+            return True
+
+        params = {"keyspace": keyspace, "from": self._checked.get(token, token)}
+        with (
+            closing(NotificationSink(on_notification)) as sink,
+            trio.move_on_after(CATCH_UP_S),
+            suppress(HttpError),
+        ):
+            watch = await call_method(self._api, "kv.watch", params, sink)
+            async for batch in notifications:
+                if "events" not in batch or batch["events"]:  # the first is a `resync`
+                    return True if "events" in batch else None
+                self._remember(token, batch["token"])
+                if not batch["more"]:
+                    return False
+                await trio.lowlevel.checkpoint()
+                if subscription := sink.find(watch["watch"]):
+                    subscription.on_drained()
+        return None
+
+    def _remember(self, token: str, checked: str) -> None:
+        self._checked.pop(token, None)
+        self._checked[token] = checked
+        if len(self._checked) > DASHBOARD_BRIDGES_MAX:
+            del self._checked[next(iter(self._checked))]
+
+
+INCOMING_CHANGES = FeatureState(IncomingChanges)

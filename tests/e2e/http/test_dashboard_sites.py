@@ -1,0 +1,139 @@
+"""Tests of the dashboard of a hub: what it shows of its sites, and that watching spares their metered links."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from ...waiting import wait_until
+from ..bridges.test_health import bridge_process
+from ..harness.daemons import Daemons
+from ..redis.packages.installed import INSTALL_S_MAX
+from .browser import MARKUP, browser_at, check_layout
+from .http_client import HttpClient
+
+METERED = ("--network", "metered")
+
+
+def ages(web: HttpClient, query: str = "") -> dict[str, int | None]:
+    return {it["name"]: it["age_ms"] for it in web.get(f"/v1/overview/others{query}").json["reports"]}
+
+
+def copies(web: HttpClient) -> dict[str, tuple[str | None, bool]]:
+    """Return the version of each bridge by the last part of its path, and whether it is gone."""
+    rows = web.get("/v1/overview/clients").json["bridges"]["items"]
+    return {it["place"].rpartition("/")[2]: (it["version"], it["gone_ms"] is not None) for it in rows}
+
+
+@pytest.mark.fast
+def test_watching_sends_nothing_to_a_metered_member(daemons: Daemons, tmp_path) -> None:
+    """After one broadcast for all watchers, its report only grows older, until the user asks for that member."""
+    hub = HttpClient(daemons("hub")).start()
+    other = HttpClient(daemons("other")).start("--seed", hub.daemon.address)
+    site = HttpClient(daemons("site")).start("--seed", hub.daemon.address, *METERED)
+    daemons.await_links()
+    with bridge_process(daemons, "--node", "hub", "files", str(tmp_path / "menu")):
+        wait_until(lambda: copies(hub) == {"menu": ("current", False)})
+        for web in (hub, other, site):
+            wait_until(lambda it=web: len(ages(it)) == 3)
+        for _ in range(5):
+            for web in (hub, other, site):
+                for path in ("/v1/overview", "/v1/overview/others", "/v1/overview/clients", "/metrics"):
+                    assert web.get(path).status == 200
+    assert [name for name, age in ages(other).items() if age is not None] == ["site"]
+    assert [name for name, age in ages(site).items() if age is None] == ["site"]
+    assert not hub.get("/v1/overview").json["sync"]["in_sync"]  # that would take a survey
+    with site.daemon.connect() as node, closing(node.subscribe("peernode-report", replay=True)) as requests:
+        assert [requests.hear(timeout_s) is not None for timeout_s in (10, 0.1)] == [True, False]
+        with closing(node.subscribe("bridges.files.*", replay=True)) as confirmations:
+            assert confirmations.hear(0.1) is None
+
+    def top(*options: str) -> dict[str, object]:
+        rows = json.loads(daemons.command("--node", "other", "top", "--json", *options).stdout)
+        return next(it for it in rows if it["name"] == "site")
+
+    older, asked = top("--every", "100ms"), top("--every", "100ms", "--ask", "site")
+    assert (older["age_ms"] > 0, older["cpu_ms_per_s"]) == (True, None)
+    assert (asked["age_ms"], asked["uptime_ms"] > older["uptime_ms"]) == (None, True)
+    assert ages(hub, "?ask=site")["site"] is None
+    assert daemons.command("--node", "hub", "top", "--ask", "nobody").returncode == 3
+
+    def targets(query: str) -> set[str]:
+        return {it["labels"]["node"] for it in hub.get(f"/v1/sd/prometheus{query}").json}
+
+    assert (targets(""), targets("?ask=x,site")) == ({"hub", "other"}, {"hub", "other", "site"})
+
+
+@pytest.mark.rotating
+@pytest.mark.timeout(INSTALL_S_MAX + 120)
+def test_the_page_tells_which_sites_have_the_current_version(daemons: Daemons, tmp_path) -> None:
+    """A site that is away and a bridge that has stopped stay listed, also after the hub has restarted."""
+    hub = HttpClient(daemons("hub")).start()
+    options = ("--seed", hub.daemon.address, "--advertise", "127.0.1.1", *METERED)
+    north, _ = (daemons(it).start(*options) for it in ("north", "south"))
+    (menu := tmp_path / "hub").mkdir()
+    (menu / "prices").write_text("1")
+    odd = tmp_path / MARKUP.replace("/", "")
+    with (
+        bridge_process(daemons, "--node", "hub", "files", str(menu)),
+        bridge_process(daemons, "--node", "north", "files", str(tmp_path / "north")),
+        bridge_process(daemons, "--node", "south", "files", str(odd)) as south_bridge,
+        browser_at(hub.port) as browser,
+    ):
+        browser.wait_for_text("#bridges .tally", "3 of 3 up to date")
+        browser.wait_for_text("#bridges", "by their latest reports")
+        browser.wait_for_text("#members td", "127.0.0.1NAT: 127.0.1.1")
+        browser.wait_for_text("#members td", hub.get("/v1/status").json["version"])
+        browser.wait_for_text("#basis", "2 reports from up to")
+        browser("page.getByLabel('report of north').click()")
+
+        south_bridge.kill()
+        browser.wait_for_text("#bridges li li", "south stopped had the current version")
+        north.terminate()
+        browser.wait_for_text("#members tr:first-child", "north– left for")
+        browser.wait_for_text("#members tr:first-child", "last 127.0.0.1")
+        (menu / "prices").write_text("2")
+        browser.wait_for_text("#bridges li li", "north away did not have the current version")
+        browser.wait_for_text("#bridges li li", odd.name)
+        assert browser.texts("#bridges .chips li") == ["✓ hub"]
+        assert browser("page.locator('img').count()") == 0
+        check_layout(browser)
+        assert browser("errors") == []
+
+        wait_until((hub.daemon.directory / "bridges").exists)
+        hub.daemon.kill()
+        hub.start()
+        wait_until(lambda: copies(hub).get(odd.name) == ("older", True))
+
+
+@pytest.mark.rotating
+def test_a_database_is_current_only_with_all_changes(daemons: Daemons, tmp_path) -> None:
+    """A copy of `sql sync` or `sql keep` that has missed a change is not current, whatever its last report says."""
+    web = HttpClient(daemons("a")).start()
+    daemons("b").start("--seed", web.daemon.address)
+    for name in ("one.db", "two.db", "writer.db"):
+        with closing(sqlite3.connect(tmp_path / name)) as database:
+            database.executescript("PRAGMA journal_mode=WAL; CREATE TABLE item (id text PRIMARY KEY)")
+
+    def bridge(node: str, command: str, name: str, *options: str):
+        return bridge_process(daemons, "--node", node, "sql", command, str(tmp_path / name), *options)
+
+    with (
+        bridge("a", "sync", "one.db", "--table", "item"),
+        bridge("b", "sync", "two.db", "--table", "item") as second,
+        bridge("a", "keep", "writer.db", "--keyspace", "kept"),
+    ):
+        wait_until(lambda: copies(web).get("writer.db") == ("current", False))
+        with bridge("b", "keep", "standby.db", "--keyspace", "kept"):
+            wait_until(lambda: [*copies(web).values()] == [("current", False)] * 4)
+        second.kill()
+        for name in ("one.db", "writer.db"):
+            with closing(sqlite3.connect(tmp_path / name, isolation_level=None, timeout=30)) as database:
+                database.execute("INSERT INTO item VALUES ('x')")
+        expected = dict.fromkeys(("one.db", "writer.db"), ("current", False))
+        wait_until(
+            lambda: copies(web) == expected | {"two.db": ("older", True), "standby.db": ("other", True)}
+        )
