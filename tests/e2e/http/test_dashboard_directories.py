@@ -55,7 +55,7 @@ def test_a_directory_is_up_to_date_only_while_its_bridges_confirm_it(daemons: Da
         (one / NAME).write_bytes(bytes(300_000))
         browser.wait_for_text('#bridges [aria-label="Skipped"]', f"{SHOWN_NAME}: the file is larger")
         await_states("needs attention", "up to date")
-        browser.wait_for_text("#bridges .tally.suspect", "1 of 2")
+        browser.wait_for_text("#bridges .count.suspect", "1 of 2")
         assert browser("page.locator('img').count()") == 0
         check_layout(browser)
 

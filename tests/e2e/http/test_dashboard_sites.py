@@ -83,7 +83,7 @@ def test_the_page_tells_which_sites_have_the_current_version(daemons: Daemons, t
         bridge_process(daemons, "--node", "south", "files", str(odd)) as south_bridge,
         browser_at(hub.port) as browser,
     ):
-        browser.wait_for_text("#bridges .tally", "3 of 3 up to date")
+        browser.wait_for_text("#bridges .count", "3 of 3 up to date")
         browser.wait_for_text("#bridges", "by their latest reports")
         browser.wait_for_text("#members td", "127.0.0.1NAT: 127.0.1.1")
         browser.wait_for_text("#members td", hub.get("/v1/status").json["version"])
@@ -93,7 +93,7 @@ def test_the_page_tells_which_sites_have_the_current_version(daemons: Daemons, t
         south_bridge.kill()
         browser.wait_for_text("#bridges li li", "south stopped had the current version")
         north.terminate()
-        browser.wait_for_text("#members tr:first-child", "north– left for")
+        browser.wait_for_text("#members tr:first-child", "north– left, last heard")
         browser.wait_for_text("#members tr:first-child", "last 127.0.0.1")
         (menu / "prices").write_text("2")
         browser.wait_for_text("#bridges li li", "north away did not have the current version")

@@ -13,7 +13,6 @@ import trio
 
 from peernode.protocol.errors import DECODE_ERRORS
 from peernode.protocol.kv.reads import ScanPage
-from peernode.protocol.membership.table import MemberState
 
 from ....api.access.method_needs import BRIDGES_KEYSPACE
 from ....api.api import Api, FeatureState
@@ -79,19 +78,27 @@ class BridgeMemory:
         gone = {key: it for key, it in self._sightings.items() if key not in current}
         if gone:
             running = {_subject(key, it) for key, it in current.items()}
-            gone = {key: it for key, it in gone.items() if self._is_missed(key, it, running, now_ms)}
+            roster = sorted(api.node.attendance(api.now()).values(), key=lambda it: it.is_present)
+            presence = {it.entry.name: it.is_present for it in roster}
+            gone = {
+                key: it for key, it in gone.items() if self._is_missed(key, it, running, presence, now_ms)
+            }
         self._sightings = dict([*current.items(), *gone.items()][:DASHBOARD_BRIDGES_MAX])
 
-    def _is_missed(self, key: bytes, sighting: Sighting, running: set[Subject | None], now_ms: int) -> bool:
+    def _is_missed(
+        self,
+        key: bytes,
+        sighting: Sighting,
+        running: set[Subject | None],
+        presence: dict[str, bool],
+        now_ms: int,
+    ) -> bool:
         """Return whether a bridge is still expected: it has no successor, and is away or has stopped lately."""
-        subject, node = _subject(key, sighting), self._api.node
+        subject = _subject(key, sighting)
         if subject is None or subject in running:
             return False
-        members = filter(None, map(node.member, (*node.members, *node.forgotten)))
-        states = {it.state for it in members if it.record.name == subject[0]}
-        if subject[0] == node.config.name or MemberState.ALIVE in states:
-            return now_ms < sighting.seen_ms + 1000 * STOPPED_BRIDGE_KEPT_S
-        return bool(states)
+        is_recent = now_ms < sighting.seen_ms + 1000 * STOPPED_BRIDGE_KEPT_S
+        return subject[0] in presence and (is_recent or not presence[subject[0]])
 
 
 Subject = tuple[str, str]

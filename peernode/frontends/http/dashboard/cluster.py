@@ -25,7 +25,7 @@ from .grants import keyspace_names, may_read
 from .key_counts import key_counts
 
 PEER_REPORT_TIMEOUT_MS, ASKED_TIMEOUT_MS = 1500, 8000
-OVERVIEW_METHODS = {"status": "node.status", "members": "members.list"}
+OVERVIEW_METHODS = {"status": "node.status", "members": "members.list", "roster": "members.roster"}
 
 
 class ReportedHealth(msgspec.Struct, frozen=True):
@@ -48,13 +48,14 @@ class MemberReport(msgspec.Struct, frozen=True):
 
 
 async def overview(api: Api, request: HttpRequest) -> HttpResponse:
-    """Return the dashboard's data: `status`, `members`, `sync`, `troubles` (problems and how to fix them), the
-    names of the `keyspaces`, the `placements` of the sharded ones, and `counts` (counters for computing rates)."""
+    """Return the dashboard's data: `status`, `members`, `roster`, `sync`, `troubles` (problems and how to fix
+    them), the names of the `keyspaces`, the `placements` of the sharded ones, and `counts` (for computing rates)."""
     document = {name: await call_for(api, request, method, {}) for name, method in OVERVIEW_METHODS.items()}
     document["sync"] = await call_for(api, request, "sync.status", {"passive": True})
     hosts = {node_text(node): host for node, host in api.runtime.links.last_hosts.items()}
-    document["members"] = [it | {"seen_at": hosts.get(it["id"])} for it in document["members"]]
-    document["now_ms"] = api.now().wall_ms
+    for member in (*document["members"], *document["roster"]):
+        member["seen_at"] = hosts.get(member["id"])
+    document["now_ms"] = api.node.time_ms(api.now())
     traffic = api.runtime.links.traffic
     counts = {
         "entries": api.runtime.write_trace.stored_count,

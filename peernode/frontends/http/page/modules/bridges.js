@@ -23,7 +23,7 @@ export function groupRow(bridges, reports) {
   const evidence = current.every((it) => it.is_confirmed) ? "confirmed just now" : "by their latest reports";
   return html("li", {},
     line(html("strong", {}, KINDS[command]), html("code", {}, (sample ?? copies[0]).place),
-      html("strong", { class: `tally ${others.length ? "suspect" : "alive"}` }, `${current.length} of ${copies.length} up to date`),
+      html("strong", { class: `count ${others.length ? "suspect" : "alive"}` }, `${current.length} of ${copies.length} up to date`),
       faint(places.length > 1 && counted(places.length - 1, "other path"), `${command}, keyspace ${keyspace}`,
         sample?.command === "files" && counted(sample.files, "file"), sample?.tables.length && counted(sample.tables.length, "table"))),
     [...new Set(copies.flatMap((it) => it.doubts))].map((it) => html("p", {}, it)),

@@ -9,19 +9,24 @@ const byName = new Intl.Collator("en", { numeric: true }).compare;
 
 // Those that are away come first, so that they are seen without scrolling.
 export function showMembers(overview, reports, links) {
-  const members = overview.members, isAlive = (member) => member.state === "alive", away = members.filter((it) => !isAlive(it));
+  const dropped = overview.roster.filter(({ id }) => !overview.members.some((it) => it.id === id));
+  const members = [...overview.members, ...dropped], isAlive = (member) => member.state === "alive", away = members.filter((it) => !isAlive(it));
   const sorted = [...members].sort((one, other) => isAlive(one) - isAlive(other) || other.self - one.self || byName(one.name, other.name));
   setText("members-summary", [`${members.length - away.length} alive`, away.length && `${away.length} away`].filter(Boolean).join(" · "));
   show("members", sorted.map((member) => html("tr", {},
     html("th", { scope: "row" }, member.name),
-    html("td", {}, html("span", { class: member.state }, `${SIGNS[member.state]} ${member.state}`), awayText(member, overview.now_ms)),
+    html("td", {}, html("span", { class: member.state }, `${SIGNS[member.state]} ${member.state}`), awayText(member, overview)),
     html("td", {}, member.version),
     html("td", {}, addressText(member)),
     html("td", {}, details(member, overview, links), reportAge(member, reports.find((it) => it.id === member.id))))));
 }
 
-function awayText({ state, since_ms }, nowMs) {
-  return state !== "alive" && [` for ${duration(Math.max(0, nowMs - since_ms))}`, html("div", { class: "faint" }, `since ${moment(since_ms)}`)];
+// The time at which the state changed would be later, and starts again when this node restarts.
+function awayText({ id, state }, { roster, now_ms }) {
+  const entry = roster.find((it) => it.id === id), seenMs = entry?.last_seen_ms;
+  if (state === "alive" || entry?.present) return null;
+  if (!seenMs) return html("div", { class: "faint" }, entry ? "never heard" : "not expected back");
+  return [`, last heard ${duration(Math.max(0, now_ms - seenMs))} ago`, html("div", { class: "faint" }, moment(seenMs))];
 }
 
 // All sites may advertise the same private address, so the one at the other end of the link comes first.
@@ -41,7 +46,7 @@ function details(member, { members, sync }, links) {
     lag.pending_blobs === null && "blobs unconfirmed",
   ];
   if (isAlive && lags.length && !lags.some(Boolean)) lags.push(sync.in_sync ? "in sync" : "no known lag");
-  const trip = !member.self && member.rtt_ms !== null && `${member.rtt_ms.toFixed(1)} ms`;
+  const trip = !member.self && member.rtt_ms != null && `${member.rtt_ms.toFixed(1)} ms`;
   const profile = member.dead_after_ms > 0 && html("span", { title: `dead after ${member.dead_after_ms / 1000} s` }, `${member.network} · `);
   return html("span", { class: "faint" }, profile, faint(member.why !== "linked" && member.why, trip, ...lags, linksText(links.get(member.id), members)));
 }
