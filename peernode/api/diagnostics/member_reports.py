@@ -96,7 +96,7 @@ class ReportGatherer:
     async def gather(self, params: MembersReports) -> list[Answer]:
         if not metered_names(self._api) - {*params.ask}:
             answers = await self._broadcast(params.timeout_s)
-            self._keep(answers if params.ask else [], ())
+            self._keep(answers if params.ask else [])
             return answers
         collector = self._collector()
         if collector is None:
@@ -122,7 +122,7 @@ class ReportGatherer:
                 nursery.start_soon(ask, node)
             if len(asked) < len(alive):
                 await self._pace(self._broadcast_paced, params.timeout_s)
-        self._keep(answers, asked)
+        self._keep(answers)
         return self._with_kept(answers)
 
     def _collector(self) -> NodeId | None:
@@ -160,7 +160,7 @@ class ReportGatherer:
         """Renew the kept answers, and return the bytes that this may have cost one metered member."""
         started_s = self._api.now().mono_s
         answers = await self._broadcast(PACED_TIMEOUT_S)
-        self._keep(answers, self._node.members, started_s)
+        self._keep(answers, started_s)
         sizes = {it.node: BROADCAST_OVERHEAD_BYTES + len(it.data) for it in answers}
         # An answer without a direct link travels by gossip, and its author may be using another collector.
         distant = [it for it in sizes if it != self._node.node_id and self._node.direct_link(it) is None]
@@ -187,19 +187,18 @@ class ReportGatherer:
             packed = await self._bulk.request(collector, ALL_KIND, body)
             unpacked = zlib.decompressobj().decompress(packed, UNPACKED_BYTES_MAX)
             answers = msgspec.msgpack.decode(unpacked, type=list[Answer])
-            self._keep(answers, self._node.members)
+            self._keep(answers)
             return answers, len(packed)
         return [], 0
 
-    def _keep(self, answers: list[Answer], asked: Collection[NodeId], made_s: float | None = None) -> None:
-        """Replace the kept answers of the members that were `asked`, so that one that is silent has none."""
+    def _keep(self, answers: list[Answer], made_s: float | None = None) -> None:
+        """Keep the newest answer of each member. That of a slow or silent one then only grows older."""
         members, made_s = self._node.members, made_s or self._api.now().mono_s
-        earlier = self._kept
-        self._kept = {node: it for node, it in earlier.items() if node in members and node not in asked}
+        self._kept = {node: it for node, it in self._kept.items() if node in members}
         for answer in answers:
             if member := members.get(answer.node):
                 kept = KeptAnswer(made_s - (answer.age_ms or 0) / 1000, member.run, answer.data)
-                self._kept[answer.node] = max(kept, earlier.get(answer.node, kept))
+                self._kept[answer.node] = max(kept, self._kept.get(answer.node, kept))
 
     def _with_kept(self, current: list[Answer]) -> list[Answer]:
         """Add this node's report, and the kept ones of live members that have not restarted since."""

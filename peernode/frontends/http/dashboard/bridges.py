@@ -155,14 +155,18 @@ def _has_checksum(report: Report) -> bool:
 
 async def _compare_tables(api: Api, request: HttpRequest, group: list[Report]) -> None:
     """A database of `sql sync` is current if it has nothing to send, and has received all changes of this node."""
-    if not may_read(request.login, group[0]["keyspace"]):
-        return
-    for report in group:
+
+    async def compare(report: Report) -> None:
         if any(report.get(name) for name in ("pending", "paused", "held", "problems")):
             report["version"] = "other"
         elif report.get("token"):
             lacks_changes = await INCOMING_CHANGES.get(api).exist(report["keyspace"], report["token"])
             report["version"] = {True: "older", False: "current", None: None}[lacks_changes]
+
+    if may_read(request.login, group[0]["keyspace"]):
+        async with trio.open_nursery() as nursery:
+            for report in group:
+                nursery.start_soon(compare, report)
 
 
 COMPARISONS = {"files": _compare_directories, "sql keep": _compare_files, "sql sync": _compare_tables}

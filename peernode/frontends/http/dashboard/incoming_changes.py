@@ -13,7 +13,7 @@ from ....limits import DASHBOARD_BRIDGES_MAX
 from ..api_adapter import call_method
 from ..messages import HttpError
 
-CATCH_UP_S = 0.2
+CATCH_UP_S = 1.5
 """How long one check reads this node's changes. The next one continues from there."""
 
 

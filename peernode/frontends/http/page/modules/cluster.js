@@ -34,7 +34,7 @@ function showBasis({ members }, reports) {
   const ages = reports.map((it) => it.age_ms).filter((it) => it !== null);
   const missing = members.filter((member) => member.state === "alive" && !reports.some((it) => it.id === member.id));
   setText("basis", [
-    ages.length && `To spare metered links, this uses ${counted(ages.length, "report")} from up to ${duration(Math.max(...ages))} ago.`,
+    ages.length && `Metered or slow links delay reports: this uses ${counted(ages.length, "report")} from up to ${duration(Math.max(...ages))} ago.`,
     missing.length && `There is no report from ${counted(missing.length, "live member")}.`,
   ].filter(Boolean).join(" "));
 }
