@@ -90,6 +90,13 @@ def test_the_page_tells_which_sites_have_the_current_version(daemons: Daemons, t
         browser.wait_for_text("#basis", "2 reports from up to")
         browser("page.getByLabel('report of north').click()")
 
+        with hub.daemon.connect() as node:
+            node.create_keyspace("everywhere", shards=1, replicas=3)
+            browser("page.locator('#keys-paused').waitFor()")
+            node.put("later", "v")
+        browser("page.click('#keys-reload')")
+        browser.wait_for_text("#keys", "later")
+
         south_bridge.kill()
         browser.wait_for_text("#bridges li li", "south stopped had the current version")
         north.terminate()
