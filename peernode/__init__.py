@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from .client import Events as Events
     from .client import Item as Item
     from .client import Lease as Lease
+    from .client import MemberResult as MemberResult
     from .client import NearStats as NearStats
     from .client import NoDaemon as NoDaemon
     from .client import NotAllowed as NotAllowed
@@ -105,6 +106,7 @@ MODULES = {
     "NearStats": "client",
     "Event": "client",
     "Change": "client",
+    "MemberResult": "client",
     "Reply": "client",
     "Notice": "client",
     "Lease": "client",

@@ -187,6 +187,18 @@ A request whose next reply exceeds this fails with `overloaded`.
 """
 REQUEST_REPLIES_BYTES_MAX = 4 << 20
 """The total size of the replies to one request event. The request ends when it is exceeded."""
+SELECTED_MEMBERS_MAX = 1000
+"""The members that one request may select. Each has an equal share of `REQUEST_REPLIES_BYTES_MAX`, at least 4 KiB."""
+ERROR_OUTPUT_CHARS_MAX = 1000
+"""The end of a failed command's error output that the requester gets. It fills a dozen lines."""
+PERMIT_MS_MAX = 5000
+"""How long a permit is valid, and so how long after an interrupt a request can still start. A link with a longer
+round trip would fail its handshake."""
+CLAIM_RETRY_S_MAX = 3600.0
+"""How long a node tries to reach a requester for a permit, or with an answer. That requester may be gone for good."""
+OLD_REQUEST_AGE_S_MAX = 30.0
+"""How long a request of a node without permits may wait for its responder, and how long a loss of contact may have
+delayed it."""
 
 # Members
 

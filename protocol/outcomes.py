@@ -5,6 +5,8 @@ Errors are always a `RequestError` (errors.py). The outcomes of transactions are
 
 from __future__ import annotations
 
+from enum import Enum
+
 import msgspec
 
 from .core.rows import Entry
@@ -74,12 +76,52 @@ class SubscriberReply(msgspec.Struct, frozen=True):
     node: NodeId
     data: bytes | None
     error: str
+    stderr: str = ""
 
 
 class CollectedReplies(Outcome, frozen=True):
     """The replies to a request event that arrived in time, in arrival order."""
 
     replies: tuple[SubscriberReply, ...]
+    silent: tuple[NodeId, ...] = ()
+    """The expected members that have neither sent all their replies nor reported that they have no responder."""
+
+
+class Verdict(Enum):
+    """What has become of a request on one selected member."""
+
+    OK = "ok"
+    FAILED = "failed"
+    NO_RESPONDER = "no_responder"
+    TOO_OLD = "too_old"
+    NOT_DELIVERED = "not_delivered"
+    """The member has got no permit, so the request has not run there and never will."""
+    NO_ANSWER = "no_answer"
+    """The member has got a permit. The request may have run, or still be running."""
+
+
+class MemberResult(msgspec.Struct, frozen=True):
+    """One selected member's verdict, with its output or the description of its failure."""
+
+    node: NodeId
+    verdict: Verdict
+    data: bytes = b""
+    error: str = ""
+    exit_code: int | None = None
+    stderr: str = ""
+    is_truncated: bool = False
+
+
+class MemberResults(Outcome, frozen=True):
+    """The result of each member to which a request was sent."""
+
+    results: tuple[MemberResult, ...]
+
+
+class PermitDecision(Outcome, frozen=True):
+    """For how long a responder may start a request, counted from when it asked. 0 ends its claim."""
+
+    valid_ms: int
 
 
 class KeyAbsent(Outcome, frozen=True):

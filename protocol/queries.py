@@ -13,7 +13,8 @@ import msgspec
 from .commit.transaction import TxnId, VoterGroup
 from .core.effects import Dial
 from .errors import RequestError
-from .events.replay_buffer import ReplayBuffer, StreamId
+from .events.messages import Claim
+from .events.replay_buffer import BufferedEvent, EventCursor, ReplayBuffer, StreamId
 from .identity.tickets import TicketRow
 from .keyspaces.definitions import (
     SYSTEM_KEYSPACE,
@@ -436,3 +437,7 @@ class NodeQueries:
     def replay_buffer(self) -> ReplayBuffer:
         """The buffer of recent events, which subscribers read through cursors."""
         return self._components.events.replay_buffer
+
+    def claim_of(self, request: BufferedEvent, responder: EventCursor) -> Claim | None:
+        """Return the claim under which a responder asks for a request's permit, or None if it has none."""
+        return self._components.deliveries.claim_of(request, responder)

@@ -91,6 +91,8 @@ SUPERSEDED_VERSIONS_SINCE = 8
 """A node remembers the uncovered versions of a purged key with siblings, and deletes them when they arrive."""
 EVENT_HEADS_SINCE = 8
 """A node announces the events that it has received by replay."""
+PERMITS_SINCE = 8
+"""A node gives permits for its requests, and takes requests to selected members."""
 KNOCKS_SINCE = 8
 """A node answers a knock, and a site admits a new hub on a connection that it has dialed."""
 STRANDED_HANDOVER_SINCE = 8

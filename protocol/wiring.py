@@ -29,7 +29,12 @@ from .core.turn import Turn
 from .errors import CloseReason
 from .events import messages as event_messages
 from .events.bus import EventBus
+from .events.courier import Courier
+from .events.deliveries import Deliveries
+from .events.permits import PermitIssuer
+from .events.replay_buffer import ReplayBuffer
 from .events.request_reply import RequestTracker
+from .events.selected import SelectedRequests
 from .gossip import Gossip
 from .inputs import CreateKeyspace
 from .invalidation import Invalidations
@@ -190,7 +195,14 @@ class Components(StoreComponents):
     def _build_messaging(self) -> None:
         config, me, cluster = self.config, self._me, self.cluster
         self.gossip = Gossip(config, me, cluster.needs_relay, cluster.is_known_run, self.membership.routes)
-        self.events = EventBus(config, me, cluster, RequestTracker(me, cluster))
+        self.courier, replay_buffer = Courier(me[0], cluster), ReplayBuffer()
+        issuer = PermitIssuer(me[1], self.courier)
+        self.selected_requests = SelectedRequests(me[1], cluster, self.courier, issuer)
+        self.deliveries = Deliveries(me, cluster, self.courier, replay_buffer)
+        requests = RequestTracker(me, cluster, issuer)
+        self.events = EventBus(
+            config, me, cluster, replay_buffer, requests, self.selected_requests, self.deliveries
+        )
         self.invalidations = Invalidations(config, cluster, self.store)
         self.bulk_dials = bulk_dial.BulkDials(self.links)
         self.relayed_links = RelayedLinks(config, self.keys, self.identity.run, self.membership)
@@ -295,6 +307,9 @@ class Components(StoreComponents):
             *self._key_requests(),
             self.transactions,
             self.primaries,
+            self.courier,
+            self.selected_requests,
+            self.deliveries,
             self.events,
         )
         membership = (

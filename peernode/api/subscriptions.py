@@ -69,6 +69,7 @@ class LoginConnection(Protocol):
     """A connection on which a client can call `auth.login`."""
 
     origin: ClientOrigin
+    is_owner: bool
 
     @property
     def ticket_user(self) -> str:
@@ -99,6 +100,8 @@ class NotificationSink:
         self._is_closed = False
         self.on_request: Callable[[], None] | None = None
         """Called before each method call on this connection."""
+        self.on_hang_up: dict[object, Callable[[], object]] = {}
+        """Ends the requests that must not outlive their client. Each removes itself when it ends."""
         self.account: Account | None = None
         """The memory of a connection that can hold more than one request or subscription."""
 
@@ -157,8 +160,14 @@ class NotificationSink:
         for subscription in self._subscriptions:
             subscription.on_drained()
 
+    def hang_up(self) -> None:
+        """Tell the open requests that their client is gone. The connection may stay until they have responded."""
+        while self.on_hang_up:
+            self.on_hang_up.popitem()[1]()
+
     def close(self) -> None:
         """Close all subscriptions and run the cleanup callbacks, because the client has disconnected."""
+        self.hang_up()
         self._is_closed = True
         for subscription in self._subscriptions:
             subscription.on_close()

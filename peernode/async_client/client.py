@@ -7,7 +7,7 @@ The client's background tasks are cancelled when the block exits.
 """
 
 import time
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from itertools import islice
 from pathlib import Path
@@ -19,6 +19,7 @@ from ..client import bulk
 from ..client.answers import (
     Conflicts,
     Item,
+    MemberResult,
     NearStats,
     Place,
     ServiceInstance,
@@ -30,8 +31,9 @@ from ..client.calls.cluster import ClusterCalls
 from ..client.calls.data import DataCalls
 from ..client.calls.decorator import AsyncCaller, with_calls
 from ..client.calls.requests import Bytes, Level, RpcRequest
-from ..client.errors import NotFound, PeernodeError
+from ..client.errors import NoDaemon, NotFound, PeernodeError
 from ..client.lock_timing import Lease, acquire_retry_delay_s, extend_lease
+from ..client.selection import SelectionState
 from ..client.service_registration import Presence
 from ..client.transport.resume_state import (
     CacheResumeState,
@@ -45,7 +47,15 @@ from .connection import AsyncChannel
 from .handlers import EventHandler, EventHandlers
 from .lock_renewal import auto_renew
 from .near_cache import get_cached
-from .subscription import AsyncChanges, AsyncEvents, AsyncNotices, open_changes, open_events, open_notices
+from .subscription import (
+    AsyncChanges,
+    AsyncEvents,
+    AsyncNotices,
+    open_changes,
+    open_events,
+    open_notices,
+    open_subscription,
+)
 from .tasks import StartTask
 from .transaction import AsyncTransaction
 
@@ -292,6 +302,39 @@ class AsyncClient(DataCalls, ClusterCalls, AsyncCaller):
         answers: receive only requests (see `request`). Reply to each with `AsyncEvents.reply`.
         """
         return open_events(self._channel, EventResumeState(pattern, replay, resume, answers))
+
+    async def request_members(
+        self,
+        topic: str,
+        data: Bytes = b"",
+        *,
+        to: str | Iterable[str] | None = None,
+        tags: Mapping[str, str] | None = None,
+        all: bool = False,
+        batch: int | None = None,
+        on_result: Callable[[MemberResult], object] = requests.no_result,
+    ) -> list[MemberResult]:
+        """Send a request to the members that are named in `to`, that have all `tags`, or to `all`.
+
+        Returns a result for each, even if it is stopped or dead. With `batch`, that many run at a time, until a batch
+        has one that does not succeed. `timeout_s` applies to each batch, and `on_result` gets its results when it
+        ends.
+        """
+        state, results = (
+            SelectionState(topic, data, to, tags, all, batch, self.timeout_s),
+            list[MemberResult](),
+        )
+        await self._channel.ensure_ready()  # this client's own responders have then subscribed
+        async with open_subscription(self._channel, state) as channel:
+            while state.remaining:
+                try:
+                    with anyio.fail_after(state.wait_s):
+                        results.append(state.on_notification(await channel.next_notice()))
+                except (NoDaemon, TimeoutError) as lost:
+                    channel.check_usable()
+                    raise state.lost_error(is_timeout=not isinstance(lost, NoDaemon)) from lost
+                on_result(results[-1])
+        return results
 
     def on(self, pattern: str, handler: EventHandler) -> None:
         """Call `handler` for each event whose topic matches the glob `pattern`, until the client closes.

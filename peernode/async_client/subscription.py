@@ -16,9 +16,10 @@ import anyio
 from ..client.answers import Change, Event, Member, Notice, Place
 from ..client.calls import requests
 from ..client.calls.requests import Bytes
-from ..client.errors import Closed, NoDaemon, PeernodeError, disconnected_error
+from ..client.errors import NoDaemon, PeernodeError, disconnected_error
 from ..client.transport.reconnect import RECONNECT_INTERVAL_S, DaemonOutage, warn_if_single_member
 from ..client.transport.resume_state import EventResumeState, ResumeState, WatchResumeState
+from ..system.boot_clock import boot_time_s
 from .connection import AsyncChannel
 
 
@@ -42,17 +43,29 @@ class AsyncSubscription(AsyncChannel):
 
     async def subscribe(self) -> None:
         """Send the subscribe request and record its response. Raises `PeernodeError`."""
-        self._state.on_subscribed(await self.call(self._state.request()))
+        try:
+            response = await self.call(request := self._state.request())
+        except PeernodeError as refusal:
+            response = await self.call(requests.without_permits(request, refusal))
+        self._state.on_subscribed(response)
 
     async def receive(self) -> Notice:
+        while True:
+            try:
+                return await self.next_notice()
+            except NoDaemon:
+                await self.await_daemon()
+
+    async def next_notice(self) -> Notice:
+        """Like `receive`, but raise `NoDaemon` instead of resubscribing."""
         self.check_usable()
         while not self._notices:
-            try:
-                await self._read()
-            except NoDaemon:
-                async with self._resubscribe_lock:
-                    await self._await_daemon()
+            await self._read()
         return self._notices.popleft()
+
+    async def await_daemon(self) -> None:
+        async with self._resubscribe_lock:
+            await self._await_daemon()
 
     async def reconnect(self) -> None:
         raise NoDaemon(f"this subscription lost its connection to {self.path}", hint="subscribe again")
@@ -169,31 +182,47 @@ class AsyncEvents:
     """
 
     def __init__(self, subscription: AsyncSubscription, heard: EventResumeState) -> None:
-        self._subscription, self._state = subscription, heard
+        self._subscription, self._state, self._responder = subscription, heard, heard.responder
 
     @property
     def places(self) -> list[Place]:
         """The read position in each node's event stream. Pass the list to a later `subscribe` as `resume`."""
         return self._state.places
 
-    async def reply(self, request: Event, data: Bytes | None = None, *, error: str | None = None) -> None:
-        """Reply to `request` with `data`, or with an `error` message if it could not be handled.
+    async def reply(
+        self,
+        request: Event,
+        data: Bytes | None = None,
+        *,
+        error: str | None = None,
+        exit_code: int | None = None,
+        stderr: str = "",
+    ) -> None:
+        """Reply to `request` with `data`, or with an `error` message and a failed command's `exit_code` and `stderr`.
 
-        Does nothing if the daemon has exited since: the requester was already notified that this responder is gone.
+        If the daemon is restarting, this waits for it. If it does not return in time, the reply is dropped.
         """
-        try:
-            await self._subscription.call(requests.reply(request, data, error))
-        except Closed:
-            raise
-        except NoDaemon:
-            return
+        call = self._responder.reply(request, data, error, exit_code, stderr)
+        with self._responder.replying(request):
+            try:
+                await self._subscription.call(call)
+            except NoDaemon:
+                if call.method == "event.answer":
+                    await self._subscription.await_daemon()
+                    await self._subscription.call(call)
+                else:
+                    self._subscription.check_usable()
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Event:
-        while (event := self._state.on_notification(await self._subscription.receive())) is None:
-            pass
+        while (event := self._responder.take(boot_time_s())) is None:
+            with self._responder.calling(boot_time_s()) as calls:
+                for call in calls:
+                    await self._subscription.call(call)
+            if (event := self._state.on_notification(await self._subscription.receive())) is not None:
+                break
         return event
 
 

@@ -16,17 +16,23 @@ import socket
 import struct
 import subprocess
 import time
+from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from threading import Thread
 from types import FrameType
-from typing import Any
+from typing import IO, Any
 
 import click
 
 from ..client import PeernodeError
 from ..system.boot_clock import boot_time_s, wait_steps
 
+PIPE_BYTES = 1 << 16
+STDERR_TAIL_BYTES = 4096
+STDERR_WAIT_S = 0.5
+"""How long to wait for the end of the error output, which a background process of the command may keep open."""
 GRACE_S = 5.0
 """How long a command may take to exit after SIGTERM before it is killed."""
 LEASE_GRACE_S = 0.25
@@ -122,20 +128,66 @@ def running_pids(tag: str, root_pid: int | None) -> set[int]:
 
 
 def run_to_completion(
-    command: list[str], variables: Mapping[str, object], stdin: bytes = b"", stdout: int | None = None
+    command: list[str], variables: Mapping[str, object], stdin: bytes = b""
 ) -> subprocess.CompletedProcess[bytes]:
     """Run a command until it exits, with `variables` added to its environment.
 
     If this process receives a termination signal, it terminates the command first. Raises PeernodeError if the
     command cannot start.
     """
+    with supervised(command, variables, stdin=subprocess.PIPE) as process:
+        process.communicate(stdin)
+    return subprocess.CompletedProcess(command, process.returncode)
+
+
+def run_capturing(
+    command: list[str], variables: Mapping[str, object], stdin: bytes, stdout_bytes_max: int
+) -> subprocess.CompletedProcess[bytes]:
+    """Like `run_to_completion`, but return the start of the command's output and the end of its error output.
+
+    The error output is also passed on, for as long as any process that the command has left behind writes it.
+    """
+    tail = deque[int](maxlen=STDERR_TAIL_BYTES)
+    with supervised(
+        command, variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+    ) as process:
+        assert process.stdout is not None
+        copier = Thread(target=_pass_on, args=(process.stderr, tail), daemon=True)
+        copier.start()
+        Thread(target=_feed, args=(process.stdin, stdin), daemon=True).start()
+        with process.stdout:
+            output = process.stdout.read(stdout_bytes_max)
+            while process.stdout.read(PIPE_BYTES):
+                pass
+        process.wait()
+    copier.join(STDERR_WAIT_S)
+    return subprocess.CompletedProcess(command, process.returncode, output, bytes(tail.copy()))
+
+
+def _feed(pipe: IO[bytes], data: bytes) -> None:
+    with suppress(BrokenPipeError), pipe:
+        pipe.write(data)
+
+
+def _pass_on(pipe: IO[bytes], tail: deque[int]) -> None:
+    with pipe:
+        while chunk := os.read(pipe.fileno(), PIPE_BYTES):
+            tail.extend(chunk[-STDERR_TAIL_BYTES:])
+            with suppress(OSError):  # a closed standard error must not block the command
+                os.write(2, chunk)
+
+
+@contextmanager
+def supervised(
+    command: list[str], variables: Mapping[str, object], **pipes: int
+) -> Iterator[subprocess.Popen[bytes]]:
+    """Start a command, and terminate it first if this process receives a termination signal during the block."""
     process_tree = ProcessTree()
     with terminate_on_signal(process_tree) as early:
-        process = process_tree.start(command, variables, stdin=subprocess.PIPE, stdout=stdout)
+        process = process_tree.start(command, variables, **pipes)
         if early:
             signal.raise_signal(early.pop())
-        output, _ = process.communicate(stdin)
-    return subprocess.CompletedProcess(command, process.returncode, output)
+        yield process
 
 
 @contextmanager

@@ -64,8 +64,8 @@ HELP_SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
     "Events": {
         "publish": ("events", "Publish an event on a topic"),
         "subscribe": ("events", "Print the events of matching topics"),
-        "request": ("events", "Send a request to all responders"),
-        "reply": ("events", "Respond to requests"),
+        "request": ("requests", "Send a request to all responders"),
+        "reply": ("requests", "Respond to requests"),
     },
     "Operations": {
         "status": ("status", "Show a summary of this node"),

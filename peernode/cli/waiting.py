@@ -49,7 +49,7 @@ AFTER_INTERRUPT = {
     "auth": "",
     "blob": "the transfer is abandoned",
     "cluster.leave": "the node continues to leave; to stop its handoff, run: peernode leave --cancel",
-    "event.request": "responders may still act on the request",
+    "event.request": "the request has ended, but responders that have started it continue",
     "event.subscribe": "",
     "lock.acquire": "if the lock is still granted, it is free again after its --ttl",
 }

@@ -12,7 +12,7 @@ exception is `tunnel/`, which is loaded only to reach a remote cluster. Modules 
 `from __future__ import annotations`, so that `help()` shows types instead of strings.
 """
 
-from .answers import Cached, Change, Event, Item, NearStats, Notice, Reply
+from .answers import Cached, Change, Event, Item, MemberResult, NearStats, Notice, Reply
 from .blocking import Client
 from .bulk import NewItem
 from .connect import connect_sync
@@ -35,6 +35,7 @@ __all__ = [
     "Events",
     "Item",
     "Lease",
+    "MemberResult",
     "NearStats",
     "NewItem",
     "NoDaemon",

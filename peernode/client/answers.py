@@ -166,6 +166,36 @@ class Reply(NamedTuple):
     error: str | None = None
 
 
+class Replies(list[Reply]):
+    """The replies to a request. `silent` names the members that have not finished replying, even stopped ones.
+
+    `stderr` has, for each reply, the end of the error output of a failed command.
+    """
+
+    def __init__(self, response: dict[str, Any]) -> None:
+        super().__init__(Reply(**reply) for reply in response["replies"])
+        self.silent: list[str] = response.get("silent", [])
+        self.stderr: list[str] = response.get("stderr", [""] * len(self))
+
+
+class MemberResult(NamedTuple):
+    """What has become of a request on one selected member.
+
+    `status` is "ok", "failed", "no_responder", "too_old", "not_delivered" (it has not run and never will) or
+    "no_answer" (it may still be running). Only "ok" has `data`, which is `truncated` if it exceeds the member's
+    share.
+    """
+
+    member: str
+    id: str
+    status: str
+    data: bytes | None = None
+    truncated: bool | None = None
+    error: str | None = None
+    exit_code: int | None = None
+    stderr: str | None = None
+
+
 class Notice(NamedTuple):
     """A notification from the daemon, such as a membership change or a cache invalidation."""
 

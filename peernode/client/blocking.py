@@ -6,7 +6,7 @@ with peernode.connect_sync() as node:
 """
 
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
@@ -16,6 +16,7 @@ from . import bulk
 from .answers import (
     Conflicts,
     Item,
+    MemberResult,
     NearStats,
     Place,
     ServiceInstance,
@@ -27,10 +28,11 @@ from .calls.cluster import ClusterCalls
 from .calls.data import DataCalls
 from .calls.decorator import BlockingCaller, with_calls
 from .calls.requests import TIMEOUT_S, Bytes, Level, RpcRequest, T
-from .errors import NotFound, PeernodeError
+from .errors import NoDaemon, NotFound, PeernodeError
 from .events import Events
 from .lease_renewer import auto_renew
 from .lock_timing import Lease, acquire_retry_delay_s, extend_lease
+from .selection import SelectionState
 from .service_registration import Presence
 from .subscription import Notices
 from .transaction import Transaction
@@ -306,6 +308,42 @@ class Client(DataCalls, ClusterCalls, BlockingCaller):
         """
         state = EventResumeState(pattern, replay, resume, answers)
         return Events(self._channels.subscribe(state), state)
+
+    def request_members(
+        self,
+        topic: str,
+        data: Bytes = b"",
+        *,
+        to: str | Iterable[str] | None = None,
+        tags: Mapping[str, str] | None = None,
+        all: bool = False,
+        batch: int | None = None,
+        on_result: Callable[[MemberResult], object] = requests.no_result,
+    ) -> list[MemberResult]:
+        """Send a request to the members that are named in `to`, that have all `tags`, or to `all`.
+
+        Returns a result for each, even if it is stopped or dead. With `batch`, that many run at a time, until a batch
+        has one that does not succeed. `timeout_s` applies to each batch, and `on_result` gets its results when it
+        ends.
+        """
+        state, results = (
+            SelectionState(topic, data, to, tags, all, batch, self.timeout_s),
+            list[MemberResult](),
+        )
+        with self._channels.subscribe(state) as channel:
+            while state.remaining:
+                try:
+                    has_result = channel.deliver_next(
+                        lambda notice: results.append(state.on_notification(notice)),
+                        time.monotonic() + state.wait_s,
+                    )
+                except NoDaemon as lost:
+                    channel.check_usable()
+                    raise state.lost_error(is_timeout=False) from lost
+                if not has_result:
+                    raise state.lost_error(is_timeout=True)
+                on_result(results[-1])
+        return results
 
     # The local TTL cache of this daemon
 

@@ -1,11 +1,13 @@
 """Event subscriptions for the blocking client."""
 
+import time
 from collections.abc import Iterator
+from math import inf
 
+from ..system.boot_clock import boot_time_s
 from .answers import Event, Notice, Place
-from .calls import requests
 from .calls.requests import Bytes
-from .errors import Closed, NoDaemon
+from .errors import NoDaemon
 from .subscription import SubscriptionChannel, SubscriptionFeed
 from .transport.resume_state import EventResumeState
 
@@ -21,32 +23,56 @@ class Events(SubscriptionFeed[Event]):
 
     def __init__(self, subscription: SubscriptionChannel, heard: EventResumeState) -> None:
         super().__init__(subscription)
-        self._state = heard
+        self._state, self._responder = heard, heard.responder
 
     @property
     def places(self) -> list[Place]:
         """The read position in each node's event stream. Pass the list to a later `subscribe` as `resume`."""
         return self._state.places
 
-    def reply(self, request: Event, data: Bytes | None = None, *, error: str | None = None) -> None:
-        """Reply to `request` with `data`, or with an `error` message if it could not be handled.
+    def reply(
+        self,
+        request: Event,
+        data: Bytes | None = None,
+        *,
+        error: str | None = None,
+        exit_code: int | None = None,
+        stderr: str = "",
+    ) -> None:
+        """Reply to `request` with `data`, or with an `error` message and a failed command's `exit_code` and `stderr`.
 
-        Does nothing if the daemon has exited since: the requester was already notified that this responder is gone.
+        If the daemon is restarting, this waits for it. If it does not return in time, the reply is dropped.
         """
-        try:
-            self._subscription.call(requests.reply(request, data, error))
-        except Closed:
-            raise
-        except NoDaemon:
-            return
+        call = self._responder.reply(request, data, error, exit_code, stderr)
+        with self._responder.replying(request):
+            try:
+                self._subscription.call(call)
+            except NoDaemon:
+                if call.method == "event.answer":
+                    self._subscription.await_daemon(inf)
+                    self._subscription.call(call)
+                else:
+                    self._subscription.check_usable()
 
     def __iter__(self) -> Iterator[Event]:
         while (event := self.hear()) is not None:
             yield event
 
     def hear(self, timeout_s: float | None = None) -> Event | None:
-        """Return the next event, or None when none comes within `timeout_s`."""
-        return self._next_item(self._on_notification, timeout_s)
+        """Return the next event, or None when none comes within `timeout_s`.
+
+        A request is returned only while its permit is valid, so start it at once.
+        """
+        deadline_s = time.monotonic() + (inf if timeout_s is None else timeout_s)
+        while not self._buffer:
+            if (request := self._responder.take(boot_time_s())) is not None:
+                return request
+            with self._responder.calling(boot_time_s()) as calls:
+                for call in calls:
+                    self._subscription.call(call)
+            if not self._subscription.receive(self._on_notification, deadline_s):
+                return None
+        return self._next_item(self._on_notification, 0)
 
     def _on_notification(self, notice: Notice) -> None:
         if (event := self._state.on_notification(notice)) is not None:

@@ -19,3 +19,7 @@ CHUNKS_IN_FLIGHT_MAX = 4
 """The chunks that an upload or a read of a blob has pending. An upload buffers as many more while it offers them."""
 OFFERED_CHUNKS_MAX = 32
 """The chunks in one `blob.offer`. The daemon verifies those that it has before it responds."""
+RESPONDER_REQUESTS_MAX = 10_000
+"""The requests that a responder queues for their permits. A further one displaces the oldest of the longest queue."""
+RESPONDER_BYTES_MAX = 64 << 20
+"""The data of those requests, and also of the answers that a responder keeps until their requesters have them."""

@@ -52,19 +52,26 @@ class SubscriptionChannel(Channel):
     def subscribe(self) -> None:
         """Send the subscribe request. On failure, close the channel and raise `PeernodeError`."""
         try:
-            self._state.on_subscribed(self.call(self._state.request()))
+            self._start()
         except BaseException:
             self.close()
             raise
+
+    def _start(self) -> None:
+        try:
+            response = self.call(request := self._state.request())
+        except PeernodeError as refusal:
+            response = self.call(requests.without_permits(request, refusal))
+        self._state.on_subscribed(response)
 
     def receive(self, handle: Callable[[Notice], None], deadline_s: float) -> bool:
         """Pass the next notification to `handle`. Return False if none arrives by `deadline_s`."""
         while True:
             self.check_usable()
             try:
-                return self._deliver_next(handle, deadline_s)
+                return self.deliver_next(handle, deadline_s)
             except NoDaemon:
-                if not self._await_daemon(deadline_s):
+                if not self.await_daemon(deadline_s):
                     return False
 
     @property
@@ -76,7 +83,8 @@ class SubscriptionChannel(Channel):
         self.check_usable()
         raise NoDaemon(f"this subscription lost its connection to {self.path}", hint="subscribe again")
 
-    def _deliver_next(self, handle: Callable[[Notice], None], deadline_s: float) -> bool:
+    def deliver_next(self, handle: Callable[[Notice], None], deadline_s: float) -> bool:
+        """Like `receive`, but raise `NoDaemon` instead of resubscribing."""
         notices = self._connection.notices
         while self._connection.wait(lambda: bool(notices), deadline_s):
             if notices:  # another thread may have taken it
@@ -90,7 +98,7 @@ class SubscriptionChannel(Channel):
                 return True
         return False
 
-    def _await_daemon(self, deadline_s: float) -> bool:
+    def await_daemon(self, deadline_s: float) -> bool:
         """Wait for the daemon to return, and resubscribe. Return False if `deadline_s` passes first.
 
         Raises `PeernodeError` on a permanent failure or when the reconnect timeout elapses.
@@ -116,7 +124,7 @@ class SubscriptionChannel(Channel):
             try:
                 self.path = self.resolve_path()
                 super().reconnect()
-                self._state.on_subscribed(self.call(self._state.request()))
+                self._start()
                 members = self.call(requests.members()) if self._state.needs_peer_replay else []
             except PeernodeError as failure:
                 self.check_usable()

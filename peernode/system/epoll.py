@@ -9,6 +9,7 @@ import select
 import selectors
 
 READ, WRITE = select.POLLIN, select.POLLOUT
+HAS_EPOLL = hasattr(select, "epoll")
 HANG_UP = select.POLLHUP
 """The event for a peer that has closed its socket. Only `select.epoll` reports it, and without registration."""
 READ_HANG_UP = getattr(select, "EPOLLRDHUP", 0)
@@ -41,7 +42,7 @@ class SelectorPoller:
         self._selector.close()
 
 
-Poller = select.epoll if hasattr(select, "epoll") else SelectorPoller
+Poller = select.epoll if HAS_EPOLL else SelectorPoller
 
 
 def has_hung_up(fd: int) -> bool:
@@ -49,7 +50,7 @@ def has_hung_up(fd: int) -> bool:
 
     Always False on systems without epoll, which cannot distinguish that from a half-close.
     """
-    if not hasattr(select, "epoll"):
+    if not HAS_EPOLL:
         return False
     poll = select.poll()
     poll.register(fd, 0)

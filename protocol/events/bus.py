@@ -26,11 +26,12 @@ from ..core.effects import NewEvents, Reply
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..inputs import ACKS_WAIT_MS, Input
-from ..limits import EVENTS_BYTES_MAX, PUBLISHERS_WAITING_MAX, TOPIC_CHARS_MAX, VALUE_BYTES_MAX
+from ..limits import EVENTS_BYTES_MAX, PUBLISHERS_WAITING_MAX
 from ..membership.cluster_view import ClusterView
 from ..outcomes import Published
 from ..types import LinkId, Payload
 from ..versions import EVENTS_SINCE
+from .deliveries import Deliveries
 from .messages import (
     EventAck,
     EventBatch,
@@ -43,15 +44,12 @@ from .messages import (
 )
 from .reorder import ReorderBuffer
 from .replay_buffer import BufferedEvent, ReplayBuffer, StreamId
-from .request_reply import PublishRequest, RequestTracker, Respond
+from .request_reply import TOO_MANY_REQUESTS, EndRequest, PublishRequest, RequestTracker, Respond, check_event
+from .selected import SelectedRequests
 
 if TYPE_CHECKING:
     from ..links.peer import PeerLink
     from ..wire.envelope import UnverifiedEnvelope
-
-RESERVED_TOPIC_PREFIX = "peernode."
-"""The prefix of topics for a node's notifications to its own subscribers. Clients may not publish to them."""
-
 
 ACK_TIMEOUT = RequestError(
     "timeout",
@@ -102,13 +100,18 @@ class EventBus(Component):
         config: Config,
         me: StreamId,
         cluster: ClusterView,
+        replay_buffer: ReplayBuffer,
         requests: RequestTracker,
+        selected: SelectedRequests,
+        deliveries: Deliveries,
     ) -> None:
         self._config = config
         self._me = me
         self._cluster = cluster
         self.requests = requests
-        self.replay_buffer = ReplayBuffer()
+        self._selected = selected
+        self._deliveries = deliveries
+        self.replay_buffer = replay_buffer
         self.reorder_buffer = ReorderBuffer(config, me, self.replay_buffer, cluster)
         self._last_seq = 0
         self._unsent: list[BufferedEvent] = []
@@ -129,15 +132,14 @@ class EventBus(Component):
             Publish: self.publish,
             PublishRequest: self.request,
             Respond: self.requests.respond,
-            Unsubscribe: lambda turn, request: self.requests.on_unsubscribe(turn, request.subscriber),
+            EndRequest: self._end_request,
+            Unsubscribe: self._unsubscribe,
             PublishLocal: self.publish_local,
         }
 
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
         return {
-            EventBatch: lambda turn, link, envelope, events: self.on_events(
-                turn, link.id, (envelope.author, envelope.header.run), events
-            ),
+            EventBatch: self._on_batch,
             EventAck: by_link(self.on_ack),
             EventHeads: by_link(self.reorder_buffer.on_heads),
             EventReply: by_peer(self.requests.on_reply),
@@ -178,10 +180,25 @@ class EventBus(Component):
     def _notify_subscribers(self, turn: Turn) -> None:
         for index in range(max(self._notified_index, self.replay_buffer.first), self.replay_buffer.end):
             event = self.replay_buffer.at(index)
-            if isinstance(event, BufferedEvent) and event.body.is_request and not event.is_past:
-                self.requests.on_request(turn, event, self.replay_buffer.responders(event))
+            if isinstance(event, BufferedEvent) and event.body.is_request and event.seq and not event.is_past:
+                self._hand_out(turn, event)
         self._notified_index = self.replay_buffer.end
         turn.emit(NewEvents())
+
+    def _hand_out(self, turn: Turn, request: BufferedEvent) -> None:
+        responders = self.replay_buffer.responders(request)
+        if with_permits := [responder for responder in responders if responder.takes_permits]:
+            self._deliveries.deliver(request, with_permits, len(responders))
+        others = [responder for responder in responders if not responder.takes_permits]
+        self.requests.on_request(turn, request, others, len(responders))
+
+    def _unsubscribe(self, turn: Turn, request: Unsubscribe) -> None:
+        self.requests.on_unsubscribe(turn, request.subscriber)
+        self._deliveries.on_unsubscribe(turn, request.subscriber)
+
+    def _end_request(self, turn: Turn, request: EndRequest) -> None:
+        self.requests.end(turn, request.request_ref)
+        self._selected.end(turn, request.request_ref)
 
     # Publishing
 
@@ -202,7 +219,7 @@ class EventBus(Component):
         """Publish a request event, and start collecting its replies."""
         error = self._check_publish(request)
         if error is None and self.requests.is_full:
-            error = RequestError("overloaded", "too many requests are waiting for replies", retryable=True)
+            error = TOO_MANY_REQUESTS
         if error is not None:
             turn.emit(Reply(request.ref, error))
             return
@@ -220,17 +237,8 @@ class EventBus(Component):
         self.replay_buffer.add(BufferedEvent(*self._me, 0, EventBody(event.topic, event.data)))
 
     def _check_publish(self, event: Publish | PublishRequest) -> RequestError | None:
-        if not 0 < len(event.topic) <= TOPIC_CHARS_MAX or not event.topic.isprintable():
-            return RequestError("invalid", f"a topic must have 1 to {TOPIC_CHARS_MAX} printable characters")
-        if event.topic.startswith(RESERVED_TOPIC_PREFIX):
-            return RequestError(
-                "not_allowed",
-                f"topics that start with {RESERVED_TOPIC_PREFIX} are reserved for a node's own notifications",
-            )
-        if len(event.data) > VALUE_BYTES_MAX:
-            return RequestError(
-                "too_large", f"the event has {len(event.data)} bytes of data; the limit is {VALUE_BYTES_MAX}"
-            )
+        if (error := check_event(event.topic, event.data)) is not None:
+            return error
         if len(self._waiting) >= PUBLISHERS_WAITING_MAX:
             return RequestError(
                 "overloaded",
@@ -262,6 +270,11 @@ class EventBus(Component):
         self._acks_due.pop(link.id, None)
         self.reorder_buffer.on_link_down(turn, link.id)
         self._is_link_lost = True
+
+    def _on_batch(self, turn: Turn, link: PeerLink, envelope: UnverifiedEnvelope, events: EventBatch) -> None:
+        stream = (envelope.author, envelope.header.run)
+        self._deliveries.old_requesters.on_events(turn, stream, events)
+        self.on_events(turn, link.id, stream, events)
 
     def on_events(self, turn: Turn, link: LinkId, stream: StreamId, events: EventBatch) -> None:
         self.reorder_buffer.receive(turn, stream, list(enumerate(events.events, events.first_seq)))

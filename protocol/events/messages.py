@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import Annotated
 
 import msgspec
 
-from ..limits import CLOSE_TEXT_CHARS_MAX, EVENT_OVERHEAD_BYTES, GOSSIP_STREAMS_MAX, TOPIC_CHARS_MAX
+from ..limits import (
+    CLOSE_TEXT_CHARS_MAX,
+    ERROR_OUTPUT_CHARS_MAX,
+    EVENT_OVERHEAD_BYTES,
+    GOSSIP_STREAMS_MAX,
+    TOPIC_CHARS_MAX,
+)
 from ..types import Payload
-from ..versions import EVENT_HEADS_SINCE, EVENTS_SINCE
+from ..versions import EVENT_HEADS_SINCE, EVENTS_SINCE, PERMITS_SINCE
 from ..wire.fields import Counter, Head, Id32, ValueBytes
 from ..wire.registry import MessageRoute, MessageStream
 
@@ -98,12 +105,113 @@ class RelayedEventReply(EventReply, frozen=True):
     requester: Id32
 
 
+class RequestOffer(Payload, frozen=True):
+    """Offers the receiver a request for which it was selected. `run` and `seq` identify it at the sender."""
+
+    run: Counter
+    seq: Annotated[int, msgspec.Meta(ge=1, le=(1 << 62) - 1)]
+    body: EventBody
+
+
+class OfferOutcome(IntEnum):
+    """What a member has done with a `RequestOffer`."""
+
+    ACCEPTED = 0
+    NO_RESPONDER = 1
+    TOO_OLD = 2
+    """All responders for the topic are programs that take no permits."""
+    WITHDRAWN = 3
+    """A responder that had the request has disconnected."""
+
+
+class OfferStatus(Payload, frozen=True):
+    """The response to a `RequestOffer`. With `is_starting`, the sender's responders may still be reconnecting."""
+
+    run: Counter
+    seq: Counter
+    outcome: OfferOutcome
+    is_starting: bool
+
+
+class Claim(Payload, frozen=True):
+    """One responder's copy of the request (`run`, `seq`). It is number `index` of the `count` on its node.
+
+    `delivery` is the run of that node, and a number that is new each time that it hands out a request. The
+    responder's rights are checked against `topic`, so the requester checks that it is the request's.
+    """
+
+    run: Counter
+    seq: Counter
+    is_selected: bool
+    topic: Annotated[str, msgspec.Meta(max_length=TOPIC_CHARS_MAX)]
+    delivery: tuple[Counter, Counter]
+    index: Counter
+    count: Counter
+
+
+class PermitRequest(Payload, frozen=True):
+    """Asks whether a responder may start a request now. `attempt` tells it to which question a permit belongs."""
+
+    claim: Claim
+    attempt: Counter
+
+
+class Permit(Payload, frozen=True):
+    """Lets a responder start within `valid_ms` of the moment at which it asked.
+
+    If `valid_ms` is 0, the requester wants nothing more for this claim, which also acknowledges an `Answer`. The
+    sender's plain requests below the event number `open_from` have ended.
+    """
+
+    claim: Claim
+    attempt: Counter
+    valid_ms: Counter
+    open_from: Counter
+
+
+class Answer(Payload, frozen=True):
+    """The reply of a responder that takes permits. If `data` is None, it failed, and the other fields say how."""
+
+    claim: Claim
+    data: ValueBytes | None
+    error: Annotated[str, msgspec.Meta(max_length=CLOSE_TEXT_CHARS_MAX)] = ""
+    exit_code: Annotated[int, msgspec.Meta(ge=-255, le=255)] | None = None
+    stderr: Annotated[str, msgspec.Meta(max_length=ERROR_OUTPUT_CHARS_MAX)] = ""
+
+    def as_reply(self) -> EventReply:
+        return EventReply(self.claim.run, self.claim.seq, self.claim.count, self.data, self.error)
+
+
+class RelayedClaim(Payload, frozen=True):
+    """One message about a plain request that travels by gossip, because the sender has no link to `recipient`."""
+
+    recipient: Id32
+    permit_request: PermitRequest | None
+    permit: Permit | None
+    answer: Answer | None
+
+    @classmethod
+    def of(cls, recipient: bytes, message: PermitRequest | Permit | Answer) -> RelayedClaim:
+        return cls(
+            recipient,
+            message if isinstance(message, PermitRequest) else None,
+            message if isinstance(message, Permit) else None,
+            message if isinstance(message, Answer) else None,
+        )
+
+
 ROUTES = (
     MessageRoute(60, EventAck, MessageStream.LINK, since=EVENTS_SINCE),
     MessageRoute(61, ReplayRequest, MessageStream.LINK, since=EVENTS_SINCE),
     MessageRoute(62, ReplayResponse, MessageStream.LINK, since=EVENTS_SINCE, bulk=True),
     MessageRoute(63, EventReply, MessageStream.LINK, since=EVENTS_SINCE, bulk=True),
     MessageRoute(64, EventHeads, MessageStream.LINK, since=EVENT_HEADS_SINCE),
+    MessageRoute(65, RequestOffer, MessageStream.LINK, since=PERMITS_SINCE, bulk=True),
+    MessageRoute(66, OfferStatus, MessageStream.LINK, since=PERMITS_SINCE),
+    MessageRoute(67, PermitRequest, MessageStream.LINK, since=PERMITS_SINCE),
+    MessageRoute(68, Permit, MessageStream.LINK, since=PERMITS_SINCE),
+    MessageRoute(69, Answer, MessageStream.LINK, since=PERMITS_SINCE, bulk=True),
     MessageRoute(1000, EventBatch, MessageStream.GOSSIP, since=EVENTS_SINCE, bulk=True),
     MessageRoute(1001, RelayedEventReply, MessageStream.GOSSIP, since=EVENTS_SINCE, bulk=True),
+    MessageRoute(1002, RelayedClaim, MessageStream.GOSSIP, since=PERMITS_SINCE, bulk=True),
 )

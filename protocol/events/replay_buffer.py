@@ -35,6 +35,8 @@ class BufferedEvent(msgspec.Struct, frozen=True, gc=False):
     seq: int
     body: EventBody
     is_past: bool = False
+    offer_seq: int = 0
+    """The number of a request for which this node was selected. Only responders that take permits get it."""
 
     @property
     def stream(self) -> StreamId:
@@ -139,7 +141,8 @@ class EventCursor:
     """One subscriber's position in the replay buffer. Close it when the subscriber disconnects.
 
     `matches` returns whether an event belongs to the subscription. Every matching topic must start with `prefix`.
-    With `is_responder`, the subscriber gets only request events, and must reply to them.
+    With `is_responder`, the subscriber gets only request events, and must reply to them. With
+    `takes_permits`, it starts none without a permit (permits.py).
 
     By default, the cursor starts at the next new event, and with `replay` at the oldest buffered one. `received`
     resumes a subscription: it gives the last sequence number received of each stream, and the cursor continues from
@@ -155,9 +158,11 @@ class EventCursor:
         replay: bool = False,
         received: dict[StreamId, int] | None = None,
         is_responder: bool = False,
+        takes_permits: bool = False,
         prefix: bytes = b"",
     ) -> None:
         self._buffer, self._matches, self.is_responder, self.prefix = buffer, matches, is_responder, prefix
+        self.takes_permits = takes_permits
         self._resumes, self._received = received is not None, received or {}
         self._replays, self._includes_past = replay, replay or self._resumes
         self.index = buffer.first if self._includes_past else buffer.end
@@ -214,6 +219,8 @@ class EventCursor:
     def accepts(self, event: BufferedEvent) -> bool:
         """Return whether this event should be delivered to the subscriber."""
         if (event.is_past and not self._includes_past) or (self.is_responder and not event.body.is_request):
+            return False
+        if event.offer_seq and not self.takes_permits:
             return False
         if self._received and 0 < event.seq <= self._received.get(event.stream, 0):
             return False

@@ -121,7 +121,22 @@ class ClusterView:
         latest = self._run if author == self._me else member.run if member is not None else -1
         return run <= latest or self.needs_relay()
 
+    def has_later_run(self, stream: tuple[NodeId, int]) -> bool:
+        """Return whether the node of an (author, run id) is known to have restarted since."""
+        author, run = stream
+        member = self._table.find(author)
+        return run < (self._run if author == self._me else member.run if member is not None else run)
+
     # Protocol versions
+
+    def is_below(self, node: NodeId, version: int) -> bool:
+        """Return whether another member is known not to support a protocol version."""
+        member = self._table.find(node)
+        return member is not None and member.record.protocol_max < version
+
+    def peers_below(self, version: int) -> list[NodeId]:
+        """Return the other members, in any state, that do not support a protocol version."""
+        return [node for node, member in self._table.members.items() if member.record.protocol_max < version]
 
     def members_below(self, version: int) -> list[str]:
         """Return the names of the live members that do not support a protocol version."""
@@ -174,11 +189,23 @@ class ClusterView:
         active = self._membership.dialer.active_link(node)
         return active.link if active is not None and self._membership.has_live_link(node, now_s) else None
 
+    def demand_link(self, node: NodeId, now_s: float) -> None:
+        """Have a link to a member opened, through a relay if necessary, or keep it open. A dead one is not dialed."""
+        if not self.is_gone(node):
+            self._membership.dialer.link_for(node, now_s)
+
     def link_for_reply(self, node: NodeId, now_s: float) -> LinkId | None:
         """Return what `link_to` does, but let a relayed link become idle: a reply can also be gossiped."""
         if self.relayed_link(node) is None:
             return self.link_to(node, now_s)
         return self.relayed_link(node) if self._membership.dialer.is_link_live(node, now_s) else None
+
+    def can_hear(self, node: NodeId, now_s: float) -> bool:
+        """Return whether a member's broadcasts would arrive now, as far as this node can tell."""
+        dialer = self._membership.dialer
+        if dialer.direct_link(node) is not None:
+            return dialer.is_link_live(node, now_s)
+        return not self.is_gone(node) and any(dialer.is_link_live(peer, now_s) for peer, _ in dialer.linked())
 
     def ask_for_heartbeat(self, node: NodeId, now_s: float) -> None:
         """Get a heartbeat from a linked peer soon. An idle link carries one only rarely."""

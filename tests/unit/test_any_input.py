@@ -26,7 +26,10 @@ from peernode.protocol.core.effects import DialOutcome, Effect, Reply
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import CloseReason
 from peernode.protocol.events.bus import Publish, PublishLocal, Unsubscribe
-from peernode.protocol.events.request_reply import PublishRequest, Respond
+from peernode.protocol.events.deliveries import SendClaim
+from peernode.protocol.events.messages import Answer, PermitRequest
+from peernode.protocol.events.request_reply import EndRequest, PublishRequest, Respond
+from peernode.protocol.events.selected import RequestMembers
 from peernode.protocol.identity.tickets import JoinRequest
 from peernode.protocol.inputs import (
     AddressChanged,
@@ -102,6 +105,7 @@ from peernode.protocol.types import LinkId, Payload
 from ..sim.cluster.fakes import Authority
 from .fixtures.messages import payloads, texts
 from .fixtures.node import EPOCH_MS, Peer, Rig, effects_of, revocation, sent_messages
+from .fixtures.request_messages import claims
 
 
 def new_peers() -> list[Peer]:
@@ -275,6 +279,14 @@ INPUTS: dict[type[Input], st.SearchStrategy[Input]] = {
     ),
     Respond: st.builds(
         Respond, ref, ref, st.tuples(node_ids, st.just(1_000), st.integers(1, 3)), st.none() | st.just(b"")
+    ),
+    RequestMembers: st.builds(RequestMembers, ref, st.just("a"), st.just(b""), st.tuples(node_ids), waits_ms),
+    EndRequest: st.builds(EndRequest, ref),
+    SendClaim: st.builds(
+        SendClaim,
+        ref,
+        node_ids,
+        st.builds(PermitRequest, claims, st.just(1)) | st.builds(Answer, claims, st.none()),
     ),
     Unsubscribe: st.builds(Unsubscribe, ref),
     PublishLocal: st.builds(PublishLocal, st.just("peernode.a"), st.binary(max_size=2)),

@@ -35,6 +35,7 @@ MAY_HAVE_EFFECT = ("timeout", "unknown_outcome")
 
 CHANGES = FeatureState(lambda api: AuditLog(api.runtime, lines_max=inf))
 """Has no limit, because an administrator could otherwise hide one change among many."""
+PLAIN_REQUESTS = FeatureState(lambda api: AuditLog(api.runtime))
 READS = FeatureState(lambda api: AuditLog(api.runtime, AUDIT_READS_INTERVAL_S))
 
 
@@ -46,10 +47,7 @@ def audited(
     api: Api, method: str, params: Params, sink: NotificationSink, respond: Responder[Any], *, is_owner: bool
 ) -> Responder[Any]:
     """Wrap `respond`, so that it logs the call unless that has failed without effect."""
-    login = sink.login
-    # Only HTTP calls methods without a connection.
-    origin = sink.connection.origin if sink.connection else login.origin if login else ClientOrigin("http")
-    caller = describe_caller(login, origin, is_owner=is_owner)
+    caller = _caller_of(sink, is_owner=is_owner)
 
     def log_and_respond(outcome: Any) -> None:
         error = outcome.code if isinstance(outcome, RequestError) else ""
@@ -64,6 +62,20 @@ def audited(
         respond(outcome)
 
     return log_and_respond
+
+
+def log_request(api: Api, sink: NotificationSink, topic: str, members: str) -> None:
+    """Log who sends a request, and to which `members` if it has a selection. Its data is never logged."""
+    caller = _caller_of(sink, is_owner=sink.connection is not None and sink.connection.is_owner)
+    log = (CHANGES if members else PLAIN_REQUESTS).get(api)
+    log.audit("audit.request", **caller, topic=topic, members=members[:PARAMS_CHARS_MAX])
+
+
+def _caller_of(sink: NotificationSink, *, is_owner: bool) -> dict[str, str]:
+    login = sink.login
+    # Only HTTP calls methods without a connection.
+    origin = sink.connection.origin if sink.connection else login.origin if login else ClientOrigin("http")
+    return describe_caller(login, origin, is_owner=is_owner)
 
 
 def describe_caller(login: Login | None, origin: ClientOrigin, *, is_owner: bool = False) -> dict[str, str]:

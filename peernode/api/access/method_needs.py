@@ -19,7 +19,7 @@ from ..api import Api
 from ..blobs.methods import BlobCheck, BlobPin
 from ..data.catalog import CatalogList
 from ..data.conflicts import KvConflicts, KvResolve
-from ..data.event import EventRequest, EventSubscribe
+from ..data.event import ClaimParams, EventRequest, EventSubscribe, parse_claim
 from ..data.kv import KvPut, MputItem
 from ..data.lock import LockAcquire, LockRelease
 from ..data.scan import KvScan
@@ -125,7 +125,7 @@ def _request(api: Api, params: EventRequest) -> Needs:
     if params.topic.startswith(BRIDGE_TOPICS):
         return [Permission(READ, Scope.KEYS, BRIDGES_KEYSPACE)]
     if params.topic != REPORT_TOPIC.encode():
-        return publish_needs(params.topic)
+        return publish_needs(params.topic) + [READ_STATUS] * (params.tags is not None)  # it reveals the tags
     request = decode_request(params.data)
     return {
         "figures": [READ_STATUS],
@@ -133,6 +133,12 @@ def _request(api: Api, params: EventRequest) -> Needs:
         "examination": [ADMIN_STATUS],
         "trail": [ADMIN_STATUS, key_need(api, READ, request.keyspace, request.key)],
     }.get(request.about)
+
+
+def _claim(api: Api, params: ClaimParams) -> Needs:
+    """Require what a responder's subscription does. The requester checks that the topic is that of its request."""
+    parsed = parse_claim(params.request)
+    return [Permission(WRITE, Scope.TOPICS, prefix=parsed[1].topic.encode() if parsed else b"")]
 
 
 def _cached(level: Level, prefix: bytes) -> Needs:
@@ -205,6 +211,8 @@ METHOD_NEEDS: dict[str, NeedsRule] = {
     "event.publish": lambda api, params: publish_needs(params.topic),
     "event.subscribe": _subscription,
     "event.request": _request,
+    "event.permit": _claim,
+    "event.answer": _claim,
     "event.reply": _always(),  # it works only for a request that a checked subscription has received
     "cache.get": lambda api, params: _cached(READ, params.key),
     "cache.put": lambda api, params: _cached(WRITE, params.key),

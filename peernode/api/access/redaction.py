@@ -16,7 +16,7 @@ from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.errors import DECODE_ERRORS
 
 from ...responses import LogPage, Member, NodeFinding, TransactionStatus
-from ..data.event import EventRequestResponse, ReplyView
+from ..data.requests import EventRequestResponse, ReplyView
 from ..diagnostics.reported_findings import reported_findings, with_kind
 from .control import Login
 from .needs import READ_ALL_KEYS, READ_STATUS

@@ -15,7 +15,8 @@ import msgspec
 
 from peernode.protocol.core.effects import MemberChanged
 from peernode.protocol.errors import RequestError
-from peernode.protocol.events.bus import RESERVED_TOPIC_PREFIX, PublishLocal
+from peernode.protocol.events.bus import PublishLocal
+from peernode.protocol.events.request_reply import RESERVED_TOPIC_PREFIX
 from peernode.protocol.lifecycle.roster import Attendance
 from peernode.protocol.membership.record import MemberRecord
 from peernode.protocol.membership.table import GONE_STATES, Member, MemberState

@@ -1,4 +1,4 @@
-"""Event methods: cluster-wide publish/subscribe with topic patterns, and request/reply.
+"""Event methods: cluster-wide publish/subscribe with topic patterns, and responders. See also requests.py.
 
 A subscription is a cursor into the node's buffer of recent events (`protocol/events/replay_buffer.py`). The cursor
 advances only while the client's send buffer has space. A slow client therefore catches up later, and receives a
@@ -7,24 +7,26 @@ advances only while the client's send buffer has space. A slow client therefore 
 
 from __future__ import annotations
 
+from base64 import b64decode, b64encode
 from functools import partial
-from typing import Annotated, Literal, NotRequired, TypedDict
+from typing import Annotated, Literal, TypedDict
 
 import msgspec
 
 from peernode.protocol.core.effects import NewEvents
-from peernode.protocol.errors import Outcome, RequestError
-from peernode.protocol.events.bus import RESERVED_TOPIC_PREFIX, Publish, Unsubscribe
+from peernode.protocol.errors import DECODE_ERRORS, Outcome, RequestError
+from peernode.protocol.events.bus import Publish, Unsubscribe
+from peernode.protocol.events.messages import Claim
 from peernode.protocol.events.replay_buffer import BufferedEvent, EventCursor, StreamId
-from peernode.protocol.events.request_reply import PublishRequest, Respond
+from peernode.protocol.events.request_reply import RESERVED_TOPIC_PREFIX, Respond
 from peernode.protocol.inputs import ACKS_WAIT_MS
 from peernode.protocol.invalidation import Glob
 from peernode.protocol.limits import KEY_BYTES_MAX, TTL_MS_MAX
-from peernode.protocol.outcomes import CollectedReplies, Done, Published, SubscriberReply
+from peernode.protocol.outcomes import Done, Published
 from peernode.protocol.types import NodeId, node_text, parse_node_id
+from peernode.protocol.wire.fields import Id32
 
 from ...limits import EVENTS_AT_ONCE_MAX
-from ...method_table import REPORT_TOPIC
 from ..access.reserved_topics import BRIDGE_TOPICS, DAEMON_TOPIC_ERROR, DAEMON_TOPICS
 from ..api import Api, FeatureState
 from ..display_names import name_of
@@ -36,6 +38,8 @@ INTERNAL_TOPIC_PREFIX = "peernode-"
 
 A subscriber receives these topics only if its pattern literally starts with this prefix.
 """
+
+CLAIM_DECODER = msgspec.msgpack.Decoder(tuple[Id32, Claim])
 
 StreamCursor = tuple[str, int, int]
 """A position in one publisher's event stream: (node name, run, seq).
@@ -68,22 +72,39 @@ class EventSubscribe(Params, frozen=True):
 
     `replay=True` starts at the oldest buffered event, and `replay=N` starts with the last N matching events.
     `resume` starts after the given cursors. With `answers`, the client receives only requests, and replies to each
-    with `event.reply`.
+    with `event.reply`. With `permits` as well, it calls `event.permit` before it starts a request that has
+    `needs_permit`, and replies to that with `event.answer`.
     """
 
     pattern: bytes
     replay: bool | Annotated[int, msgspec.Meta(ge=0)] = False
     resume: list[StreamCursor] | None = None
     answers: bool = False
+    permits: bool = False
 
 
 class EventRequest(Params, frozen=True):
-    """Parameters of `event.request`. `want` is the number of replies to wait for, or None for all."""
+    """Parameters of `event.request`. `want` is the number of replies to wait for, or None for all.
+
+    `to`, `tags` or `all` selects members, of which `batch` run at a time. With `stream`, the response comes at once,
+    and each member's result follows as a notification.
+    """
 
     topic: bytes
     data: bytes = b""
     timeout_ms: Annotated[int, msgspec.Meta(ge=1, le=TTL_MS_MAX)] = ACKS_WAIT_MS
     want: Annotated[int, msgspec.Meta(ge=1)] | None = None
+    to: list[str] | None = None
+    tags: dict[str, str] | None = None
+    all: bool = False
+    batch: Annotated[int, msgspec.Meta(ge=1)] | None = None
+    stream: bool = False
+
+
+class ClaimParams(Params, frozen=True):
+    """`request` is the id that was delivered with a request that needs a permit. It outlives the connection."""
+
+    request: str
 
 
 class EventReplyParams(Params, frozen=True):
@@ -99,16 +120,6 @@ class EventReplyParams(Params, frozen=True):
 
 class PublishResponse(TypedDict):
     id: str
-
-
-class ReplyView(TypedDict):
-    origin: str
-    data: NotRequired[bytes]
-    error: NotRequired[str]
-
-
-class EventRequestResponse(TypedDict):
-    replies: list[ReplyView]
 
 
 class EventSubscribeResponse(SubscribeResponse):
@@ -130,31 +141,6 @@ def publish(api: Api, params: EventPublish, respond: Responder[PublishResponse])
             respond(outcome)
 
     api.dispatch(Publish(on_outcome, decode_topic(params.topic), params.data, params.acks))
-
-
-def request(api: Api, params: EventRequest, respond: Responder[EventRequestResponse]) -> None:
-    """Publish a request event, and respond with the replies collected from its subscribers."""
-    if params.topic in DAEMON_TOPICS and params.topic != REPORT_TOPIC.encode():
-        respond(DAEMON_TOPIC_ERROR)
-        return
-
-    def on_outcome(outcome: Outcome) -> None:
-        if isinstance(outcome, CollectedReplies):
-            respond({"replies": [reply_view(api, received) for received in outcome.replies]})
-        else:
-            respond(outcome)
-
-    topic = decode_topic(params.topic)
-    api.dispatch(PublishRequest(on_outcome, topic, params.data, params.timeout_ms, params.want or 0))
-
-
-def reply_view(api: Api, received: SubscriberReply) -> ReplyView:
-    origin = name_of(api, received.node)
-    return (
-        {"origin": origin, "error": received.error}
-        if received.data is None
-        else {"origin": origin, "data": received.data}
-    )
 
 
 def decode_topic(topic: bytes) -> str:
@@ -203,6 +189,8 @@ def start_subscription(
     heads = api.node.event_heads
     cursors = [(name_of(api, node), run, head) for (node, run), head in heads.items()]
     respond({"subscription": subscription.id, "heard": cursors})
+    if reader.takes_permits:
+        sink.notify("responding", {"subscription": subscription.id}, always=True)
     send_events(api, subscription, reader)
 
 
@@ -216,9 +204,8 @@ def create_reader(api: Api, params: EventSubscribe) -> EventCursor:
 
     def matches(event: BufferedEvent) -> bool:
         topic = event.body.topic.encode()
-        return (
-            (event.seq > 0 or includes_node_events) and not topic.startswith(hidden) and glob.matches(topic)
-        )
+        is_of_client = event.seq > 0 or event.offer_seq > 0
+        return (is_of_client or includes_node_events) and not topic.startswith(hidden) and glob.matches(topic)
 
     resume_seqs = None if params.resume is None else resolve_cursors(api, params.resume)
     replay_buffer = api.node.replay_buffer
@@ -228,6 +215,7 @@ def create_reader(api: Api, params: EventSubscribe) -> EventCursor:
         replay=bool(params.replay),
         received=resume_seqs,
         is_responder=params.answers,
+        takes_permits=params.answers and params.permits and not glob.prefix.startswith(BRIDGE_TOPICS),
         prefix=glob.prefix,
     )
     if not isinstance(params.replay, bool):
@@ -249,7 +237,7 @@ def reply(
 ) -> None:
     """Reply to a request event that was delivered to one of this connection's subscriptions."""
     try:
-        subscription_id, node, run, seq = params.request.split("-")
+        subscription_id, node, run, seq = params.request.partition(".")[0].split("-")
         subscription, request = sink.find(int(subscription_id)), (parse_node_id(node), int(run), int(seq))
     except ValueError:
         respond(RequestError("invalid", f"{params.request!r} is not a valid request id"))
@@ -293,9 +281,22 @@ def send_events(api: Api, subscription: Subscription, reader: EventCursor) -> No
         payload = event_view(api, event)
         if reader.is_responder:
             payload["request"] = f"{subscription.id}-{node_text(event.node)}-{event.run}-{event.seq}"
-        if not subscription.try_notify("event", **payload):
+        if (claim := api.node.claim_of(event, reader) if reader.takes_permits else None) is not None:
+            encoded = b64encode(msgspec.msgpack.encode((event.node, claim))).decode()
+            payload |= {"request": f"{payload['request']}.{encoded}", "needs_permit": True}
+        is_due = claim is not None or not reader.takes_permits
+        if is_due and not subscription.try_notify("event", **payload):
             return
         reader.advance()
+
+
+def parse_claim(request_id: str) -> tuple[NodeId, Claim] | None:
+    """Return the requester and the claim in the id of a request that needs a permit, or None if it is invalid."""
+    try:
+        requester, claim = CLAIM_DECODER.decode(b64decode(request_id.partition(".")[2]))
+    except (ValueError, *DECODE_ERRORS):
+        return None
+    return NodeId(requester), claim
 
 
 def event_view(api: Api, event: BufferedEvent) -> dict[str, object]:

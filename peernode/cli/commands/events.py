@@ -1,21 +1,18 @@
-"""The `publish`, `subscribe`, `request` and `reply` commands: cluster-wide messaging by topic."""
+"""The `publish` and `subscribe` commands: cluster-wide messaging by topic."""
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from itertools import islice
-from shlex import quote
 
 import click
 
 from ...bridges.child_command import run_to_completion
-from ...client.answers import Event, Reply
-from ...client.errors import NotFound, PeernodeError
-from ...text.json_bytes import as_json, jsonable
+from ...client.answers import Event
+from ...text.json_bytes import as_json
 from ..global_options import Context, client_command
 from ..output import one_line, printable
-from .kv_crud import encoded, read_value
+from .kv_crud import read_value
 
 
 @client_command("publish")
@@ -107,79 +104,4 @@ def event_environment(event: Event) -> dict[str, object]:
     return {f"PEERNODE_EVENT_{name}": value for name, value in fields.items()}
 
 
-@client_command("request")
-@click.argument("topic")
-@click.argument("data", default="")
-@click.option(
-    "--want",
-    type=click.IntRange(1),
-    metavar="N",
-    help="Return after N replies. Default: wait for all responders.",
-)
-def request(context: Context, topic: str, data: str, want: int | None) -> None:
-    """Send a request to all responders and print their replies.
-
-    A responder is a client that runs `peernode reply` for TOPIC, on any node. The command returns when all
-    responders have replied, when --want replies have arrived, or when --timeout expires. It exits with code 5 if
-    there is no successful reply, or fewer than --want.
-
-    \b
-    peernode request uptime
-    peernode request --want 1 --timeout 1s build.status main
-    """
-    with context.connect() as node:
-        replies = node.request(topic, encoded(data), want=want)
-    if context.output.is_json:
-        context.output.document([jsonable(reply_json(reply)) for reply in replies])
-    else:
-        for reply in replies:
-            text = (
-                printable(reply.data) if reply.data is not None else f"failed: {one_line(reply.error or '')}"
-            )
-            print(one_line(reply.origin), text, sep="  ")
-    successes = sum(reply.data is not None for reply in replies)
-    if successes < (want or 1):
-        text = (
-            f"received {successes} of {want} successful replies" if want else "received no successful reply"
-        )
-        hint = f"to start a responder, run on any node: peernode reply {quote(topic)} -- CMD"
-        raise PeernodeError(text, code="unavailable", hint=hint)
-
-
-def reply_json(reply: Reply) -> dict[str, object]:
-    """Return the fields of a reply for JSON output, omitting those that are None."""
-    return {name: value for name, value in reply._asdict().items() if value is not None}
-
-
-@client_command("reply")
-@click.argument("topic")
-@click.argument("command", nargs=-1, required=True, metavar="-- CMD...")
-@click.option("--count", type=click.IntRange(1), metavar="N", help="Exit after N replies.")
-def reply(context: Context, topic: str, command: tuple[str, ...], count: int | None) -> None:
-    """Reply to requests with the output of CMD, until interrupted.
-
-    CMD runs for each `peernode request` to TOPIC, which can be a pattern. It receives the request data on standard
-    input, and the same environment variables as with `subscribe`, such as PEERNODE_EVENT_TOPIC. One trailing
-    newline is removed from its output. If CMD fails, the requester receives an error.
-
-    \b
-    peernode reply uptime -- uptime -p
-    """
-    with context.connect_persistent() as node, node.subscribe(topic, answers=True) as requests:
-        context.output.notice("answering requests; press Ctrl-C to stop")
-        for event in islice(context.stream(requests.hear), count):
-            result = run_to_completion(
-                list(command), event_environment(event), event.data, stdout=subprocess.PIPE
-            )
-            error = f"exit {result.returncode}" if result.returncode else None
-            if error:
-                context.output.notice(f"{command[0]} failed for {event.topic}: {error}")
-            try:
-                requests.reply(event, None if error else result.stdout.removesuffix(b"\n"), error=error)
-            except NotFound:
-                context.output.notice(
-                    f"discarded the reply to {event.topic}: the requester is no longer waiting"
-                )
-
-
-COMMANDS = {"publish": publish, "subscribe": subscribe, "request": request, "reply": reply}
+COMMANDS = {"publish": publish, "subscribe": subscribe}

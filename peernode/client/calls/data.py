@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from operator import itemgetter
 from typing import Any
 
-from ..answers import Cached, CacheStats, Committed, Item, Reply, TransactionStatus
+from ..answers import Cached, CacheStats, Committed, Item, Replies, TransactionStatus
 from ..lock_timing import Lease
 from . import requests
 from .decorator import ClientCall
@@ -203,15 +203,13 @@ class DataCalls:
         return RpcRequest("event.publish", {"topic": topic, "data": data, "acks": acks}, itemgetter("id"))
 
     @ClientCall
-    def request(self, topic: str, data: Bytes = b"", *, want: int | None = None) -> RpcRequest[list[Reply]]:
+    def request(self, topic: str, data: Bytes = b"", *, want: int | None = None) -> RpcRequest[Replies]:
         """Publish a request, and return the replies of the topic's responders on all nodes.
 
         The call returns when `want` replies or all replies have arrived, or shortly before `timeout_s` elapses.
         """
         params = {"topic": topic, "data": data, "want": want, "timeout_ms": server_timeout_ms(self.timeout_s)}
-        return RpcRequest(
-            "event.request", params, lambda response: [Reply(**it) for it in response["replies"]]
-        )
+        return RpcRequest("event.request", params, Replies)
 
     @ClientCall
     def cache_put(self, key: Bytes, value: Bytes, *, ttl: float | None = None) -> RpcRequest[None]:

@@ -14,6 +14,7 @@ from operator import itemgetter
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 from ..answers import Committed, Conflicts, Event, Info, Item, Member, Place
+from ..errors import PeernodeError
 from ..lock_timing import FIXED_TTL_S, Lease
 
 T = TypeVar("T")
@@ -208,7 +209,14 @@ def subscribe(
     pattern: str, replay: bool | int, resume: list[Place] | None, answers: bool
 ) -> RpcRequest[dict[str, Any]]:
     params = {"pattern": pattern, "replay": replay or None, "resume": resume, "answers": answers or None}
-    return RpcRequest("event.subscribe", params)
+    return RpcRequest("event.subscribe", params | {"permits": answers or None})
+
+
+def without_permits(request: RpcRequest[T], refusal: PeernodeError) -> RpcRequest[T]:
+    """Return the subscription to try on a daemon of 0.4, which has no permits. Raises any other `refusal`."""
+    if refusal.code != "invalid" or not request.params.get("permits"):
+        raise refusal
+    return request._replace(params=request.params | {"permits": None})
 
 
 def reply(request: Event, data: Bytes | None, error: str | None) -> RpcRequest[object]:

@@ -13,6 +13,7 @@ from typing import Any, Protocol
 from ..answers import Change, Event, Notice, Place
 from ..calls import requests
 from ..calls.requests import Bytes, RpcRequest
+from ..permits import ResponderState
 
 RUNS_MAX = 4
 """How many runs (starts) of a publishing node keep a cursor.
@@ -54,6 +55,7 @@ class EventResumeState:
         self._replay_remaining = inf if replay is True else replay
         """The maximum number of events that the initial replay may still deliver."""
         self._lost = 0
+        self.responder = ResponderState()
 
     @property
     def places(self) -> list[Place]:
@@ -63,7 +65,7 @@ class EventResumeState:
         """Build the request that starts or resumes the event subscription.
 
         A responder (`answers`) does not resume missed requests, because their senders were already notified that it
-        was gone.
+        was gone. It keeps those that it has received, in `responder`.
         """
         if self._cursors is None:
             return requests.subscribe(self._pattern, self._replay, self._resume, self._answers)
@@ -81,9 +83,13 @@ class EventResumeState:
     def on_notification(self, notice: Notice) -> Event | None:
         """Return the event in a notification and advance the cursor.
 
-        Returns None for a `lagged` notification, whose count is added to `lost` of the next event.
+        Returns None for a `lagged` notification, whose count is added to `lost` of the next event. A request
+        that needs a permit goes to `responder` instead, as do the notifications about permits.
         """
         params = notice.params
+        if notice.method in ("permit", "responding"):
+            self.responder.on_notification(notice)
+            return None
         if notice.method == "lagged":
             self._lost += params["lost"]
             return None
@@ -91,6 +97,9 @@ class EventResumeState:
         if event.seq:
             self._advance((event.origin, event.run), event.seq)
         self._lost = 0
+        if params.get("needs_permit"):
+            self.responder.add(event)
+            return None
         return event
 
     def _advance(self, stream: EventStreamId, seq: int) -> None:

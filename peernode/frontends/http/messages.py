@@ -48,6 +48,8 @@ class HttpRequest:
     headers: Mapping[str, str]
     body: bytes
     login: Login | None
+    on_hang_up: list[Callable[[], None]] = field(default_factory=list)
+    """Called when the client of a POST has stopped sending, which may mean that it is gone."""
 
 
 @dataclass(frozen=True, slots=True)

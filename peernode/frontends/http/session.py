@@ -50,6 +50,8 @@ HTTP_STREAM_BYTES = HTTP_STREAMS_BYTES_MAX // HTTP_STREAMS_MAX
 """What a stream counts towards the memory of all clients: its share of what the streams can leave unread."""
 VARIABLE_PATHS = {route.path.partition("{")[0]: route.path for route in ROUTES if "{" in route.path}
 """The paths that end in a variable, by their fixed beginning."""
+HANG_UP_CHECK_S = 0.01
+"""When a POST begins to watch its connection. Most have ended by then, and save that cost."""
 
 
 class HttpSession:
@@ -164,8 +166,11 @@ class HttpSession:
         """Run a handler that can wait for hours, such as `event.request`, and stop if its client has left."""
 
         async def close_on_disconnect() -> None:
-            await trio.sleep(HTTP_HEARTBEAT_S)  # some clients close their sending side and still read
+            await trio.sleep(HANG_UP_CHECK_S)
             await self._connection.wait_closed()
+            for hang_up in request.on_hang_up:
+                hang_up()
+            await trio.sleep(HTTP_HEARTBEAT_S)  # some clients close their sending side and still read
             self._scope.cancel()
 
         async with trio.open_nursery() as nursery:

@@ -37,7 +37,7 @@ from ...limits import (
     UNREAD_BYTES_MAX,
 )
 from ...method_table import METHOD_TABLE
-from ...system.epoll import HANG_UP, READ, WRITE, has_hung_up
+from ...system.epoll import HANG_UP, HAS_EPOLL, READ, WRITE, has_hung_up
 from ...system.large_buffers import prepare_for_chunks
 from ..dispatch import ANONYMOUS_METHODS, call
 from .connection_registry import ClientRegistry
@@ -100,7 +100,7 @@ class SocketConnection:
         on_close: Callable[[], None] = lambda: None,
     ) -> None:
         sock.setblocking(False)
-        self._sock, self._server, self._is_owner = sock, server, is_owner
+        self._sock, self._server, self.is_owner = sock, server, is_owner
         self._slot, self._on_close = slot or Slot(), on_close
         self._slot.close = self.close
         self._loop = server.loop
@@ -180,6 +180,7 @@ class SocketConnection:
         """Handle the poll events of this socket. A socket error surfaces in the resulting read or write."""
         if events & HANG_UP and not self._is_aborted:
             self._at_eof = True
+            self._sink.hang_up()
             self.flush()
             self._close_if_done()
             return
@@ -336,7 +337,7 @@ class SocketConnection:
                     respond(LOGIN_FAILED)
                     return
                 call(
-                    self._loop.api, name, params, respond, self._sink, self._server.puts, self._is_owner, size
+                    self._loop.api, name, params, respond, self._sink, self._server.puts, self.is_owner, size
                 )
                 return
         match message:
@@ -451,6 +452,8 @@ class SocketConnection:
         if not self._is_closed:
             may_read = not (self._at_eof or self._is_paused)
             events = (READ if may_read else 0) | (WRITE if self._is_write_blocked else 0)
+            if self._sink.on_hang_up and HAS_EPOLL and not (events or self._is_aborted):
+                events = HANG_UP
         if events != self._poll_events:
             self._loop.watch(self._sock, self._poll_events, events, self.on_ready)
             self._poll_events = events

@@ -26,6 +26,8 @@ SKIPPED_METHODS = {
     "cluster.forget",
     "cluster.revoke",
     "event.reply",
+    "event.permit",
+    "event.answer",
     "keyspace.vouch",
 }
 """Methods that are not called, because they need another member, a request or a moved data directory."""

@@ -4,6 +4,7 @@ import os
 import shlex
 import stat
 from base64 import b64encode
+from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
 import anyio
@@ -111,10 +112,14 @@ def test_wildcard_responder_does_not_answer_for_bridges(owner, new_password, pat
     with (
         peernode.connect_sync(socket=owner.path, password=new_password("write --topics ''")) as user,
         user.subscribe(pattern, answers=True) as requests,
+        ThreadPoolExecutor() as pool,
     ):
         topics = "bridges.files.0", "bridges.keep.status", "bridges.deep.status"
-        owner.call_many(("event.request", {"topic": it, "timeout_ms": 1}) for it in topics)
-        assert requests.hear(DEADLINE_S).topic == topics[-1]
+        pool.submit(
+            owner.call_many, [("event.request", {"topic": it, "timeout_ms": 30_000}) for it in topics]
+        )
+        requests.reply(first := requests.hear(DEADLINE_S))
+        assert first.topic == topics[-1]
 
 
 @pytest.mark.parametrize(

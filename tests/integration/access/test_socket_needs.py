@@ -97,6 +97,8 @@ REQUESTS: list[tuple[str, dict[str, Any]]] = [
     ("event.request", {"topic": "t", "timeout_ms": 1}),
     ("event.request", {"topic": REPORT_TOPIC, "data": json.dumps({"about": "trail", "key": "aw=="})}),
     ("event.reply", {"request": "none"}),
+    ("event.permit", {"request": "none", "attempt": 1}),
+    ("event.answer", {"request": "none"}),
     *(("cache.put", {"key": key, "value": "v"}) for key in ("c", "cc", "d")),
     *((f"cache.{verb}", {"key": "c"}) for verb in ("get", "delete", "invalidate")),
     ("cache.invalidate", {"pattern": "c*"}),

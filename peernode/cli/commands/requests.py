@@ -1,0 +1,211 @@
+"""The `request` and `reply` commands: run a command on all or on selected members, and report on each."""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import islice
+from shlex import quote
+
+import click
+
+from ...bridges.child_command import run_capturing
+from ...client.answers import Event, MemberResult, Replies, Reply
+from ...client.errors import NotFound, PeernodeError
+from ...client.events import Events
+from ...client.limits import VALUE_BYTES_MAX
+from ...text.json_bytes import jsonable
+from .. import argument_parsers
+from ..global_options import Context, client_command
+from ..output import Output, one_line, printable_line
+from .events import event_environment
+from .kv_crud import encoded
+
+EXIT_INCOMPLETE = 8
+
+
+@client_command("request")
+@click.argument("topic")
+@click.argument("data", default="")
+@click.option(
+    "--want",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Return after N replies. Default: wait for all responders.",
+)
+@click.option("--to", multiple=True, metavar="NAME", help="Select this member, by name or id. Repeatable.")
+@click.option(
+    "--tag",
+    "tags",
+    multiple=True,
+    metavar="K=V",
+    callback=argument_parsers.tags,
+    help="Select the members with this tag. All given tags must match.",
+)
+@click.option("--all", "everyone", is_flag=True, help="Select all members, including this node.")
+@click.option(
+    "--batch",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Run on N selected members at a time, and stop after a batch in which one does not succeed.",
+)
+def request(
+    context: Context,
+    topic: str,
+    data: str,
+    want: int | None,
+    to: tuple[str, ...],
+    tags: dict[str, str],
+    everyone: bool,
+    batch: int | None,
+) -> int:
+    """Send a request to responders and print their replies.
+
+    A responder is a client that runs `peernode reply` for TOPIC, on any node. None starts the request after it has
+    ended, or twice.
+
+    Without a selection, the command returns when all responders have replied, when --want replies have arrived, or
+    when --timeout expires. It names the silent members on standard error, and exits with code 5 if there is no
+    successful reply, or fewer than --want.
+
+    With --to, --tag or --all, only the selected members run the request, and each gets a line, even if it is stopped
+    or dead: its output, `failed`, `no responder`, `too old`, `not delivered` (it has not run and never will) or
+    `no answer` (it may still be running). --timeout applies to each batch. The exit code is 8 unless all succeed.
+
+    \b
+    peernode request uptime
+    peernode request --want 1 --timeout 1s build.status main
+    peernode request upgrade 1.4.2 --tag role=shop --batch 5 --timeout 10m
+    """
+    if sum(map(bool, (to, tags, everyone, want))) > 1:
+        raise click.UsageError("use only one of --to, --tag, --all and --want")
+    if batch and not (to or tags or everyone):
+        raise click.UsageError("--batch needs --to, --tag or --all")
+    with context.connect() as node:
+        if not (to or tags or everyone):
+            report_replies(context.output, topic, node.request(topic, encoded(data), want=want), want)
+            return 0
+        results: list[MemberResult] = []
+
+        def on_result(result: MemberResult) -> None:
+            results.append(result)
+            show_result(context.output, result)
+
+        try:
+            node.request_members(
+                topic,
+                encoded(data),
+                to=to or None,
+                tags=tags or None,
+                all=everyone,
+                batch=batch,
+                on_result=on_result,
+            )
+        except KeyboardInterrupt:
+            context.output.notice(
+                "interrupted: the request has ended, but members without a line may have started it"
+            )
+            raise
+        finally:
+            if results and context.output.form == "json":
+                context.output.document(list(map(as_json, results)))
+    counts = Counter(result.status for result in results)
+    if counts["ok"] < len(results) and not context.output.is_json:
+        context.output.notice(
+            ", ".join(f"{count} {status.replace('_', ' ')}" for status, count in counts.items())
+        )
+    return 0 if counts["ok"] == len(results) else EXIT_INCOMPLETE
+
+
+def report_replies(output: Output, topic: str, replies: Replies, want: int | None) -> None:
+    """Print the replies to a plain request. Raises `PeernodeError` if too few are successful."""
+    if output.is_json:
+        output.document(list(map(as_json, replies)))
+    else:
+        for reply, stderr in zip(replies, replies.stderr, strict=True):
+            failure = f"failed: {one_line(reply.error or '')}\n{stderr}".rstrip()
+            print_lines(
+                reply.origin, failure if reply.data is None else reply.data.decode(errors="backslashreplace")
+            )
+    successes = sum(reply.data is not None for reply in replies)
+    is_enough = successes >= (want or 1)
+    if replies.silent and not (want and is_enough) and (is_enough or not output.is_json):
+        output.notice(f"no reply from: {', '.join(replies.silent)}")
+    if not is_enough:
+        text = (
+            f"received {successes} of {want} successful replies" if want else "received no successful reply"
+        )
+        hint = f"to start a responder, run on any node: peernode reply {quote(topic)} -- CMD"
+        details = {"silent": replies.silent} if replies.silent else None
+        raise PeernodeError(text, code="unavailable", hint=hint, details=details)
+
+
+def show_result(output: Output, result: MemberResult) -> None:
+    if output.form == "jsonl":
+        output.lines([as_json(result)])
+    elif output.form == "json":
+        return
+    elif result.data is not None:
+        text = result.data.decode(errors="backslashreplace")
+        print_lines(result.member, text + "\n(truncated)" * bool(result.truncated))
+    else:
+        reason = f": {one_line(result.error)}" if result.error else ""
+        print_lines(
+            result.member, f"{result.status.replace('_', ' ')}{reason}\n{result.stderr or ''}".rstrip()
+        )
+
+
+def print_lines(member: str, text: str) -> None:
+    """Print each line of a member's text behind its name, so that no line can pass for another member's."""
+    print("\n".join(f"{one_line(member)}  {printable_line(line)}" for line in text.split("\n")), flush=True)
+
+
+def as_json(reply: Reply | MemberResult) -> object:
+    """Return the fields of a reply or result for JSON output, omitting those that are None."""
+    return jsonable({name: value for name, value in reply._asdict().items() if value is not None})
+
+
+@client_command("reply")
+@click.argument("topic")
+@click.argument("command", nargs=-1, required=True, metavar="-- CMD...")
+@click.option("--count", type=click.IntRange(1), metavar="N", help="Exit after N replies.")
+def reply(context: Context, topic: str, command: tuple[str, ...], count: int | None) -> None:
+    """Reply to requests with the output of CMD, until interrupted.
+
+    CMD runs for each `peernode request` to TOPIC, which can be a pattern, unless that request has already ended. It
+    receives the request data on standard input, and the same environment variables as with `subscribe`, such as
+    PEERNODE_EVENT_TOPIC. One trailing newline is removed from its output. If CMD fails, the requester receives its
+    exit code and the end of its error output. CMD may restart the daemon.
+
+    \b
+    peernode reply uptime -- uptime -p
+    """
+    with context.connect_persistent() as node, node.subscribe(topic, answers=True) as requests:
+        context.output.notice("answering requests; press Ctrl-C to stop")
+        for event in islice(context.stream(requests.hear), count):
+            try:
+                run_and_reply(context.output, requests, event, list(command))
+            except NotFound:
+                context.output.notice(
+                    f"discarded the reply to {event.topic}: the requester is no longer waiting"
+                )
+
+
+def run_and_reply(output: Output, requests: Events, event: Event, command: list[str]) -> None:
+    try:
+        result = run_capturing(command, event_environment(event), event.data, VALUE_BYTES_MAX + 2)
+    except PeernodeError as failure:
+        requests.reply(event, error=failure.message)
+        raise
+    data = result.stdout.removesuffix(b"\n")
+    if not result.returncode and len(data) <= VALUE_BYTES_MAX:
+        requests.reply(event, data)
+        return
+    error = f"exit {result.returncode}"
+    if not result.returncode:
+        error += f", but the output exceeds the limit of {VALUE_BYTES_MAX} bytes"
+    output.notice(f"{command[0]} failed for {event.topic}: {error}")
+    stderr = result.stderr.decode(errors="backslashreplace").rstrip()
+    requests.reply(event, error=error, exit_code=result.returncode, stderr=stderr)
+
+
+COMMANDS = {"request": request, "reply": reply}

@@ -1,0 +1,58 @@
+"""A request to selected members, as both clients send it: on its own connection, which ends the request if closed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from .answers import MemberResult, Notice
+from .calls.requests import TIMEOUT_S, Bytes, RpcRequest, milliseconds
+from .errors import NoDaemon, PeernodeError, TimedOut
+
+
+class SelectionState:
+    """The members whose results are still to come. `wait_s` is how long the next one may take."""
+
+    needs_peer_replay = False
+
+    def __init__(
+        self,
+        topic: str,
+        data: Bytes,
+        to: str | Iterable[str] | None,
+        tags: Mapping[str, str] | None,
+        everyone: bool,
+        batch: int | None,
+        timeout_s: float,
+    ) -> None:
+        names = None if to is None else [to] if isinstance(to, str) else list(to)
+        selection = {
+            "to": names,
+            "tags": None if tags is None else dict(tags),
+            "all": everyone,
+            "batch": batch,
+        }
+        self._params = {"topic": topic, "data": data, "timeout_ms": milliseconds(timeout_s), **selection}
+        self.wait_s = timeout_s + TIMEOUT_S
+        self.remaining: list[str] = []
+
+    def request(self) -> RpcRequest[dict[str, Any]]:
+        return RpcRequest("event.request", self._params | {"stream": True})
+
+    def on_subscribed(self, response: dict[str, Any]) -> None:
+        self.remaining = response["members"]
+
+    def on_notification(self, notice: Notice) -> MemberResult:
+        del self.remaining[0]
+        return MemberResult(
+            **{name: notice.params[name] for name in MemberResult._fields if name in notice.params}
+        )
+
+    def lost_error(self, *, is_timeout: bool) -> PeernodeError:
+        """Return the error for a daemon that has stopped reporting. The request is never sent again."""
+        cause = "does not respond" if is_timeout else "has closed the connection"
+        return (TimedOut if is_timeout else NoDaemon)(
+            f"the daemon {cause}, so there is no result for: {', '.join(self.remaining)}",
+            hint="the request has ended, but some of these members may have started it",
+            details={"unknown": self.remaining},
+        )

@@ -1,0 +1,89 @@
+"""Carries the messages about one request between the requester's node and a responder's node.
+
+A message uses the direct or relayed link, which is opened on demand. Those of a plain request are gossiped while
+there is no link, as the request itself was. Those of a request to selected members never are, so that they cost the
+other members nothing. Delivery is best-effort, and the senders repeat what matters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from ..core.component import Component, MessageHandler, by_peer
+from ..core.turn import Turn
+from ..membership.cluster_view import ClusterView
+from ..types import LinkId, NodeId, Payload
+from .messages import Answer, OfferStatus, Permit, PermitRequest, RelayedClaim, RequestOffer
+
+if TYPE_CHECKING:
+    from ..links.peer import PeerLink
+    from ..wire.envelope import UnverifiedEnvelope
+
+RESEND_S = 5.0
+"""When a message that was sent is first repeated. Only a full send queue drops one, as long as its link lasts."""
+RESEND_BYTES_PER_S = 4096
+"""The rate of the slowest link. A large message is not repeated while such a link may still be carrying it."""
+REDIAL_S = 0.5
+"""How often a missing link is demanded again."""
+
+
+def resend_delay_s(size_bytes: int, sent_count: int) -> float:
+    """Return how long to wait for a response to a message that has been sent `sent_count` times before."""
+    return (RESEND_S + size_bytes / RESEND_BYTES_PER_S) * (1 << min(sent_count, 8))
+
+
+class Courier(Component):
+    """Sends messages to single members, including this node, and passes received ones to `receivers`."""
+
+    def __init__(self, me: NodeId, cluster: ClusterView) -> None:
+        self._me, self._cluster = me, cluster
+        self._links: dict[NodeId, LinkId] = {}
+        self.receivers: dict[type[Payload], Callable[[Turn, NodeId, Any], None]] = {}
+        """The handler of each type of message. It gets the sender's id."""
+
+    def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
+        on_links: tuple[type[Payload], ...] = (RequestOffer, OfferStatus, PermitRequest, Permit, Answer)
+        return {**dict.fromkeys(on_links, by_peer(self._receive)), RelayedClaim: self._on_relayed}
+
+    def on_link_up(self, turn: Turn, link: PeerLink) -> None:
+        self._links[link.peer] = link.id
+
+    def on_link_down(self, turn: Turn, link: PeerLink) -> None:
+        if self._links.get(link.peer) == link.id:
+            del self._links[link.peer]
+
+    def is_linked(self, node: NodeId) -> bool:
+        return node == self._me or node in self._links
+
+    def send(self, turn: Turn, node: NodeId, message: Payload) -> bool:
+        """Send a message on the link to a member. Return False if there is none, and have it opened."""
+        if node == self._me:
+            self._receive(turn, node, message)
+            return True
+        self._cluster.demand_link(node, turn.now.mono_s)
+        if node in self._links:
+            turn.send((self._links[node],), message)
+        return node in self._links
+
+    def send_claim(self, turn: Turn, node: NodeId, message: PermitRequest | Permit | Answer) -> bool:
+        """Like `send`, but gossip the message of a plain request if no link is known to work."""
+        if message.claim.is_selected or node == self._me:
+            return self.send(turn, node, message)
+        if (link := self._cluster.link_for_reply(node, turn.now.mono_s)) is not None:
+            turn.send((link,), message)
+        elif self._cluster.is_gone(node) or not self._cluster.links():
+            return False
+        else:
+            turn.send(self._cluster.links(), RelayedClaim.of(node, message))
+        return True
+
+    def _receive(self, turn: Turn, node: NodeId, message: Payload) -> None:
+        self.receivers[type(message)](turn, node, message)
+
+    def _on_relayed(
+        self, turn: Turn, _: PeerLink, envelope: UnverifiedEnvelope, relayed: RelayedClaim
+    ) -> None:
+        message = relayed.permit_request or relayed.permit or relayed.answer
+        if relayed.recipient == self._me and message is not None:
+            self._receive(turn, envelope.author, message)

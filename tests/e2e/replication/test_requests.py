@@ -1,0 +1,154 @@
+"""Requests to selected members, and permits, through the command line, HTTP and both Python clients."""
+
+import json
+import signal
+import socket
+from contextlib import contextmanager
+
+import msgpack
+import pytest
+
+import peernode
+from peernode.client import Client, NotAllowed, NotFound, PeernodeError
+
+from ...waiting import DEADLINE_S, wait_until
+from ..access.users import add_user, settled_login_outcome
+from ..harness.daemons import daemons_in
+from ..harness.responders import replying, request, statuses
+from ..http.http_client import HttpClient
+
+PATIENT = f"--timeout={DEADLINE_S:g}s"
+
+
+@pytest.fixture(scope="module")
+def fleet(tmp_path_factory):
+    """An HTTP client of the daemon `hub`, and the daemon `shop`. A second shop, `off`, is stopped."""
+    with daemons_in(tmp_path_factory.mktemp("fleet")) as daemons:
+        web = HttpClient(daemons("hub")).start()
+        shop, off = (
+            daemons(it).start("--seed", web.daemon.address, "--tag=role=shop") for it in ("shop", "off")
+        )
+        daemons.await_links()
+        off.terminate()
+        yield web, shop
+
+
+@pytest.mark.fast
+def test_each_member_gets_lines(fleet):
+    """Output is printed as escaped lines, a failure has its error output, and a plain request names who is silent."""
+    hub, shop = fleet[0].daemon, fleet[1]
+    with (
+        replying(shop, "lines", r"printf 'one\n\033[2Jtwo\n'"),
+        replying(hub, "lines", "echo no space >&2; exit 3"),
+    ):
+        staged = request(hub, "lines", "--to=shop", "--to=hub", "--to=off", "--batch=1", PATIENT)
+        plain = request(hub, "lines", "--json", PATIENT)
+    assert (staged.returncode, staged.stdout.splitlines()) == (
+        8,
+        [
+            "shop  one",
+            r"shop  \x1b[2Jtwo",
+            "hub  failed: exit 3",
+            "hub  no space",
+            "off  not delivered: an earlier batch did not succeed",
+        ],
+    )
+    assert (plain.returncode, plain.stderr) == (0, "no reply from: off\n")
+    assert {"origin": "hub", "error": "exit 3"} in json.loads(plain.stdout)
+
+
+def test_stopped_member_owes_an_answer(fleet):
+    """A tag selects a stopped member too."""
+    done = request(fleet[0].daemon, "nobody", "--tag=role=shop", "--timeout=2s", "--json")
+    assert (done.returncode, list(statuses(done)), statuses(done)["off"]) == (
+        8,
+        ["off", "shop"],
+        "not_delivered",
+    )
+
+
+@pytest.mark.parametrize(
+    "selection", [{"to": ["shop", "typo"]}, {"to": []}, {"tags": {"role": "none"}}, {"tags": {}}, {}]
+)
+def test_empty_selection_is_an_error(fleet, selection):
+    """A selection with an unknown name, or without members, sends nothing."""
+    with fleet[1].connect() as node, pytest.raises(PeernodeError) as refused:
+        node.request_members("nobody", **selection)
+    assert refused.value.code in ("not_found", "invalid")
+
+
+@contextmanager
+def socket_request(web, params, *, half_close=False):
+    with socket.socket(socket.AF_UNIX) as client:
+        client.connect(str(web.daemon.directory / "sock"))
+        client.sendall(msgpack.packb([0, 1, "event.request", [params]]))
+        if half_close:
+            client.shutdown(socket.SHUT_WR)
+        yield client
+
+
+@contextmanager
+def http_request(web, params):
+    body = json.dumps(params).encode()
+    with socket.create_connection(("127.0.0.1", web.port)) as client:
+        head = (
+            f"POST /v1/rpc/event.request HTTP/1.1\r\nhost: localhost\r\ncontent-length: {len(body)}\r\n\r\n"
+        )
+        client.sendall(head.encode() + body)
+        yield client
+        client.shutdown(socket.SHUT_WR)
+        assert client.recv(12) == b"HTTP/1.1 200"
+
+
+@pytest.mark.parametrize("selection", [{}, {"to": ["hub"]}])
+@pytest.mark.parametrize(
+    "sending", [socket_request, http_request, lambda *it: socket_request(*it, half_close=True)]
+)
+def test_request_ends_with_its_client(fleet, tmp_path, sending, selection):
+    """A paused responder does not start a request whose client has disconnected meanwhile."""
+    web, ran, topic = fleet[0], tmp_path / "ran", tmp_path.name
+    with replying(web.daemon, topic, f"cat >>{ran}") as responder:
+        responder.send_signal(signal.SIGSTOP)
+        with sending(web, {"topic": topic, "data": "late", "timeout_ms": 600_000, **selection}):
+            wait_until(lambda: topic in web.daemon.log.read_text(), what="the audit line")
+        with web.daemon.connect() as node:
+            node.info()
+            responder.send_signal(signal.SIGCONT)
+            assert [result.status for result in node.request_members(topic, "next", to="hub")] == ["ok"]
+    assert ran.read_text() == "next"
+
+
+@pytest.mark.anyio
+async def test_async_client(fleet):
+    """An async handler answers a selected request of an async client."""
+    async with peernode.connect(fleet[1].directory / "sock", timeout_s=DEADLINE_S) as node:
+        node.reply("greet", lambda event: b"hello " + event.data)
+        (result,) = await node.request_members("greet", "Ada", to="shop")
+    assert (result.member, result.status, result.data) == ("shop", "ok", b"hello Ada")
+
+
+def test_grants_cover_permits_and_answers(fleet):
+    """A user can neither send nor answer a request on another topic, and the audit log names the sender."""
+    hub = fleet[0].daemon
+    with hub.connect() as owner, owner.subscribe("secret", answers=True) as requests:
+        password = add_user(owner, "operator", "write --topics fleet.")
+        wait_until(lambda: settled_login_outcome(hub, password) == "operator")
+        with (
+            Client(hub.directory / "sock", password=password, timeout_s=DEADLINE_S) as user,
+            socket_request(fleet[0], {"topic": "secret", "to": ["hub"], "timeout_ms": 600_000}),
+        ):
+            event = requests.hear(DEADLINE_S)
+            for method, params in (
+                ("event.permit", {"request": event.request, "attempt": 1}),
+                ("event.answer", {"request": event.request}),
+                ("event.request", {"topic": "secret", "all": True}),
+            ):
+                with pytest.raises(NotAllowed):
+                    user.call(method, **params)
+            requests.reply(event, "once")
+            with pytest.raises(NotFound):
+                requests.reply(event, "twice")
+            assert user.request_members("fleet.disk", to="hub")[0].status == "no_responder"
+    wait_until(
+        lambda: [it for it in hub.log.read_text().splitlines() if "fleet.disk" in it and "operator" in it]
+    )
