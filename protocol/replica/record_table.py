@@ -13,12 +13,19 @@ from .store import Store
 class RecordTable:
     """The records of one kind, including staged ones. It is also the GC task that deletes the obsolete records.
 
-    `is_obsolete` is called with a record's key and value.
+    `is_obsolete` is called with a record's key and value, and so is `on_deleted`.
     """
 
     interval_ages = 1.0
 
-    def __init__(self, store: Store, kind: str, is_obsolete: Callable[[bytes, bytes], bool]) -> None:
+    def __init__(
+        self,
+        store: Store,
+        kind: str,
+        is_obsolete: Callable[[bytes, bytes], bool],
+        on_deleted: Callable[[Turn, bytes, bytes], None] = lambda *_: None,
+    ) -> None:
+        self._on_deleted = on_deleted
         self._store, self._kind, self._is_obsolete = store, kind, is_obsolete
         self.is_empty = not store.records_after(kind, b"", 1)
         """True only if the table has no record, so that a lookup can be skipped."""
@@ -57,5 +64,6 @@ class RecordTable:
         for key, value in records.items():
             if self._is_obsolete(key, value) and self.get(key) == value:
                 turn.stage(RecordRow(self._kind, key, None))
+                self._on_deleted(turn, key, value)
         self._after = max(records) if len(records) == rows_max else b""
         return not self._after

@@ -6,7 +6,10 @@ purged, the version would be a sibling again. Such a version is therefore delete
 form of a covered version (erasure.py), which has a sequence number of its own.
 
     key   = the key of the version row
-    value = u64, the highest counter of that row that is superseded
+    value = u64, the highest counter of that row that is superseded, and u64, its rank, if this store has had it
+
+This store may come to cover a version that it has had without receiving it again, while a peer that never had it
+takes it for new. When the record is deleted, a tombstone for the row is therefore written once more.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ class SupersededVersions(Component):
     def __init__(self, replica: Replica, store: Store) -> None:
         self._replica = replica
         self._authors = RowAuthors()
-        self.counters = RecordTable(store, SUPERSEDED_VERSION_RECORD, self._is_obsolete)
+        self.counters = RecordTable(store, SUPERSEDED_VERSION_RECORD, self._is_obsolete, self._delete_again)
 
     def includes(self, row: Entry) -> bool:
         """Return whether a version row from a peer is known to be superseded."""
@@ -49,11 +52,15 @@ class SupersededVersions(Component):
         `versions` are those of the key before the removal.
         """
         had = {*versions.deleted, *(it.name for it in versions.all)}
-        for version in filter(None, map(decode, removed)):
+        versions_and_ranks = [(version, row.value_hlc) for row in removed if (version := decode(row))]
+        ranks = {(it.name, it.counter): rank.to_bytes(8, "big") for it, rank in versions_and_ranks}
+        for version, _ in versions_and_ranks:
             for name, counter in (version.seen | {version.name: version.counter}).items():
                 is_covered = self._is_covered(name, counter, if_unknown=name in had)
                 if not is_covered and counter > self._counter_of(prefix + name):
-                    self.counters.put(prefix + name, counter.to_bytes(8, "big"))
+                    self.counters.put(
+                        prefix + name, counter.to_bytes(8, "big") + ranks.get((name, counter), b"")
+                    )
                     # The delete of an arriving version ranks above the horizon, so there has to be one.
                     self._replica.advance_gc_horizon(turn, {}, [Horizon(SIBLINGS_KEYSPACE, 0, 0)])
         self.counters.stage(turn)
@@ -73,10 +80,17 @@ class SupersededVersions(Component):
         return is_absent and self._is_covered(version.name, version.counter, if_unknown=False)
 
     def _counter_of(self, row_key: bytes) -> int:
-        return int.from_bytes(self.counters.get(row_key) or b"", "big")
+        return int.from_bytes((self.counters.get(row_key) or b"")[:8], "big")
 
-    def _is_obsolete(self, row_key: bytes, counter: bytes) -> bool:
-        return self._is_covered(row_key[ROW_PREFIX_BYTES:], int.from_bytes(counter, "big"), if_unknown=False)
+    def _is_obsolete(self, row_key: bytes, record: bytes) -> bool:
+        return self._is_covered(
+            row_key[ROW_PREFIX_BYTES:], int.from_bytes(record[:8], "big"), if_unknown=False
+        )
+
+    def _delete_again(self, turn: Turn, row_key: bytes, record: bytes) -> None:
+        full_key, rank = (SIBLINGS_KEYSPACE, row_key), int.from_bytes(record[8:], "big")
+        if rank and self._replica.newest_or_error(full_key) is None:
+            self._replica.put(turn, full_key, None, 0, rank)
 
     def _is_covered(self, name: bytes, counter: int, *, if_unknown: bool) -> bool:
         """`if_unknown` is the result for a name without a known author, such as one from before version 0.4."""

@@ -14,11 +14,12 @@ from peernode.protocol.kv.conflicts.row_repair import SiblingRepair
 from peernode.protocol.kv.conflicts.siblings import KeyVersions, decode
 from peernode.protocol.kv.conflicts.superseded import SUPERSEDED_VERSION_RECORD, SupersededVersions
 from peernode.protocol.kv.watcher import Watcher
+from peernode.protocol.replica.replica import Replica
 from peernode.protocol.versions import PROTOCOL_MAX, PURGE_SINCE
 
 from ..mutation import caught_by, mutants_of, noop, scripts_of, wrap
 from .checks import require
-from .scripted import CALM_S, ScriptedCluster
+from .scripted import CALM_S, KEYSPACE, ScriptedCluster
 from .sibling_purge_runs import KEYS, PurgeChecker, PurgeClients, PurgeSwarm
 from .tombstone_runs import GC_AGE_S
 
@@ -133,6 +134,40 @@ def stranded_value_is_deleted() -> None:
 
 def missing_value_is_deleted() -> None:
     author_is_gone(is_stranded=False)
+
+
+def gossiped_value_reaches_a_third_node(*, fills_gap: bool = False) -> None:
+    """A value beyond a gap is covered, deleted and purged. Its author then sends it to a node that never had it."""
+    cluster = Script()
+    a, b, c = cluster.nodes
+    cluster.isolate(a)
+    cluster.put(a, b"gap")
+    cluster.write(a)
+    rows = sorted(cluster.clients.rows(a, KEY), key=lambda it: it.seq)
+    cluster.crash(a)
+    cluster.isolate(c)
+    for row in rows:
+        cluster.gossip(b, row)
+    cluster.advance(0.3)
+    cluster.remove(b)
+    cluster.until(lambda: not cluster.clients.rows(b, KEY), 40, "G3: the rows of a deleted key stay")
+    cluster.heal()
+    cluster.isolate(b)
+    cluster.boot(a)
+    cluster.advance(2 * CALM_S)
+    if fills_gap:
+        cluster.gossip(b, a.disk.get(KEYSPACE, b"gap"))
+        cluster.advance(PURGE_S)
+    else:
+        cluster.keep_tombstones(b)
+    cluster.heal()
+    require(cluster.clients.read(c, KEY) is None, "G1: the deleted value stays on the third node")
+    cluster.keep_tombstones(b, keeps=False)
+    cluster.finish()
+
+
+def gossip_fills_the_gap() -> None:
+    gossiped_value_reaches_a_third_node(fills_gap=True)
 
 
 def erasure_arrives_after_the_purge() -> None:
@@ -321,6 +356,18 @@ def waits_for_missing_author(patch):
 def forgets_superseded_versions(patch):
     """A purged version that no head covers is merged when its author returns."""
     patch.setattr(SupersededVersions, "includes", lambda *_: False)
+
+
+@caught_by(gossiped_value_reaches_a_third_node, "G1|C1")
+def skips_covered_versions(patch):
+    """A version that is covered beyond a gap is ignored when it arrives again."""
+    patch.setattr(Replica, "_needs_merge", lambda _, entry, covered: not covered.covers(entry.seq))
+
+
+@caught_by(gossip_fills_the_gap, "G1|C1")
+def forgets_a_version_silently(patch):
+    """The record of a superseded version is deleted without a word to the peers."""
+    patch.setattr(SupersededVersions, "_delete_again", noop)
 
 
 @caught_by(erasure_arrives_after_the_purge, "G3|C1")
