@@ -60,6 +60,7 @@ class InterruptedClient(Silent):
     """A fake client that raises SIGINT during each lease renewal, which then times out."""
 
     def renew(self, lease: Lease) -> None:
+        wait_until(self._asked.with_name("trapped").exists)
         signal.raise_signal(signal.SIGINT)
         super().renew(lease)
 
@@ -68,7 +69,7 @@ def test_sigint_during_renewal_waits_for_the_command(tmp_path: Path, lease: Leas
     """After Ctrl-C during a renewal, the lock stays held until the command exits by itself."""
     asked = tmp_path / "asked"
     interrupted: Any = InterruptedClient(asked)
-    script = f"trap : INT; until [ -e {asked} ]; do sleep 0.02; done; exit 3"
+    script = f"trap : INT; : > {tmp_path}/trapped; until [ -e {asked} ]; do sleep 0.02; done; exit 3"
 
     assert run_with_lease(interrupted, lease, ["sh", "-c", script], 5.0) == 3
 
