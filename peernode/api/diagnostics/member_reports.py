@@ -6,13 +6,14 @@ member, which all watching nodes ask, so that their number does not matter. It a
 where that costs nothing. For the others it broadcasts rarely, and keeps the answers.
 
 Two things are paced by their size, each to `WATCH_BYTES_PER_DAY`: the collector's broadcasts, and the requests of a
-metered node to the collector.
+metered node to the collector. A request outlives the call that has started it, so that later calls get the report of
+a member that is slower than their timeout.
 """
 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Hashable
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -43,6 +44,8 @@ REQUEST = ReportRequest("figures", with_links=True, with_shard_counts=True)
 DAY_S = 86400
 PACED_TIMEOUT_S = 5.0
 """How long a paced broadcast waits for answers. A mobile link may have to wake up first."""
+EXCHANGE_TIMEOUT_S = 2 * PACED_TIMEOUT_S
+"""How long a request over a bulk connection waits for its response."""
 BROADCAST_OVERHEAD_BYTES, FETCH_OVERHEAD_BYTES = 1500, 10_000
 """The IP bytes beside the reports: a broadcast's request and envelopes, and the handshake of a bulk connection."""
 UNPACKED_BYTES_MAX = 16 * BULK_BODY_BYTES_MAX
@@ -56,7 +59,7 @@ class MembersReports(Params, frozen=True):
 
     @property
     def timeout_s(self) -> float:
-        return min(self.timeout_ms / 1000, 2 * PACED_TIMEOUT_S)
+        return min(self.timeout_ms / 1000, EXCHANGE_TIMEOUT_S)
 
 
 class ReportView(TypedDict):
@@ -83,6 +86,13 @@ class KeptAnswer(NamedTuple):
     data: bytes
 
 
+class Exchange(NamedTuple):
+    """A running request, and the answers that it has brought once it is `done`."""
+
+    done: trio.Event
+    answers: list[Answer]
+
+
 class ReportGatherer:
     """Gathers the members' reports for this node's clients and, as their collector, for other nodes."""
 
@@ -91,7 +101,7 @@ class ReportGatherer:
         self._kept: dict[NodeId, KeptAnswer] = {}
         self._due_s = -inf
         """When the next paced request may start."""
-        self._paced_done: trio.Event | None = None
+        self._exchanges: dict[Hashable, Exchange] = {}
 
     async def gather(self, params: MembersReports) -> list[Answer]:
         if not metered_names(self._api) - {*params.ask}:
@@ -104,7 +114,11 @@ class ReportGatherer:
         if self._node.record.is_metered and not params.ask:
             await self._pace(partial(self._fetch_paced, collector), params.timeout_s)
             return self._with_kept([])
-        answers, _ = await self._fetch(collector, params)
+
+        async def fetch() -> list[Answer]:
+            return (await self._fetch(collector, params))[0]
+
+        answers = await self._share((collector, params.ask), fetch, params.timeout_s)
         return self._with_kept([it for it in answers if it.age_ms is None])
 
     async def collect(self, params: MembersReports) -> list[Answer]:
@@ -114,15 +128,13 @@ class ReportGatherer:
         answers: list[Answer] = []
 
         async def ask(node: NodeId) -> None:
-            with trio.move_on_after(params.timeout_s), suppress(BulkError):
-                answers.append(Answer(node, await self._bulk.request(node, OWN_KIND, b"")))
+            answers.extend(await self._share(node, partial(self._ask, node), params.timeout_s))
 
         async with trio.open_nursery() as nursery:
             for node in asked:
                 nursery.start_soon(ask, node)
             if len(asked) < len(alive):
                 await self._pace(self._broadcast_paced, params.timeout_s)
-        self._keep(answers)
         return self._with_kept(answers)
 
     def _collector(self) -> NodeId | None:
@@ -143,18 +155,38 @@ class ReportGatherer:
     async def _pace(self, request: Callable[[], Awaitable[int]], timeout_s: float) -> None:
         """Start `request` once the last one is paid for, and wait for a running one. It returns its cost in bytes."""
 
-        async def run(done: trio.Event) -> None:
+        async def run() -> list[Answer]:
             cost_bytes = await request()
             self._due_s = self._api.now().mono_s + DAY_S * cost_bytes / WATCH_BYTES_PER_DAY
-            self._paced_done = None
-            done.set()
+            return []
 
-        if self._paced_done is None and self._api.now().mono_s >= self._due_s:
-            self._paced_done = trio.Event()
-            self._api.runtime.nursery.start_soon(run, self._paced_done)
-        if self._paced_done is not None:
-            with trio.move_on_after(timeout_s):
-                await self._paced_done.wait()
+        if self._api.now().mono_s >= self._due_s:
+            await self._share("paced", run, timeout_s)
+
+    async def _share(
+        self, key: Hashable, request: Callable[[], Awaitable[list[Answer]]], timeout_s: float
+    ) -> list[Answer]:
+        """Start `request` unless one with this key is running. Return its answers, or none after the timeout."""
+
+        async def run(exchange: Exchange) -> None:
+            exchange.answers.extend(await request())
+            del self._exchanges[key]
+            exchange.done.set()
+
+        if (exchange := self._exchanges.get(key)) is None:
+            exchange = self._exchanges[key] = Exchange(trio.Event(), [])
+            self._api.runtime.nursery.start_soon(run, exchange)
+        with trio.move_on_after(timeout_s):
+            await exchange.done.wait()
+        return exchange.answers
+
+    async def _ask(self, node: NodeId) -> list[Answer]:
+        """Get and keep the report of one member."""
+        with trio.move_on_after(EXCHANGE_TIMEOUT_S), suppress(BulkError):
+            answer = Answer(node, await self._bulk.request(node, OWN_KIND, b""))
+            self._keep([answer])
+            return [answer]
+        return []
 
     async def _broadcast_paced(self) -> int:
         """Renew the kept answers, and return the bytes that this may have cost one metered member."""
@@ -177,13 +209,13 @@ class ReportGatherer:
         return [Answer(it.node, it.data) for it in replies if it.data is not None]
 
     async def _fetch_paced(self, collector: NodeId) -> int:
-        _, size = await self._fetch(collector, MembersReports(timeout_ms=round(2000 * PACED_TIMEOUT_S)))
+        _, size = await self._fetch(collector, MembersReports(timeout_ms=round(1000 * EXCHANGE_TIMEOUT_S)))
         return FETCH_OVERHEAD_BYTES + size
 
     async def _fetch(self, collector: NodeId, params: MembersReports) -> tuple[list[Answer], int]:
         """Get and keep a collector's answers. Return them and their size on the wire, or none if it fails."""
         body = msgspec.msgpack.encode(MembersReports(params.ask, max(1, round(params.timeout_s * 750))))
-        with trio.move_on_after(params.timeout_s), suppress(BulkError, zlib.error, *DECODE_ERRORS):
+        with trio.move_on_after(EXCHANGE_TIMEOUT_S), suppress(BulkError, zlib.error, *DECODE_ERRORS):
             packed = await self._bulk.request(collector, ALL_KIND, body)
             unpacked = zlib.decompressobj().decompress(packed, UNPACKED_BYTES_MAX)
             answers = msgspec.msgpack.decode(unpacked, type=list[Answer])
