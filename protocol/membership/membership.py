@@ -639,7 +639,10 @@ class Membership(Component):
     ) -> tuple[MemberState, str]:
         """Return a member's state and its reason from the latest record, ignoring failure evidence."""
         if record.left:
-            return MemberState.LEFT, "the member left gracefully"
+            return (
+                MemberState.LEFT,
+                "it has left the cluster" if record.departed else "its daemon was shut down",
+            )
         if node in self.dialer.banned:
             return MemberState.LEFT, self.dialer.banned[node]
         return MemberState.ALIVE, "linked" if is_linked else "announced"

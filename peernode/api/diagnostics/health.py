@@ -220,7 +220,7 @@ def check_members(api: Api) -> Iterator[NodeFinding]:
             else (NO_RELAY_REMEDY if needs_relay else REMEDY_BY_STATE[member.state]).format(name=name)
         )
         if member.state is MemberState.SUSPECT and (outage_s := member.record.dead_after_s):
-            remedy = f"its network profile allows an outage of {outage_s:g} s; if this one lasts, {remedy}"
+            remedy = f"if the outage outlasts the {outage_s:g} s that its network profile allows, {remedy}"
         yield problem("members", name, f"{name} is {member.state}: {member.reason}", remedy, is_public=True)
     for name in sorted(name for name, count in names.items() if count > 1):
         yield problem(

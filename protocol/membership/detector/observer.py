@@ -358,6 +358,8 @@ class Observer:
         was_reached = (member.run, failed.address) in (member.reached, member.port_seen_open)
         is_foreign = member.is_dialable is False
         evidence, reason = classify_dial_failure(failed, was_reached=was_reached and not is_foreign)
+        if evidence is Evidence.UNREACHABLE and member.record.is_behind_nat and not member.is_dialable:
+            reason = "it has not connected, and cannot be dialed behind NAT"
         may_be_proxy = (member.node in self._proxied or member.node in self._proxied_addresses) and (
             now_s >= member.last_seen_s + self._config.silent_link_close_s
         )

@@ -112,10 +112,10 @@ def test_handler_runs_for_each_matching_change(daemons: Daemons) -> None:
         b.start("--seed", a.address)
         c.start("--seed", a.address)
         b.terminate()
-        wait_until(lambda: out.read_text() == "b left: the member left gracefully\n", what="b's leaving")
+        wait_until(lambda: out.read_text() == "b left: its daemon was shut down\n", what="b's leaving")
         c.terminate()
         wait_until(
-            lambda: out.read_text().endswith("\nc left: the member left gracefully\n"), what="c's leaving"
+            lambda: out.read_text().endswith("\nc left: its daemon was shut down\n"), what="c's leaving"
         )
         err = (daemons.home / "watch.err").read_text()
         assert "sh failed for b, left: exit 3" in err

@@ -175,10 +175,12 @@ def test_member_is_left_when_it_announces_its_leave() -> None:
     assert payloads(effects, LeaveAck) == [LeaveAck(B.run, 1)]
     rig.drop_link(B)
     rig.dial_fails(B)
-    assert rig.state(B) == ("left", "the member left gracefully")
+    assert rig.state(B) == ("left", "its daemon was shut down")
     rig.link(newer := Peer("b", run=2_000))
     rig.receive(newer, newer.signed_record())
     assert rig.state(B) == ("alive", "linked")
+    rig.receive(newer, newer.signed_record(1, left=True, departed=True))
+    assert rig.state(B) == ("left", "it has left the cluster")
 
 
 def test_leave_completes_on_last_ack_or_timeout() -> None:

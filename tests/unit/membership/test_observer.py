@@ -5,6 +5,7 @@ from __future__ import annotations
 from math import inf
 
 import pytest
+from msgspec.structs import replace
 
 from peernode.protocol.core.effects import Dial, DialOutcome, Disconnect
 from peernode.protocol.membership.detector.evidence import Evidence, Suspicion, TcpAckState
@@ -51,6 +52,20 @@ def test_dial_outcome_determines_evidence(
     suspicion = rig["x"].suspicion
     assert suspicion is not None
     assert (suspicion.evidence, suspicion.valid_from_s) == found
+
+
+@pytest.mark.parametrize("outcome", [DialOutcome.UNREACHABLE, DialOutcome.REFUSED, DialOutcome.SELF])
+@pytest.mark.parametrize("is_neighbor", [False, True])
+def test_a_private_address_is_a_reason_only_in_its_network(outcome: DialOutcome, is_neighbor: bool) -> None:
+    """A dial to a member behind NAT fails even while that runs, so its failure explains nothing."""
+    rig = unlinked()
+    rig["x"].record = replace(rig["x"].record, is_behind_nat=True)
+    if not is_neighbor:
+        rig["x"].reached = None
+    rig.fail_dial("x", outcome, now_s=0.5)
+
+    assert rig["x"].suspicion is not None
+    assert ("x:1" in rig["x"].suspicion.reason) is is_neighbor
 
 
 def test_an_address_where_another_run_was_reached_proves_nothing() -> None:
