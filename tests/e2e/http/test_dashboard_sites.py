@@ -67,6 +67,50 @@ def test_watching_sends_nothing_to_a_metered_member(daemons: Daemons, tmp_path) 
     assert (targets(""), targets("?ask=x,site")) == ({"hub", "other"}, {"hub", "other", "site"})
 
 
+def test_a_report_that_comes_after_the_timeout_is_kept(daemons: Daemons) -> None:
+    """Members and collectors that are slower than each call still get their reports shown, by later calls."""
+    *watchers, site = daemons("a").start(), daemons("b"), daemons("c"), daemons("site")
+    for daemon in watchers[1:]:
+        daemon.start("--seed", watchers[0].address)
+    site.start("--seed", watchers[0].address, *METERED)
+    daemons.await_links()
+    site.terminate()  # no paced broadcast is left to bring the reports
+    for daemon in watchers:
+        wait_until(lambda it=daemon: it.state_of("site") == "left")
+    for daemon in watchers:
+        with daemon.connect() as node:
+            wait_until(lambda it=node: len(it.call("members.reports", timeout_ms=1)["replies"]) == 3)
+
+
+@pytest.mark.rotating
+@pytest.mark.timeout(INSTALL_S_MAX + 120)
+def test_the_page_hides_no_member_and_no_absence(daemons: Daemons, tmp_path) -> None:
+    """A stopped member is away, unlike one that has left. A cut table says so, and a heading has the local path."""
+    hub = HttpClient(daemons("hub")).start()
+    off, gone = (daemons(it).start("--seed", hub.daemon.address) for it in ("bath", "gone"))
+    with (
+        bridge_process(daemons, "--node", "hub", "files", str(tmp_path / "here")),
+        bridge_process(daemons, "--node", "bath", "files", str(tmp_path / "there")),
+        browser_at(hub.port) as browser,
+    ):
+        browser.wait_for_text("#bridges .count", "2 of 2 up to date")
+        assert browser.texts("#bridges .line > code") == [str(tmp_path / "here")]
+        assert daemons.command("leave", "--node", gone.name).returncode == 0
+        off.terminate()
+        browser.wait_for_text("#members-summary", "1 away · 1 alive · 1 left")
+        browser.wait_for_text("#verdict", "Healthy, but 1 member is away")
+        browser.wait_for_text("#members tr:first-child", "its daemon was shut down")
+
+        assert browser.texts("#members-all") == []
+        browser("page.evaluate(`document.querySelector('#cluster .scrolls').style.fontSize = '9rem'`)")
+        browser.wait_for_text("#members-all:visible", "Show all 3 members")
+        browser("page.click('#members-all')")
+        browser.wait_for_text("#members-all:visible", "Show fewer")
+        assert browser(
+            "page.locator('#cluster .scrolls').evaluate((it) => it.scrollHeight <= it.clientHeight)"
+        )
+
+
 @pytest.mark.rotating
 @pytest.mark.timeout(INSTALL_S_MAX + 120)
 def test_the_page_tells_which_sites_have_the_current_version(daemons: Daemons, tmp_path) -> None:

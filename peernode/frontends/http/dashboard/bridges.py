@@ -91,8 +91,12 @@ async def bridge_rows(
             if not doubts:
                 nursery.start_soon(COMPARISONS[command], api, request, group)
     members = api.node.members.values()
-    present = {api.node.config.name, *(it.record.name for it in members if it.state is MemberState.ALIVE)}
-    return [_row(it) | {"is_away": it["node"] not in present} for it in reports]
+    own_name = api.node.config.name
+    present = {own_name, *(it.record.name for it in members if it.state is MemberState.ALIVE)}
+    return [
+        _row(it) | {"is_away": it["node"] not in present, "is_local": it["node"] == own_name}
+        for it in reports
+    ]
 
 
 async def _compare_directories(api: Api, request: HttpRequest, group: list[Report]) -> None:

@@ -68,7 +68,7 @@ async def overview(api: Api, request: HttpRequest) -> HttpResponse:
         if may_read(request.login, it.name) and (placement := placement_view(api, it))
     ]
     findings = [visible_finding(request.login, it) for it in (*health_findings(api), *advisory_findings(api))]
-    document["troubles"] = [". To fix this, ".join(filter(None, (it["text"], it["mend"]))) for it in findings]
+    document["troubles"] = [". What to do: ".join(filter(None, (it["text"], it["mend"]))) for it in findings]
     return HttpResponse(
         encode_json(document | {"keyspaces": keyspace_names(api, request.login), "counts": counts})
     )

@@ -8,6 +8,7 @@ import { byId, html, setText, setVisible, show } from "./modules/dom.js";
 import { closeStreams, followEvents } from "./modules/events.js";
 import { clock, duration, escapeInvisible, toBytes } from "./modules/format.js";
 import { initKeys, refreshKeys } from "./modules/keys.js";
+import { toggleAllMembers } from "./modules/members.js";
 import { initSections } from "./modules/sections.js";
 
 const POLL_MS = 1000, SLOW_POLL_MS = 2500, RETRY_MS = 300, DEBOUNCE_MS = 50;
@@ -136,6 +137,7 @@ function showFailure({ status, detail }) {
 initKeys();
 initSections();
 byId("members").onclick = askMember;
+byId("members-all").onclick = toggleAllMembers;
 byId("keys-reload").onclick = reloadKeys;
 document.onvisibilitychange = refresh;
 refresh();

@@ -20,15 +20,16 @@ export function groupRow(bridges, reports) {
   const copies = bridges.map((it) => ({ ...it, ...judge(it, reports) })), { command, keyspace } = copies[0];
   const current = copies.filter((it) => it.state === "up to date"), others = copies.filter((it) => !current.includes(it));
   const places = [...new Set(copies.map((it) => it.place))], sample = current[0] ?? copies.find((it) => it.gone_ms === null);
+  const { place } = copies.find((it) => it.is_local) ?? sample ?? copies[0];
   const evidence = current.every((it) => it.is_confirmed) ? "confirmed just now" : "by their latest reports";
   return html("li", {},
-    line(html("strong", {}, KINDS[command]), html("code", {}, (sample ?? copies[0]).place),
+    line(html("strong", {}, KINDS[command]), html("code", {}, place),
       html("strong", { class: `count ${others.length ? "suspect" : "alive"}` }, `${current.length} of ${copies.length} up to date`),
       faint(places.length > 1 && counted(places.length - 1, "other path"), `${command}, keyspace ${keyspace}`,
         sample?.command === "files" && counted(sample.files, "file"), sample?.tables.length && counted(sample.tables.length, "table"))),
     [...new Set(copies.flatMap((it) => it.doubts))].map((it) => html("p", {}, it)),
     html("div", { class: "copies" },
-      others.length && html("ul", { "aria-label": "Not known to be up to date" }, others.map((it) => copyRow(it, places.length > 1))),
+      others.length && html("ul", { "aria-label": "Not known to be up to date" }, others.map((it) => copyRow(it, it.place !== place))),
       current.length && html("div", {}, faint(`Up to date, ${evidence}`), html("ul", { class: "chips", "aria-label": "Up to date" },
         current.map((it) => html("li", { class: "alive", title: it.place }, `✓ ${it.node}`, it.role === "writes" && " (writes)")))),
       sample?.command === "files" && sample.conflict_count + sample.recent.length && html("div", {},

@@ -2,10 +2,10 @@
 
 import { byId, faint, html, line, setText, show, svg } from "./dom.js";
 import { counted, duration, number, preview } from "./format.js";
-import { showMembers, SIGNS } from "./members.js";
+import { awayIds, showMembers, SIGNS } from "./members.js";
 
 const SAMPLE_INTERVAL_MS = 500, SAMPLES_MAX = 61, RING_MAX = 256, RING_NAMES_MAX = 12;
-const GRID_CELLS_MAX = 4096;
+const GRID_CELLS_MAX = 4096, REPORT_AGE_MAX_MS = 3_600_000;
 const REPLICA_SIGNS = { primary: "★", ready: "●", filling: "◐", "handing off": "→", missing: "○" };
 const SHARD_COLORS = { ok: "alive", moving: "suspect", degraded: "dead", unavailable: "dead" };
 const RATES = { entries: "entries stored", events: "events", bytes: "bytes of peer traffic" };
@@ -14,12 +14,19 @@ const samples = [];
 
 export function showCluster(overview, { troubles, reports }) {
   const all = [...overview.troubles, ...troubles], links = linksOf(overview, reports);
-  showTroubles(all.length ? "Problems found" : "Healthy", all);
+  showTroubles(all.length ? "Problems found" : verdictWithoutProblems(overview, reports), all);
   showBasis(overview, reports);
   showMembers(overview, reports, links);
   showRing(overview, links, new Set(reports.filter((it) => it.age_ms !== null).map((it) => it.id)));
   showRates(overview);
   showShards(overview);
+}
+
+// A member that has not reported lately may have a problem, and one that was shut down is none for `health`.
+function verdictWithoutProblems(overview, reports) {
+  const recent = new Set(reports.filter((it) => it.age_ms < REPORT_AGE_MAX_MS).map((it) => it.id)), away = awayIds(overview).size;
+  const verdict = overview.members.every((it) => it.state !== "alive" || recent.has(it.id)) ? "Healthy" : "No problems known";
+  return away ? `${verdict}, but ${counted(away, "member")} ${away === 1 ? "is" : "are"} away` : verdict;
 }
 
 export function showTroubles(verdict, reasons) {

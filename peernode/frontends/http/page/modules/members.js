@@ -1,24 +1,43 @@
 // Shows the table of members: since when each is away, its version, and the address from which it connects.
 
-import { faint, html, setText, show } from "./dom.js";
+import { byId, faint, html, setText, setVisible, show } from "./dom.js";
 import { counted, duration, moment } from "./format.js";
 
 export const SIGNS = { alive: "✓", suspect: "?", stalled: "‖", dead: "✕", left: "–" };
+const GROUPS = ["away", "not reached", "alive", "left"];
 const LINK_NAMES_MAX = 4;
 const byName = new Intl.Collator("en", { numeric: true }).compare;
 
 // Those that are away come first, so that they are seen without scrolling.
 export function showMembers(overview, reports, links) {
   const dropped = overview.roster.filter(({ id }) => !overview.members.some((it) => it.id === id));
-  const members = [...overview.members, ...dropped], isAlive = (member) => member.state === "alive", away = members.filter((it) => !isAlive(it));
-  const sorted = [...members].sort((one, other) => isAlive(one) - isAlive(other) || other.self - one.self || byName(one.name, other.name));
-  setText("members-summary", [`${members.length - away.length} alive`, away.length && `${away.length} away`].filter(Boolean).join(" · "));
+  const members = [...overview.members, ...dropped], away = awayIds(overview);
+  const groupOf = ({ id, state }) => GROUPS.indexOf(away.has(id) ? "away" : state === "alive" ? "alive" : state === "left" ? "left" : "not reached");
+  const sorted = [...members].sort((one, other) => groupOf(one) - groupOf(other) || other.self - one.self || byName(one.name, other.name));
+  const counts = GROUPS.map((name, group) => [members.filter((it) => groupOf(it) === group).length, name]);
+  setText("members-summary", counts.filter(([count]) => count).map((it) => it.join(" ")).join(" · "));
   show("members", sorted.map((member) => html("tr", {},
     html("th", { scope: "row" }, member.name),
     html("td", {}, html("span", { class: member.state }, `${SIGNS[member.state]} ${member.state}`), awayText(member, overview)),
     html("td", {}, member.version),
     html("td", {}, addressText(member)),
     html("td", {}, details(member, overview, links), reportAge(member, reports.find((it) => it.id === member.id))))));
+  showToggle();
+}
+
+// Members that are expected back, and that neither this node nor a peer hears.
+export const awayIds = ({ roster }) => new Set(roster.filter((it) => !it.present && it.state !== "alive").map((it) => it.id));
+
+export function toggleAllMembers() {
+  byId("cluster").classList.toggle("expanded");
+  showToggle();
+}
+
+// Many browsers hide their scroll bars, so a table that is cut would look complete.
+function showToggle() {
+  const box = byId("members").closest(".scrolls"), isExpanded = byId("cluster").matches(".expanded");
+  setText("members-all", isExpanded ? "Show fewer" : `Show all ${counted(byId("members").rows.length, "member")}`);
+  setVisible({ "members-all": isExpanded || box.scrollHeight > box.clientHeight });
 }
 
 // The time at which the state changed would be later, and starts again when this node restarts.
