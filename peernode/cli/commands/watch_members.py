@@ -11,7 +11,7 @@ import click
 from ...bridges.child_command import run_to_completion
 from ...client.answers import RosterMember
 from ...text.point_in_time import format_time
-from ..global_options import Context, Duration, client_command
+from ..global_options import ClientCommand, Context, Duration, client_command
 from ..output import one_line
 from ..polling import poll
 
@@ -24,7 +24,23 @@ POLL_MIN_S, POLL_MAX_S = 0.25, 5.0
 """The range of the interval at which --away reads the roster. Within it, ten polls fit into that time."""
 
 
-@client_command("watch")
+class WatchCommand(ClientCommand):
+    """Checks the combination of its options while parsing, so that `peernode service` refuses a wrong one too."""
+
+    def parse_args(self, context: click.Context, args: list[str]) -> list[str]:
+        rest = super().parse_args(context, args)
+        if (
+            not context.resilient_parsing
+            and context.params["states"]
+            and context.params["away_ms"] is not None
+        ):
+            raise click.UsageError(
+                "--away reports members in any state, so it cannot be used with --state", context
+            )
+        return rest
+
+
+@client_command("watch", WatchCommand)
 @click.option(
     "--state",
     "states",
@@ -59,8 +75,6 @@ def watch(context: Context, states: tuple[str, ...], away_ms: int | None, comman
     peernode members watch --away 10m -- ./notify.sh
     """
     if away_ms is not None:
-        if states:
-            raise click.UsageError("--away reports members in any state, so it cannot be used with --state")
         watch_absences(context, away_ms, list(command))
         return
     with context.connect_persistent() as node, node.members_subscribe() as notices:

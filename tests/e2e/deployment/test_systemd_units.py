@@ -87,7 +87,16 @@ def test_fleet_units_outlive_the_daemon(unit_of, tmp_path, line):
 
 
 @pytest.mark.fast
-@pytest.mark.parametrize("line", ["members", "members --away 10m", "members watch --away soon", "sql watch"])
+@pytest.mark.parametrize(
+    "line",
+    [
+        "members",
+        "members --away 10m",
+        "members watch --away soon",
+        "members watch --away 1m --state dead",
+        "sql watch",
+    ],
+)
 def test_other_forms_of_members_are_no_service(line):
     """A command that would exit at once is refused."""
     assert run(["service", *line.split()]) == 2
