@@ -510,14 +510,17 @@ def first_unknown_word(words: list[str], *, has_arguments: bool = False) -> str 
     If `has_arguments` is set, positional arguments after the command are ignored.
     """
     command: click.Command | None = root
-    for word in words:
+    remaining = iter(words)
+    for word in remaining:
         assert command is not None
         if has_arguments and not word.startswith("--") and not isinstance(command, click.Group):
             continue
         if word.startswith("--"):
-            known = [name for parameter in command.params for name in parameter.opts]
-            if word not in known:
+            option = next((parameter for parameter in command.params if word in parameter.opts), None)
+            if option is None:
                 return word
+            if isinstance(command, click.Group) and not getattr(option, "is_flag", False):
+                next(remaining, None)  # the option's value is not a subcommand
             continue
         if command.name == "files" and ("/" in word or word == "DIR"):  # a directory
             word = "keep"
@@ -531,7 +534,14 @@ def first_unknown_word(words: list[str], *, has_arguments: bool = False) -> str 
 
 @pytest.mark.parametrize(
     ("words", "missing"),
-    [("run --seed", None), ("run --sed", "--sed"), ("ran", "ran"), ("get KEY --sed", "--sed")],
+    [
+        ("run --seed", None),
+        ("run --sed", "--sed"),
+        ("ran", "ran"),
+        ("get KEY --sed", "--sed"),
+        ("members --away 10m", None),
+        ("members --away 10m wach", "wach"),
+    ],
 )
 def test_unknown_command_or_option_is_detected(words: str, missing: str | None) -> None:
     """`first_unknown_word`, on which the documentation rules rely, detects unknown commands and options."""
