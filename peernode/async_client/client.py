@@ -317,24 +317,21 @@ class AsyncClient(DataCalls, ClusterCalls, AsyncCaller):
         """Send a request to the members that are named in `to`, that have all `tags`, or to `all`.
 
         Returns a result for each, even if it is stopped or dead. With `batch`, that many run at a time, until a batch
-        has one that does not succeed. `timeout_s` applies to each batch, and `on_result` gets its results when it
-        ends.
+        has one that does not succeed. `timeout_s` applies to each batch, and `on_result` gets each result as soon
+        as it is known.
         """
-        state, results = (
-            SelectionState(topic, data, to, tags, all, batch, self.timeout_s),
-            list[MemberResult](),
-        )
+        state = SelectionState(topic, data, to, tags, all, batch, self.timeout_s)
         await self._channel.ensure_ready()  # this client's own responders have then subscribed
         async with open_subscription(self._channel, state) as channel:
             while state.remaining:
                 try:
                     with anyio.fail_after(state.wait_s):
-                        results.append(state.on_notification(await channel.next_notice()))
+                        notice = await channel.next_notice()
                 except (NoDaemon, TimeoutError) as lost:
                     channel.check_usable()
                     raise state.lost_error(is_timeout=not isinstance(lost, NoDaemon)) from lost
-                on_result(results[-1])
-        return results
+                on_result(state.on_notification(notice))
+        return state.results
 
     def on(self, pattern: str, handler: EventHandler) -> None:
         """Call `handler` for each event whose topic matches the glob `pattern`, until the client closes.

@@ -19,6 +19,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from math import inf
 from pathlib import Path
 from threading import Thread
 from types import FrameType
@@ -31,8 +32,8 @@ from ..system.boot_clock import boot_time_s, wait_steps
 
 PIPE_BYTES = 1 << 16
 STDERR_TAIL_BYTES = 4096
-STDERR_WAIT_S = 0.5
-"""How long to wait for the end of the error output, which a background process of the command may keep open."""
+OUTPUT_WAIT_S = 0.5
+"""How long after a command's exit to wait for the end of an output, which a background process may keep open."""
 GRACE_S = 5.0
 """How long a command may take to exit after SIGTERM before it is killed."""
 LEASE_GRACE_S = 0.25
@@ -151,17 +152,36 @@ def run_capturing(
     with supervised(
         command, variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
     ) as process:
-        assert process.stdout is not None
         copier = Thread(target=_pass_on, args=(process.stderr, tail), daemon=True)
         copier.start()
         Thread(target=_feed, args=(process.stdin, stdin), daemon=True).start()
-        with process.stdout:
-            output = process.stdout.read(stdout_bytes_max)
-            while process.stdout.read(PIPE_BYTES):
-                pass
+        output = _read_until_exit(process, stdout_bytes_max)
+        Thread(target=_discard, args=(process.stdout,), daemon=True).start()
         process.wait()
-    copier.join(STDERR_WAIT_S)
+    copier.join(OUTPUT_WAIT_S)
     return subprocess.CompletedProcess(command, process.returncode, output, bytes(tail.copy()))
+
+
+def _read_until_exit(process: subprocess.Popen[bytes], bytes_max: int) -> bytes:
+    """Return the start of a command's output. The last read takes all that the command has left in the pipe."""
+    assert process.stdout is not None
+    output, deadline_s, is_last = b"", inf, False
+    while not is_last:
+        if process.poll() is not None:
+            deadline_s = min(deadline_s, time.monotonic() + OUTPUT_WAIT_S)
+        is_last = time.monotonic() >= deadline_s
+        if select.select([process.stdout], [], [], OUTPUT_WAIT_S / 5)[0]:
+            if not (chunk := os.read(process.stdout.fileno(), bytes_max)):
+                break
+            output += chunk[: bytes_max - len(output)]
+    return output
+
+
+def _discard(pipe: IO[bytes]) -> None:
+    """Keep reading, so that a background process neither blocks nor dies of SIGPIPE."""
+    with pipe:
+        while os.read(pipe.fileno(), PIPE_BYTES):
+            pass
 
 
 def _feed(pipe: IO[bytes], data: bytes) -> None:

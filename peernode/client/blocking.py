@@ -18,6 +18,7 @@ from .answers import (
     Item,
     MemberResult,
     NearStats,
+    Notice,
     Place,
     ServiceInstance,
     Undecided,
@@ -323,27 +324,22 @@ class Client(DataCalls, ClusterCalls, BlockingCaller):
         """Send a request to the members that are named in `to`, that have all `tags`, or to `all`.
 
         Returns a result for each, even if it is stopped or dead. With `batch`, that many run at a time, until a batch
-        has one that does not succeed. `timeout_s` applies to each batch, and `on_result` gets its results when it
-        ends.
+        has one that does not succeed. `timeout_s` applies to each batch, and `on_result` gets each result as soon
+        as it is known.
         """
-        state, results = (
-            SelectionState(topic, data, to, tags, all, batch, self.timeout_s),
-            list[MemberResult](),
-        )
+        state = SelectionState(topic, data, to, tags, all, batch, self.timeout_s)
+        notices: list[Notice] = []
         with self._channels.subscribe(state) as channel:
             while state.remaining:
                 try:
-                    has_result = channel.deliver_next(
-                        lambda notice: results.append(state.on_notification(notice)),
-                        time.monotonic() + state.wait_s,
-                    )
+                    has_result = channel.deliver_next(notices.append, time.monotonic() + state.wait_s)
                 except NoDaemon as lost:
                     channel.check_usable()
                     raise state.lost_error(is_timeout=False) from lost
                 if not has_result:
                     raise state.lost_error(is_timeout=True)
-                on_result(results[-1])
-        return results
+                on_result(state.on_notification(notices.pop()))
+        return state.results
 
     # The local TTL cache of this daemon
 

@@ -11,7 +11,7 @@ from .errors import NoDaemon, PeernodeError, TimedOut
 
 
 class SelectionState:
-    """The members whose results are still to come. `wait_s` is how long the next one may take."""
+    """The results so far, and the members that still lack one. `wait_s` is how long the next one may take."""
 
     needs_peer_replay = False
 
@@ -35,18 +35,28 @@ class SelectionState:
         self._params = {"topic": topic, "data": data, "timeout_ms": milliseconds(timeout_s), **selection}
         self.wait_s = timeout_s + TIMEOUT_S
         self.remaining: list[str] = []
+        self._positions: dict[str, int] = {}
+        self._results: list[MemberResult] = []
+
+    @property
+    def results(self) -> list[MemberResult]:
+        """The results in the order of the selection."""
+        return sorted(self._results, key=lambda result: self._positions[result.member])
 
     def request(self) -> RpcRequest[dict[str, Any]]:
         return RpcRequest("event.request", self._params | {"stream": True})
 
     def on_subscribed(self, response: dict[str, Any]) -> None:
         self.remaining = response["members"]
+        self._positions = {name: position for position, name in enumerate(self.remaining)}
 
     def on_notification(self, notice: Notice) -> MemberResult:
-        del self.remaining[0]
-        return MemberResult(
+        result = MemberResult(
             **{name: notice.params[name] for name in MemberResult._fields if name in notice.params}
         )
+        self.remaining.remove(result.member)
+        self._results.append(result)
+        return result
 
     def lost_error(self, *, is_timeout: bool) -> PeernodeError:
         """Return the error for a daemon that has stopped reporting. The request is never sent again."""

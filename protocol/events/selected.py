@@ -46,6 +46,7 @@ class RequestMembers(Input, frozen=True):
     """Send a request to one batch of members. Answered by `MemberResults` or `RequestError`.
 
     `total` is the number of members in all batches, which share the limit on the size of the results.
+    `progress_ref` also gets `MemberResults` with each result that is final before the end of the batch.
     """
 
     ref: object
@@ -54,6 +55,7 @@ class RequestMembers(Input, frozen=True):
     members: tuple[NodeId, ...]
     timeout_ms: int
     total: int = 1
+    progress_ref: object = None
 
 
 class Target(msgspec.Struct):
@@ -137,7 +139,7 @@ class SelectedRequests(Component):
             if node not in batch.pending or node in batch.permits.holders:
                 continue
             if self._cluster.is_alive(node) and self._cluster.is_below(node, PERMITS_SINCE):
-                batch.pending.remove(node)
+                self._conclude(turn, batch, node)
             elif not self._courier.is_linked(node):
                 unlinked.append(node)
             elif turn.now.mono_s >= target.due_s:
@@ -176,6 +178,8 @@ class SelectedRequests(Component):
         batch.pending.remove(node)
         if not batch.pending:
             self._finish(turn, batch)
+        elif batch.request.progress_ref is not None:
+            turn.emit(Reply(batch.request.progress_ref, MemberResults((self._result_of(batch, node),))))
 
     def _finish(self, turn: Turn, batch: Batch) -> None:
         if self._batches.pop(batch.offer.seq, None) is not None:

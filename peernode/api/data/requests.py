@@ -163,7 +163,7 @@ def request_selected(
     if isinstance(members, RequestError):
         respond(members)
         return
-    results: list[ResultView] = []
+    results: dict[str, ResultView] = {}
     subscription = sink.subscribe() if params.stream else None
     if isinstance(subscription, RequestError):
         respond(subscription)
@@ -173,9 +173,9 @@ def request_selected(
         if subscription is not None:
             sink.notify("result", {"subscription": subscription.id, **result}, always=True)
             return
-        results.append(result)
+        results[result["id"]] = result
         if len(results) == len(members):
-            respond({"results": results})
+            respond({"results": [results[node_text(member.node)] for member in members]})
 
     if subscription is not None:
         respond({"subscription": subscription.id, "members": [member.name for member in members]})
@@ -205,8 +205,7 @@ class StagedRequest:
     def __call__(self, outcome: Outcome) -> None:
         """Receive the outcome of a batch."""
         if isinstance(outcome, MemberResults):
-            for result in outcome.results:
-                self._report(result_view(self._remaining.pop(result.node), result))
+            self._report_new(outcome)
             has_succeeded = all(result.verdict is Verdict.OK for result in outcome.results)
             if has_succeeded and self._remaining and not self._is_abandoned:
                 self._run_batch()
@@ -216,10 +215,17 @@ class StagedRequest:
         for node, name in self._remaining.items():
             self._report(result_view(name, MemberResult(node, Verdict.NOT_DELIVERED, error=reason)))
 
+    def _report_new(self, outcome: MemberResults) -> None:
+        for result in outcome.results:
+            if result.node in self._remaining:
+                self._report(result_view(self._remaining.pop(result.node), result))
+
     def _run_batch(self) -> None:
         params, batch = self._params, tuple(self._remaining)[: self._params.batch]
         topic = decode_topic(params.topic)
-        self._api.dispatch(RequestMembers(self, topic, params.data, batch, params.timeout_ms, self._total))
+        self._api.dispatch(
+            RequestMembers(self, topic, params.data, batch, params.timeout_ms, self._total, self._report_new)
+        )
 
     def _abandon(self) -> None:
         self._is_abandoned = True

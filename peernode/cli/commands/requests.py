@@ -23,6 +23,17 @@ from .kv_crud import encoded
 EXIT_INCOMPLETE = 8
 
 
+def selecting_tags(
+    context: click.Context, parameter: click.Parameter, values: tuple[str, ...]
+) -> dict[str, str]:
+    """Parse the tags of a selection, in which a later value must not silently replace an earlier one."""
+    tags = argument_parsers.tags(context, parameter, values)
+    if len(tags) < len(set(values)):
+        text = "a member must match all tags, so a key can have only one value; send a request for each"
+        raise click.BadParameter(text, context, parameter)
+    return tags
+
+
 @client_command("request")
 @click.argument("topic")
 @click.argument("data", default="")
@@ -38,7 +49,7 @@ EXIT_INCOMPLETE = 8
     "tags",
     multiple=True,
     metavar="K=V",
-    callback=argument_parsers.tags,
+    callback=selecting_tags,
     help="Select the members with this tag. All given tags must match.",
 )
 @click.option("--all", "everyone", is_flag=True, help="Select all members, including this node.")
@@ -91,7 +102,7 @@ def request(
             show_result(context.output, result)
 
         try:
-            node.request_members(
+            results = node.request_members(
                 topic,
                 encoded(data),
                 to=to or None,

@@ -55,7 +55,7 @@ PENDING_WRITES = FeatureState(PendingWrites)
 async def call_for(api: Api, request: HttpRequest, method: str, params: dict[str, Any]) -> Any:
     """Call an API method with the rights of the client that sent `request`. Raises `HttpError`."""
     with closing(NotificationSink(lambda *_: False, request.login)) as sink:
-        request.on_hang_up.append(sink.hang_up)
+        request.sinks.append(sink)
         return await call_method(api, method, params, sink)
 
 

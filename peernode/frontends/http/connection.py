@@ -26,6 +26,7 @@ DEFAULT_HEADERS = {
     "x-content-type-options": "nosniff",
 }
 """The default headers of every response. They stop browsers from treating stored values as pages or scripts."""
+RESPONSE_START = b"HTTP/1.1 "
 
 
 def too_large(bytes_max: int) -> HttpError:
@@ -49,6 +50,7 @@ class HttpConnection:
         self._stream = stream
         self._h11 = h11.Connection(h11.SERVER, max_incomplete_event_size=HTTP_HEAD_BYTES_MAX)
         self._is_head = False
+        self._sent_ahead = b""
 
     @property
     def client_host(self) -> str:
@@ -92,6 +94,18 @@ class HttpConnection:
                 data := await self._receive(inf)
             ):
                 self._h11.receive_data(data)
+
+    async def has_hung_up(self) -> bool:
+        """Return whether a client that has stopped sending is known not to wait for the pending response either.
+
+        TCP tells a close from a half-close only by the reset that follows new data. So this sends the bytes with
+        which every response begins, and a later call sees the reset.
+        """
+        if not self._sent_ahead:
+            with trio.CancelScope(shield=True), suppress(HttpDisconnected):
+                await self._write(RESPONSE_START)
+            self._sent_ahead = RESPONSE_START
+        return not self.client_host
 
     async def respond(self, response: HttpResponse) -> bool:
         """Send a response, and return whether the connection can be reused for another request."""
@@ -169,7 +183,11 @@ class HttpConnection:
         raise HttpDisconnected
 
     async def _send(self, *events: h11.Event) -> None:
+        sent_ahead, self._sent_ahead = self._sent_ahead, b""
+        await self._write(b"".join(self._h11.send(event) or b"" for event in events).removeprefix(sent_ahead))
+
+    async def _write(self, data: bytes) -> None:
         with trio.move_on_after(HTTP_WAIT_S), suppress(trio.BrokenResourceError):
-            await self._stream.send_all(b"".join(self._h11.send(event) or b"" for event in events))
+            await self._stream.send_all(data)
             return
         raise HttpDisconnected

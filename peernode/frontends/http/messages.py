@@ -11,6 +11,7 @@ import msgspec
 from peernode.protocol.errors import RequestError
 
 from ...api.access.control import Login
+from ...api.subscriptions import NotificationSink
 from .json_forms import to_json_form
 
 JSON, PROBLEM, BYTES = "application/json", "application/problem+json", "application/octet-stream"
@@ -48,8 +49,8 @@ class HttpRequest:
     headers: Mapping[str, str]
     body: bytes
     login: Login | None
-    on_hang_up: list[Callable[[], None]] = field(default_factory=list)
-    """Called when the client of a POST has stopped sending, which may mean that it is gone."""
+    sinks: list[NotificationSink] = field(default_factory=list)
+    """The sinks of this request's API calls, which are told if its client is gone."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -52,6 +52,8 @@ VARIABLE_PATHS = {route.path.partition("{")[0]: route.path for route in ROUTES i
 """The paths that end in a variable, by their fixed beginning."""
 HANG_UP_CHECK_S = 0.01
 """When a POST begins to watch its connection. Most have ended by then, and save that cost."""
+HANG_UP_POLL_S = 0.05
+"""How often a connection whose client has stopped sending is checked for a reset."""
 
 
 class HttpSession:
@@ -168,9 +170,12 @@ class HttpSession:
         async def close_on_disconnect() -> None:
             await trio.sleep(HANG_UP_CHECK_S)
             await self._connection.wait_closed()
-            for hang_up in request.on_hang_up:
-                hang_up()
-            await trio.sleep(HTTP_HEARTBEAT_S)  # some clients close their sending side and still read
+            with trio.move_on_after(HTTP_HEARTBEAT_S):  # some clients close their sending side and still read
+                while True:
+                    for sink in request.sinks:
+                        if sink.on_hang_up and await self._connection.has_hung_up():
+                            sink.hang_up()
+                    await trio.sleep(HANG_UP_POLL_S)
             self._scope.cancel()
 
         async with trio.open_nursery() as nursery:

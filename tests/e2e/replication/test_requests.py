@@ -1,9 +1,13 @@
 """Requests to selected members, and permits, through the command line, HTTP and both Python clients."""
 
 import json
+import os
 import signal
 import socket
+import subprocess
 from contextlib import contextmanager
+from pathlib import Path
+from select import select
 
 import msgpack
 import pytest
@@ -14,7 +18,7 @@ from peernode.client import Client, NotAllowed, NotFound, PeernodeError
 from ...waiting import DEADLINE_S, wait_until
 from ..access.users import add_user, settled_login_outcome
 from ..harness.daemons import daemons_in
-from ..harness.responders import replying, request, statuses
+from ..harness.responders import command_for, replying, request, statuses
 from ..http.http_client import HttpClient
 
 PATIENT = f"--timeout={DEADLINE_S:g}s"
@@ -67,6 +71,38 @@ def test_stopped_member_owes_an_answer(fleet):
     )
 
 
+def test_line_does_not_wait_for_other_members(fleet):
+    """A member's line is printed while another member of its batch is away, so an interrupt does not lose it."""
+    command = command_for(fleet[0].daemon, "request", "early", "--tag=role=shop", "--timeout=1h")
+    with (
+        replying(fleet[1], "early", "echo done"),
+        subprocess.Popen(command, stdout=subprocess.PIPE) as requester,
+    ):
+        try:
+            wait_until(lambda: select([requester.stdout], [], [], 0)[0], what="a line")
+            assert requester.stdout.readline() == b"shop  done\n"
+        finally:
+            requester.kill()
+
+
+@pytest.mark.parametrize("service", ["cat {fifo}", "yes '' | head -c 9; cat {fifo}", "cat {fifo} >/dev/null"])
+def test_command_may_leave_a_process_behind(fleet, tmp_path, service):
+    """A command that starts a service is answered when it exits, although the service has inherited its output."""
+    os.mkfifo(fifo := tmp_path / "fifo")
+    with replying(fleet[1], "start", f"echo started; ({service.format(fifo=fifo)}) &"):
+        try:
+            done = request(fleet[0].daemon, "start", "--to=shop", PATIENT)
+        finally:
+            fifo.write_text("")
+    assert (done.returncode, done.stdout.split()[:2]) == (0, ["shop", "started"])
+
+
+def test_tag_takes_one_value(fleet):
+    """Two values of a tag are refused, instead of one being dropped with its members."""
+    done = request(fleet[0].daemon, "nobody", "--tag=role=hub", "--tag=role=shop")
+    assert (done.returncode, done.stdout) == (2, "")
+
+
 @pytest.mark.parametrize(
     "selection", [{"to": ["shop", "typo"]}, {"to": []}, {"tags": {"role": "none"}}, {"tags": {}}, {}]
 )
@@ -88,16 +124,43 @@ def socket_request(web, params, *, half_close=False):
 
 
 @contextmanager
-def http_request(web, params):
+def http_request(web, params, *, half_close=False):
     body = json.dumps(params).encode()
     with socket.create_connection(("127.0.0.1", web.port)) as client:
         head = (
             f"POST /v1/rpc/event.request HTTP/1.1\r\nhost: localhost\r\ncontent-length: {len(body)}\r\n\r\n"
         )
         client.sendall(head.encode() + body)
+        if half_close:
+            client.shutdown(socket.SHUT_WR)
         yield client
-        client.shutdown(socket.SHUT_WR)
-        assert client.recv(12) == b"HTTP/1.1 200"
+        ports = f":{web.port:04X} 0100007F:{client.getsockname()[1]:04X} "
+        inodes = [row.split()[9] for row in Path("/proc/net/tcp").read_text().splitlines() if ports in row]
+    descriptors = Path(f"/proc/{web.daemon.pid}/fd")
+    wait_until(
+        lambda: (
+            not any(
+                os.path.realpath(it).endswith(f"[{inode}]")
+                for it in descriptors.iterdir()
+                for inode in inodes
+            )
+        ),
+        what="the daemon to close its end",
+    )
+
+
+@pytest.mark.parametrize("selection", [{}, {"to": ["shop"]}])
+def test_http_client_may_close_its_sending_side(fleet, selection):
+    """A client that only waits for the response, as `nc -N` does, gets the output of a slow command."""
+    params = {"topic": "slow", "timeout_ms": 600_000, **selection}
+    with (
+        replying(fleet[1], "slow", "sleep 0.3; echo done"),
+        http_request(fleet[0], params, half_close=True) as client,
+        client.makefile("rb") as stream,
+    ):
+        response = stream.read()
+    assert response.startswith(b"HTTP/1.1 200 OK\r\n")
+    assert b'"data":"done"' in response
 
 
 @pytest.mark.parametrize("selection", [{}, {"to": ["hub"]}])
