@@ -33,7 +33,7 @@ from peernode.protocol.kv.lww_writer import LwwWriter
 from peernode.protocol.replica import gc_horizon
 from peernode.protocol.replica.replica import Replica
 
-from ..mutation import caught_by, during, mutants_of, noop, scripts_of, wrap
+from ..mutation import caught_by, despite, during, mutants_of, noop, scripts_of, wrap
 from .collection_runs import CollectionSwarm
 from .regressions import collections as schedules
 from .workloads.watchers import Watchers
@@ -203,7 +203,12 @@ def refill_clears_only_seen_ttl(patch):
     wrap(patch, TtlWriter, "clear", only_if_seen)
 
 
-@caught_by(schedules.expired_after_a_purged_delete, "M4")
+def without_manifest_sweep(patch):
+    """A manifest removes a key's tombstone without first deleting the rows below it, which include a stale TTL."""
+    patch.setattr(FloorGuard, "sweep", lambda *_: True)
+
+
+@caught_by(despite(without_manifest_sweep, schedules.expired_after_a_purged_delete), "M4")
 def pre_horizon_ttl_always_applies(patch):
     """A TTL that arrives below the GC horizon applies even to a later collection of the key."""
     patch.setattr(FloorGuard, "keeps_live_members", lambda *_: True)
@@ -269,7 +274,7 @@ def key_is_dropped_before_its_rows(patch):
 @caught_by(schedules.deleted_before_it_is_uploaded, r"M\d")
 def manifest_uncovers_deleted_rows(patch):
     """A manifest removes a key's tombstone although it hides rows that the manifest lists."""
-    patch.setattr(FloorGuard, "sweep", lambda *_: True)
+    without_manifest_sweep(patch)
 
 
 @caught_by(schedules.returned_after_a_delete, "M8")
@@ -403,7 +408,9 @@ def conversion_outranks_renewals(patch):
     wrap(patch, Replica, "rewrite", rewrite)
 
 
-@pytest.mark.parametrize("schedule", scripts_of(mutants_of(__name__)))
+@pytest.mark.parametrize(
+    "schedule", [*scripts_of(mutants_of(__name__)), schedules.expired_after_a_purged_delete]
+)
 def test_schedule_passes_without_mutants(schedule: Callable[[], None]) -> None:
     """Each schedule of regressions/collections.py passes with the unmodified code."""
     schedule()

@@ -7,14 +7,16 @@ from dataclasses import replace
 import msgspec
 import pytest
 
+from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
 from peernode.protocol.kv.change_feed import ChangeFeed
 from peernode.protocol.kv.unmarked_deadlines import UnmarkedDeadlines
 from peernode.protocol.kv.watcher import Watcher
 
-from ..mutation import Seeded, after_init, caught_by, mutants_of, noop, wrap
-from .collection_runs import CollectionSwarm
+from ..mutation import after_init, caught_by, mutants_of, noop, scripts_of, wrap
 from .hosts import Plan, plan_of
 from .mutation import random_faults
+from .regressions.collections import CollectionScript
+from .scripted import KEY, KEYSPACE
 from .simulation import Swarm
 
 
@@ -38,7 +40,33 @@ def ephemeral_plan(seed: int) -> Plan:
     return replace(plan_of(seed), tied=0.5)
 
 
-@caught_by(Seeded(lambda seed: CollectionSwarm(seed).run(), range(400), first=(16,)), "W1")
+def expired_under_a_header_without_ttl() -> None:
+    """A hash expires after the header of a concurrent set has replaced its own. Watchers must then see the set.
+
+    The set's member is later than the deadline, and so survives it. No header is repaired, because that would
+    notify the watchers too.
+    """
+    script = CollectionScript()
+    a, c = script.a, script.c
+    script.write_everywhere()
+    script.isolate(c)
+    for host in script.nodes:
+        host.node.components.repair._visit_due = lambda *_: False
+    script.set_field(a, "x", b"1")
+    script.expire(a, 2000)
+    script.run_clock_ahead(c)
+    script.add(c, "y")
+    for entry in (*c.disk.scan(MEMBERS_KEYSPACE, b"", None), c.disk.get(KEYSPACE, KEY)):
+        script.deliver_entry(a, entry, covers=True)
+    script.step_until(lambda: not a.disk.get(KEYSPACE, KEY).expires_ms)
+    script.expect(a, "x")
+    script.watchers.at_quiet()
+    script.advance(3)
+    script.expect(a, "y")
+    script.watchers.at_quiet()
+
+
+@caught_by(expired_under_a_header_without_ttl, "W1")
 def expiry_is_found_only_through_headers(patch):
     """A collection's expiry is not reported if a header without that deadline arrives just before it."""
     patch.setattr(UnmarkedDeadlines, "on_committed", noop)
@@ -78,6 +106,12 @@ def skips_waking_change(patch):
 def omits_ephemeral_deletes(patch):
     """Watchers are not notified when ephemeral keys disappear with their node."""
     after_init(patch, ChangeFeed, lambda self: setattr(self, "live_runs", dict))
+
+
+@pytest.mark.parametrize("schedule", scripts_of(mutants_of(__name__)))
+def test_schedule_passes_without_mutants(schedule):
+    """Each schedule that catches a mutant passes with the unmodified code."""
+    schedule()
 
 
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)

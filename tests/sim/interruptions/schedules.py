@@ -13,6 +13,7 @@ from ..cluster.scripted import KEY, KEYSPACE, LONG_MS, pull_session
 from ..cluster.test_permanent_gaps import HOP_S, started, strand
 from ..cluster.test_sibling_purge import Script
 from ..cluster.tombstone_runs import GC_AGE_S
+from ..mutation import noop
 from .clients import ignore, watch_token
 
 
@@ -232,8 +233,13 @@ def purged_row_is_relayed_late():
 
 
 def return_after_row_deletes(cluster):
-    """The author of a broken upload stays away for a scan and a purge. It resumes the upload last."""
+    """The author of a broken upload stays away for a scan and a purge. It resumes the upload last.
+
+    No node repairs divergence, because that could hide a difference between the nodes before it is checked.
+    """
     holder, other, author = cluster.nodes
+    for host in cluster.nodes:
+        host.node.components.divergence._start_repair = noop
     cluster.advance(8 * GC_AGE_S)
     for host in cluster.nodes:
         cluster.keep_tombstones(host)
