@@ -214,9 +214,10 @@ def show(context: Context, name: str) -> None:
         return
     rows = [("grant", it["text"] + mark(it)) for it in found["grants"]]
     for it in found["credentials"]:
-        expiry = f"  {'expired' if it['expired'] else 'expires'} at {format_time(it['expires_ms'])}"
+        verb = "expired" if it["expired"] else "expires"
+        expiry = f"  {verb} at {format_time(it['expires_ms'])}" if it["expires_ms"] else ""
         ticket = f"  from the ticket {it['ticket']}" if it["ticket"] else ""
-        rows.append((it["kind"], it["id"] + (expiry if it["expires_ms"] else "") + ticket + mark(it)))
+        rows.append((it["kind"], it["id"] + expiry + ticket + mark(it)))
     if note := user_note(found):
         rows.append(("note", note))
     context.output.table(("user", name), rows)
