@@ -19,6 +19,8 @@ from ..text.json_bytes import jsonable
 from ..text.terminal import display_width, padded
 from ..text.terminal import one_line as one_line
 
+EXIT_DEGRADED = 8
+"""The exit code of a command whose result shows a problem in the cluster."""
 FORMATS = ("table", "json", "jsonl", "raw")
 UNSAFE_CHARS = re.compile(
     "[\x7f-\x9f\xad\u061c\u180e\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ud800-\udfff\ufeff\ufff9-\ufffb"

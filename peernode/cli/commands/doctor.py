@@ -18,7 +18,7 @@ from ...client.errors import PeernodeError
 from ...net.advertise_hint import private_address_hint
 from ...responses import NodeFinding, ProbeReport
 from ..global_options import Context, client_command
-from ..output import one_line
+from ..output import EXIT_DEGRADED, one_line
 from ..topology import MemberReports, Topology, TopologyView, describe, dial_failure_kind, make_finding
 
 CHECKS = {
@@ -38,7 +38,6 @@ CHECKS = {
 }
 """For each check, the message that is printed if the check passes."""
 PORTS_WITH_NAT = "the members that responded and are not behind NAT accept connections"
-EXIT_DEGRADED = 8
 
 
 class Finding(TypedDict):

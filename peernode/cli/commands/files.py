@@ -36,8 +36,7 @@ from ..global_options import (
     client_command,
 )
 from ..log_timestamps import with_timestamps
-from ..output import one_line, printable
-from .doctor import EXIT_DEGRADED
+from ..output import EXIT_DEGRADED, one_line, printable
 from .files_history import history, own_report, recover
 
 KEYSPACE = "files"

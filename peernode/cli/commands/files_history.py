@@ -40,8 +40,7 @@ from ...text.point_in_time import format_time
 from ...text.progress import ProgressBar, size_text
 from .. import argument_parsers
 from ..global_options import Context, client_command, read_time
-from ..output import Output, format_age, iso_time, printable
-from .doctor import EXIT_DEGRADED
+from ..output import EXIT_DEGRADED, Output, format_age, iso_time, printable
 
 REFILL_WAIT_S = 15.0
 """How long `recover` waits for the bridges of emptied directories to resume."""

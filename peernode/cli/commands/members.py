@@ -21,9 +21,8 @@ from .. import argument_parsers
 from ..completion import MEMBERS
 from ..confirmations import call_confirmed
 from ..global_options import Context, Duration, client_command, client_group
-from ..output import format_age, one_line, profile_text
+from ..output import EXIT_DEGRADED, format_age, one_line, profile_text
 from ..waiting import NOTICE_AFTER_S
-from .doctor import EXIT_DEGRADED
 from .tags import own_tags
 from .watch_members import STATES, is_away, watch
 

@@ -16,11 +16,9 @@ from ...client.limits import VALUE_BYTES_MAX
 from ...text.json_bytes import jsonable
 from .. import argument_parsers
 from ..global_options import Context, client_command
-from ..output import Output, one_line, printable_line
+from ..output import EXIT_DEGRADED, Output, one_line, printable_line
 from .events import event_environment
 from .kv_crud import encoded
-
-EXIT_INCOMPLETE = 8
 
 
 def selecting_tags(
@@ -124,7 +122,7 @@ def request(
         context.output.notice(
             ", ".join(f"{count} {status.replace('_', ' ')}" for status, count in counts.items())
         )
-    return 0 if counts["ok"] == len(results) else EXIT_INCOMPLETE
+    return 0 if counts["ok"] == len(results) else EXIT_DEGRADED
 
 
 def report_replies(output: Output, topic: str, replies: Replies, want: int | None) -> None:

@@ -19,8 +19,7 @@ from ...text.point_in_time import format_time
 from .. import argument_parsers
 from ..global_options import Context, client_command, plain_group
 from ..log_timestamps import with_timestamps
-from ..output import one_line
-from .doctor import EXIT_DEGRADED
+from ..output import EXIT_DEGRADED, one_line
 from .sql_keep import keep, show_keep_status, verify_replica
 
 DATABASE = "FILE_OR_URL"

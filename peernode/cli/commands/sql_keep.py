@@ -17,8 +17,7 @@ from ...text.progress import ProgressBar, progress_text
 from .. import argument_parsers
 from ..global_options import Context, Duration, WrapperCommand, client_command
 from ..log_timestamps import with_timestamps
-from ..output import one_line
-from .doctor import EXIT_DEGRADED
+from ..output import EXIT_DEGRADED, one_line
 
 LEASE_MS_MIN = 1000
 FOLLOWING_LAG_MS_MAX = 2000
