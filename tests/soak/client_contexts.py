@@ -42,7 +42,7 @@ TIMEOUT_S = 30
 NUMBERS = count()
 Use = Callable[[], object]
 
-VALUE_CLASSES = {"Item", "Cached", "NearStats", "Event", "Change", "Reply", "Notice"}
+VALUE_CLASSES = {"Item", "Cached", "NearStats", "Event", "Change", "Reply", "MemberResult", "Notice"}
 """Public classes that only hold data, and therefore need no check."""
 PROCESS_BOUND = {"Lease", "Events", "Changes", "Notices", "AsyncClient"}
 """Classes that raise an error when used in a forked child, like all objects that an `AsyncClient` creates."""

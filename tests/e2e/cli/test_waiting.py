@@ -90,7 +90,8 @@ def test_a_paused_member(daemons: Daemons) -> None:
         write.await_notice("the members that must confirm", "b is ")
         request.await_notice("replies from the members", "b is ")
         assert write.interrupt() == "interrupted: the daemon may still carry out the request"
-        assert request.interrupt() == "interrupted: responders may still act on the request"
+        ended = "interrupted: the request has ended, but responders that have started it continue"
+        assert request.interrupt() == ended
     wait_until(
         lambda: f"waiting: no member has admitted this node yet (asking {b.address})" in c.log.read_text()
     )

@@ -40,7 +40,7 @@ READS = re.compile(
     r"peernode (get|members|health|status|doctor|trace|top|ls|keyspace show|watch \S+ --timeout)\b"
 )
 PLACEHOLDER = re.compile(r"(<[a-z-]+>|\.\.\.)")
-FILE_NAME = re.compile(r"(?:#|//) (\S+\.(?:py|mjs))$")
+FILE_NAME = re.compile(r"(?:#|//) (\S+\.(?:py|mjs|sh))$")
 JOB_NOTICE = re.compile(r"^(\[\d+\]|.*\bKilled\b).*\n", re.MULTILINE)
 DONE = re.compile(r"\n?\x1e(\d+)\x1e\n")
 

@@ -136,7 +136,7 @@ def test_possibly_incomplete_backup_is_not_written(daemons: Daemons, command: tu
     hide_keys(a)
     a.start(prefix=patched(NO_AUTOMATIC_CHECKS))
     result = daemons.command(*command, str(file))
-    assert (result.returncode, file.exists()) == (1, False)
+    assert (result.returncode, file.exists()) == (1, False), result.stderr + a.log.read_text()
     assert "this node's list of keys may be incomplete: the node's database is corrupt" in result.stderr
     wait_until(lambda: try_scan(a) == CONTENTS)
     assert daemons.command(*command, str(file)).returncode == 0
