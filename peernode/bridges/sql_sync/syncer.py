@@ -35,6 +35,8 @@ POLL_S, IDLE_POLL_S = 0.03, 0.2
 """The interval for polling the change log, and the longer one used after `IDLE_S` without local changes."""
 IDLE_S = 5.0
 PAUSED_RECHECK_S = 1.0
+TOKEN_CHECK_S = 2.0, 600.0
+"""The shortest interval at which a new token is checked, and the longest, which applies while a gap stays open."""
 """The interval for checking whether a paused table can be synchronized again."""
 HELD_RETRY_S, AUDIT_INTERVAL_S = 3.0, 5.0
 """The interval between retries of held-back rows, and between full comparisons of all tables with the cluster."""
@@ -163,6 +165,7 @@ class DatabaseSyncer:
                 for it in (
                     self._publish_progress(),
                     self._retry_held(),
+                    self._refresh_token(),
                     self._audit(),
                     self._forget_old_deletes(),
                 )
@@ -240,12 +243,14 @@ class DatabaseSyncer:
             self._backend.set_state("token", changes.token)
         return changes
 
-    def _receive_changes(self, changes: Changes, wait_s: float) -> bool:
+    def _receive_changes(self, changes: Changes, wait_s: float, *, may_resync: bool = True) -> bool:
         """Apply a batch of changes, and return whether there was one. The bridge's own writes need no write lock."""
         received: dict[bytes, str | None] = {}
         token = None
         while len(received) < BRIDGE_BATCH_KEYS_MAX and (change := changes.hear(0 if received else wait_s)):
             if change.type == "resync":
+                if not may_resync:
+                    return False
                 with self._transaction(True):
                     self._backend.set_state("token", None)
                 raise DatabaseChanged
@@ -260,6 +265,21 @@ class DatabaseSyncer:
             self._merger.receive(new_keys, token)
             self._token = token
         return bool(received)
+
+    def _refresh_token(self) -> Iterator[float]:
+        """Move the token past the changes that arrived beyond a gap, once that gap has closed.
+
+        A watch repeats those changes if it resumes at their token, so `sql status` would count them as incoming.
+        """
+        bridge, checked, delay_s = self._bridge, self._token, TOKEN_CHECK_S[0]
+        while True:
+            if self._token != checked:
+                checked = self._token
+                with closing(bridge.node.watch(keyspace=bridge.keyspace, resume=checked)) as repeated:
+                    while not repeated.is_complete and self._receive_changes(repeated, 1.0, may_resync=False):
+                        pass
+                delay_s = TOKEN_CHECK_S[0] if self._token == checked else min(2 * delay_s, TOKEN_CHECK_S[1])
+            yield delay_s
 
     def _retry_held(self) -> Iterator[float]:
         """Periodically retry the held-back rows, because the cause of a rejection can disappear unnoticed."""
