@@ -119,6 +119,7 @@ def damaged_row(bed: Testbed) -> Moments:
     bed.start("a")
     yield "a cannot repair its rows"
     bed.heal("a", "c")
+    wait_until(lambda: bed.nodes["c"].daemon.state_of("a") == "alive", what="c to learn that a is back")
     bed.stop("b")
     yield "c depends on the damaged replica"
     bed.heal()
