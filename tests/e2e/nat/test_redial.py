@@ -161,6 +161,7 @@ def test_site_returns_after_two_hubs_have_died_in_turn(net: Internet, returning:
     net["hub2"].kill()
     await_dials(net["a"], 2)
     net.respawn(returning)
+    net[returning].await_ready()
     net.await_states(returning, {"a": "alive"})
     assert on(net, "a", "set", "back", "yes", "--acks", "1").returncode == 0
 
