@@ -138,10 +138,17 @@ class ReportGatherer:
         return self._with_kept(answers)
 
     def _collector(self) -> NodeId | None:
-        """Return the best collector among this node and its direct peers, or None if that is this node."""
-        records = {it.node: it.record for it in self._node.members.values() if self._serves_reports(it)}
-        records[self._node.node_id] = self._node.record
-        best = min(records, key=lambda node: (records[node].is_behind_nat, records[node].is_metered, node))
+        """Return the best collector among this node and its direct peers, or None if that is this node.
+
+        A peer that has not been dialed may be a new site, which has yet to learn that it is behind NAT.
+        """
+        own = self._node.record
+        ranks = [
+            (it.record.is_behind_nat, it.record.is_metered, not it.is_dialable, it.node)
+            for it in self._node.members.values()
+            if self._serves_reports(it)
+        ]
+        *_, best = min([(own.is_behind_nat, own.is_metered, False, self._node.node_id), *ranks])
         return None if best == self._node.node_id else best
 
     def _serves_reports(self, member: Member) -> bool:
