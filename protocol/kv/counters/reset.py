@@ -26,7 +26,7 @@ from ...membership.cluster_view import ClusterView
 from ...replica.observers import MergeObserver
 from ...replica.replica import Replica
 from ...replica.store import CorruptRow, Origin, Store
-from ...replica.write_provenance import original_dot
+from ...replica.write_provenance import is_copy, original_dot
 from ...types import CommitNumber, FullKey
 from ...versions import COUNTER_RESETS_SINCE, REFRESH_SINCE
 from . import layout as counters
@@ -281,6 +281,10 @@ class CounterReset(Component, MergeObserver):
         if not self._replica.is_durable(entry) or not (is_local or has_waited):
             self._pending_checks[full_key] = turn.now.mono_s
             return
+        if observed := self._presumably_observed(entry, hidden):
+            self._write_resets(turn, observed)
+            if observed == hidden:
+                return
         base = (
             parse_integer(entry.value)
             if self._replica.is_visible(entry, time_ms) and entry.value is not None
@@ -291,6 +295,17 @@ class CounterReset(Component, MergeObserver):
             self._write_resets(turn, hidden)
         else:
             self.create(turn, full_key, entry, base)
+
+    def _presumably_observed(self, entry: Entry, hidden: list[CounterShare]) -> list[CounterShare]:
+        """Return the shares whose reset rows the author of `entry` may have written, but has never delivered.
+
+        That is possible if `entry` is a rewritten orphan (see gc/orphan_entry_rewrite.py). The timestamps then
+        decide, because restoring such shares would undo a set or a delete that clients have seen.
+        """
+        origin, seq = self._original_dot(entry)
+        if not is_copy(entry) or seq <= self._replica.versions.vector.get(origin, 0):
+            return []
+        return [share for share in hidden if share.row.write_hlc < entry.hlc]
 
     # Rows
 
@@ -308,7 +323,7 @@ class CounterReset(Component, MergeObserver):
         return share.reset is not None or seq > self._replica.versions.staged_head(origin)
 
     def _original_dot(self, row: Entry) -> tuple[Origin, int]:
-        """Return the dot of the increment. A node that rewrites a row as an orphan does not become its author."""
+        """Return the dot of the client's write. A node that rewrites an orphan does not become its author."""
         dots = self._replica.horizons.sources.unpack(
             original_dot(row), self._replica.versions.staged_coverage
         )

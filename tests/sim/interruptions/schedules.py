@@ -276,6 +276,31 @@ def stray_increment_is_rewritten():
     return_after_row_deletes(cluster)
 
 
+def reset_rows_are_stranded(write=DELETE, expected=None, *, is_incremented_later=False):
+    """A delete or a set of a counter arrives without its reset row, and is rewritten as an orphan."""
+    cluster = started(3)
+    holder, other, author = cluster.nodes
+    cluster.delete_and_purge(holder)
+    cluster.handle(other, ADD)
+    cluster.advance(0.5)
+    cluster.isolate(author)
+    cluster.handle(author, write)
+    cluster.advance(0.3)
+    entry = author.disk.get(KEYSPACE, KEY)
+    cluster.crash(author)
+    if is_incremented_later:
+        cluster.handle(holder, replace(ADD, by=2))
+        cluster.advance(0.3)
+    cluster.deliver_entry(holder, entry)
+    cluster.until(lambda: getattr(holder.disk.get(KEYSPACE, KEY), "seq", 0) != entry.seq, 90, "not rewritten")
+    cluster.advance(2 * HOP_S)
+    require(cluster.value(holder) == cluster.value(other) == expected, f"R2: it holds {cluster.value(other)}")
+    cluster.boot(author)
+    cluster.heal()
+    cluster.advance(2 * HOP_S)
+    require(cluster.visible_values() == {expected}, f"R2: the key holds {cluster.visible_values()}")
+
+
 def uncovered_increment_expires():
     """A counter from a broken upload expires, and its holder starts the next one."""
     cluster = started(3)

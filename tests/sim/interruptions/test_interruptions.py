@@ -1,6 +1,7 @@
 """Broken catch-ups, and members that end in one, harm nothing."""
 
 import pytest
+from msgspec.structs import replace
 
 from peernode.protocol.antientropy.pull_session import ResumePoints
 from peernode.protocol.antientropy.reconcile import Reconciler
@@ -155,6 +156,23 @@ def deletes_uncovered_increments(patch):
         "_is_left_to_author",
         lambda judge, self, share: share.reset and judge(self, share),
     )
+
+
+@caught_by(schedules.reset_rows_are_stranded, "R2")
+def restores_increments_under_an_orphan(patch):
+    """An increment without a reset row counts as concurrent, although the reset may be stranded."""
+    patch.setattr(CounterReset, "_presumably_observed", lambda *_: [])
+
+
+def test_a_stranded_delete_keeps_later_increments():
+    """An increment with a later timestamp than the delete was certainly not observed by it."""
+    schedules.reset_rows_are_stranded(expected=b"2", is_incremented_later=True)
+
+
+@pytest.mark.parametrize("value", [b"text", b" 7"])
+def test_a_stranded_set_hides_earlier_increments(value):
+    """A value that is not stored as a counter replaces the increments, even if its reset rows never arrive."""
+    schedules.reset_rows_are_stranded(replace(schedules.SET, value=value), value)
 
 
 @caught_by(schedules.lifted_value_is_refreshed_and_rewritten, "R2")
