@@ -359,9 +359,11 @@ FILE_SPACE_RESERVE_BYTES_MAX = 64 << 20
 FILE_UNSYNCED_BYTES_MAX = 32 << 20
 """Data that is written to a large file between two syncs. A larger backlog would delay other writers on the disk."""
 FILE_HISTORY_DEFAULT_S = 7 * 86400
-"""How long `peernode files` keeps a replaced or deleted version, unless `--keep-deleted` is given."""
+"""How long `peernode files` keeps a replaced or deleted version, unless `--keep-deleted` is given. It is also the
+default of `sql keep --keep-history`."""
 FILE_HISTORY_BYTES_MAX = 1 << 30
-"""The disk space of one directory's history. Large files are dropped before small ones, oldest first."""
+"""The disk space of the history of one directory or database. Large files are dropped before small
+ones, oldest first."""
 FILE_HISTORY_FREE_BYTES = 1 << 30
 """A history shrinks so that an eighth of its disk stays free, up to this much."""
 FILE_HISTORY_BYTES_MIN = 1 << 20

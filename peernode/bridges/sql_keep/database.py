@@ -318,6 +318,12 @@ class SqliteFile:
         count = pages_after[-1] if pages else len(self.checksums)
         return lambda number: None if (at := latest.get(number)) is None else wal.page(at), count
 
+    def read_page(self, number: int) -> bytes:
+        """Read a page of the last snapshot without a transaction. The caller must compare it with its checksum."""
+        if self._wal and (at := self._frames.get(number)) is not None and at >= self._checkpointed:
+            return self._wal.page(at)
+        return self.read_file_page(number)
+
     def read_file_page(self, number: int) -> bytes:
         """Read a page directly from the main database file, ignoring any newer version in the WAL."""
         return self._read_file_range(range(number, number + 1), self.page_bytes)

@@ -81,6 +81,7 @@ def keep(
     bar: ProgressBar,
     *,
     may_discard: bool,
+    history_s: float,
 ) -> int:
     """Replicate the bridge's SQLite file until the bridge is stopped or `command` exits.
 
@@ -91,7 +92,7 @@ def keep(
     with exclusive_lock(lock_path(path), str(path)):
         incoming_path(path).unlink(missing_ok=True)
         page_store = PageStore(bridge.node, bridge.keyspace)
-        local = LocalCopy(bridge, SqliteFile(path), page_store, may_discard)
+        local = LocalCopy(bridge, SqliteFile(path), page_store, may_discard, history_s)
         return SqliteFailover(bridge, local, page_store, command, ttl_s, stop_timeout_s, bar).run()
 
 
@@ -191,6 +192,7 @@ class SqliteFailover:
                 self._file.set_read_only(False)  # leave an ordinary, writable database behind
         finally:
             self._file.close()
+            self._local.history.close()
             if self._responder is not None:
                 self._responder.close()
         return self._bridge.exit_code if self._bridge.is_stopped else self._exit_code or 0
@@ -362,6 +364,8 @@ class SqliteFailover:
     def _start_shipping(self, head: FileHead | None, lease: Lease) -> None:
         self._file.use_wal()
         self._local.adopt_owner(quorum=True)
+        if head is not None and head.writer != self._bridge.name:
+            self._local.history.detach()
         self._shipper = PageShipper(self._bridge, self._local, self._page_store, head, lease.fence)
         self._file.set_read_only(False)
 

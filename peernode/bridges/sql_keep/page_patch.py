@@ -6,6 +6,7 @@ Content is spooled to disk, and only checksums and positions stay in memory.
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import tempfile
@@ -109,7 +110,9 @@ class PagePatch:
             size += max(0, len(self._base) - len(self._local)) * self._page_bytes
         needed, directory = size + KEPT_FILE_FREE_BYTES_MIN, self._image.path.parent
         if not self._is_dry_run and shutil.disk_usage(directory).free < needed:
-            raise OSError(f"updating the copy needs {size_text(needed)} of free space in {directory}")
+            error = OSError(f"updating the copy needs {size_text(needed)} of free space in {directory}")
+            error.errno = errno.ENOSPC
+            raise error
 
     def load_chunk(self, numbers: range, chunk: bytes) -> None:
         size, first = self._page_bytes, numbers.start - 1

@@ -16,6 +16,7 @@ from pathlib import Path
 from ...client import PeernodeError
 from ..main_loop import Bridge, invalid_error
 from .database import SqliteFile, rename
+from .history.recorder import HistoryRecorder
 from .page_checksums import FileHead, FileSnapshot, PageChecksums, PageReader
 from .page_collections import PageSet
 from .page_fetcher import PageFetcher
@@ -46,11 +47,14 @@ class LocalCopy:
     """This node's copy of the replicated file, and its position in the cluster's history.
 
     With `may_discard`, a file with unrelated data is saved and replaced at the first start, instead of causing an
-    error.
+    error. The states that the copy replaces are kept for `history_s`.
     """
 
-    def __init__(self, bridge: Bridge, file: SqliteFile, page_store: PageStore, may_discard: bool) -> None:
+    def __init__(
+        self, bridge: Bridge, file: SqliteFile, page_store: PageStore, may_discard: bool, history_s: float
+    ) -> None:
         self._bridge, self.file, self._page_store = bridge, file, page_store
+        self.history = HistoryRecorder(file, history_s, bridge.log)
         self._sidecar = sidecar_path(file.path)
         self._owner = f"{bridge.cluster_id} {bridge.keyspace}"
         self._snapshots: list[FileSnapshot] = []
@@ -97,7 +101,7 @@ class LocalCopy:
             )
 
     def audit(self) -> None:
-        """At a low rate, verify pages against their checksums and correct the file's owner.
+        """At a low rate, verify pages against their checksums, correct the file's owner and prune the history.
 
         Raises FileTampered.
         """
@@ -105,6 +109,10 @@ class LocalCopy:
             self._audited_s = time.monotonic()
             self.file.audit()
             self.adopt_owner()
+            self.history.step()
+            self.problems.pop("history", None)
+            if self.history.problem:
+                self.problems["history"] = self.history.problem
 
     def adopt_owner(self, *, quorum: bool = False) -> None:
         """If this standby's file is owned by root, chown it to the owner of the writer's file."""
@@ -132,6 +140,7 @@ class LocalCopy:
         head = self.published_head or self._followed_head
         if self.is_source and (saved := self._save_unpublished()):
             self._bridge.log(f"the last transactions of {name} were not replicated; they are in {saved}")
+        self.history.detach()
         moved, self.is_source = file.move_aside(), False
         if (not head.is_whole and head.writer == self._bridge.name) if head else not self._snapshots:
             if moved:
@@ -210,7 +219,8 @@ class LocalCopy:
                     text,
                     f"move the file away, or pass --discard to save a copy and replace it; {alternative}",
                 )
-        return head.is_whole and self._fetch(head, ancestor, was_writer)
+        with self.history.giving_way():
+            return head.is_whole and self._fetch(head, ancestor, was_writer)
 
     def _fetch(self, head: FileHead, ancestor: FileSnapshot | None, was_writer: bool) -> bool:
         file = self.file
@@ -248,6 +258,7 @@ class LocalCopy:
                 )
             self.record_snapshots(*([ancestor] if ancestor else []), matched.snapshot)
             if file.first_page:
+                self.history.save_replaced(patch.checksums, matched.pages)
                 file.apply_pages(
                     patch.checksums,
                     patch.read,
@@ -351,6 +362,7 @@ class LocalCopy:
 
     def _discard_for_page_size(self, head: FileHead) -> None:
         """Move aside a file whose page size differs from the cluster's, which cannot be changed in WAL mode."""
+        self.history.save_image()
         has_data, moved = self.file.has_data, self.file.move_aside()
         if has_data:
             self._bridge.log(
@@ -361,6 +373,7 @@ class LocalCopy:
             moved.unlink()
 
     def _mark_caught_up(self, head: FileHead) -> None:
+        self.history.mark(head)
         self.record_snapshots(head.snapshot)
         self.file.changed.clear()
         self.problems.pop("pages", None)

@@ -13,6 +13,7 @@ from ...bridges.main_loop import Bridge
 from ...bridges.sql_keep.failover import keep as keep_file
 from ...bridges.sql_keep.transfer import show_progress
 from ...bridges.sql_keep.verify import differences
+from ...limits import FILE_HISTORY_DEFAULT_S
 from ...text.progress import ProgressBar, progress_text
 from .. import argument_parsers
 from ..global_options import Context, Duration, WrapperCommand, client_command
@@ -56,6 +57,13 @@ A copy is seldom equal while the file is being written, so a small lag is normal
     is_flag=True,
     help="If FILE differs from the cluster's version, save a copy of FILE and then replace it.",
 )
+@click.option(
+    "--keep-history",
+    type=Duration(),
+    metavar="T",
+    default=f"{FILE_HISTORY_DEFAULT_S // 86400}d",
+    help="Keep the states that a copy replaces for this long, for `sql recover`. 0 keeps none.",
+)
 def keep(
     context: Context,
     command: list[str],
@@ -64,6 +72,7 @@ def keep(
     ttl: int | None,
     stop_timeout: int,
     discard: bool,
+    keep_history: int,
 ) -> int:
     """Replicate a SQLite file, with one writer and automatic failover.
 
@@ -86,7 +95,15 @@ def keep(
         bridge = Bridge(
             node, "keep", str(file.resolve()), keyspace or f"sql/{file.name}", context.output.notice, file
         )
-        return keep_file(bridge, command, ttl and ttl / 1000, stop_timeout / 1000, bar, may_discard=discard)
+        return keep_file(
+            bridge,
+            command,
+            ttl and ttl / 1000,
+            stop_timeout / 1000,
+            bar,
+            may_discard=discard,
+            history_s=keep_history / 1000,
+        )
 
 
 def progress_bar(context: Context) -> ProgressBar:

@@ -8,10 +8,11 @@ from zlib import crc32
 import msgpack
 import pytest
 
+from peernode.bridges import age_clock
 from peernode.bridges.cluster_clock import ClusterClock
 from peernode.bridges.files.disk.directory_io import SyncedDirectory
-from peernode.bridges.files.history import age_clock, locations
 from peernode.bridges.files.history import archive as archive_module
+from peernode.bridges.files.history import locations
 from peernode.bridges.files.history.archive import Archive, ArchivedVersion, KeptVersion, read_archive
 from peernode.bridges.files.history.recovery import by_path, choose, content_of, is_part_of_accident
 from peernode.bridges.files.history.replacer import Replacer

@@ -15,7 +15,6 @@ stays, so that `recover` can name what it cannot bring back.
 
 from __future__ import annotations
 
-import errno
 import math
 import os
 import re
@@ -31,20 +30,19 @@ from zlib import crc32
 
 import msgpack
 
-from ....limits import FILE_HISTORY_BYTES_MAX, FILE_HISTORY_BYTES_MIN, FILE_HISTORY_FREE_BYTES
+from ....limits import FILE_HISTORY_BYTES_MAX
 from ....system import daemon_registry
+from ...age_clock import DOWNTIME_SHARE, AgeClock, Reading
+from ...history_space import NO_SPACE, available_bytes
 from ..disk.directory_io import OPEN_DIRECTORY_FLAGS, open_fd
 from ..disk.staged_file import StagedFile
 from ..path_versions import PathState, display_path
-from .age_clock import AgeClock, Reading
 
 SEGMENT_NAME = re.compile(r"(\d{20})-(\d+)-(\d+)\.(?:changes|(versions))")
 CONTENT_SUFFIX = ".content"
 DATED_CONTENT_MODE = 0o400
 HEADERS_SHARE = 1 / 16
 """The part of the archive's size that the headers of dropped contents may take."""
-DOWNTIME_SHARE = 1 / 2
-"""The part of the age limit that one reboot can use up, so that a clock that is ahead cannot empty the archive."""
 PRUNE_INTERVAL_S = 10.0
 REMEMBERED_PATHS_MAX = 10_000
 
@@ -184,7 +182,7 @@ class Archive:
     def report_failure(self, path: bytes, error: OSError) -> None:
         text = f"the previous version of {display_path(path)} cannot be kept in {self.path}"
         text += f" ({error.strerror or error})"
-        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+        if error.errno not in NO_SPACE:
             self.problem = f"{text}; remove the cause, or pass --keep-deleted 0"
         elif text != self._last_logged:
             self._last_logged = text
@@ -269,11 +267,7 @@ class Archive:
     def _bytes_max(self, leaving: int) -> int:
         with self.open_directory() as directory:
             disk = os.fstatvfs(directory)
-        if not disk.f_blocks:  # the file system does not report its size
-            return FILE_HISTORY_BYTES_MAX
-        reserve = min(disk.f_blocks * disk.f_frsize // 8, FILE_HISTORY_FREE_BYTES) + leaving
-        available = sum(self._bytes.values()) + disk.f_bavail * disk.f_frsize - reserve
-        return min(max(available, FILE_HISTORY_BYTES_MIN), FILE_HISTORY_BYTES_MAX)
+        return min(available_bytes(disk, sum(self._bytes.values()), leaving), FILE_HISTORY_BYTES_MAX)
 
 
 def classified(name: str, status: os.stat_result) -> tuple[str, Usage, ArchiveFile]:

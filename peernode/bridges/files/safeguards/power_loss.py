@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from zlib import crc32
 
+from ...age_clock import BOOT_ID
 from ..disk.directory_io import SyncedDirectory
-from ..history.age_clock import BOOT_ID
 from ..path_versions import FILE, Distrust
 from ..state_db import StateDb
 

@@ -10,9 +10,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from ....system.boot_clock import boot_time_s
+from ..system.boot_clock import boot_time_s
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+DOWNTIME_SHARE = 1 / 2
+"""The part of the age limit that one reboot can use up, so that a clock that is ahead cannot empty a history."""
 SAVE_INTERVAL_S = 600.0
 """Bounds the running time that goes uncounted if the machine reboots with a clock that is behind."""
 
