@@ -427,6 +427,18 @@ PAGE_LOG_BYTES_KEPT = 8 << 20
 compares all pages."""
 PAGE_LOG_CHUNKS_KEPT = 10_000
 """Entries in the log of changed pages. This covers minutes of a busy file."""
+SENT_FILE_BYTES_MAX = 2 * KEPT_FILE_BYTES_MAX
+"""The size to which a file under `sql keep --send-only` may grow. It bounds what a sender makes a copy allocate."""
+SENT_LOG_BYTES_MIN = 64 << 10
+"""The size of a sender's log, or that of its base image if that is more. A full log is replaced by a new image."""
+SENT_LOG_RECORDS_MAX = 100_000
+"""Records in a sender's log, all of which a copy reads when it starts."""
+SENT_RECORD_BYTES_MAX = 192 << 10
+"""The pages in one record of a sender's log. They fit into a value even if they do not compress."""
+SENT_PAGE_CACHE_BYTES = 4 << 20
+"""Recently changed pages of which a sender stores only the differences. This is part of the stored format."""
+SENT_EPOCHS_READ_MAX = 16
+"""Base images of one keyspace that are considered, the latest first. A sender keeps at most two."""
 WRITER_TERMS_KEPT = 32
 """Earlier writers that are recorded for a file under `sql keep`. A copy from before all of them cannot be identified,
 so it is saved before it is replaced."""

@@ -87,7 +87,8 @@ class SqliteFile:
         """The size and modification time with which `create` left the file, until it is first opened."""
 
     def close(self) -> None:
-        if self._wal is not None and self.is_replaced:
+        """Close the database. A WAL is deleted if it belongs to content that another file or `cp` has replaced."""
+        if self._wal is not None and (self.is_replaced or (self._tripwire and self._tripwire.is_tripped)):
             self._wal.unlink()
         self._disconnect()
 
@@ -227,6 +228,20 @@ class SqliteFile:
             yield self._scan_changes()
         finally:
             connection.rollback()
+
+    @contextmanager
+    def verified_snapshot(self) -> Iterator[PageReader]:
+        """Yield a reader that verifies each page of a snapshot, and returns zeros beyond the end of the file."""
+        with self.snapshot() as read:
+            count = len(self.checksums)
+            self.changed.truncate(count)
+            yield lambda it: self.verified(it, read(it)) if it <= count else bytes(self.page_bytes)
+
+    def sync(self) -> None:
+        """Make all commits so far survive a power cut, whatever the application's setting of `synchronous`."""
+        if self._wal is not None:
+            self._wal.sync()
+        os.fsync(self._file)
 
     def use_wal(self) -> None:
         """Switch the file to WAL mode."""

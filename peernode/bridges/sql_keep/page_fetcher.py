@@ -29,7 +29,8 @@ class PageFetcher:
     ) -> None:
         self._page_store, self._patch, self._listener = page_store, patch, listener
         self._changes: Changes | None = None
-        self._generation = self._pages_loaded = 0
+        self._generation: int | None = None
+        self._pages_loaded = 0
         self._progress = Transfer("receiving", 0, 0)
         self.base_error = ""
         """Why the last attempt could not read the base image, if that is why it failed."""
@@ -52,29 +53,31 @@ class PageFetcher:
         head = wanted or self._page_store.head()
         if head is None or not head.is_whole:
             return None
-        changes = self._watch_pages(head)
+        if head.generation != self._generation:
+            self._start_generation(head)
         if head.generation and not self._load_base(head):
             return None
-        self._load_pages(changes, head)
+        self._load_pages(head)
         if (latest := wanted or self._page_store.head()) and latest.generation == head.generation:
             head = latest
         log = self._page_store.read_log(
             head.start, head.end, on_chunk=lambda _: self._listener(self._progress)
         )
         self._patch.load_log(log)
-        self._load_pages(changes, head)  # log chunks may have been compacted into pages meanwhile
-        return head if self._patch.matches(head) else None
+        self._load_pages(head)  # log chunks may have been compacted into pages meanwhile
+        return head if self._page_store.confirms(self._patch, head) else None
 
-    def _watch_pages(self, head: FileHead) -> Changes:
-        if self._changes is None or head.generation != self._generation:
-            if self._changes is not None:
-                self._changes.close()
+    def _start_generation(self, head: FileHead) -> None:
+        if self._changes is not None:
+            self._changes.close()
+        if not self._page_store.has_sender:
             self._changes = self._page_store.watch(page_prefix(head.generation))
-            self._generation, self._pages_loaded = head.generation, 0
-            self._patch.start_generation(head)
-        return self._changes
+        self._generation, self._pages_loaded = head.generation, 0
+        self._patch.start_generation(head)
 
-    def _load_pages(self, changes: Changes, head: FileHead) -> None:
+    def _load_pages(self, head: FileHead) -> None:
+        if (changes := self._changes) is None:
+            return
         prefix = page_prefix(head.generation)
         while (change := changes.hear(0 if changes.is_complete else 1)) or not changes.is_complete:
             digits = change.key.removeprefix(prefix) if change else b""

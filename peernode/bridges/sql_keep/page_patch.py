@@ -75,6 +75,20 @@ class PagePatch:
         """Return whether applying this patch would give the local file the checksum recorded in `head`."""
         return self._local.total_with(self.checksums, head.pages) == head.total
 
+    def is_sound(self, head: FileHead, is_header: Callable[[bytes, int], bool]) -> bool:
+        """Return whether each page has the checksum that came with it, and a new first page passes `is_header`."""
+        if self._is_dry_run:
+            return True
+        for number, checksum in self.checksums.items():
+            if number > head.pages:
+                break
+            page = self.read(number)
+            if len(page) != head.page_bytes or page_checksum(number, page) != checksum:
+                return False
+            if number == 1 and not is_header(page, head.page_bytes):
+                return False
+        return True
+
     def has_all(self, head: FileHead) -> bool:
         """Return whether the cluster has supplied every page, including those that the local file already has."""
         numbers = range(len(self._base) + 1, head.pages + 1)
@@ -83,7 +97,7 @@ class PagePatch:
     def read(self, number: int) -> bytes:
         """Return one of the pages in `checksums`."""
         page = self._logged.read(number) or self._stored.read(number)
-        return page or os.pread(self._image.descriptor, self._page_bytes, (number - 1) * self._page_bytes)
+        return page or self._image.read(self._page_bytes, (number - 1) * self._page_bytes)
 
     def start_generation(self, head: FileHead) -> None:
         """Prepare for the layers of `head`. Chunks that its base image shares with the previous one stay loaded."""
@@ -202,6 +216,9 @@ class ImageFile:
 
     def __init__(self, path: Path) -> None:
         self.path, self.descriptor, self.bytes_written = path, -1, 0
+
+    def read(self, size: int, offset: int) -> bytes:
+        return os.pread(self.descriptor, size, offset) if self.descriptor >= 0 else b""
 
     def write(self, content: bytes, offset: int) -> None:
         if self.descriptor < 0:

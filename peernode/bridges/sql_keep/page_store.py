@@ -27,7 +27,7 @@ from ..main_loop import invalid_error
 from .base_image import BaseImage, chunk_ranges, unpack_base
 from .file_permissions import FileOwner
 from .page_checksums import FileHead, FileSnapshot, PageReader
-from .page_patch import PageChunk
+from .page_patch import PageChunk, PagePatch
 
 HEAD_KEY, PAGE_PREFIX, LOG_PREFIX = b"head", b"page/", b"log/"
 BASE_KEY, OVERLAY_PREFIX = b"base", b"overlay/"
@@ -45,6 +45,9 @@ class PageStore:
 
     Methods that write take the expected head record, and raise Conflict if the stored one differs.
     """
+
+    has_sender = False
+    """Whether the keyspace is that of `sql keep --send-only`, which has no voters and no stored pages."""
 
     def __init__(self, node: Client, keyspace: str) -> None:
         self._node, self._keyspace = node, keyspace
@@ -88,6 +91,14 @@ class PageStore:
 
     def watch(self, prefix: bytes) -> Changes:
         return self._node.watch(prefix, keyspace=self._keyspace)
+
+    def watch_head(self) -> Changes:
+        """Return a watch that reports a change whenever there may be a new version."""
+        return self.watch(HEAD_KEY)
+
+    def confirms(self, patch: PagePatch, head: FileHead) -> bool:
+        """Return whether applying the fetched pages gives the version `head`."""
+        return patch.matches(head)
 
     def read_log(
         self, start: int, end: int, *, quorum: bool = False, on_chunk: Callable[[int], object] | None = None

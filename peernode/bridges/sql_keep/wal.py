@@ -106,6 +106,9 @@ class WalFiles:
             if is_same_file(path, file):
                 path.unlink(missing_ok=True)
 
+    def sync(self) -> None:
+        os.fsync(self._log)
+
     def copy_owner(self, database: os.stat_result) -> None:
         copy_owner(database, self._log)
         copy_owner(database, self._index)

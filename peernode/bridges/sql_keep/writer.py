@@ -10,18 +10,16 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from functools import reduce
 from itertools import islice
-from operator import xor
 
 from ...client import Conflict
-from ...client.blobs import Blobs, Chunk
 from ...limits import PAGES_COMMIT_KEYS_MAX
 from ..main_loop import Bridge
-from .base_image import CHECKSUM_BYTES, BaseImage, chunk_ranges, pack_chunk, unshared_bytes
+from .base_image import CHECKSUM_BYTES, BaseImage
 from .base_policy import BasePolicy
 from .file_permissions import owner_of
-from .page_checksums import SCHEMA_COOKIE_OFFSET, FileHead, PageReader, header_word, page_checksum
+from .image_upload import uploaded_image
+from .page_checksums import SCHEMA_COOKIE_OFFSET, FileHead, PageReader, header_word
 from .page_store import BASE_KEY, PageStore, as_log, as_pages, chunks_of, log_size_ratio, size_of
 from .standby import LocalCopy
 from .transfer import ProgressListener, Transfer, TransferCancelled, with_progress
@@ -70,7 +68,7 @@ class PageShipper:
         before, self._is_in_doubt = self.head, True
         self._publish_owner()
         if (self._file.has_changed or self._file.changed) and log_size_ratio(before) < LOG_SIZE_RATIO_MAX:
-            with suppress(TransferCancelled), self._snapshot() as read:
+            with suppress(TransferCancelled), self._file.verified_snapshot() as read:
                 self._publish(read, as_base=self._policy.suits_changes(before))
         if self.head.is_whole:
             self.head = self._page_store.compact(self.head)
@@ -108,15 +106,6 @@ class PageShipper:
             if (owner := owner_of(status)) != self._page_store.owner(quorum=True):
                 self._page_store.set_owner(self.head, owner)
             self._owner = ownership
-
-    @contextmanager
-    def _snapshot(self) -> Iterator[PageReader]:
-        """Yield a reader that verifies each page of a snapshot, and returns zeros beyond the end of the file."""
-        file = self._file
-        with file.snapshot() as read:
-            count = len(file.checksums)
-            file.changed.truncate(count)
-            yield lambda it: file.verified(it, read(it)) if it <= count else bytes(file.page_bytes)
 
     def _publish(self, read: PageReader, *, as_base: bool) -> None:
         """Make the current snapshot the cluster's version, unless it is that already."""
@@ -223,7 +212,7 @@ class PageShipper:
         """Publish a snapshot through the log, and yield its reader. Raises TransferCancelled if `step` has to run."""
         if not may_continue() or log_size_ratio(self.head) >= LOG_SIZE_RATIO_MAX:
             raise TransferCancelled
-        with self._snapshot() as read:
+        with self._file.verified_snapshot() as read:
             if self._policy.suits_changes(self.head):
                 raise TransferCancelled
             self._publish(read, as_base=False)
@@ -233,31 +222,10 @@ class PageShipper:
     def _uploaded(
         self, snapshot: Callable[[], AbstractContextManager[PageReader]], listener: ProgressListener
     ) -> Iterator[BaseImage]:
-        """Upload an image of the file, and yield its record once a majority of the voters have it.
-
-        Each chunk is read within its own `snapshot()`, unless the current image has it. The record must be committed
-        within the block.
-        """
-        checksums, size, count = self._file.checksums, self._file.page_bytes, len(self._file.checksums)
+        """Upload an image of the file, and yield its record once a majority of the voters have it."""
         blobs, old = self._page_store.blobs(), self._page_store.base(self.head)
-        with blobs.upload(unshared_bytes(old, checksums, size)) as upload:
-            known, totals = chunks_by_total(blobs, old), []
-            for numbers in chunk_ranges(count, size):
-                with snapshot() as read:
-                    sums = checksums.of_range(numbers)
-                    sums.extend(
-                        page_checksum(it, read(it)) for it in numbers[len(sums) :]
-                    )  # the file has shrunk
-                    totals.append(reduce(xor, sums))
-                    if (chunk := known.get(totals[-1])) and not upload.missing([chunk]):
-                        upload.add_known(chunk)
-                    else:
-                        upload.add(pack_chunk([self._file.verified_range(numbers, read)], sums))
-                listener(Transfer("storing", numbers[-1] * size, (count - numbers[-1]) * size))
-            ref = upload.finish(
-                progress=lambda done, remaining: listener(Transfer("sending", done, remaining))
-            )
-            yield BaseImage(ref, self.head.claims + 1, totals)
+        with uploaded_image(self._file, blobs, old, snapshot, listener) as base:
+            yield base._replace(generation=self.head.claims + 1)
 
     def _resolve_in_doubt(self) -> None:
         """Recover from a commit with an unknown outcome, which may have succeeded or may still be in flight.
@@ -285,10 +253,3 @@ def with_base(head: FileHead, base: BaseImage) -> FileHead:
         stored_pages=0,
         overlay_writes=0,
     )
-
-
-def chunks_by_total(blobs: Blobs, base: BaseImage | None) -> dict[int, Chunk]:
-    """Return the chunks of `base` by their checksums, if the local node has that image."""
-    if base is None or not blobs.state(base.ref).is_complete:
-        return {}
-    return dict(zip(base.totals, blobs.chunks(base.ref), strict=False))

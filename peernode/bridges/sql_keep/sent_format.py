@@ -1,0 +1,174 @@
+"""The records in which `sql keep --send-only` stores a file, and their validation. This module does no I/O.
+
+An *epoch* is a base image and a log of the transactions that followed it. `image/ID` names the blob, and `log/ID/N`
+has changed pages. A record is written once, and the last one of a transaction describes the resulting version. An
+image and any unbroken beginning of its log are therefore a committed version, in whatever order the rows arrive.
+
+A sender may lie, so the size of its image bounds everything that its records make a reader allocate or write.
+"""
+
+from __future__ import annotations
+
+import zlib
+from typing import Annotated, TypeVar
+
+import msgspec
+
+from ...client.blobs import split_value
+from ...limits import (
+    SENT_FILE_BYTES_MAX,
+    SENT_LOG_BYTES_MIN,
+    SENT_PAGE_CACHE_BYTES,
+    SENT_RECORD_BYTES_MAX,
+)
+from .base_image import CHECKSUM_BYTES, BaseImage, chunk_ranges
+from .page_checksums import MAGIC, FileHead, header_word, page_bytes_of
+
+IMAGE_PREFIX, RECORD_PREFIX = b"image/", b"log/"
+PAGE_SIZES = tuple(512 << it for it in range(8))
+ROW_OVERHEAD_BYTES = 256
+"""About what a node stores for a record besides its value."""
+RANDOM_BITS, TERM_SHIFT, FENCE_LIMIT = 24, 52, 1 << 63
+"""A fence orders epochs without a clock. From its highest bits down, it has a term that each takeover raises, a
+counter of epochs, and a random number that tells the epochs of two clones apart."""
+
+Fence = Annotated[int, msgspec.Meta(gt=0, le=FENCE_LIMIT - 1)]
+Word = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
+PageNumber = Annotated[int, msgspec.Meta(gt=0, lt=1 << 32)]
+Checksum = Annotated[int, msgspec.Meta(ge=0)]
+T = TypeVar("T")
+
+
+class Commit(msgspec.Struct, frozen=True, array_like=True):
+    """A committed version of the file, with the fields of `FileHead` that have the same names."""
+
+    pages: PageNumber
+    total: Checksum
+    schema: Word
+    at_ms: Annotated[int, msgspec.Meta(ge=0, lt=1 << 45)]
+
+
+class ImageRecord(msgspec.Struct, frozen=True, array_like=True):
+    """What follows the blob reference in `image/ID`. `totals` has the checksum of each chunk."""
+
+    fence: Fence
+    writer: Annotated[str, msgspec.Meta(max_length=256)]
+    page_bytes: int
+    mode: Word
+    commit: Commit
+    totals: list[Checksum]
+
+
+class LogRecord(msgspec.Struct, frozen=True, array_like=True):
+    """Changed pages, as `PageCache.encode` returns them. Only the last record of a transaction has a `commit`."""
+
+    fence: Fence
+    numbers: list[PageNumber]
+    content: bytes
+    commit: Commit | None
+
+
+def decode(value: bytes, kind: type[T]) -> T | None:
+    try:
+        return msgspec.msgpack.decode(value, type=kind)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return None
+
+
+def unpack_image(value: bytes) -> tuple[FileHead, BaseImage] | None:
+    """Return the first version of an epoch and its image, or None if `value` is no valid record of an image."""
+    ref, payload = split_value(value)
+    if ref is None or (record := decode(payload, ImageRecord)) is None:
+        return None
+    size, count = record.page_bytes, record.commit.pages
+    if (
+        size not in PAGE_SIZES
+        or not record.writer.isprintable()
+        or count * size > SENT_FILE_BYTES_MAX
+        or ref.size != count * (size + CHECKSUM_BYTES)
+        or len(record.totals) != len(chunk_ranges(count, size))
+    ):
+        return None
+    head = FileHead(
+        record.fence,
+        record.writer,
+        size,
+        record.mode,
+        is_whole=True,
+        generation=record.fence,
+        base_pages=count,
+    )
+    return with_commit(head, record.commit, 0), BaseImage(ref, record.fence, record.totals)
+
+
+def with_commit(head: FileHead, commit: Commit, end: int) -> FileHead:
+    return head._replace(end=end, **msgspec.structs.asdict(commit))
+
+
+def record_key(epoch_id: bytes, index: int) -> bytes:
+    return b"%b%b/%d" % (RECORD_PREFIX, epoch_id, index)
+
+
+def log_budget(head: FileHead) -> int:
+    """Return the size in bytes that the log of an epoch may reach, and by which it may make the file grow."""
+    return max(SENT_LOG_BYTES_MIN, head.base_pages * head.page_bytes)
+
+
+def pages_max(head: FileHead) -> int:
+    return head.base_pages + log_budget(head) // head.page_bytes
+
+
+def record_pages_max(page_bytes: int) -> int:
+    return SENT_RECORD_BYTES_MAX // page_bytes
+
+
+def is_database_header(page: bytes, page_bytes: int) -> bool:
+    """Return whether SQLite opens a file with this first page (sqlite.org/fileformat2.html, 1.3)."""
+    return (
+        page.startswith(MAGIC)
+        and page_bytes_of(page) == page_bytes
+        and page_bytes - page[20] >= 480
+        and page[21:24] == b"\x40\x20\x20"
+        and header_word(page, 44) <= 4
+    )
+
+
+class PageCache:
+    """The pages that the log of an epoch has changed most recently. Its sender and each reader have equal caches.
+
+    A cached page is stored as its XOR with the earlier content, which is mostly zeros and compresses to a few bytes.
+    """
+
+    def __init__(self, page_bytes: int) -> None:
+        self._page_bytes = page_bytes
+        self.pages: dict[int, bytes] = {}
+
+    def encode(self, pages: dict[int, bytes]) -> bytes:
+        return zlib.compress(b"".join(self._difference(*it) for it in pages.items()))
+
+    def decode(self, record: LogRecord) -> dict[int, bytes] | None:
+        """Return the pages of a record, or None if its content does not have their size."""
+        size = self._page_bytes
+        try:
+            content = zlib.decompressobj().decompress(record.content, len(record.numbers) * size + 1)
+        except zlib.error:
+            return None
+        if len(content) != len(record.numbers) * size:
+            return None
+        return {
+            number: self._difference(number, content[at * size : (at + 1) * size])
+            for at, number in enumerate(record.numbers)
+        }
+
+    def advance(self, pages: dict[int, bytes]) -> dict[int, bytes]:
+        """Enter the pages of the next record, and return those that no longer fit."""
+        for number, page in pages.items():
+            self.pages.pop(number, None)
+            self.pages[number] = page
+        excess = len(self.pages) - SENT_PAGE_CACHE_BYTES // self._page_bytes
+        return {it: self.pages.pop(it) for it in list(self.pages)[:excess]} if excess > 0 else {}
+
+    def _difference(self, number: int, page: bytes) -> bytes:
+        if (earlier := self.pages.get(number)) is None:
+            return page
+        return (int.from_bytes(page) ^ int.from_bytes(earlier)).to_bytes(len(page))

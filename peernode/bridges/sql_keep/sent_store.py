@@ -1,0 +1,170 @@
+"""Reads the versions of a file that `sql keep --send-only` has stored in a keyspace without voters.
+
+The current version is the last one of the epoch with the highest fence whose image this node holds. It is presented
+as a head record, a base image and a page log, so that copies are fetched and updated exactly as with failover.
+"""
+
+from __future__ import annotations
+
+import heapq
+import zlib
+from array import array
+from collections.abc import Callable, Iterator
+
+from ...client import Changes, Client
+from ...limits import SENT_EPOCHS_READ_MAX, SENT_LOG_RECORDS_MAX
+from .base_image import BaseImage
+from .page_checksums import FileHead
+from .page_patch import PageChunk, PagePatch
+from .page_store import PageStore
+from .sent_format import (
+    IMAGE_PREFIX,
+    ROW_OVERHEAD_BYTES,
+    LogRecord,
+    PageCache,
+    decode,
+    is_database_header,
+    log_budget,
+    pages_max,
+    record_key,
+    record_pages_max,
+    unpack_image,
+    with_commit,
+)
+
+READ_BATCH_MAX = 64
+"""Records that are requested at once."""
+
+
+def open_page_store(node: Client, keyspace: str) -> PageStore:
+    """Return the store of a keyspace of `sql keep`, whether it has failover or a sender. Raises PeernodeError."""
+    has_voters = node.keyspace(keyspace)["policy"] == "coordinated"
+    return PageStore(node, keyspace) if has_voters else SentStore(node, keyspace)
+
+
+class Epoch:
+    """A base image, and as much of its log as this node holds without a gap. `head` is the last version in it."""
+
+    def __init__(self, epoch_id: bytes, value: bytes, head: FileHead, base: BaseImage) -> None:
+        self.id, self.value, self.head, self.base = epoch_id, value, head, base
+        self.fence, self.records, self.log_bytes = head.fence, 0, 0
+        self.last_value: bytes | None = None
+        self.totals = array("Q", [head.total])
+        """The file checksum of each version."""
+
+    def parse(self, value: bytes) -> LogRecord | None:
+        """Decode a record, unless it is invalid, or was left under the same key by an earlier epoch."""
+        record = decode(value, LogRecord)
+        if record is None or record.fence != self.fence:
+            return None
+        highest = max([*record.numbers, record.commit.pages if record.commit else 0])
+        is_bounded = len(record.numbers) <= record_pages_max(self.head.page_bytes)
+        return record if is_bounded and highest <= pages_max(self.head) else None
+
+    def append(self, value: bytes) -> bool:
+        """Take `value` as the next record. Return False if it is not one."""
+        is_full = self.records >= SENT_LOG_RECORDS_MAX or self.log_bytes > 2 * log_budget(self.head)
+        if is_full or (record := self.parse(value)) is None:
+            return False
+        self.records, self.last_value = self.records + 1, value
+        self.log_bytes += len(value) + ROW_OVERHEAD_BYTES
+        if record.commit is not None:
+            self.head = with_commit(self.head, record.commit, self.records)
+            self.totals.append(self.head.total)
+        return True
+
+
+class SentStore(PageStore):
+    """The keyspace of a sender, as this node holds it. There are no voters, so `quorum` has no effect."""
+
+    has_sender = True
+
+    def __init__(self, node: Client, keyspace: str) -> None:
+        super().__init__(node, keyspace)
+        self._epochs: list[Epoch] = []
+        self._decoded: tuple[Epoch, int, PageCache] | None = None
+        """Where `read_log` has stopped, so that it can continue from there."""
+
+    def epochs(self) -> list[Epoch]:
+        """Read what has changed, and return the stored epochs, the one with the highest fence first."""
+        known = {(it.id, it.value): it for it in self._epochs if self._is_unchanged(it)}
+        images = (
+            (item.key.removeprefix(IMAGE_PREFIX), item.value, image)
+            for item in self._node.scan(IMAGE_PREFIX, keyspace=self._keyspace, damaged=[])
+            if (image := unpack_image(item.value or b""))
+        )
+        found = (known.get((name, value)) or Epoch(name, value, *image) for name, value, image in images)
+        self._epochs = heapq.nlargest(SENT_EPOCHS_READ_MAX, found, key=lambda it: it.fence)
+        for epoch in self._epochs:
+            all(map(epoch.append, self.values(epoch, epoch.records, SENT_LOG_RECORDS_MAX)))
+        return self._epochs
+
+    def head(self, *, quorum: bool = False) -> FileHead | None:
+        """Return the current version. It `is_whole` unless this node lacks a part of every image."""
+        epochs = self.epochs()
+        if whole := next(filter(self.has_image, epochs), None):
+            return whole.head
+        return epochs[0].head._replace(is_whole=False) if epochs else None
+
+    def has_image(self, epoch: Epoch) -> bool:
+        return self.blobs().state(epoch.base.ref).is_complete
+
+    def epoch_of(self, head: FileHead) -> Epoch | None:
+        return next((it for it in self._epochs if it.fence == head.fence), None)
+
+    def base(self, head: FileHead) -> BaseImage | None:
+        self.epochs()
+        epoch = self.epoch_of(head)
+        return epoch.base if epoch and epoch.head.base_pages == head.base_pages else None
+
+    def owner(self, *, quorum: bool = False) -> None:
+        """Return None, because a sender has no say in who owns a copy."""
+
+    def watch_head(self) -> Changes:
+        return self._node.watch(keyspace=self._keyspace, changes_only=True)
+
+    def confirms(self, patch: PagePatch, head: FileHead) -> bool:
+        return patch.matches(head) and patch.is_sound(head, is_database_header)
+
+    def read_log(
+        self, start: int, end: int, *, quorum: bool = False, on_chunk: Callable[[int], object] | None = None
+    ) -> Iterator[PageChunk]:
+        """Yield at least the pages that the records from `start` up to `end` have changed in the current epoch.
+
+        A page is yielded when it leaves the cache, so the output grows with the log and not with its expansion.
+        """
+        if (epoch := next(filter(self.has_image, self._epochs), None)) is None:
+            return
+        resumed, self._decoded = self._decoded, None
+        if resumed is None or resumed[:2] != (epoch, start):
+            resumed = epoch, 0, PageCache(epoch.head.page_bytes)
+        _, position, cache = resumed
+        changed: set[int] = set()
+        for value in self.values(epoch, position, end):
+            if (record := epoch.parse(value)) is None or (pages := cache.decode(record)) is None:
+                return  # the file checksum will not match
+            changed.update(pages)
+            evicted = cache.advance(pages)
+            yield {it: zlib.compress(page, 1) for it, page in evicted.items() if it in changed}
+            changed.difference_update(evicted)
+            position += 1
+            if on_chunk and start < position < end:
+                on_chunk(position - start)
+        self._decoded = epoch, position, cache
+        yield {it: zlib.compress(cache.pages[it], 1) for it in changed}
+
+    def values(self, epoch: Epoch, start: int, end: int) -> Iterator[bytes]:
+        """Yield the values under the keys of the records from `start` up to `end`, until one is missing."""
+        count = 2
+        while start < end:
+            keys = [record_key(epoch.id, it) for it in range(start, min(start + count, end))]
+            for item in list(self._node.get_many(keys, keyspace=self._keyspace)):
+                if item is None:
+                    return
+                yield item.value
+            start, count = start + count, min(2 * count, READ_BATCH_MAX)
+
+    def _is_unchanged(self, epoch: Epoch) -> bool:
+        """Return whether the last record that was read still exists. The node may have started from an old copy."""
+        last = self.values(epoch, max(0, epoch.records - 1), epoch.records)
+        return next(last, None) == epoch.last_value
