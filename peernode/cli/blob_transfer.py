@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import marshal
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing
-from typing import IO
+from typing import IO, Protocol
 
 from ..client import Client, Conflict, Item, NewItem, PeernodeError
 from ..client.blobs import STALL_S, BlobRef, Blobs, Upload, split_value
@@ -131,15 +131,33 @@ class KeyspaceSaver:
         self._report.add_one(item)
 
 
+class KeyInterceptor(Protocol):
+    """Handles some keys of a transfer itself. If it `rolls_back`, it needs the blobs of existing keys too."""
+
+    rolls_back: bool
+
+    def remaining(self, items: Iterable[NewItem]) -> Iterator[NewItem]:
+        """Yield the items that are still to be written."""
+
+
 class BlobLoader:
     """Uploads the blobs of one key, and writes its values. With `if_absent`, an existing key keeps its value."""
 
     def __init__(
-        self, channel: Channel, key: bytes, keyspace: str | None, acks: int | None, *, if_absent: bool
+        self,
+        channel: Channel,
+        key: bytes,
+        keyspace: str | None,
+        acks: int | None,
+        *,
+        if_absent: bool,
+        interceptor: KeyInterceptor | None = None,
     ) -> None:
         self._channel, self._key, self._keyspace = channel, key, keyspace
         self._acks, self._if_absent = acks, if_absent
-        self._existing = self._existing_values() if if_absent else []
+        self._interceptor, self._is_intercepted = interceptor, False
+        self._rolls_back = interceptor is not None and interceptor.rolls_back
+        self._existing = self._existing_values() if if_absent and not self._rolls_back else []
         self._open_upload = ExitStack()
         self._upload: Upload | None = None
         self._is_written = False
@@ -188,11 +206,15 @@ class BlobLoader:
             self._begin(0)
         if ref is not None and self._upload is not None:
             self._upload.finish()
-        if self._existing:
+        items = [NewItem(line.key, line.value, line.expires_in_ms)]
+        if self._interceptor and not line.is_sibling:
+            self._is_intercepted = not list(self._interceptor.remaining(items))
+        elif self._is_intercepted and self._rolls_back:
+            report.skip(Skipped(line.key, "an earlier, conflicting version was left out"))
+        if self._existing or self._is_intercepted:
             return False
         if line.is_sibling and self._is_written:
             return self._add_sibling(line, report)
-        items = [NewItem(line.key, line.value, line.expires_in_ms)]
         ((written, _),) = put_batches(
             self._channel, items, keyspace=self._keyspace, acks=self._acks, if_absent=self._if_absent
         )

@@ -52,9 +52,12 @@ def save_version(page_store: PageStore, saver: KeyspaceSaver) -> str:
 
 
 def restorable_lines(
-    lines: Iterator[ParsedLine], node: Client, report: TransferSummary, *, overwrite: bool
+    lines: Iterator[ParsedLine], node: Client, report: TransferSummary, *, overwrite: bool, is_named: bool
 ) -> Iterator[ParsedLine]:
-    """Yield the key lines of a backup, except those that would damage a database in the cluster."""
+    """Yield the key lines of a backup, except those that would damage a database in the cluster.
+
+    A refused `overwrite` is a failure if the keyspace `is_named` on the command line, or a base image is involved.
+    """
     refused: set[str] = set()
     for line in lines:
         item, keyspace = line.item, line.keyspace
@@ -65,7 +68,8 @@ def restorable_lines(
             and node.keyspace(keyspace)["policy"] == "coordinated"
             and (reason := prepare_restore(node, keyspace, saved, overwrite=overwrite))
         ):
-            report.skip(Skipped(keyspace.encode(), reason, is_failure=overwrite))
+            is_large = bool(saved.generation or node.get(BASE_KEY, keyspace=keyspace))
+            report.skip(Skipped(keyspace.encode(), reason, is_failure=overwrite and (is_named or is_large)))
             refused.add(keyspace)
         if keyspace not in refused:
             yield line

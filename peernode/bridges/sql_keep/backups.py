@@ -141,10 +141,10 @@ def prepare_restore(node: Client, keyspace: str, saved: FileHead, *, overwrite: 
     """
     item = node.get(HEAD_KEY, keyspace=keyspace, level="quorum")
     current = unpack_head(item.value) if item else None
-    if current is None or not (current.generation or saved.generation):
+    if current is None:
         return ""
     if not overwrite:
-        if current.descends_from(saved.snapshot):
+        if current.snapshot == saved.snapshot:
             return ""
         return "the cluster has another version of this database; use --overwrite to replace it"
     reports, doubts = survey_reports(node, "keep")

@@ -535,5 +535,7 @@ def unique_constraint_error(name: str, columns: str) -> PeernodeError:
 
 def unsupported_table_error(text: str, remedy: str) -> PeernodeError:
     return invalid_error(
-        text, f"{remedy}; or use single-writer replication, which accepts any SQLite file: peernode sql keep"
+        text,
+        f"{remedy}; or, if one machine writes a SQLite file and the others copy it, run "
+        "`peernode sql keep FILE --send-only` there and `peernode sql keep FILE --receive-only` on the others",
     )

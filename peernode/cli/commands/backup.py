@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, nullcontext
 from functools import partial
 from itertools import groupby
+from shlex import join
 from typing import Any
 
 import click
@@ -23,7 +24,7 @@ from ...client.transport.channel import Channel
 from ...responses import CaughtUp
 from .. import argument_parsers
 from ..blob_transfer import KeyspaceSaver
-from ..catch_up import catch_up, report_gaps, require_all
+from ..catch_up import awaited_parts, catch_up, describe, report_gaps, require_all
 from ..formats.backup_file import BackupWriter, has_valid_checksum, open_backup, open_target, read_backup
 from ..formats.directory import Skipped
 from ..formats.jsonl import (
@@ -36,7 +37,9 @@ from ..formats.jsonl import (
 from ..formats.restore_keyspaces import create_missing
 from ..global_options import Context, client_command
 from ..kept_databases import restorable_lines, save_database
+from ..manual_restore import ManualRestore
 from ..output import printable
+from ..restore_selection import Selection
 from ..transfer_summary import TransferSummary
 from .conflicts import fill_in_values
 from .import_export import (
@@ -218,12 +221,28 @@ def cluster_clock(node: Client) -> Callable[[], float]:
 @client_command("restore")
 @click.argument("source", metavar="FILE|-", callback=argument_parsers.file_name)
 @click.option("--overwrite", is_flag=True, help="Also replace existing keys with their values from FILE.")
-def restore(context: Context, source: str, overwrite: bool) -> int:
+@click.option(
+    "--keyspace",
+    metavar="NAME",
+    callback=argument_parsers.text,
+    help="Restore only this keyspace, also if it is one of `files` or `sql sync`.",
+)
+@click.option(
+    "--prefix",
+    default="",
+    metavar="TEXT",
+    help="Restore only the keys with this prefix, this file or directory, or this table.",
+)
+def restore(context: Context, source: str, overwrite: bool, keyspace: str | None, prefix: str) -> int:
     """Restore a backup into an empty or a running cluster.
 
     Existing keys are left unchanged and counted. Missing keys are written, even if they were deleted after the
     backup. No newer value is lost, so a restore is safe to repeat. With --overwrite, the values in FILE replace
     newer ones. Keys that are not in FILE are kept, except the pages of a `sql keep` database that is replaced.
+
+    The files of `files` and the rows of `sql sync` return only if --keyspace names their keyspace: deleted ones
+    always, and changed ones with --overwrite. They reach all machines as new versions. If --keyspace or --prefix
+    matches nothing in FILE, the exit code is 3.
 
     Missing keyspaces are created with their original policy. Voters that were chosen explicitly are kept if all of
     them are alive in this cluster. Keys keep their original expiry time, and expired keys are not restored.
@@ -234,9 +253,11 @@ def restore(context: Context, source: str, overwrite: bool) -> int:
     \b
     peernode restore all.jsonl
     peernode restore all.jsonl.gz --overwrite
-    grep '"keyspace": "bank"' all.jsonl | peernode restore -
+    peernode restore all.jsonl --keyspace default --prefix config/
+    peernode restore all.jsonl --keyspace stock --prefix item --overwrite
     """
     report, stats, trailer = TransferSummary("restored"), RestoreStats(), dict[str, Any]()
+    manual: dict[str, ManualRestore] = {}
     with translate_os_errors(source), open_backup(source) as (file, rewind), context.connect() as node:
         time_ms, has_users = cluster_clock(node), store_info(node).get("has_users")
         if rewind is not None:
@@ -246,25 +267,50 @@ def restore(context: Context, source: str, overwrite: bool) -> int:
                 for _ in read_backup(source, file, time_ms):
                     pass
             rewind()
+        selection = Selection(node, keyspace, prefix)
+        if awaited := awaited_parts(catch_up(node, context.output, [])):
+            doubt_replica(describe(awaited), selection, stats)
         with (
             Channel(node.path, timeout_s=context.timeout_s) as channel,
             report.printing_skipped(context.output),
             progress(context.output, "restoring", lambda: None) as step,
         ):
-            key_lines = apply_definitions(read_backup(source, file, time_ms, trailer), node, stats)
-            lines = live_items(restorable_lines(key_lines, node, report, overwrite=overwrite), stats, step)
-            for keyspace, group in groupby(lines, lambda line: line[0]):
-                definition = node.keyspace(keyspace or DEFAULT_KEYSPACE)
-                if_absent, shards = definition["policy"] == "fww" or not overwrite, shard_count(definition)
-                items = (item for _, item in group)
+            lines = read_backup(source, file, time_ms, trailer)
+            lines = apply_definitions(
+                lines if selection.is_everything else selection.filter(lines), node, stats
+            )
+            lines = restorable_lines(lines, node, report, overwrite=overwrite, is_named=keyspace is not None)
+            for name, group in groupby(
+                live_items(lines, stats, step, time_ms), lambda line: line[0] or DEFAULT_KEYSPACE
+            ):
+                definition = node.keyspace(name)
+                if definition.get("half_synced"):
+                    doubt_replica(
+                        f"it has only part of a sync of {printable(name.encode())}", selection, stats
+                    )
+                if definition["policy"] == "manual" and name not in manual:
+                    made_ms = trailer.get("made_ms")
+                    manual[name] = ManualRestore(
+                        node, name, selection, report, time_ms, made_ms, overwrite=overwrite
+                    )
                 write_all(
-                    channel, items, report, keyspace, if_absent=if_absent, shards=shards, time_ms=time_ms
+                    channel,
+                    (item for _, item in group),
+                    report,
+                    name,
+                    if_absent=definition["policy"] == "fww" or not overwrite,
+                    shards=shard_count(definition),
+                    time_ms=time_ms,
+                    interceptor=manual.get(name),
                 )
     unchanged = stats.live - report.count
+    withheld = {name: it.withheld for name, it in manual.items() if it.withheld}
+    settled = sum(it.settled for it in manual.values())
     report.extra_fields = {
         "existing": unchanged,
         "expired": stats.expired,
         "keyspaces_created": stats.created,
+        "not_restored": withheld,
     }
     report.notes = stats.notes
     if has_users or trailer.get("had_users"):
@@ -273,13 +319,30 @@ def restore(context: Context, source: str, overwrite: bool) -> int:
         report.notes.append("the backup is incomplete: some data was unavailable or damaged when it was made")
     if stats.created:
         report.notes.append(f"created {', '.join(printable(name.encode()) for name in stats.created)}")
-    if unchanged:
+    if kept := unchanged - settled - sum(it.withheld + it.failed for it in manual.values()):
         hint = "fww keyspaces always keep the first write" if overwrite else "use --overwrite to replace them"
-        report.notes.append(f"existing keys left unchanged: {unchanged}; {hint}")
+        report.notes.append(f"existing keys left unchanged: {kept}; {hint}")
+    if settled:
+        report.notes.append(f"keys of files and rows that need no restore: {settled}")
+    for name, count in withheld.items():
+        options = [source, "--keyspace", name, *(["--prefix", prefix] if prefix else []), "--overwrite"]
+        report.notes.append(
+            f"not restored: {count} of the files or rows in {printable(name.encode())}, which were changed or "
+            f"deleted since; to roll them back on all machines, run: peernode restore {join(options)}"
+        )
     if stats.expired:
         report.notes.append(f"keys that have expired since the backup: {stats.expired}")
     report.show(context.output, sys.stdout)
     return report.exit_code(strict=False)
+
+
+def doubt_replica(reason: str, selection: Selection, stats: RestoreStats) -> None:
+    """Handle a node that may lack existing keys: refuse to restore a selection, and otherwise add a note."""
+    text = f"this node is not up to date: {reason}"
+    if not selection.is_everything:
+        hint = "try again later, or use another node with --node"
+        raise PeernodeError(text, code="unavailable", hint=hint, retryable=True)
+    stats.notes.append(f"{text}; restored keys may conflict with newer values, so check them once it is")
 
 
 class RestoreStats:
@@ -292,16 +355,31 @@ class RestoreStats:
 
 
 def live_items(
-    lines: Iterator[ParsedLine], stats: RestoreStats, step: AdvanceProgress
+    lines: Iterator[ParsedLine], stats: RestoreStats, step: AdvanceProgress, time_ms: Callable[[], float]
 ) -> Iterator[tuple[str | None, FileItem]]:
-    """Yield (keyspace, item) for each line that has not expired, and count the keys in `stats`."""
+    """Yield (keyspace, item) for each line that has not expired, and count the keys in `stats`.
+
+    A collection counts as expired until a part has a live member. That part becomes its first.
+    """
+    awaits_member = False
     for line in lines:
         step(1)
-        if line.item is None:
+        item = line.item
+        if item is None:
             stats.expired += not line.is_continuation
+            continue
+        if isinstance(item, CollectionPart) and (item.number == 1 or awaits_member):
+            now_ms = time_ms()
+            awaits_member = all(0 < it.expires_ms <= now_ms for it in item.members)
+            stats.expired += item.number == 1
+            if awaits_member:
+                continue
+            stats.expired -= 1
+            stats.live += 1
+            item = item._replace(number=1)
         else:
             stats.live += not line.is_continuation
-            yield line.keyspace, line.item
+        yield line.keyspace, item
 
 
 def apply_definitions(lines: Iterator[ParsedLine], node: Client, stats: RestoreStats) -> Iterator[ParsedLine]:

@@ -147,15 +147,22 @@ def _from_siblings(
     node: Client, key: bytes, keyspace: str | None, siblings: list[Sibling], report: TransferSummary
 ) -> Item | BlobKey:
     """Return what to save of a key in conflict. Raises NotFound if one of its versions has just been replaced."""
-    if any(split_value(it["value"] or b"")[0] for it in siblings):
+    from ...bridges.saved_versions import winning_value  # slow to import, and rarely needed
+
+    listed = [it["value"] for it in siblings if it["value"]]
+    has_blobs, winner = any(split_value(it)[0] for it in listed), None
+    if has_blobs or winning_value(key, listed):
         read = partial(node.call, "kv.get", key=key, keyspace=keyspace)
         values = [it["value"] or read(sibling=it["version"])["value"] for it in reversed(siblings)]
-        return BlobKey(key, values, None)
+        if has_blobs:
+            return BlobKey(key, values, None)
+        winner = winning_value(key, values)
     latest = [it for it in siblings if it["value"] is not None][-1]
+    saved = "the winner" if winner else "the latest"
     report.skip(
-        Skipped(key, f"{len(siblings)} versions are in conflict; only the latest was saved", is_failure=False)
+        Skipped(key, f"{len(siblings)} versions are in conflict; only {saved} was saved", is_failure=False)
     )
-    return Item(key, latest["value"] or b"", latest["version"])
+    return Item(key, winner or latest["value"] or b"", latest["version"])
 
 
 def lacks_value(item: tuple[object, ...]) -> bool:

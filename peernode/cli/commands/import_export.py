@@ -22,7 +22,7 @@ from ...client.transport.channel import Channel
 from ...responses import StoreInfo
 from .. import argument_parsers
 from ..argument_parsers import encoded
-from ..blob_transfer import BlobLoader, KeyspaceSaver
+from ..blob_transfer import BlobLoader, KeyInterceptor, KeyspaceSaver
 from ..catch_up import catch_up, report_gaps, require_all
 from ..collection_paging import write_missing_parts, write_parts
 from ..formats.detect import FORMAT_DESCRIPTIONS, FORMATS, ImportRecord, ImportSource, open_source
@@ -184,6 +184,7 @@ def write_all(
     if_absent: bool = False,
     shards: int = 1,
     time_ms: Callable[[], float] = wall_ms,
+    interceptor: KeyInterceptor | None = None,
 ) -> None:
     """Write all items or, with `if_absent`, only those whose keys do not exist.
 
@@ -195,12 +196,19 @@ def write_all(
             if not key:
                 plain = (item for item in group if isinstance(item, NewItem))
                 for written, _ in put_batches(
-                    channel, plain, keyspace=keyspace, acks=acks, if_absent=if_absent, shards=shards
+                    channel,
+                    interceptor.remaining(plain) if interceptor else plain,
+                    keyspace=keyspace,
+                    acks=acks,
+                    if_absent=if_absent,
+                    shards=shards,
                 ):
                     report.add(written)
             elif not is_collection:
                 lines = (item for item in group if isinstance(item, BlobChunk | BlobValue))
-                BlobLoader(channel, key, keyspace, acks, if_absent=if_absent).load(lines, report)
+                BlobLoader(channel, key, keyspace, acks, if_absent=if_absent, interceptor=interceptor).load(
+                    lines, report
+                )
             elif if_absent:
                 write_missing_parts(channel, parts, report, keyspace, time_ms)
             else:

@@ -202,7 +202,7 @@ def read_backup(
 ) -> Iterator[ParsedLine]:
     """Yield the key and keyspace lines of a backup. Raises PeernodeError at the first invalid line.
 
-    The fields of the last line are added to `trailer`.
+    The fields of the first and the last line are added to `trailer`.
     """
     line_number = keys = 0
     is_backup = has_trailer = False
@@ -212,11 +212,11 @@ def read_backup(
             line_number, metadata = record.number, record.metadata or {}
             if has_trailer:
                 raise corruption_error(name, line_number, "unexpected data after the end of the backup")
+            if trailer is not None and "backup" in metadata:
+                trailer |= metadata
             if metadata.get("backup") == "end":
                 has_trailer = True
                 check_trailer(name, line_number, metadata, keys, reader.checksum())
-                if trailer is not None:
-                    trailer |= metadata
             elif "backup" in metadata:
                 is_backup = True
                 check_header(name, line_number, metadata)

@@ -138,7 +138,7 @@ class ParsedLine(NamedTuple):
 
     `metadata` holds the fields of a backup's header, trailer or keyspace definition. `is_continuation` is true if
     another line counts for its key, as with a later part of a collection, a chunk or a sibling. `is_expired` is
-    true if the line is valid, and has no item because its key has expired.
+    true if the line is valid, and has no item because its key, `expired_key`, has expired.
     """
 
     number: int
@@ -149,6 +149,7 @@ class ParsedLine(NamedTuple):
     metadata: dict[str, Any] | None = None
     is_continuation: bool = False
     is_expired: bool = False
+    expired_key: bytes = b""
 
 
 def wall_ms() -> float:
@@ -222,6 +223,7 @@ def parse_line(number: int, text: bytes, time_ms: Callable[[], float]) -> Parsed
             fields.get("keyspace"),
             is_continuation=is_continuation,
             is_expired=not item,
+            expired_key=b"" if item else bytes_field(fields, "key"),
         )
     except json.JSONDecodeError as error:
         return ParsedLine(number, len(text), None, f"invalid JSON: {error.msg} at character {error.pos + 1}")

@@ -1,0 +1,134 @@
+"""Restores the keys of a `manual` keyspace that a plain write would not: files, rows and keys in conflict."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+
+from ..bridges.files.large.large_format import file_version_store
+from ..bridges.saved_versions import SavedVersion, is_horizon, parse_saved
+from ..bridges.sql_sync.row_versions import is_valid_body
+from ..bridges.version_store import VersionStore, VersionWrite
+from ..bridges.versions import ItemVersion, StoredVersions
+from ..client import Client, Conflict, NewItem
+from ..client.bulk import batches
+from ..limits import BRIDGE_BATCH_KEYS_MAX
+from .commands.import_export import store_info
+from .formats.directory import Skipped
+from .formats.jsonl import BlobValue
+from .restore_selection import Selection
+from .transfer_summary import TransferSummary
+
+
+class ManualRestore:
+    """Writes or withholds the special keys of one keyspace, and leaves the others to a plain restore.
+
+    Files and rows are rolled back only if `selection` names the keyspace. `withheld` counts those that differ from
+    the backup for that reason, and `settled` the keys that need no restore. `made_ms` is the time of the backup, if
+    it is known.
+    """
+
+    def __init__(
+        self,
+        node: Client,
+        keyspace: str,
+        selection: Selection,
+        report: TransferSummary,
+        time_ms: Callable[[], float],
+        made_ms: int | None,
+        *,
+        overwrite: bool,
+    ) -> None:
+        self._node, self._keyspace, self._selection, self._report = node, keyspace, selection, report
+        self._time_ms, self._made_ms, self._overwrite = time_ms, made_ms, overwrite
+        self._files = file_version_store(node, keyspace)
+        self._rows = VersionStore(node, keyspace, is_valid_body)
+        self._horizons = VersionStore(node, keyspace, lambda body: body is None)
+        self._name = store_info(node)["name"]
+        self.rolls_back = selection.keyspace is not None
+        self.withheld = self.settled = self.failed = 0
+
+    def remaining(self, items: Iterable[NewItem]) -> Iterator[NewItem]:
+        """Restore the special keys among `items`, and yield the others. The blobs that they name must be uploaded."""
+        for batch in batches(items):
+            saved = {it: parse_saved(it.key, it.value) for it in batch.items}
+            yield from self._restore_others([item for item, it in saved.items() if not it])
+            yield from self._restore_versions(
+                self._files, {k: v for k, v in saved.items() if v and not v.table}
+            )
+            yield from self._restore_versions(self._rows, {k: v for k, v in saved.items() if v and v.table})
+
+    def _restore_others(self, items: list[NewItem]) -> Iterator[NewItem]:
+        """Resolve conflicts, which refuse a plain write. A horizon is never replaced, because it must not fall."""
+        reads = (("kv.get", {"key": it.key, "keyspace": self._keyspace}) for it in items)
+        for item, response in zip(items, self._node.call_many(reads), strict=True):
+            if is_horizon(item.key, item.value) and isinstance(response, dict | Conflict):
+                self.settled += 1
+            elif self._overwrite and isinstance(response, Conflict):
+                self._node.call(
+                    "kv.put",
+                    key=item.key,
+                    value=item.value,
+                    keyspace=self._keyspace,
+                    context=response.context,
+                )
+                self._count(item)
+            else:
+                yield item
+
+    def _restore_versions(self, store: VersionStore, saved: dict[NewItem, SavedVersion]) -> Iterator[NewItem]:
+        stored = store.read(it.key for it in saved)
+        horizons = self._horizons.read({it.horizon_key for it in saved.values()})
+        writes: dict[NewItem, VersionWrite] = {}
+        for item, it in saved.items():
+            now = stored[it.key]
+            is_new = not now.context and not self._may_be_forgotten(it, horizons[it.horizon_key])
+            if is_new and (it.is_delete or not self.rolls_back):
+                yield item
+            elif version := self._version_to_write(it, now):
+                writes[item] = VersionWrite(it.key, version, now.context)
+        written = store.write(writes.values())
+        for item in writes:
+            if item.key in written:
+                self._count(item)
+            else:
+                self._fail(item.key, "it has too many concurrent versions; repeat the restore")
+
+    def _may_be_forgotten(self, saved: SavedVersion, horizon: StoredVersions) -> bool:
+        return any(it.at_ms >= (self._made_ms or saved.version.at_ms) for it in horizon.versions)
+
+    def _version_to_write(self, saved: SavedVersion, stored: StoredVersions) -> ItemVersion | None:
+        """Return the version that restores `saved`, or count the reason why there is none."""
+        current = saved.current(stored)
+        is_missing = current is None or current.is_delete
+        is_later = current and stored.is_before(saved.version.change, saved.version.past)
+        if self._overwrite and is_later and not self.rolls_back:
+            return saved.version
+        if saved.is_delete or (current and len(stored.current) == 1 and saved.has_content_of(current)):
+            self.settled += 1
+        elif not self.rolls_back:
+            self.withheld += 1
+        elif current and current.is_directory and self._selection.is_parent(saved.key):
+            self.settled += 1
+        elif not (is_missing or self._overwrite):
+            return None
+        elif current and current.is_directory and not saved.is_directory and self._has_files(saved.key):
+            self._fail(saved.key, "it is now a directory with files; move that away, and repeat the restore")
+        else:
+            return saved.as_successor(stored, self._name, int(self._time_ms()))
+        return None
+
+    def _has_files(self, directory: bytes) -> bool:
+        keys = (it.key for it in self._node.scan(directory + b"/", keyspace=self._keyspace))
+        while stored := self._files.read(islice(keys, BRIDGE_BATCH_KEYS_MAX)):
+            if any(not SavedVersion(key, it).is_delete for key in stored for it in stored[key].current):
+                return True
+        return False
+
+    def _count(self, item: NewItem) -> None:
+        """Count a restored key, including the size of the blob that it may name."""
+        self._report.add_one(BlobValue(item.key, item.value, None, is_sibling=False))
+
+    def _fail(self, key: bytes, reason: str) -> None:
+        self.failed += 1
+        self._report.skip(Skipped(key, reason, is_failure=True))
