@@ -268,8 +268,7 @@ def restore(context: Context, source: str, overwrite: bool, keyspace: str | None
                     pass
             rewind()
         selection = Selection(node, keyspace, prefix)
-        if awaited := awaited_parts(catch_up(node, context.output, [])):
-            doubt_replica(describe(awaited), selection, stats)
+        await_replica(node, context, selection, stats)
         with (
             Channel(node.path, timeout_s=context.timeout_s) as channel,
             report.printing_skipped(context.output),
@@ -336,11 +335,23 @@ def restore(context: Context, source: str, overwrite: bool, keyspace: str | None
     return report.exit_code(strict=False)
 
 
+def await_replica(node: Client, context: Context, selection: Selection, stats: RestoreStats) -> None:
+    """Wait for the writes of the reachable members. An absent member never prevents a restore, but is named."""
+    caught_up = catch_up(node, context.output, [])
+    if awaited := awaited_parts(caught_up):
+        doubt_replica(describe(awaited), selection, stats)
+    if names := caught_up["unreachable"]:
+        stats.notes.append(
+            f"could not reach {', '.join(names)}: restored keys may replace writes that this node has not "
+            "received, or lose against them"
+        )
+
+
 def doubt_replica(reason: str, selection: Selection, stats: RestoreStats) -> None:
     """Handle a node that may lack existing keys: refuse to restore a selection, and otherwise add a note."""
     text = f"this node is not up to date: {reason}"
     if not selection.is_everything:
-        hint = "try again later, or use another node with --node"
+        hint = "try again later, use another node with --node, or see `peernode sync status`"
         raise PeernodeError(text, code="unavailable", hint=hint, retryable=True)
     stats.notes.append(f"{text}; restored keys may conflict with newer values, so check them once it is")
 
