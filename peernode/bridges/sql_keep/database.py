@@ -334,10 +334,14 @@ class SqliteFile:
         return lambda number: None if (at := latest.get(number)) is None else wal.page(at), count
 
     def read_page(self, number: int) -> bytes:
-        """Read a page of the last snapshot without a transaction. The caller must compare it with its checksum."""
-        if self._wal and (at := self._frames.get(number)) is not None and at >= self._checkpointed:
-            return self._wal.page(at)
-        return self.read_file_page(number)
+        """Return the page that `checksums` describes, without a transaction, or b"" if that content is gone."""
+        expected, page = self.checksums.get(number), self.read_file_page(number)
+        if page_checksum(number, page) == expected:
+            return page
+        if self._wal is None or (at := self._frames.get(number)) is None:
+            return b""
+        page = self._wal.page(at).ljust(self.page_bytes, b"\0")
+        return page if page_checksum(number, page) == expected else b""
 
     def read_file_page(self, number: int) -> bytes:
         """Read a page directly from the main database file, ignoring any newer version in the WAL."""

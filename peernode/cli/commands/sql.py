@@ -20,6 +20,7 @@ from .. import argument_parsers
 from ..global_options import Context, client_command, plain_group
 from ..log_timestamps import with_timestamps
 from ..output import EXIT_DEGRADED, one_line
+from .sql_history import history, recover
 from .sql_keep import keep, show_keep_status, verify_replica
 
 DATABASE = "FILE_OR_URL"
@@ -267,7 +268,7 @@ def show_success(context: Context, field: str, message: str) -> None:
         context.output.notice(message)
 
 
-for each in (keep, sync, status, verify, conflicts, resolve, unsync):
+for each in (keep, sync, status, verify, history, recover, conflicts, resolve, unsync):
     sql.add_command(each)
 
 COMMANDS = {"sql": sql}

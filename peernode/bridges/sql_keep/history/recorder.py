@@ -18,7 +18,7 @@ from itertools import islice
 from ....text.progress import size_text
 from ...history_space import NO_SPACE
 from ..database import SqliteFile
-from ..page_checksums import FileHead, page_checksum
+from ..page_checksums import FileHead
 from ..page_collections import PageMap, PageSet
 from ..transfer import with_progress
 from .records import Mark, ReplacedPages
@@ -76,12 +76,12 @@ class HistoryRecorder:
 
     def save_image(self) -> None:
         """Save every page, so that the states up to now no longer depend on the file."""
-        self._pages_since_image = 0
+        self._pages_since_image, self._epoch_end_s = 0, -math.inf
         self._save(PageSet(range(1, len(self._file.checksums) + 1)))
 
     def detach(self) -> None:
         """Prepare for changes that this history will not see: the file becomes the writer's, or was taken away."""
-        if self._mark is None or self._mark.total != self._file.checksums.total:
+        if self._current_mark() is None:
             return
         if self._is_small:
             self.save_image()
@@ -134,8 +134,14 @@ class HistoryRecorder:
 
     def _repeat_mark(self, segments: SegmentLog) -> None:
         """Mark the current state again, because a state ages from its end, and its first mark may expire earlier."""
-        if self._mark is not None and self._mark.total == self._file.checksums.total:
-            segments.append(self._mark)
+        if mark := self._current_mark():
+            segments.append(mark)
+
+    def _current_mark(self) -> Mark | None:
+        """Return the last mark, which an earlier process may have written, if the file still has that state."""
+        with suppress(OSError):
+            self._segments()
+        return self._mark if self._mark and self._mark.total == self._file.checksums.total else None
 
     def _save(self, numbers: PageSet) -> None:
         if not self._age_s:
@@ -164,11 +170,9 @@ class HistoryRecorder:
         file = self._file
         remaining = with_progress(numbers, len(numbers), file.page_bytes, "reading", file.on_progress)
         while batch := list(islice(remaining, RECORD_BYTES // file.page_bytes)):
-            pages = {it: file.read_page(it) for it in batch}
-            checksums = {it: page_checksum(it, page) for it, page in pages.items()}
-            if intact := [it for it in batch if checksums[it] == file.checksums.get(it)]:
-                content = zlib.compress(b"".join(pages[it] for it in intact), 1)
-                yield ReplacedPages(intact, [checksums[it] for it in intact], content)
+            if pages := {it: page for it in batch if (page := file.read_page(it))}:
+                checksums = [file.checksums.get(it) or 0 for it in pages]
+                yield ReplacedPages(list(pages), checksums, zlib.compress(b"".join(pages.values()), 1))
 
     def _sync(self, segments: SegmentLog, numbers: PageSet) -> None:
         if is_new_epoch := time.monotonic() >= self._epoch_end_s:

@@ -71,7 +71,7 @@ class SegmentLog:
         newest_s = max(map(start_s, self.sizes), default=0.0)
         last = Reading(newest_s, time.time())
         self._clock = AgeClock(directory.with_suffix(".clock"), last, age_s * DOWNTIME_SHARE)
-        self._clock.advance_to(newest_s + 0.001)
+        self._clock.advance_to(newest_s)
         self._file, self._name = -1, ""
 
     def append(self, record: Record) -> None:
@@ -83,8 +83,12 @@ class SegmentLog:
         self.sizes[self._name] += len(encoded)
 
     def sync(self) -> None:
+        """Make the newest segment durable, also if an earlier process wrote it."""
         if self._name:
             os.fsync(self._file)
+        elif self.sizes:
+            with suppress(OSError), (self.directory / max(self.sizes)).open("rb") as file:
+                os.fsync(file)
 
     def close(self) -> None:
         if self._name:
@@ -126,6 +130,7 @@ class SegmentLog:
         self.directory.parent.mkdir(0o700, parents=True, exist_ok=True)
         self.directory.mkdir(0o700, exist_ok=True)
         self.prune()
+        self._clock.advance_to(max(map(start_s, self.sizes), default=0.0) + 0.001)
         name = f"{int(self._clock.now_s() * 1e6):020d}-{round(self._age_s * 1000)}.undo"
         self._file = os.open(self.directory / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         self._name, self.sizes[name] = name, 0

@@ -1,0 +1,160 @@
+"""Finds and rebuilds the states in a copy's history, whether or not its bridge and its daemon are running."""
+
+from __future__ import annotations
+
+import sqlite3
+from array import array
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from functools import reduce
+from operator import xor
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+from ..database import SqliteFile
+from ..page_checksums import PageChecksums, PageReader
+from ..page_collections import PageSet
+from ..transfer import ProgressListener
+from .records import Mark, ReplacedPages
+from .segments import history_path, list_segments, read_segment
+
+GAP_MS_MIN = 2000
+"""A copy of a busy file skips some published states. That counts as a gap only between states this far apart."""
+
+Position = tuple[str, int]
+"""The name of a segment, and the offset of a record in it."""
+
+
+class State(NamedTuple):
+    """A state that the copy has had. The next one was published at `next_ms`, which is None for the last one.
+
+    `has_gap` means that the database may have had other states in between, or since.
+    """
+
+    mark: Mark
+    position: Position
+    is_recoverable: bool
+    next_ms: int | None
+    has_gap: bool
+
+
+class Period(NamedTuple):
+    """Consecutive states that are `recoverable` or `lost`, or a gap whose states the copy has `missed`."""
+
+    status: Literal["recoverable", "lost", "missed"]
+    from_ms: int
+    until_ms: int | None
+    states: int
+
+
+@contextmanager
+def open_history(database: Path, listener: ProgressListener) -> Iterator[HistoryReader]:
+    """Yield a reader for the history of the resolved path `database`, and hold a snapshot of that file.
+
+    A file that is missing or corrupt supplies no pages. Raises OSError, sqlite3.Error and FileTampered.
+    """
+    directory = history_path(database)
+    settled = max(list_segments(directory).items(), default=("", 0))
+    with closing(SqliteFile(database)) as file, ExitStack() as stack:
+        file.on_progress = listener
+        read: PageReader = file.read_page
+        try:
+            if database.exists():
+                read = stack.enter_context(file.snapshot())
+        except sqlite3.DatabaseError as error:
+            if isinstance(error, sqlite3.OperationalError):
+                raise
+        yield HistoryReader(directory, file.checksums, read, settled)
+
+
+class HistoryReader:
+    """Combines the log in `directory` with a snapshot of the file, whose pages have `checksums`.
+
+    The log must be read after the snapshot was taken. States that were marked before `settled` precede the snapshot.
+    """
+
+    def __init__(
+        self, directory: Path, checksums: PageChecksums, read: PageReader, settled: Position
+    ) -> None:
+        self._directory, self._checksums, self._read, self._settled = directory, checksums, read, settled
+        self._segments = list(list_segments(directory))
+
+    def states(self) -> Iterator[State]:
+        """Yield each state once, from the newest to the oldest."""
+        later: State | None = None
+        for mark, position, is_recoverable in self._marks():
+            if later is None:
+                later = State(mark, position, is_recoverable, None, mark.total != self._checksums.total)
+            elif (mark.at_ms, mark.total) == (later.mark.at_ms, later.mark.total):
+                later = later._replace(mark=mark)
+                if not later.is_recoverable:
+                    later = later._replace(position=position, is_recoverable=is_recoverable)
+            else:
+                yield later
+                later = State(mark, position, is_recoverable, later.mark.at_ms, is_gap(mark, later.mark))
+        if later is not None:
+            yield later
+
+    def last_before(self, before_ms: int) -> tuple[State | None, State | None]:
+        """Return the last recoverable state that was published before a time, and a later one that is lost.
+
+        Either may be None. The times decide, and not the order, so that a step of the writer's clock hides no state.
+        """
+        best: dict[bool, State] = {}
+        for state in self.states():
+            rival = best.get(state.is_recoverable)
+            if state.mark.at_ms < before_ms and (rival is None or state.mark.at_ms > rival.mark.at_ms):
+                best[state.is_recoverable] = state
+        last = max(best.values(), key=lambda it: (it.mark.at_ms, it.position), default=None)
+        return best.get(True), None if last is best.get(True) else last
+
+    def pages(self, state: State) -> Iterator[tuple[int, bytes]]:
+        """Yield the numbers and contents of a state's pages, in any order. The caller must verify them."""
+        found = PageSet()
+        for name in (it for it in self._segments if it >= state.position[0]):
+            for offset, record in read_segment(self._directory, name):
+                if isinstance(record, ReplacedPages) and (name, offset) > state.position:
+                    if wanted := {it for it in record.numbers if it <= state.mark.pages and it not in found}:
+                        yield from (it for it in record.unpacked() if it[0] in wanted)
+                    found.update(wanted)
+        for number in range(1, min(state.mark.pages, len(self._checksums)) + 1):
+            if number not in found:
+                yield number, self._read(number)
+
+    def _marks(self) -> Iterator[tuple[Mark, Position, bool]]:
+        """Undo the log on the checksums alone. Yield each mark, and whether the pages add up to its checksum."""
+        checksums: array[int] = self._checksums.of_range(range(1, len(self._checksums) + 1))
+        count, total = len(checksums), self._checksums.total
+        for name in reversed(self._segments):
+            for offset, record in reversed(read_segment(self._directory, name)):
+                if isinstance(record, Mark):
+                    total = reduce(xor, checksums[min(count, record.pages) : max(count, record.pages)], total)
+                    count = record.pages
+                    if total == record.total or (name, offset) < self._settled:
+                        yield record, (name, offset), total == record.total
+                    continue
+                checksums.frombytes(bytes(checksums.itemsize * max(0, record.numbers[-1] - len(checksums))))
+                for number, checksum in zip(record.numbers, record.checksums, strict=True):
+                    if number <= count:
+                        total ^= checksums[number - 1] ^ checksum
+                    checksums[number - 1] = checksum
+
+
+def is_gap(mark: Mark, following: Mark) -> bool:
+    is_next = (following.fence, following.end) == (mark.fence, mark.end + 1)
+    return not is_next and abs(following.at_ms - mark.at_ms) >= GAP_MS_MIN
+
+
+def periods(states: Iterable[State]) -> list[Period]:
+    """Group states, given newest first, into periods, oldest first. A step back in time also ends a period."""
+    found: list[Period] = []
+    for state in states:
+        at_ms = state.mark.at_ms
+        period = Period("recoverable" if state.is_recoverable else "lost", at_ms, at_ms, 1)
+        if state.has_gap:
+            found.append(Period("missed", at_ms, state.next_ms, 0))
+        if found and found[-1].status == period.status and at_ms <= found[-1].from_ms:
+            found[-1] = found[-1]._replace(from_ms=at_ms, states=found[-1].states + 1)
+        else:
+            found.append(period)
+    return found[::-1]

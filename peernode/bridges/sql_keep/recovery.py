@@ -1,0 +1,91 @@
+"""Writes a state of a replicated SQLite file, from a history or from the cluster, as a new, ordinary database."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import time
+from collections.abc import Iterable
+from functools import reduce
+from operator import xor
+from pathlib import Path
+
+from ...client import PeernodeError
+from ..main_loop import invalid_error
+from .history.records import Mark
+from .page_checksums import ROLLBACK_MODE, FileHead, PageChecksums, page_checksum, with_header
+from .page_fetcher import PageFetcher
+from .page_patch import PagePatch
+from .page_store import PageStore
+from .raw_file_writer import sync_directory
+from .tamper_detection import SUFFIXES
+from .transfer import ProgressListener, with_progress
+from .wal import write_all
+
+CATCH_UP_S = 10.0
+"""How long the node may take to receive the pages of the cluster's version."""
+POLL_S = 0.1
+
+
+def check_target(target: Path) -> None:
+    """Raise PeernodeError if `target` exists, or a log that SQLite would apply to a database of that name."""
+    for path in (f"{target}{suffix}" for suffix in SUFFIXES):
+        if os.path.lexists(path):
+            raise invalid_error(f"{path} already exists", "give --to the name of a new file")
+
+
+def write_database(
+    target: Path, state: Mark | FileHead, pages: Iterable[tuple[int, bytes]], listener: ProgressListener
+) -> None:
+    """Create `target` from numbered pages, and verify it. Raises OSError and PeernodeError, and then leaves no file.
+
+    The header is written last, so that a crash leaves a file that SQLite does not accept as a database.
+    """
+    size, first_page = state.page_bytes, bytes(state.page_bytes)
+    file = os.open(target, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+    try:
+        for _, (number, page) in zip(
+            with_progress(range(state.pages), state.pages, size, "writing", listener), pages, strict=False
+        ):
+            if number == 1:
+                first_page = with_header(page, ROLLBACK_MODE, state.pages, 1, 1)
+            else:
+                write_all(file, page, (number - 1) * size)
+        written = (page_checksum(it + 1, os.pread(file, size, it * size)) for it in range(1, state.pages))
+        if reduce(xor, written, page_checksum(1, first_page)) != state.total:
+            raise PeernodeError(
+                "the recovered pages do not match the checksum of their state, so no file was written",
+                hint="a part of the history may have just expired; try again",
+            )
+        os.fsync(file)
+        write_all(file, first_page, 0)
+        os.fsync(file)
+        sync_directory(target.parent)
+    except BaseException:
+        target.unlink()
+        raise
+    finally:
+        os.close(file)
+
+
+def write_current(
+    page_store: PageStore, oldest: FileHead, target: Path, listener: ProgressListener
+) -> FileHead:
+    """Write the cluster's version, which is `oldest` or a later one, and return its head record."""
+    with (
+        tempfile.TemporaryDirectory(prefix=f"{target.name}-", dir=target.parent) as spool,
+        PagePatch(PageChecksums(), Path(spool, target.name)) as patch,
+        PageFetcher(page_store, patch, listener) as fetcher,
+    ):
+        until_s = None
+        while (head := fetcher.fetch()) is None or head.snapshot < oldest.snapshot:
+            until_s = until_s or time.monotonic() + CATCH_UP_S
+            if time.monotonic() > until_s:
+                raise PeernodeError(
+                    "this node does not have all pages of the cluster's version",
+                    code="unavailable",
+                    hint="check `peernode sync status`, or try another node",
+                )
+            time.sleep(POLL_S)
+        write_database(target, head, ((it, patch.read(it)) for it in range(1, head.pages + 1)), listener)
+    return head

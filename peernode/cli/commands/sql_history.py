@@ -1,0 +1,183 @@
+"""The commands `sql history` and `sql recover`, which read the earlier states of a file of `sql keep`."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import click
+
+from ...bridges.cluster_clock import ClusterClock
+from ...bridges.main_loop import invalid_error
+from ...bridges.sql_keep.history.reader import Period, open_history, periods
+from ...bridges.sql_keep.history.segments import history_path, list_segments
+from ...bridges.sql_keep.recovery import check_target, write_current, write_database
+from ...bridges.sql_keep.sent_store import open_page_store
+from ...bridges.sql_keep.standby import keyspace_of
+from ...bridges.sql_keep.tamper_detection import FileTampered
+from ...bridges.sql_keep.transfer import ProgressListener, show_progress
+from ...client import NoDaemon, NotFound, PeernodeError
+from ...text.point_in_time import format_time
+from .. import argument_parsers
+from ..catch_up import awaited_parts, catch_up
+from ..global_options import Context, client_command, read_time
+from ..output import EXIT_DEGRADED, iso_time
+from .sql_keep import progress_bar
+
+FILE_NAME = argument_parsers.FileName(dir_okay=False, path_type=Path)
+
+
+@client_command("history")
+@click.argument("file", metavar="FILE", type=FILE_NAME)
+def history(context: Context, file: Path) -> None:
+    """List the periods to which this machine's copy of `sql keep` can go back, oldest first.
+
+    The times are those at which the writer published a state. A period is `missed` if this file was not following
+    the writer, and `lost` if its states can no longer be rebuilt.
+
+    \b
+    peernode sql history app.db
+    """
+    with file_access(context, file) as listener, open_history(with_history(file), listener) as reader:
+        found = periods(reader.states())
+    if context.output.is_json:
+        context.output.document(list(map(describe, found)))
+        return
+    rows = [
+        (
+            format_time(it.from_ms),
+            "-" if it.until_ms is None else format_time(it.until_ms),
+            it.states,
+            it.status,
+        )
+        for it in found
+    ]
+    context.output.table(("FROM", "UNTIL", "STATES", "STATUS"), rows)
+
+
+@client_command("recover")
+@click.argument("file", metavar="[FILE]", type=FILE_NAME, required=False)
+@click.option("-k", "--keyspace", metavar="NAME", help="Keyspace that stores the database, in place of FILE.")
+@click.option(
+    "--before",
+    metavar="TIME",
+    help="Write the last state that FILE had before this time, such as 10m or 14:05. "
+    "Default: the cluster's current version.",
+)
+@click.option("--to", "target", metavar="NEW", type=FILE_NAME, required=True, help="The file to create.")
+def recover(
+    context: Context, file: Path | None, keyspace: str | None, before: str | None, target: Path
+) -> int:
+    """Write an earlier or the current state of a database of `sql keep` to a new file.
+
+    NEW is an ordinary database, whose checksum is verified. Nothing else changes. --before reads the history of this
+    machine's copy, and needs no daemon. Exit 3 if there is no such state, and 8 if NEW may have an older one,
+    because the right one is lost or this node may be behind.
+
+    \b
+    peernode sql recover app.db --before 14:05 --to before.db
+    peernode sql recover -k sql/app.db --to current.db
+    """
+    if before is not None and (file is None or keyspace):
+        raise click.UsageError("--before reads the history of a local copy; give its FILE, and no --keyspace")
+    if file is None and not keyspace:
+        raise click.UsageError("give FILE or --keyspace")
+    check_target(target)
+    with file_access(context, target) as listener:
+        if file is not None and before is not None:
+            result = recover_earlier(context, with_history(file), before, target, listener)
+        else:
+            result = recover_current(context, file, keyspace, target, listener)
+    if context.output.is_json:
+        context.output.document({"file": str(target.absolute()), "time": iso_time(result["at_ms"]), **result})
+    else:
+        context.output.notice(f"{target} has the state of {format_time(result['at_ms'])}")
+        for warning in result["warnings"]:
+            context.output.notice(warning)
+    return EXIT_DEGRADED if result["degraded"] else 0
+
+
+def recover_earlier(
+    context: Context, file: Path, before: str, target: Path, listener: ProgressListener
+) -> dict[str, Any]:
+    try:
+        with context.connect() as node:
+            now_ms = ClusterClock(node).now_ms()
+    except NoDaemon:
+        now_ms = ClusterClock(None).now_ms()
+    before_ms = read_time(context, "--before", before, now_ms)
+    with open_history(file, listener) as reader:
+        state, lost = reader.last_before(before_ms)
+        if state is None:
+            raise NotFound(
+                f"this machine cannot recover a state of {file} from before {format_time(before_ms)}",
+                hint=f"see `peernode sql history {file}`, here and on the other machines",
+            )
+        write_database(target, state.mark, reader.pages(state), listener)
+    warnings = []
+    if lost is not None:
+        warnings.append(f"the later state of {format_time(lost.mark.at_ms)} is lost; try another copy")
+    elif state.has_gap:
+        until = "" if state.next_ms is None else f", until {format_time(state.next_ms)}"
+        warnings.append(f"this copy may have missed later states{until}; another copy may have them")
+    return {"at_ms": state.mark.at_ms, "degraded": lost is not None, "warnings": warnings}
+
+
+def recover_current(
+    context: Context, file: Path | None, keyspace: str | None, target: Path, listener: ProgressListener
+) -> dict[str, Any]:
+    with context.connect() as node:
+        keyspace = keyspace or (keyspace_of(file.resolve(), node.status()["cluster_id"]) if file else None)
+        if keyspace is None:
+            raise invalid_error(
+                f"{file} is not replicated in this cluster", "name its keyspace with --keyspace"
+            )
+        page_store, warnings = open_page_store(node, keyspace), list[str]()
+        if page_store.has_sender:  # there are no voters to ask
+            warnings += (it["reason"] for it in awaited_parts(catch_up(node, context.output, [])))
+        try:
+            head = page_store.head(quorum=True)
+        except PeernodeError as error:
+            if error.code not in ("unavailable", "timeout") or not (head := page_store.head()):
+                raise
+            warnings.append(error.message)
+        if head is None or not head.is_whole:
+            raise NotFound(
+                f"the keyspace {keyspace!r} has no complete database", hint="see `peernode sql status`"
+            )
+        head = write_current(page_store, head, target, listener)
+    warnings = [f"the cluster may have a later version than this node: {it}" for it in warnings]
+    return {"at_ms": head.at_ms, "degraded": bool(warnings), "warnings": warnings}
+
+
+def with_history(file: Path) -> Path:
+    """Return the resolved path of a file that has a history. Raises NotFound."""
+    if not list_segments(directory := history_path(file := file.resolve())):
+        raise NotFound(
+            f"there is no history of {file} in {directory.parent}",
+            hint="only copies keep one; use the path, the Unix user and the PEERNODE_HOME of their `sql keep`",
+        )
+    return file
+
+
+@contextmanager
+def file_access(context: Context, file: Path) -> Iterator[ProgressListener]:
+    """Yield a listener that shows progress on `file`, and report the errors of local files as PeernodeError."""
+    try:
+        with progress_bar(context) as bar:
+            yield partial(show_progress, bar, file.name)
+    except PeernodeError:
+        raise
+    except (OSError, sqlite3.Error, FileTampered) as error:
+        raise PeernodeError(
+            f"cannot read or write a file: {error}",
+            hint="check the path and the free space, and run this command as the user that runs `sql keep`",
+        ) from None
+
+
+def describe(period: Period) -> dict[str, Any]:
+    return {"from": iso_time(period.from_ms), "until": iso_time(period.until_ms), **period._asdict()}

@@ -1,0 +1,107 @@
+"""Tests of `sql history` and `sql recover` with real daemons and bridges."""
+
+import json
+import os
+
+import pytest
+
+from peernode.bridges.sql_keep import base_image
+from peernode.bridges.sql_keep.page_store import PageStore
+
+from ...integration.cli.in_process import run_with_streams
+from .keep import dump, rows, write
+from .mutants import SMALL_CHUNK_BYTES
+from .running import TIMEOUT_S, repeating, wait_for_value
+from .test_keep_large import create, insert, start, wait_for_equal
+
+
+def sql(*words, node="n2"):
+    """Return the exit code of a `sql` command, and its JSON output or its error text."""
+    code, out, err = run_with_streams(
+        ("--node", node, "--json", "sql", *map(str, words)), b"", dict(os.environ)
+    )
+    return code, json.loads(out) if out else err
+
+
+def published(bridges, writer, copy):
+    """Wait until the copy is equal, and return the head record and the rows of that state."""
+    wait_for_equal(bridges, writer, copy)
+    with bridges.cluster.connect("n1", timeout_s=TIMEOUT_S) as node:
+        return PageStore(node, bridges.keyspace).head(quorum=True), dump(writer)
+
+
+def check_recovery(bridges, copy, states):
+    for head, content in states:
+        (new := bridges.directory / "new.db").unlink(missing_ok=True)
+        code, result = sql("recover", copy, "--before", head.at_ms + 1, "--to", new)
+        assert code == 0, result
+        assert (result["at_ms"], dump(new) == content) == (head.at_ms, True)
+        assert rows(new, "PRAGMA integrity_check") == [("ok",)]
+        write(new, "CREATE TABLE writable (a)")
+
+
+@pytest.mark.fast
+def test_recovery_crosses_a_vacuum_a_new_schema_and_a_new_base_image(bridges, monkeypatch):
+    """Each state returns while the copy is being updated, and when its bridge is stopped."""
+    monkeypatch.setattr(base_image, "CHUNK_BYTES", SMALL_CHUNK_BYTES)
+    one, two, _ = create(bridges, 100)
+    start(bridges, one, "small_bases")
+    standby = start(bridges, two, "small_bases")
+    states = [published(bridges, one, two)]
+    for change in (
+        "UPDATE t SET n = 2",
+        "ALTER TABLE t ADD c",
+        "DELETE FROM t WHERE id > 9",
+        "VACUUM",
+        insert(90),
+    ):
+        write(one, change)
+        states.append(published(bridges, one, two))
+    assert len({head.generation for head, _ in states}) > 1
+    current = bridges.directory / "current.db"
+    assert sql("recover", "-k", bridges.keyspace, "--to", current, node="n3")[0] == 0
+    assert dump(current) == states[-1][1]
+    with repeating(lambda: write(one, "UPDATE t SET n = n + 1 WHERE id = 1"), pause_s=0.02):
+        check_recovery(bridges, two, states)
+    assert standby.stop() == 0
+    check_recovery(bridges, two, states[:1])
+
+    new = bridges.directory / "other.db"
+    assert "already exists" in sql("recover", two, "--before", "now", "--to", current)[1]
+    assert sql("recover", two, "--before", states[0][0].at_ms, "--to", new)[0] == 3
+    assert sql("recover", "-k", "unused", "--to", new)[0] == 3
+    assert sql("recover", "-k", bridges.keyspace, "--before", "1m", "--to", new)[0] == 2
+    assert "No such file" in sql("recover", two, "--to", new / "missing")[1]
+    assert sql("history", new)[0] == 3 and not new.exists()
+
+
+@pytest.mark.rotating
+def test_history_outlasts_a_removed_file_a_new_page_size_and_a_failover(bridges):
+    """States from before each of these return, also without a daemon, and the time as the writer is a gap."""
+    one, two, _ = create(bridges, 20)
+    writer = bridges.start("n1", "sql", "keep", one, "--ttl", "1m")
+    wait_for_equal(bridges, one, one)
+    standby = start(bridges, two)
+    states = [published(bridges, one, two)]
+    two.unlink()
+    standby.wait_for_output("removed or replaced")
+    write(one, "UPDATE t SET n = 2")
+    states.append(published(bridges, one, two))
+
+    assert (standby.stop(), writer.stop()) == (0, 0)
+    write(one, "PRAGMA journal_mode=DELETE; PRAGMA page_size=1024; VACUUM; UPDATE t SET n = 3")
+    bridges.keyspace += "-resized"
+    writer = start(bridges, one)
+    wait_for_equal(bridges, one, one)
+    standby = bridges.start("n2", "sql", "keep", two, "--ttl", "1m", "--discard")
+    states.append(published(bridges, one, two))
+
+    assert writer.stop() == 0
+    standby.wait_for_output(" writes app.db")
+    write(two, "DELETE FROM t")
+    wait_for_value(lambda: sql("history", two)[1][-1]["status"], "missed")
+    bridges.cluster.kill(["n2"])
+    try:
+        check_recovery(bridges, two, states)
+    finally:
+        bridges.cluster.restart(["n2"])
