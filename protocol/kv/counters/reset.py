@@ -19,6 +19,7 @@ from ...core.component import Component
 from ...core.rows import Entry
 from ...core.turn import Turn
 from ...expiry_encoding import EARLIEST_HLC, TIME_MS_MAX, counter_expiry
+from ...gc.orphan_entry_rewrite import is_closed
 from ...keyspaces.definitions import COUNTERS_KEYSPACE
 from ...keyspaces.index import Keyspaces
 from ...limits import COUNTER_CHECKS_MAX
@@ -277,13 +278,18 @@ class CounterReset(Component, MergeObserver):
         if not hidden:
             return
         is_local = any(share.row.node == self._node_id for share in hidden)
-        # The entry's reset rows may still be in flight.
-        if not self._replica.is_durable(entry) or not (is_local or has_waited):
+        undelivered = self._undelivered_origin(entry)
+        are_resets_in_flight = not self._replica.is_durable(entry) or (
+            undelivered is not None and not is_closed(undelivered, self._replica, self._cluster)
+        )
+        if are_resets_in_flight or not (is_local or has_waited):
             self._pending_checks[full_key] = turn.now.mono_s
             return
-        if observed := self._presumably_observed(entry, hidden):
-            self._write_resets(turn, observed)
-            if observed == hidden:
+        if undelivered is not None:
+            # The reset rows may never arrive. Restoring what they cancel would undo a write that clients have seen.
+            earlier = [share for share in hidden if share.row.write_hlc < max(entry.hlc, entry.value_hlc)]
+            self._write_resets(turn, earlier)
+            if earlier == hidden:
                 return
         base = (
             parse_integer(entry.value)
@@ -296,16 +302,10 @@ class CounterReset(Component, MergeObserver):
         else:
             self.create(turn, full_key, entry, base)
 
-    def _presumably_observed(self, entry: Entry, hidden: list[CounterShare]) -> list[CounterShare]:
-        """Return the shares whose reset rows the author of `entry` may have written, but has never delivered.
-
-        That is possible if `entry` is a rewritten orphan (see gc/orphan_entry_rewrite.py). The timestamps then
-        decide, because restoring such shares would undo a set or a delete that clients have seen.
-        """
+    def _undelivered_origin(self, entry: Entry) -> Origin | None:
+        """Return the origin of the write that `entry` is a copy of, if its reset rows may not have arrived."""
         origin, seq = self._original_dot(entry)
-        if not is_copy(entry) or seq <= self._replica.versions.vector.get(origin, 0):
-            return []
-        return [share for share in hidden if share.row.write_hlc < entry.hlc]
+        return origin if is_copy(entry) and seq > self._replica.versions.vector.get(origin, 0) else None
 
     # Rows
 

@@ -3,7 +3,7 @@
 No manifest removes the counter from the author of such increments, because no version vector covers them. If the
 author returned after the purge, its counter would appear again. Only the tombstone and the reset rows can tell the
 increments that the delete has observed from those that it has not. They stay until the increments are covered, or
-until their author has left or has lost them.
+until their author has left or has lost them. An author that has deleted the counter itself cannot bring it back.
 """
 
 from __future__ import annotations
@@ -46,8 +46,9 @@ class StrandedCounters:
             return True
         sources, origins = self._replica.horizons.sources, self._replica.versions.staged_coverage
         rows = self._counter_reset.rows(tombstone, corrupt=[])
+        deletes = sources.unpack(original_dot(tombstone), origins)
         return any(map(self._counter_reset.awaits_increments, rows)) or any(
-            self._may_arrive_again(origin, seq)
+            self._may_arrive_again(origin, seq) and not any(_follows(it, (origin, seq)) for it in deletes)
             for share in shares_in(rows)
             for origin, seq in sources.unpack(original_dot(share.row), origins)
         )
@@ -60,3 +61,8 @@ class StrandedCounters:
             return False
         is_connected = author in self._peer_heads and self._cluster.is_alive(author)
         return not is_connected or self._peer_heads.head(author, origin) >= seq
+
+
+def _follows(dot: tuple[Origin, int], earlier: tuple[Origin, int]) -> bool:
+    """Return whether one node has written both dots, and `dot` last."""
+    return dot[0][0] == earlier[0][0] and dot > earlier

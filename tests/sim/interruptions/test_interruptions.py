@@ -161,7 +161,7 @@ def deletes_uncovered_increments(patch):
 @caught_by(schedules.reset_rows_are_stranded, "R2")
 def restores_increments_under_an_orphan(patch):
     """An increment without a reset row counts as concurrent, although the reset may be stranded."""
-    patch.setattr(CounterReset, "_presumably_observed", lambda *_: [])
+    patch.setattr(CounterReset, "_undelivered_origin", noop)
 
 
 def test_a_stranded_delete_keeps_later_increments():
