@@ -21,6 +21,11 @@ Shape = Callable[[object], bool]
 
 COMMANDS = {"files": "files", "keep": "sql keep", "sync": "sql sync"}
 """The command of each kind of bridge."""
+KEEP_TOPIC = "bridges.keep.status"
+"""The topic on which the bridges of `sql keep` tell the current version of their files."""
+SENDS, RECEIVES = "sends", "receives"
+WRITER_ROLES = ("writes", SENDS)
+"""The roles of the `sql keep` whose file has the current version. The other roles are `copy` and `receives`."""
 REPORT_KEY = re.compile(rb"(files|keep|sync)/.+/[0-9a-f]{16}")
 """The key under which a bridge stores its report: its kind, its node and its id."""
 OUT_OF_SYNC_FIELDS = ("pending", "scanning", "paused", "left_out_count", "local_change_count", "problems")

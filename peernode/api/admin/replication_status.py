@@ -53,12 +53,16 @@ class SyncKeys(Params, frozen=True):
 
 
 class KeySyncState(TypedDict):
-    """The replication state of one key. `missing` names the members that lack this version of it."""
+    """The replication state of one key. `missing` names the members that lack this version of it.
+
+    `holders` names the other members that have confirmed the version and its blob.
+    """
 
     key: bytes
     version: str
     state: Literal["synced", "syncing", "not synced"]
     missing: list[str]
+    holders: list[str]
 
 
 class SyncKeysResponse(TypedDict):
@@ -207,6 +211,7 @@ def key_sync_view(
         "version": version_of(api, entry),
         "state": "synced" if not names else "syncing" if all_missing_alive else "not synced",
         "missing": sorted(names),
+        "holders": sorted(api.node.label_of(it.node) for it in peers if it not in missing),
     }
 
 

@@ -1,5 +1,5 @@
-"""`peernode sql keep`: single-writer replication of a SQLite file, with automatic failover.
+"""`peernode sql keep`: single-writer replication of a SQLite file, with automatic failover or a fixed sender.
 
-The writer ships changed pages through a keyspace to read-only standbys. Start with failover.py for the two roles,
-and page_store.py for the stored format.
+The writer ships changed pages through a keyspace to read-only standbys. For failover, start with failover.py and
+page_store.py. For `--send-only` and `--receive-only`, start with sender.py and sent_format.py.
 """

@@ -8,15 +8,14 @@ import json
 from collections.abc import Callable
 from contextlib import suppress
 
-from ...bridge_reports import Report, refreshed
+from ...bridge_reports import KEEP_TOPIC as TOPIC
+from ...bridge_reports import SENDS, WRITER_ROLES, Report, refreshed
 from ...client import Client, PeernodeError
 from ..cluster_clock import ClusterClock
 from ..main_loop import RESPONSE_TIMEOUT_S, request_reports, survey_reports
 from .page_checksums import FileHead
-from .page_store import PageStore
+from .sent_store import open_page_store
 from .transfer import Transfer
-
-TOPIC = "bridges.keep.status"
 
 
 class SqlStatusResponder:
@@ -39,14 +38,18 @@ def statuses(node: Client) -> list[Report]:
     """Return the status of each running `sql keep` bridge.
 
     `equal` is true if both that bridge's file and the writer's were just found to match the version held by a
-    majority of voters. `checked` is false if either bridge or the voters did not respond, or if a report,
-    which may be the writer's, cannot be read.
+    majority of voters, or by this node if the writer is a sender. `checked` is false if either bridge or the voters
+    did not respond, or if a report, which may be the writer's, cannot be read.
     """
     stored, doubts = survey_reports(node, "keep")
     timeout_s, node.timeout_s = node.timeout_s, min(node.timeout_s, RESPONSE_TIMEOUT_S)
     try:
         current = refresh_reports(node, stored)
-        heads = {} if doubts else {name: head_of(node, name) for name in {it["keyspace"] for it in current}}
+        heads = (
+            {}
+            if doubts
+            else {name: head_of(node, name, current) for name in {it["keyspace"] for it in current}}
+        )
     finally:
         node.timeout_s = timeout_s
     now_ms = ClusterClock(node).now_ms()
@@ -67,22 +70,37 @@ def refresh_reports(node: Client, stored: list[Report]) -> list[Report]:
     ]
 
 
-def head_of(node: Client, keyspace: str) -> FileHead | None:
+def ready_applications(reports: list[Report], keyspace: str) -> list[Report]:
+    """Return the reports of the standbys that have a command, and a copy with which they could run it."""
+    return [
+        it
+        for it in reports
+        if it["keyspace"] == keyspace and it.get("has_command") and it["pages"] and it["total"] is not None
+        if not (it.get("problems") or it.get("transfer"))
+    ]
+
+
+def head_of(node: Client, keyspace: str, reports: list[Report]) -> FileHead | None:
+    """Return the cluster's version, if it is known. Without voters, only a running sender can vouch for it."""
     with suppress(PeernodeError):
-        return PageStore(node, keyspace).head(quorum=True)
+        store = open_page_store(node, keyspace)
+        if not store.has_sender or any(it["keyspace"] == keyspace and it["role"] == SENDS for it in reports):
+            return store.head(quorum=True)
     return None
 
 
 def status_of(report: Report, head: FileHead | None, all_reports: list[Report], now_ms: int) -> Report:
     """Return one file's status. The age of a standby that lags is that of the last commit which it has applied."""
-    writers = [it for it in all_reports if it["keyspace"] == report["keyspace"] and it["role"] == "writes"]
+    writers = [
+        it for it in all_reports if it["keyspace"] == report["keyspace"] and it["role"] in WRITER_ROLES
+    ]
     totals = {it["total"] for it in (report, *writers)}
     is_equal = head is not None and head.is_whole and totals == {head.total}
     age_ms = max(0, now_ms - report["at_ms"]) if report["at_ms"] else None
     return {
         "file": report["place"],
         **{name: report[name] for name in ("node", "keyspace", "role", "pages")},
-        "age_ms": 0 if is_equal or report["role"] == "writes" else age_ms,
+        "age_ms": 0 if is_equal or report["role"] in WRITER_ROLES else age_ms,
         "equal": is_equal,
         "checked": head is not None and None not in totals,
         "problems": report.get("problems", []),

@@ -37,16 +37,17 @@ from ..child_command import (
     shell_exit_code,
     watchdog_for,
 )
-from ..database_lock import lock_path, restore_lock_file
-from ..main_loop import REPORT_REFRESH_S, Bridge, exclusive_lock, invalid_error, read_reports
-from .checksum_query import SqlStatusResponder
+from ..database_lock import lock_path
+from ..main_loop import Bridge, exclusive_lock, invalid_error, read_reports
+from .checksum_query import ready_applications, refresh_reports
 from .database import SqliteFile
 from .page_checksums import FileHead
 from .page_patch import incoming_path
 from .page_store import HEAD_KEY, PageStore
+from .reporter import Reporter
 from .standby import LocalCopy, sidecar_path
 from .tamper_detection import FileTampered, QuietPeriod, lstat_or_none
-from .transfer import Transfer, show_progress
+from .transfer import Transfer
 from .writer import PageShipper
 
 TRANSIENT_ERRORS = (OSError, sqlite3.OperationalError)
@@ -61,10 +62,10 @@ FIRST_FILE_WAIT_S = 5.0
 """How long a node without a database file waits for a node that has one, before starting its command without a
 file.
 """
-TRANSFER_REPORTED_AFTER_S = 0.25
-"""An operation that ends sooner is not reported as a transfer, and `sql status` waits for its result."""
-IN_TRANSFER = -1
-"""The file checksum in the reports of a bridge that is busy with a transfer. It equals that of no version."""
+PREFERENCE_CHECK_S = 2.0
+"""How often a writer without a command looks for a standby that has one."""
+UNANSWERED_PAUSE_S = 60.0
+"""The pause in that search after such a standby did not answer, because the wait delays publishing."""
 EXPIRED = "the writer's lease has expired, because the writer lock was not renewed in time"
 LEASE_LOSS_WINDOW_S = 600.0
 """A lease that expires twice within this time is probably too short."""
@@ -88,12 +89,19 @@ def keep(
     Returns the exit code. Raises PeernodeError.
     """
     path = Path(bridge.location)
-    check_preconditions(path, command)
-    with exclusive_lock(lock_path(path), str(path)):
-        incoming_path(path).unlink(missing_ok=True)
+    with exclusive_use(path, command):
         page_store = PageStore(bridge.node, bridge.keyspace)
         local = LocalCopy(bridge, SqliteFile(path), page_store, may_discard, history_s)
         return SqliteFailover(bridge, local, page_store, command, ttl_s, stop_timeout_s, bar).run()
+
+
+@contextmanager
+def exclusive_use(path: Path, command: list[str]) -> Iterator[None]:
+    """Check that the file can be replicated, and keep other bridges from it during the block."""
+    check_preconditions(path, command)
+    with exclusive_lock(lock_path(path), str(path)):
+        incoming_path(path).unlink(missing_ok=True)
+        yield
 
 
 def check_preconditions(path: Path, command: list[str]) -> None:
@@ -163,14 +171,11 @@ class SqliteFailover:
         self._shipper: PageShipper | None = None
         """Publishes pages while this node is the writer. It is None until the database file exists."""
         self._new_file: QuietPeriod | None = None
-        self._responder: SqlStatusResponder | None = None
         self._losses_s: deque[float] = deque(maxlen=100)
         self._replacements_s: deque[float] = deque(maxlen=REPLACEMENTS_MAX)
-        self._bar = bar
         self._role = "copy"
-        self._busy_since_s: float | None = None
-        self._stored_progress: tuple[float, dict[str, Any]] = -math.inf, {}
-        """The time and content of a transfer's stored report. It changes seldom, as each change is replicated."""
+        self._reporter = Reporter(bridge, self._file, bar, self._describe, stores_version=True)
+        self._preference_due_s = self._yields_until_s = -math.inf
         self._writer_lease: Lease | None = None
         """The lease under which pages are being published. Its expiry cancels the transfer."""
         self._file.on_progress = self._report_progress
@@ -193,8 +198,7 @@ class SqliteFailover:
         finally:
             self._file.close()
             self._local.history.close()
-            if self._responder is not None:
-                self._responder.close()
+            self._reporter.close()
         return self._bridge.exit_code if self._bridge.is_stopped else self._exit_code or 0
 
     def _prepare_first_file(self) -> None:
@@ -253,7 +257,9 @@ class SqliteFailover:
                     self._file.set_read_only()
                 self._local.audit()
                 self._publish_status("copy")
-                is_due = may_write and boot_time_s() > self._lock_attempt_s + LOCK_RETRY_S
+                is_due = may_write and boot_time_s() > max(
+                    self._lock_attempt_s + LOCK_RETRY_S, self._yields_until_s
+                )
                 if is_due and (lease := self._acquire()) is not None:
                     return lease
                 if head is not None:
@@ -331,6 +337,7 @@ class SqliteFailover:
         process_tree = ProcessTree()
         self._shipper = None
         self._new_file = None
+        self._preference_due_s = -math.inf
         try:
             with (
                 watchdog_for(process_tree) as watchdog,
@@ -340,6 +347,8 @@ class SqliteFailover:
                 if head is not None and not self._local.follow(head, quorum=True):
                     return
                 if head is None and not (self._file.has_data or self._command):
+                    return
+                if head is not None and self._should_yield(head):
                     return
                 if head is not None or self._file.first_page:
                     self._start_shipping(head, lease)
@@ -424,6 +433,27 @@ class SqliteFailover:
                 return
             if self._publish(lease, may_maintain):
                 self._bridge.log_state(state)
+                if self._shipper is not None and self._should_yield(self._shipper.head):
+                    return
+
+    def _should_yield(self, head: FileHead) -> bool:
+        """Return whether this bridge has no command, and a standby that has one is ready to take over at `head`."""
+        if self._command or boot_time_s() < self._preference_due_s:
+            return False
+        if not head.is_whole or head.total != self._file.checksums.total:
+            return False
+        self._preference_due_s = boot_time_s() + PREFERENCE_CHECK_S
+        with suppress(PeernodeError):  # the next check tries again
+            if not (stored := ready_applications(read_reports(self._node, "keep"), self._bridge.keyspace)):
+                return False
+            if ready := ready_applications(refresh_reports(self._node, stored), self._bridge.keyspace):
+                self._yields_until_s = boot_time_s() + self._ttl_s
+                self._bridge.log_state(
+                    f"leaving {self._name} to {ready[0]['node']}, which has a command to run"
+                )
+                return True
+            self._preference_due_s = boot_time_s() + UNANSWERED_PAUSE_S
+        return False
 
     def _check_may_write(self, lease: Lease, watchdog: CommandWatchdog) -> None:
         if lease.left_s <= 0 or watchdog.has_fired:
@@ -535,53 +565,18 @@ class SqliteFailover:
                 )
 
     def _publish_status(self, role: str) -> None:
-        """Publish the report of this bridge, and answer `sql status`."""
-        self._busy_since_s = None
-        self._stored_progress = (-math.inf, {})
-        self._bar.finish()
-        self._respond(lambda: self._report(role), lambda: self._current_report(role))
+        self._role = role
+        self._reporter.publish()
 
     def _report_progress(self, transfer: Transfer) -> None:
-        """Show and report the progress of a long operation, without reading the file that it is using."""
         if self._writer_lease is not None and self._writer_lease.left_s <= 0:
             raise LeaseExpired(EXPIRED)
-        show_progress(self._bar, self._name, transfer)
-        self._busy_since_s = self._busy_since_s or time.monotonic()
-        if time.monotonic() > self._busy_since_s + TRANSFER_REPORTED_AFTER_S:
-            progress = {"place": self._bridge.location, "total": IN_TRANSFER, "transfer": transfer._asdict()}
-            report = self._report(self._role) | progress
-            if time.monotonic() > self._stored_progress[0] + REPORT_REFRESH_S:
-                self._stored_progress = time.monotonic(), report
-            try:
-                self._respond(lambda: self._stored_progress[1], lambda: report)
-            except PeernodeError:  # work on the local file must not depend on the daemon
-                self._busy_since_s = time.monotonic() + REPORT_REFRESH_S
+        self._reporter.report_progress(transfer)
 
-    def _respond(self, stored: Callable[[], dict[str, Any]], current: Callable[[], dict[str, Any]]) -> None:
-        restore_lock_file(self._file.path)
-        self._responder = self._responder or SqlStatusResponder(self._node)
-        self._bridge.report(stored)
-        self._responder.respond(current)
-
-    def _current_report(self, role: str) -> dict[str, Any]:
-        """Reread the file and return a status report. Its checksum, `total`, is None if reading fails."""
-        is_read = False
-        with suppress(*TRANSIENT_ERRORS, sqlite3.DatabaseError, FileTampered):
-            if self._file.first_page:
-                self._file.refresh()
-            is_read = not self._file.is_replaced
-        report = self._report(role) | {"place": self._bridge.location}
-        if not is_read:
-            report["total"] = None
-        return report
-
-    def _report(self, role: str) -> dict[str, Any]:
+    def _describe(self) -> dict[str, Any]:
         return {
-            "role": role,
-            "pages": self._file.page_count,
-            "total": self._file.checksums.total,
+            "role": self._role,
             "at_ms": self._local.at_ms,
-            "answers": True,
             "problems": [*self._local.problems.values(), *self._lease_problem()],
-            "transfer": None,
+            "has_command": bool(self._command),
         }

@@ -10,6 +10,8 @@ from contextlib import suppress
 from typing import NamedTuple
 
 PERMISSIONS = 0o666
+RECEIVED_PERMISSIONS = 0o644
+"""The permissions that a receive-only copy takes from the writer's file. Only its owner may write it."""
 
 
 class FileOwner(NamedTuple):

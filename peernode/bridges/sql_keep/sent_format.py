@@ -109,6 +109,16 @@ def record_key(epoch_id: bytes, index: int) -> bytes:
     return b"%b%b/%d" % (RECORD_PREFIX, epoch_id, index)
 
 
+def position_of(key: bytes, value: bytes) -> tuple[int, int] | None:
+    """Return the fence of a stored record and the length of the log up to it, or None for any other key."""
+    if key.startswith(IMAGE_PREFIX) and (image := unpack_image(value)):
+        return image[0].fence, 0
+    index = key.rpartition(b"/")[2]
+    if key.startswith(RECORD_PREFIX) and index.isdigit() and (record := decode(value, LogRecord)):
+        return record.fence, int(index) + 1
+    return None
+
+
 def log_budget(head: FileHead) -> int:
     """Return the size in bytes that the log of an epoch may reach, and by which it may make the file grow."""
     return max(SENT_LOG_BYTES_MIN, head.base_pages * head.page_bytes)

@@ -1,4 +1,4 @@
-"""Reads the versions of a file that `sql keep --send-only` has stored in a keyspace without voters.
+"""Stores and reads the versions of a file of `sql keep --send-only`, in a keyspace without voters.
 
 The current version is the last one of the epoch with the highest fence whose image this node holds. It is presented
 as a head record, a base image and a page log, so that copies are fetched and updated exactly as with failover.
@@ -10,9 +10,10 @@ import heapq
 import zlib
 from array import array
 from collections.abc import Callable, Iterator
+from itertools import islice
 
-from ...client import Changes, Client
-from ...limits import SENT_EPOCHS_READ_MAX, SENT_LOG_RECORDS_MAX
+from ...client import Changes, Client, PeernodeError
+from ...limits import PAGES_COMMIT_KEYS_MAX, SENT_EPOCHS_READ_MAX, SENT_LOG_RECORDS_MAX
 from .base_image import BaseImage
 from .page_checksums import FileHead
 from .page_patch import PageChunk, PagePatch
@@ -26,6 +27,7 @@ from .sent_format import (
     is_database_header,
     log_budget,
     pages_max,
+    position_of,
     record_key,
     record_pages_max,
     unpack_image,
@@ -163,6 +165,41 @@ class SentStore(PageStore):
                     return
                 yield item.value
             start, count = start + count, min(2 * count, READ_BATCH_MAX)
+
+    def is_cut_off(self) -> bool:
+        """Return whether there are other members that store data, and none of them is alive. This sends nothing."""
+        others = (it for it in self._node.members() if not it["self"] and "witness" not in it["roles"])
+        states = {it["state"] for it in others} - {"left"}
+        return bool(states) and "alive" not in states
+
+    def is_held_elsewhere(self, epoch: Epoch) -> bool:
+        """Return whether another node has the record and the blob of an image, or there is no other node.
+
+        A daemon before version 0.5 tells only whether all members have them.
+        """
+        key = IMAGE_PREFIX + epoch.id
+        items = self._node.call("sync.keys", prefix=key, limit=1, keyspace=self._keyspace)["items"]
+        return any(it["key"] == key and (it.get("holders") or it["state"] == "synced") for it in items)
+
+    def put(self, key: bytes, value: bytes) -> None:
+        self._node.put(key, value, keyspace=self._keyspace)
+
+    def delete(self, is_obsolete: Callable[[int, int], bool]) -> None:
+        """Delete each record for which `is_obsolete` holds, given its fence and the length of the log up to it."""
+        kept = {it.fence for it in self.epochs() if not is_obsolete(it.fence, it.records)}
+        keys = (
+            item.key
+            for item in self._node.scan(keyspace=self._keyspace, damaged=[])
+            if (position := position_of(item.key, item.value))
+            and position[0] not in kept
+            and is_obsolete(*position)
+        )
+        while batch := list(islice(keys, PAGES_COMMIT_KEYS_MAX)):
+            for result in self._node.call_many(
+                [("kv.delete", {"key": it, "keyspace": self._keyspace}) for it in batch]
+            ):
+                if isinstance(result, PeernodeError):
+                    raise result
 
     def _is_unchanged(self, epoch: Epoch) -> bool:
         """Return whether the last record that was read still exists. The node may have started from an old copy."""

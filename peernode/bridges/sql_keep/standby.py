@@ -16,6 +16,7 @@ from pathlib import Path
 from ...client import PeernodeError
 from ..main_loop import Bridge, invalid_error
 from .database import SqliteFile, rename
+from .file_permissions import RECEIVED_PERMISSIONS, FileOwner
 from .history.recorder import HistoryRecorder
 from .page_checksums import FileHead, FileSnapshot, PageChecksums, PageReader
 from .page_collections import PageSet
@@ -47,14 +48,24 @@ class LocalCopy:
     """This node's copy of the replicated file, and its position in the cluster's history.
 
     With `may_discard`, a file with unrelated data is saved and replaced at the first start, instead of causing an
-    error. The states that the copy replaces are kept for `history_s`.
+    error. The states that the copy replaces are kept for `history_s`. A copy that `is_receive_only` never becomes
+    the source of a version, and takes no owner from the writer.
     """
 
     def __init__(
-        self, bridge: Bridge, file: SqliteFile, page_store: PageStore, may_discard: bool, history_s: float
+        self,
+        bridge: Bridge,
+        file: SqliteFile,
+        page_store: PageStore,
+        may_discard: bool,
+        history_s: float,
+        *,
+        is_receive_only: bool = False,
     ) -> None:
         self._bridge, self.file, self._page_store = bridge, file, page_store
         self.history = HistoryRecorder(file, history_s, bridge.log)
+        self._writer_name = None if is_receive_only else bridge.name
+        """The name under which this copy may have published versions."""
         self._sidecar = sidecar_path(file.path)
         self._owner = f"{bridge.cluster_id} {bridge.keyspace}"
         self._snapshots: list[FileSnapshot] = []
@@ -77,6 +88,7 @@ class LocalCopy:
         self.problems: dict[str, str] = {}
         """Messages about current problems for the status report, by topic."""
         self._audited_s = time.monotonic()
+        self._ahead_since_s: float | None = None
 
     def refresh(self) -> None:
         """Pick up changes that other processes made to the file. Move it aside if corrupt or tampered with."""
@@ -116,7 +128,7 @@ class LocalCopy:
 
     def adopt_owner(self, *, quorum: bool = False) -> None:
         """If this standby's file is owned by root, chown it to the owner of the writer's file."""
-        missing = self.file.assign_owner(None if self.is_source else self._page_store.owner(quorum=quorum))
+        missing = self.file.assign_owner(None if self.is_source else self._writer_owner(quorum=quorum))
         if not missing:
             self.problems.pop("owner", None)
         elif "owner" not in self.problems:
@@ -126,6 +138,9 @@ class LocalCopy:
                 "may be unable to write it after a failover; create that account on this machine, or chown the file"
             )
             self._bridge.log(self.problems["owner"])
+
+    def _writer_owner(self, *, quorum: bool = False) -> FileOwner | None:
+        return self._page_store.owner(quorum=quorum) if self._writer_name else None
 
     def _reject(self, tampered: FileTampered) -> None:
         """Move aside a file that was changed without SQLite, so that the cluster's version takes its place.
@@ -142,7 +157,7 @@ class LocalCopy:
             self._bridge.log(f"the last transactions of {name} were not replicated; they are in {saved}")
         self.history.detach()
         moved, self.is_source = file.move_aside(), False
-        if (not head.is_whole and head.writer == self._bridge.name) if head else not self._snapshots:
+        if (not head.is_whole and head.writer == self._writer_name) if head else not self._snapshots:
             if moved:
                 rename(moved, file.path)
             self._bridge.log(
@@ -196,16 +211,18 @@ class LocalCopy:
         """
         self.refresh()
         self._followed_head = head
-        file, was_writer = self.file, head.writer == self._bridge.name and head.snapshot in self._snapshots
+        file, was_writer = self.file, head.writer == self._writer_name and head.snapshot in self._snapshots
         if was_writer and (self.is_source or (not head.is_whole and file.has_data)):
             self.is_source = True
             return True
         self.is_source, self.published_head, self.superseded_path = False, None, None
+        if self._would_go_back(head):
+            return False
         if file.checksums.total == head.total:
             self._mark_caught_up(head)
-            self.is_source = head.writer == self._bridge.name
+            self.is_source = head.writer == self._writer_name
             return True
-        ancestor = head.find_ancestor(file.checksums.total, self._snapshots)
+        ancestor = self._find_ancestor(head)
         if ancestor is None and file.has_data:
             if not quorum:
                 newest = self._page_store.head(quorum=True)
@@ -222,10 +239,35 @@ class LocalCopy:
         with self.history.giving_way():
             return head.is_whole and self._fetch(head, ancestor, was_writer)
 
+    def _would_go_back(self, head: FileHead) -> bool:
+        """Return whether a sender's version is older than the file, as when deletes have overtaken a new image."""
+        received = self._find_ancestor(head) if self._page_store.has_sender else None
+        if received is None or received[:2] <= head.snapshot[:2]:
+            self._ahead_since_s = None
+            self.problems.pop("ahead", None)
+            return False
+        self._ahead_since_s = self._ahead_since_s or time.monotonic()
+        if time.monotonic() > self._ahead_since_s + MISMATCH_WARNING_S:
+            self.problems["ahead"] = (
+                f"{self.file.path.name} is newer than the version on this node, and is not updated; check "
+                "`peernode sync status`, or move the file away if the keyspace was restored from a backup"
+            )
+        return True
+
+    def _find_ancestor(self, head: FileHead) -> FileSnapshot | None:
+        """Return the published snapshot that the file has. A sender's next version may replace any of them."""
+        total = self.file.checksums.total
+        if self._page_store.has_sender:
+            return max((it for it in self._snapshots if it.total == total), default=None)
+        return head.find_ancestor(total, self._snapshots)
+
     def _fetch(self, head: FileHead, ancestor: FileSnapshot | None, was_writer: bool) -> bool:
         file = self.file
         if file.first_page and file.page_bytes != head.page_bytes:
-            self._discard_for_page_size(head)
+            self._discard_for_page_size(
+                head, is_received=self._page_store.has_sender and ancestor is not None
+            )
+            ancestor = None
         keeps_local = was_writer and ancestor is None and file.has_data and file.is_intact
         has_same_wal = was_writer and ancestor is None and bool(self._salt) and self._salt == file.salt
         if has_same_wal and file.frames < self._frames:
@@ -242,7 +284,7 @@ class LocalCopy:
                 ancestor is not None and ancestor.end >= head.start and self._replay(patch, ancestor, head)
             )
             matched = head if is_logged else self._fetch_differing(patch, head)
-            if matched is None or file.checksums.total != total:
+            if matched is None or matched.page_bytes != head.page_bytes or file.checksums.total != total:
                 return False
             if has_same_wal and matched.snapshot == head.snapshot:
                 self._check_wal_explains(patch, head)
@@ -266,7 +308,8 @@ class LocalCopy:
                     self._schema != (matched.fence, matched.schema),
                 )
             else:
-                file.create(patch, matched.pages, head.mode, self._page_store.owner())
+                mode = head.mode if self._writer_name else head.mode & RECEIVED_PERMISSIONS
+                file.create(patch, matched.pages, mode, self._writer_owner())
         self._mark_caught_up(matched)
         return matched.snapshot == head.snapshot
 
@@ -282,6 +325,9 @@ class LocalCopy:
             self.file.check()
 
     def _replay(self, patch: PagePatch, ancestor: FileSnapshot, head: FileHead) -> bool:
+        if self._page_store.has_sender and ancestor.fence != head.fence:
+            return False
+
         def report(done: int) -> None:
             mean_bytes = head.log_bytes // (head.end - head.start)
             remaining = head.end - ancestor.end - done
@@ -289,7 +335,7 @@ class LocalCopy:
 
         for quorum in (False, True):
             patch.load_log(self._page_store.read_log(ancestor.end, head.end, quorum=quorum, on_chunk=report))
-            if patch.matches(head):
+            if self._page_store.confirms(patch, head):
                 return True
         return False
 
@@ -360,11 +406,11 @@ class LocalCopy:
         self.is_source = True
         return True
 
-    def _discard_for_page_size(self, head: FileHead) -> None:
+    def _discard_for_page_size(self, head: FileHead, *, is_received: bool) -> None:
         """Move aside a file whose page size differs from the cluster's, which cannot be changed in WAL mode."""
         self.history.save_image()
         has_data, moved = self.file.has_data, self.file.move_aside()
-        if has_data:
+        if has_data and not is_received:
             self._bridge.log(
                 f"saved the local database file, with its unreplicated changes, as {moved}: "
                 f"its page size differs from that of {head.writer}'s version"

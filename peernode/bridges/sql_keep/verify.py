@@ -18,6 +18,7 @@ from .page_collections import PageSet
 from .page_fetcher import PageFetcher
 from .page_patch import PagePatch
 from .page_store import PageStore
+from .sent_store import open_page_store
 from .standby import keyspace_of
 from .tamper_detection import FileTampered
 from .transfer import ProgressListener
@@ -38,7 +39,7 @@ def differences(node: Client, path: Path, listener: ProgressListener, *, repair:
     keyspace = keyspace_of(path, node.status()["cluster_id"])
     if keyspace is None:
         raise invalid_error(f"{path} is not replicated in this cluster", "check --node and --cluster")
-    page_store = PageStore(node, keyspace)
+    page_store = open_page_store(node, keyspace)
     messages = compare(page_store, path, listener)
     if messages and repair:
         with suppress(FileNotFoundError):

@@ -30,7 +30,7 @@ DATABASE = "FILE_OR_URL"
 def sql() -> None:
     """Replicate SQL databases between nodes.
 
-    `keep` replicates any SQLite file, with one writer and automatic failover. `sync` replicates SQLite or
+    `keep` replicates any SQLite file, from a fixed sender or with automatic failover. `sync` replicates SQLite or
     PostgreSQL tables that every node may write.
     """
 

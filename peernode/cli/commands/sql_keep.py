@@ -9,8 +9,10 @@ from typing import Any
 
 import click
 
+from ...bridge_reports import WRITER_ROLES
 from ...bridges.main_loop import Bridge
 from ...bridges.sql_keep.failover import keep as keep_file
+from ...bridges.sql_keep.fixed_roles import receive, send
 from ...bridges.sql_keep.transfer import show_progress
 from ...bridges.sql_keep.verify import differences
 from ...limits import FILE_HISTORY_DEFAULT_S
@@ -37,6 +39,13 @@ A copy is seldom equal while the file is being written, so a small lag is normal
     "--keyspace",
     metavar="NAME",
     help="Keyspace that stores the database pages. Default: sql/ followed by the name of FILE.",
+)
+@click.option("--send-only", is_flag=True, help="Make FILE the only writer, without a lease or failover.")
+@click.option("--receive-only", is_flag=True, help="Keep a read-only copy that never becomes the writer.")
+@click.option(
+    "--take-over",
+    is_flag=True,
+    help="With --send-only: replace another sender, or a newer version, after saving that version next to FILE.",
 )
 @click.option(
     "--ttl",
@@ -69,12 +78,15 @@ def keep(
     command: list[str],
     file: Path,
     keyspace: str | None,
+    send_only: bool,
+    receive_only: bool,
+    take_over: bool,
     ttl: int | None,
     stop_timeout: int,
     discard: bool,
     keep_history: int,
 ) -> int:
-    """Replicate a SQLite file, with one writer and automatic failover.
+    """Replicate a SQLite file, with automatic failover or from a fixed sender.
 
     Of the nodes that run this command, one is the writer and runs CMD. The others are standbys, whose read-only
     copies lag by about 0.1 s. If the writer fails, a standby takes over. Changes that the old writer had not
@@ -82,9 +94,26 @@ def keep(
 
     If CMD exits by itself, this command exits with the same code, and another node takes over.
 
+    With --send-only, FILE stays writable whatever happens to peernode or the network, and changes that are made
+    offline arrive later. Run the application by itself, and --receive-only wherever you want a copy.
+
     \b
     peernode sql keep app.db -- ./serve
+    peernode sql keep till.db -k till/shop17 --send-only
+    peernode sql keep shop17.db -k till/shop17 --receive-only
     """
+    if send_only and receive_only:
+        raise click.UsageError("--send-only and --receive-only exclude each other")
+    if (send_only or receive_only) and (command or ttl is not None):
+        raise click.UsageError(
+            "CMD and --ttl are for failover; with a fixed role, run the application by itself"
+        )
+    if take_over and not send_only:
+        raise click.UsageError("--take-over needs --send-only")
+    if discard and send_only:
+        raise click.UsageError(
+            "--send-only never replaces FILE; to get the cluster's version, use `sql recover`"
+        )
     if ttl is not None and ttl < LEASE_MS_MIN:
         raise click.BadParameter(
             "must be at least 1s, because a shorter lease would keep expiring", param_hint="--ttl"
@@ -95,6 +124,10 @@ def keep(
         bridge = Bridge(
             node, "keep", str(file.resolve()), keyspace or f"sql/{file.name}", context.output.notice, file
         )
+        if send_only:
+            return send(bridge, bar, may_take_over=take_over)
+        if receive_only:
+            return receive(bridge, bar, may_discard=discard, history_s=keep_history / 1000)
         return keep_file(
             bridge,
             command,
@@ -139,7 +172,7 @@ def show_keep_status(context: Context, reports: list[dict[str, Any]]) -> None:
 
 
 def keep_status_row(report: dict[str, Any]) -> tuple[object, ...]:
-    is_writer = report["role"] == "writes"
+    is_writer = report["role"] in WRITER_ROLES
     age = "-" if is_writer or report["age_ms"] is None else f"{report['age_ms'] / 1000:.1f} s"
     if not report["checked"]:
         equal = "unknown"

@@ -8,6 +8,7 @@ would reach. `equal` needs this confirmation, as in `files status`.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 import trio
 
@@ -17,12 +18,17 @@ from ....api.access.method_needs import BRIDGES_KEYSPACE
 from ....api.api import Api
 from ....api.diagnostics.member_reports import metered_names
 from ....bridge_reports import (
+    KEEP_TOPIC,
     NO_MAJORITY_MESSAGE,
     OUT_OF_SYNC_FIELDS,
+    RECEIVES,
+    SENDS,
+    WRITER_ROLES,
     Report,
     confirm_directories,
     decode_replies,
     decode_report,
+    refreshed,
     reports_agree,
     topic_of,
     unreadable_report_doubt,
@@ -130,14 +136,12 @@ async def _confirm(api: Api, request: HttpRequest, group: list[Report]) -> None:
     """Update the reports of one directory from their bridges' replies, and set `equal` and `doubts` in them."""
     current, doubts = group, [OLD_BRIDGE_MESSAGE]
     if all(it.get("responds") for it in group):
-        params = {"topic": topic_of(group[0]["keyspace"]), "timeout_ms": PEER_REPORT_TIMEOUT_MS}
         try:
-            replies = (await call_for(api, request, "event.request", params))["replies"]
+            replies = await _request_reports(api, request, "files", topic_of(group[0]["keyspace"]))
         except HttpError as problem:
             doubts = [problem.error.message]
         else:
-            decoded = decode_replies("files", ((it["origin"], it.get("data")) for it in replies))
-            current, doubts = confirm_directories(group, decoded)
+            current, doubts = confirm_directories(group, replies)
     is_known = not doubts and not any(it.get("no_response") for it in current)
     verdict = {"equal": reports_agree(current) if is_known else None, "doubts": doubts}
     for report, update in zip(group, current, strict=True):
@@ -145,9 +149,24 @@ async def _confirm(api: Api, request: HttpRequest, group: list[Report]) -> None:
         report.update(update | verdict | own | {"version": None, "gone_ms": None})
 
 
+async def _request_reports(api: Api, request: HttpRequest, kind: str, topic: str) -> list[Report]:
+    params = {"topic": topic, "timeout_ms": PEER_REPORT_TIMEOUT_MS}
+    replies = (await call_for(api, request, "event.request", params))["replies"]
+    return decode_replies(kind, ((it["origin"], it.get("data")) for it in replies))
+
+
 async def _compare_files(api: Api, request: HttpRequest, group: list[Report]) -> None:
-    """The current version of a file of `sql keep` is that of its only writer."""
-    writers = [it for it in group if it["role"] == "writes" and it["gone_ms"] is None]
+    """The current version of a file of `sql keep` is that of its only writer.
+
+    Bridges with a fixed role store no version, so they are asked for it unless that would reach a metered member.
+    """
+    if any(it["role"] in (SENDS, RECEIVES) for it in group) and not metered_names(api):
+        with suppress(HttpError):  # the versions stay unknown
+            replies = await _request_reports(api, request, "keep", KEEP_TOPIC)
+            for report in group:
+                if report["gone_ms"] is None and (current := refreshed("keep", report, replies)):
+                    report.update(total=current["total"], is_confirmed=True)
+    writers = [it for it in group if it["role"] in WRITER_ROLES and it["gone_ms"] is None]
     if len(writers) == 1 and _has_checksum(writers[0]):
         for report in filter(_has_checksum, group):
             report["version"] = "current" if report["total"] == writers[0]["total"] else "other"

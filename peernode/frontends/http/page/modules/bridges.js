@@ -31,7 +31,7 @@ export function groupRow(bridges, reports) {
     html("div", { class: "copies" },
       others.length && html("ul", { "aria-label": "Not known to be up to date" }, others.map((it) => copyRow(it, it.place !== place))),
       current.length && html("div", {}, faint(`Up to date, ${evidence}`), html("ul", { class: "chips", "aria-label": "Up to date" },
-        current.map((it) => html("li", { class: "alive", title: it.place }, `✓ ${it.node}`, it.role === "writes" && " (writes)")))),
+        current.map((it) => html("li", { class: "alive", title: it.place }, `✓ ${it.node}`, ["writes", "sends"].includes(it.role) && ` (${it.role})`)))),
       sample?.command === "files" && sample.conflict_count + sample.recent.length && html("div", {},
         pathList("Conflict copies", sample.conflicts, sample.conflict_count, (it) => [pathName(it)]),
         pathList("Latest changes", sample.recent.slice(0, CHANGES_MAX), Math.min(CHANGES_MAX, sample.recent.length), (it) =>

@@ -1,0 +1,205 @@
+"""The main loops of `sql keep --send-only` and `--receive-only`, whose roles never change."""
+
+from __future__ import annotations
+
+import sqlite3
+import time
+from contextlib import closing, suppress
+from pathlib import Path
+from random import SystemRandom
+
+from ...bridge_reports import RECEIVES, SENDS, Report
+from ...client import Changes, PeernodeError
+from ...text.progress import ProgressBar
+from ..main_loop import Bridge, invalid_error, read_reports
+from ..replica_freshness import is_behind
+from .database import SqliteFile
+from .failover import exclusive_use
+from .page_store import PageStore
+from .reporter import Reporter
+from .sender import Sender, SendingRefused
+from .sender_state import read_state
+from .sent_store import SentStore, open_page_store
+from .standby import LocalCopy
+from .tamper_detection import FileTampered, QuietPeriod
+from .transfer import Transfer, TransferCancelled
+
+POLL_S = 0.05
+"""The interval at which a sender looks for new commits, and at which a copy answers `sql status`."""
+CHECK_INTERVAL_S = 0.5
+"""How often either role reads the local node's keys, and a sender audits its file, although nothing has changed."""
+BEHIND_LOGGED_S, BEHIND_WARNING_S = 2.0, 30.0
+"""How long a sender's changes wait before it logs why, and before it reports that as a problem."""
+
+
+def send(bridge: Bridge, bar: ProgressBar, *, may_take_over: bool) -> int:
+    """Publish the bridge's SQLite file until the bridge is stopped. Return the exit code. Raises PeernodeError."""
+    path = Path(bridge.location)
+    with exclusive_use(path, []), closing(SqliteFile(path)) as file:
+        SendingLoop(bridge, file, bar, may_take_over).run()
+    return bridge.exit_code
+
+
+def receive(bridge: Bridge, bar: ProgressBar, *, may_discard: bool, history_s: float) -> int:
+    """Keep a read-only copy until the bridge is stopped. Return the exit code. Raises PeernodeError."""
+    path = Path(bridge.location)
+    with exclusive_use(path, []), closing(SqliteFile(path)) as file:
+        if read_state(path) is not None and not may_discard:
+            hint = "pass --send-only, or pass --discard to save the file and replace it"
+            raise invalid_error(f"{path} was last used with --send-only", hint)
+        if (store := await_store(bridge)) is not None:
+            local = LocalCopy(bridge, file, store, may_discard, history_s, is_receive_only=True)
+            with closing(local.history):
+                ReceivingLoop(bridge, local, store, bar).run()
+    return bridge.exit_code
+
+
+def await_store(bridge: Bridge) -> PageStore | None:
+    """Wait until the keyspace exists, because its policy tells how it is written. Return None if stopped first."""
+    while not bridge.is_stopped:
+        with bridge.tolerating():
+            if bridge.node.keyspace(bridge.keyspace)["defined"]:
+                store = open_page_store(bridge.node, bridge.keyspace)
+                bridge.has_keyspace("lww" if store.has_sender else "coordinated")
+                return store
+            bridge.log_state(f"waiting for a writer to create the keyspace {bridge.keyspace!r}")
+            bridge.report(lambda: {"role": RECEIVES, "pages": 0, "total": None, "at_ms": None})
+        bridge.wait(CHECK_INTERVAL_S)
+    return None
+
+
+class SendingLoop:
+    """Drives a `Sender`. A refusal ends the command at its start, and is reported as a problem afterwards."""
+
+    def __init__(self, bridge: Bridge, file: SqliteFile, bar: ProgressBar, may_take_over: bool) -> None:
+        self._bridge, self._file, self._may_take_over = bridge, file, may_take_over
+        store = SentStore(bridge.node, bridge.keyspace)
+        self._sender = Sender(bridge, file, store, SystemRandom(), may_take_over=may_take_over)
+        self._reporter = Reporter(bridge, file, bar, self._describe, stores_version=False)
+        self._has_started = False
+        self._due_s, self._current_s = 0.0, time.monotonic()
+        file.on_progress = self._report_progress
+
+    def run(self) -> None:
+        with closing(self._reporter), suppress(TransferCancelled):
+            while not self._bridge.is_stopped:
+                with self._bridge.tolerating(OSError, sqlite3.DatabaseError):
+                    self._step()
+                with self._bridge.tolerating():
+                    self._reporter.publish()
+                self._bridge.wait(POLL_S)
+            with suppress(OSError, sqlite3.DatabaseError, FileTampered, PeernodeError):
+                self._sender.step(time.monotonic())
+
+    def _step(self) -> None:
+        bridge = self._bridge
+        try:
+            if not self._has_started:
+                self._prepare_keyspace()
+            if time.monotonic() >= self._due_s:
+                self._due_s = time.monotonic() + CHECK_INTERVAL_S
+                self._file.audit()
+            elif not (self._file.first_page and self._file.has_changed):
+                return
+            self._note_progress(self._sender.step(time.monotonic()))
+            bridge.warn("refusal", "")
+        except SendingRefused as refusal:
+            if not (self._has_started or is_behind(bridge.node, allows_lag=True)):
+                raise
+            bridge.warn("refusal", f"{refusal.message}; {refusal.hint}")
+        except FileTampered as tampered:
+            bridge.log(f"{tampered}; restart the programs that have it open")
+            quiet = QuietPeriod(self._file.path)
+            while not quiet.is_reached():
+                time.sleep(POLL_S)
+            self._sender.reopen()
+        except sqlite3.DatabaseError as error:
+            if self._has_started or isinstance(error, sqlite3.OperationalError):
+                raise
+            text = f"SQLite cannot open {self._file.path} as a database: {error}"
+            raise invalid_error(text, "check the path") from None
+        self._has_started = True
+
+    def _prepare_keyspace(self) -> None:
+        """Create the keyspace unless it exists, and refuse to start beside a sender that is running."""
+        bridge = self._bridge
+        if not bridge.has_keyspace("lww"):
+            bridge.node.create_keyspace(bridge.keyspace, "lww")
+        for report in () if self._may_take_over else read_reports(bridge.node, "keep"):
+            is_other = (report["node"], report["place"]) != (bridge.name, bridge.location)
+            is_sending = report["role"] == SENDS and not report.get("problems")
+            if is_other and is_sending and report["keyspace"] == bridge.keyspace:
+                raise SendingRefused(
+                    f"{report['node']} already sends {report['place']} to the keyspace {bridge.keyspace!r}",
+                    hint="give each file its own --keyspace, or pass --take-over to replace that sender",
+                )
+
+    def _note_progress(self, awaited: str) -> None:
+        name, now_s = self._file.path.name, time.monotonic()
+        if not (awaited and self._file.has_data):
+            self._current_s = now_s
+        if not awaited:
+            self._bridge.log_state(f"{self._bridge.name} sends {name}")
+        elif now_s > self._current_s + BEHIND_LOGGED_S or not self._file.has_data:
+            self._bridge.log_state(f"waiting for {awaited}")
+        problem = (
+            f"the copies of {name} are behind: its changes wait for {awaited}; see `peernode sync status`"
+        )
+        self._bridge.warn("behind", problem if now_s > self._current_s + BEHIND_WARNING_S else "")
+
+    def _report_progress(self, transfer: Transfer) -> None:
+        if self._bridge.is_stopped and transfer.bytes_remaining:
+            raise TransferCancelled
+        self._reporter.report_progress(transfer)
+
+    def _describe(self) -> Report:
+        return {"role": SENDS, "at_ms": None, "problems": self._sender.problems}
+
+
+class ReceivingLoop:
+    """Follows the writer of a keyspace, whether that is a sender or the holder of the lease."""
+
+    def __init__(self, bridge: Bridge, local: LocalCopy, store: PageStore, bar: ProgressBar) -> None:
+        self._bridge, self._local, self._store = bridge, local, store
+        self._reporter = Reporter(bridge, local.file, bar, self._describe, stores_version=False)
+        local.file.on_progress = self._reporter.report_progress
+
+    def run(self) -> None:
+        with closing(self._reporter):
+            while not self._bridge.is_stopped:
+                # The next `refresh` handles tampering.
+                with (
+                    self._bridge.tolerating(OSError, sqlite3.DatabaseError),
+                    suppress(FileTampered),
+                    self._store.watch_head() as changes,
+                ):
+                    while not self._bridge.is_stopped:
+                        self._bridge.log_state(update_copy(self._local, self._store))
+                        self._await_change(changes)
+            with suppress(OSError, sqlite3.DatabaseError, FileTampered, PeernodeError):
+                self._local.refresh()
+                self._local.file.set_read_only(False)  # leave an ordinary, writable database behind
+
+    def _await_change(self, changes: Changes) -> None:
+        until_s = time.monotonic() + CHECK_INTERVAL_S
+        while time.monotonic() < until_s and not self._bridge.is_stopped:
+            with self._bridge.tolerating():  # a node with a full disk stores no report
+                self._reporter.publish()
+            if changes.hear(POLL_S) is not None:
+                while time.monotonic() < until_s and changes.hear(0) is not None:
+                    pass
+                return
+
+    def _describe(self) -> Report:
+        return {"role": RECEIVES, "at_ms": self._local.at_ms, "problems": [*self._local.problems.values()]}
+
+
+def update_copy(local: LocalCopy, store: PageStore) -> str:
+    """Bring a receive-only copy to the version that this node holds, and return a description of its state."""
+    local.refresh()
+    if (head := store.head()) is not None and local.follow(head):
+        local.file.set_read_only()
+    local.audit()
+    if head is None or not local.file.first_page:
+        return f"waiting for the first version of {local.file.path.name}"
+    return f"receiving a read-only copy of {head.writer}'s database"

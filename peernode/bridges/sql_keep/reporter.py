@@ -1,0 +1,95 @@
+"""Stores the report of a `sql keep` bridge, shows the progress of its transfers, and answers `sql status`."""
+
+from __future__ import annotations
+
+import math
+import sqlite3
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from ...bridge_reports import Report
+from ...client import PeernodeError
+from ...text.progress import ProgressBar
+from ..database_lock import restore_lock_file
+from ..main_loop import REPORT_REFRESH_S, Bridge
+from .checksum_query import SqlStatusResponder
+from .database import SqliteFile
+from .tamper_detection import FileTampered
+from .transfer import Transfer, show_progress
+
+TRANSFER_REPORTED_AFTER_S = 0.25
+"""An operation that ends sooner is not reported as a transfer, and `sql status` waits for its result."""
+IN_TRANSFER = -1
+"""The file checksum in the reports of a bridge that is busy with a transfer. It equals that of no version."""
+
+
+class Reporter:
+    """Reports on `file`. `describe` returns the fields `role`, `at_ms` and `problems`, and any others of the role.
+
+    Each stored report is a replicated write. Unless `stores_version`, it therefore says nothing that a transaction
+    changes, and the version is told only on request.
+    """
+
+    def __init__(
+        self,
+        bridge: Bridge,
+        file: SqliteFile,
+        bar: ProgressBar,
+        describe: Callable[[], Report],
+        *,
+        stores_version: bool,
+    ) -> None:
+        self._bridge, self._file, self._bar, self._describe = bridge, file, bar, describe
+        self._omitted: Report = {} if stores_version else {"pages": 0, "total": None, "at_ms": None}
+        self._responder: SqlStatusResponder | None = None
+        self._busy_since_s: float | None = None
+        self._stored_progress: tuple[float, Report] = -math.inf, {}
+        """The time and content of a transfer's stored report. It changes seldom, as each change is replicated."""
+
+    def close(self) -> None:
+        if self._responder is not None:
+            self._responder.close()
+
+    def publish(self) -> None:
+        """Publish the report of this bridge, and answer `sql status`."""
+        self._busy_since_s = None
+        self._stored_progress = (-math.inf, {})
+        self._bar.finish()
+        self._respond(lambda: self._report() | self._omitted, self._current_report)
+
+    def report_progress(self, transfer: Transfer) -> None:
+        """Show and report the progress of a long operation, without reading the file that it is using."""
+        show_progress(self._bar, self._file.path.name, transfer)
+        self._busy_since_s = self._busy_since_s or time.monotonic()
+        if time.monotonic() > self._busy_since_s + TRANSFER_REPORTED_AFTER_S:
+            progress = {"place": self._bridge.location, "total": IN_TRANSFER, "transfer": transfer._asdict()}
+            report = self._report() | progress
+            if time.monotonic() > self._stored_progress[0] + REPORT_REFRESH_S:
+                self._stored_progress = time.monotonic(), report
+            try:
+                self._respond(lambda: self._stored_progress[1], lambda: report)
+            except PeernodeError:  # work on the local file must not depend on the daemon
+                self._busy_since_s = time.monotonic() + REPORT_REFRESH_S
+
+    def _respond(self, stored: Callable[[], Report], current: Callable[[], Report]) -> None:
+        restore_lock_file(self._file.path)
+        self._responder = self._responder or SqlStatusResponder(self._bridge.node)
+        self._bridge.report(stored)
+        self._responder.respond(current)
+
+    def _current_report(self) -> Report:
+        """Reread the file and return a status report. Its checksum, `total`, is None if reading fails."""
+        is_read = False
+        with suppress(OSError, sqlite3.DatabaseError, FileTampered):
+            if self._file.first_page:
+                self._file.refresh()
+            is_read = not self._file.is_replaced
+        report = self._report() | {"place": self._bridge.location}
+        if not is_read:
+            report["total"] = None
+        return report
+
+    def _report(self) -> Report:
+        version = {"pages": self._file.page_count, "total": self._file.checksums.total}
+        return {**self._describe(), **version, "answers": True, "transfer": None}

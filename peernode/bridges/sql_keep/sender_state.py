@@ -1,0 +1,77 @@
+"""What a sender remembers of its own writes, and the rules by which it refuses to replace the cluster's version.
+
+The state is synced to the sidecar file before each write. A record that it does not list was therefore written by
+another sender, by a clone of this machine, or by this machine before its disk was restored from an old copy.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from ...limits import WRITER_TERMS_KEPT
+from .database import SqliteFile
+from .page_checksums import SCHEMA_COOKIE_OFFSET, FileHead, header_word
+from .raw_file_writer import sync_directory
+from .sent_format import RANDOM_BITS, TERM_SHIFT
+from .standby import sidecar_path
+
+AUTO_VACUUM_OFFSET = 52
+
+
+class SenderState(msgspec.Struct):
+    """The content of a sender's sidecar file. `of` names the cluster and the keyspace, as it does for a copy."""
+
+    of: str
+    term: int
+    """Raised by a takeover. Epochs of earlier terms are obsolete, whoever wrote them."""
+    sent: dict[int, int]
+    """For the fence of each own epoch, the number of records that may have been written."""
+    is_refused: bool = False
+    """Whether the file was found to be empty or old. Further writes to it must not hide that."""
+    saved_total: int | None = None
+    """The checksum of the cluster's version that was last saved next to the file."""
+
+    def may_replace(self, fence: int, records: int) -> bool:
+        """Return whether an epoch with this many records is this sender's own, or one that it has taken over."""
+        return fence >> TERM_SHIFT < self.term or records <= self.sent.get(fence, -1)
+
+    def owns(self, fence: int) -> bool:
+        return fence in self.sent and fence >> TERM_SHIFT >= self.term
+
+    def add_epoch(self, random_bits: int, stored: set[int]) -> int:
+        """Return the fence of a new epoch. Old ones are forgotten unless they are still `stored`."""
+        fence = (max([self.term << TERM_SHIFT, *self.sent]) >> RANDOM_BITS) + 1 << RANDOM_BITS | random_bits
+        kept = stored.union(sorted(self.sent)[-WRITER_TERMS_KEPT:])
+        self.sent = {it: records for it, records in self.sent.items() if it in kept} | {fence: 0}
+        return fence
+
+    def save(self, database: Path) -> None:
+        path = sidecar_path(database)
+        with (temporary := Path(f"{path}.new")).open("wb") as file:
+            file.write(msgspec.json.encode(self))
+            file.flush()
+            os.fsync(file.fileno())
+        temporary.replace(path)
+        sync_directory(path.parent)
+
+
+def read_state(database: Path) -> SenderState | None:
+    """Return the state of a database that has been sent, or None for any other."""
+    with suppress(FileNotFoundError, msgspec.MsgspecError):
+        return msgspec.json.decode(sidecar_path(database).read_bytes(), type=SenderState)
+    return None
+
+
+def is_older(file: SqliteFile, head: FileHead) -> bool:
+    """Return whether no series of transactions can have led from the version `head` to the file.
+
+    SQLite never lowers the schema cookie. Without auto-vacuum, only VACUUM and a restore shrink a file, and both
+    raise the cookie.
+    """
+    schema = header_word(file.first_page, SCHEMA_COOKIE_OFFSET)
+    may_shrink = schema > head.schema or header_word(file.first_page, AUTO_VACUUM_OFFSET)
+    return schema < head.schema or (len(file.checksums) < head.pages and not may_shrink)

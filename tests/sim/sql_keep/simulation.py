@@ -1,0 +1,310 @@
+"""Runs the real sender, copy and store against the model in nodes.py, and checks what applications see.
+
+| Invariant | Meaning |
+|---|---|
+| `application` | No write of a sender's application fails, and its file keeps what it has committed. |
+| `whole` | Once a node other than a sender's has held a whole version, one of them always does. |
+| `committed` | A copy, and the version on any node, is a state that an application has committed. |
+| `forward` | A copy does not go back to an earlier state of the same file. |
+| `bounded` | A sender's rows, tombstones included, stay within a multiple of the file's size. |
+| `idle` | A sender whose file does not change writes nothing, and asks nothing. |
+| `newest` | When the faults have ended, the copies equal the file of the rightful sender. |
+"""
+
+import os
+import shutil
+import sqlite3
+import tempfile
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+
+from pytest import MonkeyPatch
+
+from peernode.bridges.sql_keep import base_image, sent_format
+from peernode.bridges.sql_keep.database import SqliteFile
+from peernode.bridges.sql_keep.fixed_roles import update_copy
+from peernode.bridges.sql_keep.page_checksums import ROLLBACK_MODE, PageChecksums, with_header
+from peernode.bridges.sql_keep.page_fetcher import PageFetcher
+from peernode.bridges.sql_keep.page_patch import PagePatch
+from peernode.bridges.sql_keep.sender import Sender, SendingRefused
+from peernode.bridges.sql_keep.sent_store import SentStore
+from peernode.bridges.sql_keep.standby import LocalCopy
+from peernode.client import PeernodeError
+
+from .nodes import KEYSPACE, Cluster, Killed
+
+PAGE_BYTES, LOG_BYTES_MIN = 512, 4096
+SCHEMA = (
+    f"PRAGMA page_size={PAGE_BYTES}; CREATE TABLE sale (id INTEGER PRIMARY KEY, item); CREATE TABLE mark (n)"
+)
+STORED_RATIO_MAX = 8
+"""Two images and two logs, of a file that may have doubled since."""
+
+
+class Stuck(Exception):
+    """A copy waits for rows, which cannot arrive while it runs."""
+
+
+def content_of(database):
+    """Return the number of the last transaction in an open database, and all of its rows."""
+    assert database.execute("PRAGMA integrity_check").fetchall() == [("ok",)], "committed: a file is corrupt"
+    rows = [database.execute(f"SELECT * FROM {it}").fetchall() for it in ("mark", "sale", "sqlite_master")]
+    return rows[0][0][0], repr(rows)
+
+
+def read(path):
+    with closing(sqlite3.connect(path)) as database:
+        return content_of(database)
+
+
+class Machine:
+    """A node, a database file and the process of a bridge."""
+
+    def __init__(self, simulation, name, clock=0):
+        self.simulation, self.node = simulation, simulation.cluster.add(name, clock)
+        self.path = simulation.home / name / "till.db"
+        self.path.parent.mkdir()
+        self.file = self.role = None
+
+    def kill(self):
+        if self.file is not None:
+            self.file.close()
+        self.file = self.role = None
+
+    def _bridge(self):
+        def wait(_):
+            raise Stuck
+
+        clock = SimpleNamespace(now_ms=lambda: self.simulation.now_s * 1000)
+        names = {"name": self.node.name, "cluster_id": "c", "keyspace": KEYSPACE}
+        logs = {"log": lambda _: None, "log_state": lambda _: None}
+        return SimpleNamespace(node=self.node, clock=clock, wait=wait, is_stopped=False, **names, **logs)
+
+
+class Shop(Machine):
+    """A machine with an application and a sender. `refusal` is the error of the sender's last step, if any."""
+
+    def __init__(self, simulation, name, clock=0):
+        super().__init__(simulation, name, clock)
+        self.refusal, self._content, self._durable = None, None, None
+
+    def write(self, sql="INSERT INTO sale (item) VALUES (?)", size=40):
+        simulation, is_new = self.simulation, not self.path.exists()
+        try:
+            with closing(sqlite3.connect(self.path, timeout=0, isolation_level=None)) as database:
+                database.executescript("PRAGMA synchronous=OFF")
+                if is_new:
+                    database.executescript(f"{SCHEMA}; INSERT INTO mark VALUES (0)")
+                else:
+                    assert content_of(database) == self._content, "application: its file has changed"
+                if sql != "VACUUM":
+                    database.execute("BEGIN")
+                    database.execute("UPDATE mark SET n = ?", (len(simulation.committed) + 1,))
+                database.execute(sql, (simulation.random.randbytes(size),) * sql.count("?"))
+                database.commit()
+                self._content = content_of(database)
+        except sqlite3.Error as error:
+            raise AssertionError(f"application: {error}") from None
+        simulation.committed[self._content] = self
+        simulation.largest = max(simulation.largest, self._page_count() * PAGE_BYTES)
+        if is_new:
+            self._durable = self._files()
+
+    def run(self, *, may_take_over=False):
+        """Do one step of the sender, after starting it if necessary."""
+        if self.role is None:
+            self.file, store = SqliteFile(self.path), SentStore(self.node, KEYSPACE)
+            self.file.sync = lambda: setattr(self, "_durable", self._files())
+            random = self.simulation.random
+            self.role = Sender(self._bridge(), self.file, store, random, may_take_over=may_take_over)
+            self.simulation.starts += 1
+        self.simulation.now_s += 1
+        self.refusal = None
+        try:
+            self.role.step(self.simulation.now_s)
+        except SendingRefused as refusal:
+            self.refusal = refusal
+        except PeernodeError:
+            pass
+        except Killed:
+            self.kill()
+
+    def image(self):
+        """Return a copy of the whole disk."""
+        return self._files("till.db-peernode"), dict(self.node.rows), dict(self.node.chunks_held)
+
+    def restore(self, image):
+        files, rows, chunks = image
+        self.node.rows, self.node.chunks_held = dict(rows), dict(chunks)
+        self.replace_database(files)
+
+    def cut_power(self):
+        """Lose the commits that nobody has synced."""
+        self.replace_database(self._durable)
+
+    def replace_database(self, files):
+        self.kill()
+        for suffix in ("", "-wal", "-shm"):
+            Path(f"{self.path}{suffix}").unlink(missing_ok=True)
+        for name, content in files.items():
+            self.path.with_name(name).write_bytes(content)
+        self._content = read(self.path) if files else None
+        self._durable = self._files()
+
+    def _files(self, *others):
+        paths = (self.path.with_name(it) for it in ("till.db", "till.db-wal", *others))
+        return {it.name: it.read_bytes() for it in paths if it.exists()}
+
+    def _page_count(self):
+        with closing(sqlite3.connect(self.path)) as database:
+            return database.execute("PRAGMA page_count").fetchone()[0]
+
+
+class Office(Machine):
+    """A machine with a receive-only copy."""
+
+    content = None
+
+    def run(self):
+        if self.role is None:
+            self.file, self.store = SqliteFile(self.path), SentStore(self.node, KEYSPACE)
+            history_s = self.simulation.history_s
+            self.role = LocalCopy(
+                self._bridge(), self.file, self.store, False, history_s, is_receive_only=True
+            )
+        with suppress(Stuck):
+            update_copy(self.role, self.store)
+        if self.path.exists():
+            before, self.content, writers = self.content, read(self.path), self.simulation.committed
+            assert self.content in writers, (
+                f"committed: {self.node.name} shows a state that nobody has committed"
+            )
+            is_same_file = (
+                before and writers[before] is writers[self.content] and not self.simulation.may_go_back
+            )
+            assert not is_same_file or before[0] <= self.content[0], "forward: a copy has gone back"
+        assert not [*self.path.parent.glob("*.lost-*")], "bounded: a copy has saved what it had received"
+
+    def kill(self):
+        if self.role is not None:
+            self.role.history.close()
+        super().kill()
+
+
+class Simulation:
+    """A shop and two offices. `committed` maps each state that an application has committed to its shop."""
+
+    def __init__(self, home, seed):
+        self.home, self.random, self.cluster = home, Random(seed), Cluster()
+        self.committed, self.now_s, self.largest, self.starts = {}, 1, 0, 0
+        self.history_s, self.may_go_back, self._had_whole = 0, False, False
+        self.shop = Shop(self, "shop", clock=self.random.choice((0, 10**9)))
+        self.shops, self.offices = [self.shop], [Office(self, "hq"), Office(self, "lab")]
+
+    def add_shop(self, name):
+        self.shops.append(Shop(self, name, clock=self.random.choice((0, 10**12))))
+        return self.shops[-1]
+
+    def deliver(self, source, target, select=list):
+        """Transfer the rows and chunks that `select` picks from the missing ones. Return whether there were any."""
+        if not (source.node.is_online and target.node.is_online):
+            return False
+        missing = target.node.missing_from(source.node)
+        for what in select(missing):
+            target.node.receive(source.node, what)
+            if not isinstance(what, bytes) or what.startswith(b"image/"):
+                self._check_whole()
+        return bool(missing)
+
+    def deliver_some(self):
+        source, target = self.random.sample([*self.shops, *self.offices], 2)
+        self.deliver(source, target, lambda it: self.random.sample(it, self.random.randint(0, len(it))))
+
+    def sync(self, *machines):
+        machines = machines or [*self.shops, *self.offices]
+        while sum(self.deliver(one, other) for one in machines for other in machines if one is not other):
+            pass
+
+    def settle(self, *shops):
+        """Run the given senders, or else the first one, and the copies, with a working network."""
+        for _ in range(4):
+            self.now_s += 300
+            self.sync()
+            for shop in shops or [self.shop]:
+                shop.run()
+        self.sync()
+        for office in self.offices:
+            office.run()
+
+    def end(self, shop=None):
+        """End all faults, and check that the copies follow `shop`, which then sends nothing."""
+        shop = shop or self.shop
+        for node in self.cluster.nodes:
+            node.is_online, node.fault = True, lambda _: None
+        self.settle(shop)
+        assert shop.refusal is None, f"newest: the sender is refused: {shop.refusal}"
+        self.check_copies(read(shop.path))
+        before = shop.node.writes, shop.node.questions
+        self.settle(shop)
+        assert (shop.node.writes, shop.node.questions) == before, "idle: the sender is not silent"
+
+    def check_copies(self, content):
+        for office in self.offices:
+            assert office.content == content, f"newest: {office.node.name} has another state"
+
+    def check_size(self):
+        """Rows of earlier processes may remain as tombstones, which the daemons purge."""
+        node, unit = self.shop.node, max(self.largest, LOG_BYTES_MIN)
+        values = [len(it.value) + sent_format.ROW_OVERHEAD_BYTES for it in node.rows.values() if it.value]
+        size = sum(values) + sum(map(len, node.chunks_held.values()))
+        assert size <= STORED_RATIO_MAX * unit, f"bounded: {size} bytes for a file of {self.largest}"
+        rows_max = 2 * self.starts * (unit // sent_format.ROW_OVERHEAD_BYTES + 1)
+        assert len(node.rows) <= rows_max, (
+            f"bounded: {len(node.rows)} rows for a file of {self.largest} bytes"
+        )
+
+    def version_on(self, machine):
+        """Return the state that a new copy would get from a node, or None if the node holds none."""
+        store = SentStore(machine.node, KEYSPACE)
+        with PagePatch(PageChecksums(), self.home / "new.db") as patch, PageFetcher(store, patch) as fetcher:
+            if (head := fetcher.fetch()) is None:
+                claimed = store.head()
+                assert claimed is None or not claimed.is_whole, "whole: a version cannot be read"
+                return None
+            pages = [with_header(patch.read(1), ROLLBACK_MODE, head.pages, 1, 1)]
+            pages += map(patch.read, range(2, head.pages + 1))
+        with closing(sqlite3.connect(":memory:")) as database:
+            database.deserialize(b"".join(pages))
+            content = content_of(database)
+        assert content in self.committed, "committed: a node has a mixed version"
+        return content
+
+    def _check_whole(self):
+        heads = (SentStore(it.node, KEYSPACE).head() for it in self.offices)
+        has_whole = any(it and it.is_whole for it in heads)
+        is_backed = len(self.shops) > 1 and any(self.version_on(it) for it in self.shops[1:])
+        assert has_whole or is_backed or not self._had_whole, "whole: no version would outlive the sender"
+        self._had_whole = has_whole
+
+
+@contextmanager
+def simulated(seed=0):
+    """Yield a simulation in which small files have several chunks, records and epochs."""
+    home = Path(tempfile.mkdtemp())
+    with MonkeyPatch.context() as patch:
+        patch.setenv("PEERNODE_HOME", str(home))
+        patch.setattr(os, "fsync", lambda _: None)
+        patch.setattr(SentStore, "blobs", lambda store, *_: store._node)
+        patch.setattr(base_image, "CHUNK_BYTES", 4 * PAGE_BYTES)
+        patch.setattr(sent_format, "SENT_LOG_BYTES_MIN", LOG_BYTES_MIN)
+        patch.setattr(sent_format, "SENT_RECORD_BYTES_MAX", 3 * PAGE_BYTES)
+        patch.setattr(sent_format, "SENT_PAGE_CACHE_BYTES", 4 * PAGE_BYTES)
+        simulation = Simulation(home, seed)
+        try:
+            yield simulation
+        finally:
+            for machine in (*simulation.shops, *simulation.offices):
+                machine.kill()
+            shutil.rmtree(home)
