@@ -5,9 +5,12 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
+from itertools import takewhile
 
-from ..bridges.sql_keep.backups import ConsistentCopy, prepare_restore
+from ..bridges.sql_keep.backups import ConsistentCopy, is_file_key, prepare_restore
 from ..bridges.sql_keep.page_store import BASE_KEY, HEAD_KEY, PageStore, unpack_head
+from ..bridges.sql_keep.sent_format import IMAGE_PREFIX, record_key, unpack_image
+from ..bridges.sql_keep.sent_store import SentStore
 from ..client import Client, Item, NewItem, PeernodeError
 from .blob_transfer import KeyspaceSaver
 from .formats.directory import Skipped
@@ -51,6 +54,44 @@ def save_version(page_store: PageStore, saver: KeyspaceSaver) -> str:
     return ""
 
 
+def save_sent_database(node: Client, keyspace: str, saver: KeyspaceSaver, report: TransferSummary) -> bool:
+    """Save the version of a `sql keep --send-only` that this node holds whole. Return False if there is no sender.
+
+    The caller must have pinned all blobs. The sender may delete the epoch while its log is being read, and the next
+    one is then saved too.
+    """
+    first = next(iter(node.scan(IMAGE_PREFIX, keyspace=keyspace, page=1, damaged=[])), None)
+    if first is None or not isinstance(first.value, bytes) or unpack_image(first.value) is None:
+        return False
+    store, saved_ids = SentStore(node, keyspace), set[bytes]()
+    while (epoch := next(filter(store.has_image, store.epochs()), None)) and epoch.id not in saved_ids:
+        saved_ids.add(epoch.id)
+        saver.add_exactly(BlobKey(IMAGE_PREFIX + epoch.id, [epoch.value], None))
+        count = 0
+        for value in takewhile(epoch.parse, store.values(epoch, 0, epoch.head.end)):
+            saver.add(Item(record_key(epoch.id, count), value, ""))
+            count += 1
+        if count == epoch.head.end:
+            return True
+    text = "this node lacks a part of the database's current version; check `peernode sync status`"
+    report.skip(Skipped(keyspace.encode(), text, is_failure=True))
+    return True
+
+
+def sender_conflict(node: Client, keyspace: str, key: bytes, *, overwrite: bool) -> str:
+    """Return why the keys of a sender's database, of which `key` is the first, must not be written, or ""."""
+    definition = node.keyspace(keyspace)
+    if definition["policy"] != "lww" or definition.get("placement"):
+        return ""
+    stored = {IMAGE_PREFIX + it.id for it in SentStore(node, keyspace).epochs()}
+    if not stored or (stored == {key} and not overwrite):
+        return ""
+    return (
+        "the cluster has a version of this database, which only its sender replaces; to get the saved one, "
+        "restore into a new cluster, and run `peernode sql recover` there"
+    )
+
+
 def restorable_lines(
     lines: Iterator[ParsedLine], node: Client, report: TransferSummary, *, overwrite: bool, is_named: bool
 ) -> Iterator[ParsedLine]:
@@ -59,6 +100,7 @@ def restorable_lines(
     A refused `overwrite` is a failure if the keyspace `is_named` on the command line, or a base image is involved.
     """
     refused: set[str] = set()
+    examined: set[str] = set()
     for line in lines:
         item, keyspace = line.item, line.keyspace
         saved = unpack_head(item.value) if isinstance(item, NewItem) and item.key == HEAD_KEY else None
@@ -71,5 +113,10 @@ def restorable_lines(
             is_large = bool(saved.generation or node.get(BASE_KEY, keyspace=keyspace))
             report.skip(Skipped(keyspace.encode(), reason, is_failure=overwrite and (is_named or is_large)))
             refused.add(keyspace)
+        if item and keyspace and keyspace not in examined and is_file_key(item.key):
+            examined.add(keyspace)
+            if reason := sender_conflict(node, keyspace, item.key, overwrite=overwrite):
+                report.skip(Skipped(keyspace.encode(), reason, is_failure=overwrite))
+                refused.add(keyspace)
         if keyspace not in refused:
             yield line

@@ -34,13 +34,16 @@ from .page_store import (
     page_prefix,
     unpack_head,
 )
+from .sent_format import IMAGE_PREFIX
 
 POLL_S = 0.1
 
 
 def is_file_key(key: bytes) -> bool:
     """Return whether a key in the keyspace of a replicated file holds part of that file."""
-    return key in (HEAD_KEY, BASE_KEY) or key.startswith((LOG_PREFIX, OVERLAY_PREFIX, PAGE_PREFIX))
+    return key in (HEAD_KEY, BASE_KEY) or key.startswith(
+        (LOG_PREFIX, OVERLAY_PREFIX, PAGE_PREFIX, IMAGE_PREFIX)
+    )
 
 
 class ConsistentCopy:

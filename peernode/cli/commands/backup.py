@@ -36,7 +36,7 @@ from ..formats.jsonl import (
 )
 from ..formats.restore_keyspaces import create_missing
 from ..global_options import Context, client_command
-from ..kept_databases import restorable_lines, save_database
+from ..kept_databases import restorable_lines, save_database, save_sent_database
 from ..manual_restore import ManualRestore
 from ..output import printable
 from ..restore_selection import Selection
@@ -58,6 +58,8 @@ from .import_export import (
     write_all,
 )
 
+DATABASE_SAVERS = {"coordinated": save_database, "lww": save_sent_database}
+"""For each policy under which `sql keep` stores a database, the function that saves one version of it."""
 USERS_LEFT_OUT = "users and their grants are not part of a backup; a new cluster needs `peernode user add`"
 
 
@@ -115,7 +117,9 @@ def backup(context: Context, target: str, is_partial: bool) -> int:
             if keyspace["name"] not in (DEFAULT_KEYSPACE, LOCKS_KEYSPACE)
         ]
         keyspaces = restorable_keyspaces(candidates, report)
-        coordinated = {it["name"] for it in keyspaces if it["policy"] == "coordinated"}
+        database_savers = {
+            it["name"]: DATABASE_SAVERS.get(it["policy"]) for it in keyspaces if it["name"] not in sharded
+        }
         length = partial(int, store_info(node)["keys"])
         with (
             report.printing_skipped(output),
@@ -140,7 +144,8 @@ def backup(context: Context, target: str, is_partial: bool) -> int:
                 with closing(
                     KeyspaceSaver(context, node, name, writer.add_line, report, time_ms=time_ms)
                 ) as saver:
-                    is_database_saved = name in coordinated and save_database(node, name, saver, report)
+                    save = database_savers.get(name)
+                    is_database_saved = save is not None and save(node, name, saver, report)
                     for requested_ms, page in scan:
                         rest = [it for it in page if not is_file_key(it.key)] if is_database_saved else page
                         for item in fill_in_values(node, rest, name, report):

@@ -14,6 +14,8 @@ from ..redis.servers import require_program
 from .machines import check_sections, examples_in, parse_examples, two_machines, write_program
 
 KEEP_PAGE, SYNC_PAGE = "docs/guide/sqlite-failover.md", "docs/guide/sql-sync.md"
+COPIES_PAGE = "docs/guide/sqlite-copies.md"
+COPIES = ("Send a file and receive a copy", "Replace the sender's machine")
 REFERENCE = "docs/reference/sql.md"
 KEEP = ("Replicate a SQLite file with failover", "Check the replicas", "Back up and restore")
 LARGE = ("Large files",)
@@ -42,6 +44,7 @@ def test_every_example_has_a_test():
     """The pages have no example outside the sections that the tests below run completely."""
     check_sections(KEEP_PAGE, KEEP)
     check_sections(SYNC_PAGE, SYNC)
+    check_sections(COPIES_PAGE, COPIES)
     check_sections(REFERENCE, LARGE)
 
 
@@ -55,6 +58,20 @@ def test_examples_are_found_and_must_be_run():
     assert found == {"A": [("one", ["1"]), ("peernode x", [])], "B": [("# two", []), ("three", [])]}
     with pytest.raises(AssertionError, match="no test runs"), examples_in(KEEP_PAGE, KEEP):
         pass
+
+
+@pytest.mark.rotating
+def test_sql_copies(machines):
+    """The examples of the fixed roles copy a file, and move its sender to another machine."""
+    a, b = machines
+    a.run("sqlite3 till.db 'CREATE TABLE sale (item)'")
+    with examples_in(COPIES_PAGE, COPIES) as examples:
+        sender = a.start(examples.take("peernode sql keep till.db", VARYING))
+        b.start(examples.take("peernode sql keep shop17.db", VARYING))
+        b.run_until(examples.take("peernode sql status", VARYING))
+        sender.terminate()
+        b.run(examples.take("peernode sql recover"))
+        b.start(examples.take("peernode sql keep till.db"), says="b sends till.db")
 
 
 @pytest.mark.rotating
