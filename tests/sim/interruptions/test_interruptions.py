@@ -181,15 +181,20 @@ def refreshes_tie_with_rewrites(patch):
     patch.setattr(replica, "LIFTED_REFRESH_STEP", 1)
 
 
-@caught_by(despite(always_resumes, schedules.version_is_skipped_by_a_resumed_session), "C1|G1")
-def accepts_manifests_despite_unseen_versions(patch):
-    """Only an entry of an `lww` keyspace holds up a manifest whose sender does not cover it."""
-    patch.setattr(Reconciler, "_may_be_deleted", lambda _, *args: gc_horizon.is_before_horizon(*args))
-
-
 def without_placeholder_scan(patch):
     """The periodic scan, which would delete the placeholder much later, does not run."""
     patch.setattr(PlaceholderScan, "step", lambda *_: True)
+
+
+@caught_by(
+    despite(
+        without_placeholder_scan, despite(always_resumes, schedules.version_is_skipped_by_a_resumed_session)
+    ),
+    "G3",
+)
+def accepts_manifests_despite_unseen_versions(patch):
+    """Only an entry of an `lww` keyspace holds up a manifest whose sender does not cover it."""
+    patch.setattr(Reconciler, "_may_be_deleted", lambda _, *args: gc_horizon.is_before_horizon(*args))
 
 
 @caught_by(despite(without_placeholder_scan, schedules.placeholder_is_sent_to_another_node), "G3")
