@@ -116,7 +116,12 @@ def test_a_receive_only_copy_recovers_what_a_sender_has_deleted(bridges):
     write(one, "DELETE FROM t WHERE id > 5")
     wait_for_value(lambda: sum(it["states"] for it in sql("history", two)[1]), 2)
     deleted_at = bridges.command("sql", "history", two, node="n2").stdout.splitlines()[-1].split()[1]
-    for count, node, words in ((20, "n2", (two, "--before", deleted_at)), (5, "n3", ("-k", bridges.keyspace))):
-        result = bridges.command("sql", "recover", *words, "--to", new := one.with_name(f"{count}.db"), node=node)
+    for count, node, words in (
+        (20, "n2", (two, "--before", deleted_at)),
+        (5, "n3", ("-k", bridges.keyspace)),
+    ):
+        result = bridges.command(
+            "sql", "recover", *words, "--to", new := one.with_name(f"{count}.db"), node=node
+        )
         assert (result.returncode, "has the state of 2" in result.stderr) == (0, True), result.stderr
         assert rows(new, "SELECT count(*) FROM t") == [(count,)]
