@@ -17,7 +17,12 @@ KEEP_PAGE, SYNC_PAGE = "docs/guide/sqlite-failover.md", "docs/guide/sql-sync.md"
 COPIES_PAGE = "docs/guide/sqlite-copies.md"
 COPIES = ("Send a file and receive a copy", "Replace the sender's machine")
 REFERENCE = "docs/reference/sql.md"
-KEEP = ("Replicate a SQLite file with failover", "Check the replicas", "Back up and restore")
+KEEP = (
+    "Replicate a SQLite file with failover",
+    "Check the replicas",
+    "Go back to an earlier state",
+    "Back up and restore",
+)
 LARGE = ("Large files",)
 SYNC = (
     "Synchronize tables between several writers",
@@ -112,6 +117,10 @@ def test_sql_keep(machines):
         b.run(examples.take('sqlite3 app.db "VACUUM'))
         a.run("sqlite3 -cmd '.timeout 30000' app.db \"UPDATE note SET text = 'second'\"")
         wait_for_notes("second\n")
+        b.run_until(examples.take("peernode sql history", VARYING | {"1377": "..."}))
+        b.run(examples.take("peernode sql recover app.db", VARYING | {"14:05 ": "now ", "6m": "..."}))
+        b.run(examples.take("peernode sql recover -k"))
+        assert b.run("sqlite3 current.db 'SELECT text FROM note'") == "second\n"
         (b.directory / "copy.db").rename(a.directory / "copy.db")
         a.run(examples.take("sqlite3 app.db '.restore"))
         wait_for_notes("first\n")
