@@ -12,11 +12,10 @@ from __future__ import annotations
 
 import math
 from contextlib import nullcontext
+from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 from random import Random
-
-import msgspec
 
 from ...client import PeernodeError
 from ...limits import BASE_IMAGE_CHANGE_BYTES_MIN, SENT_FILE_BYTES_MAX, SENT_LOG_RECORDS_MAX
@@ -39,6 +38,7 @@ from .sent_format import (
     LogRecord,
     PageCache,
     log_budget,
+    pack,
     pages_max,
     record_key,
     record_pages_max,
@@ -59,7 +59,8 @@ class SendingRefused(PeernodeError):
     code = "conflict"
 
 
-class OpenLog(msgspec.Struct):
+@dataclass
+class OpenLog:
     """The log of the epoch that this process has begun, with the number of records that it has written."""
 
     fence: int
@@ -262,7 +263,7 @@ class Sender:
             self._state.sent[log.fence] = log.records + 1
             self._state.save(file.path)
             try:
-                self._store.put(record_key(epoch.id, log.records), msgspec.msgpack.encode(record))
+                self._store.put(record_key(epoch.id, log.records), pack(record))
             except PeernodeError as error:
                 self._log = log if error.code == "storage_full" else None
                 raise
@@ -286,7 +287,7 @@ class Sender:
             epoch_id = self._spare_id or self._random.randbytes(6).hex().encode()
             self._spare_id, self._log = None, None
             record = ImageRecord(fence, self._bridge.name, file.page_bytes, file.mode, commit, base.totals)
-            self._store.put(IMAGE_PREFIX + epoch_id, base.ref.packed + msgspec.msgpack.encode(record))
+            self._store.put(IMAGE_PREFIX + epoch_id, base.ref.packed + pack(record))
         self._own_ids = [*self._own_ids[-1:], epoch_id]
         self._log = OpenLog(fence, PageCache(file.page_bytes))
         self._is_admitted, self._may_take_over = True, False

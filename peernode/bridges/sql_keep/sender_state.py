@@ -6,11 +6,11 @@ another sender, by a clone of this machine, or by this machine before its disk w
 
 from __future__ import annotations
 
+import json
 import os
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
-
-import msgspec
 
 from ...limits import WRITER_TERMS_KEPT
 from .database import SqliteFile
@@ -22,12 +22,13 @@ from .standby import sidecar_path
 AUTO_VACUUM_OFFSET = 52
 
 
-class SenderState(msgspec.Struct):
+@dataclass
+class SenderState:
     """The content of a sender's sidecar file. `of` names the cluster and the keyspace, as it does for a copy."""
 
     of: str
     term: int
-    """Raised by a takeover. Epochs of earlier terms are obsolete, whoever wrote them."""
+    """Raised by a takeover. Epochs of earlier terms are obsolete, also those of other senders."""
     sent: dict[int, int]
     """For the fence of each own epoch, the number of records that may have been written."""
     is_refused: bool = False
@@ -52,7 +53,7 @@ class SenderState(msgspec.Struct):
     def save(self, database: Path) -> None:
         path = sidecar_path(database)
         with (temporary := Path(f"{path}.new")).open("wb") as file:
-            file.write(msgspec.json.encode(self))
+            file.write(json.dumps(vars(self)).encode())
             file.flush()
             os.fsync(file.fileno())
         temporary.replace(path)
@@ -61,8 +62,10 @@ class SenderState(msgspec.Struct):
 
 def read_state(database: Path) -> SenderState | None:
     """Return the state of a database that has been sent, or None for any other."""
-    with suppress(FileNotFoundError, msgspec.MsgspecError):
-        return msgspec.json.decode(sidecar_path(database).read_bytes(), type=SenderState)
+    with suppress(FileNotFoundError, ValueError, TypeError, AttributeError):
+        state = SenderState(**json.loads(sidecar_path(database).read_bytes()))
+        state.sent = {int(fence): int(records) for fence, records in state.sent.items()}
+        return state
     return None
 
 

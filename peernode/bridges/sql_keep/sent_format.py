@@ -10,9 +10,10 @@ A sender may lie, so the size of its image bounds everything that its records ma
 from __future__ import annotations
 
 import zlib
-from typing import Annotated, TypeVar
+from contextlib import suppress
+from typing import NamedTuple
 
-import msgspec
+import msgpack
 
 from ...client.blobs import split_value
 from ...limits import (
@@ -32,57 +33,89 @@ RANDOM_BITS, TERM_SHIFT, FENCE_LIMIT = 24, 52, 1 << 63
 """A fence orders epochs without a clock. From its highest bits down, it has a term that each takeover raises, a
 counter of epochs, and a random number that tells the epochs of two clones apart."""
 
-Fence = Annotated[int, msgspec.Meta(gt=0, le=FENCE_LIMIT - 1)]
-Word = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
-PageNumber = Annotated[int, msgspec.Meta(gt=0, lt=1 << 32)]
-Checksum = Annotated[int, msgspec.Meta(ge=0)]
-T = TypeVar("T")
+TIME_LIMIT_MS, WORD_LIMIT, CHECKSUM_LIMIT, WRITER_CHARS_MAX = 1 << 45, 1 << 32, 1 << 64, 256
 
 
-class Commit(msgspec.Struct, frozen=True, array_like=True):
+class Commit(NamedTuple):
     """A committed version of the file, with the fields of `FileHead` that have the same names."""
 
-    pages: PageNumber
-    total: Checksum
-    schema: Word
-    at_ms: Annotated[int, msgspec.Meta(ge=0, lt=1 << 45)]
+    pages: int
+    total: int
+    schema: int
+    at_ms: int
 
 
-class ImageRecord(msgspec.Struct, frozen=True, array_like=True):
+class ImageRecord(NamedTuple):
     """What follows the blob reference in `image/ID`. `totals` has the checksum of each chunk."""
 
-    fence: Fence
-    writer: Annotated[str, msgspec.Meta(max_length=256)]
+    fence: int
+    writer: str
     page_bytes: int
-    mode: Word
+    mode: int
     commit: Commit
-    totals: list[Checksum]
+    totals: list[int]
 
 
-class LogRecord(msgspec.Struct, frozen=True, array_like=True):
+class LogRecord(NamedTuple):
     """Changed pages, as `PageCache.encode` returns them. Only the last record of a transaction has a `commit`."""
 
-    fence: Fence
-    numbers: list[PageNumber]
+    fence: int
+    numbers: list[int]
     content: bytes
     commit: Commit | None
 
 
-def decode(value: bytes, kind: type[T]) -> T | None:
-    try:
-        return msgspec.msgpack.decode(value, type=kind)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
-        return None
+def pack(record: ImageRecord | LogRecord) -> bytes:
+    return bytes(msgpack.packb(record))
+
+
+def unpack_record(value: bytes) -> LogRecord | None:
+    """Decode a record of the log, or return None if `value` is something else."""
+    with suppress(ValueError, TypeError):
+        match msgpack.unpackb(value):
+            case [fence, list(numbers), bytes(content), fields]:
+                commit = None if fields is None else _commit_of(fields)
+                numbers = [_integer(it, 1, WORD_LIMIT) for it in numbers]
+                return LogRecord(_integer(fence, 1, FENCE_LIMIT), numbers, content, commit)
+    return None
+
+
+def _unpack_image_record(payload: bytes) -> ImageRecord | None:
+    with suppress(ValueError, TypeError):
+        match msgpack.unpackb(payload):
+            case [fence, str(writer), int(size), int(mode), fields, list(totals)]:
+                totals = [_integer(it, 0, CHECKSUM_LIMIT) for it in totals]
+                return ImageRecord(
+                    _integer(fence, 1, FENCE_LIMIT), writer, size, mode, _commit_of(fields), totals
+                )
+    return None
+
+
+def _commit_of(fields: list[object]) -> Commit:
+    pages, total, schema, at_ms = fields
+    return Commit(
+        _integer(pages, 1, WORD_LIMIT),
+        _integer(total, 0, CHECKSUM_LIMIT),
+        _integer(schema, 0, WORD_LIMIT),
+        _integer(at_ms, 0, TIME_LIMIT_MS),
+    )
+
+
+def _integer(value: object, lowest: int, limit: int) -> int:
+    if type(value) is not int or not lowest <= value < limit:
+        raise ValueError("a field of the record is out of range")
+    return value
 
 
 def unpack_image(value: bytes) -> tuple[FileHead, BaseImage] | None:
     """Return the first version of an epoch and its image, or None if `value` is no valid record of an image."""
     ref, payload = split_value(value)
-    if ref is None or (record := decode(payload, ImageRecord)) is None:
+    if ref is None or (record := _unpack_image_record(payload)) is None:
         return None
     size, count = record.page_bytes, record.commit.pages
     if (
         size not in PAGE_SIZES
+        or len(record.writer) > WRITER_CHARS_MAX
         or not record.writer.isprintable()
         or count * size > SENT_FILE_BYTES_MAX
         or ref.size != count * (size + CHECKSUM_BYTES)
@@ -102,7 +135,7 @@ def unpack_image(value: bytes) -> tuple[FileHead, BaseImage] | None:
 
 
 def with_commit(head: FileHead, commit: Commit, end: int) -> FileHead:
-    return head._replace(end=end, **msgspec.structs.asdict(commit))
+    return head._replace(end=end, **commit._asdict())
 
 
 def record_key(epoch_id: bytes, index: int) -> bytes:
@@ -114,7 +147,7 @@ def position_of(key: bytes, value: bytes) -> tuple[int, int] | None:
     if key.startswith(IMAGE_PREFIX) and (image := unpack_image(value)):
         return image[0].fence, 0
     index = key.rpartition(b"/")[2]
-    if key.startswith(RECORD_PREFIX) and index.isdigit() and (record := decode(value, LogRecord)):
+    if key.startswith(RECORD_PREFIX) and index.isdigit() and (record := unpack_record(value)):
         return record.fence, int(index) + 1
     return None
 

@@ -23,7 +23,6 @@ from .sent_format import (
     ROW_OVERHEAD_BYTES,
     LogRecord,
     PageCache,
-    decode,
     is_database_header,
     log_budget,
     pages_max,
@@ -31,6 +30,7 @@ from .sent_format import (
     record_key,
     record_pages_max,
     unpack_image,
+    unpack_record,
     with_commit,
 )
 
@@ -56,7 +56,7 @@ class Epoch:
 
     def parse(self, value: bytes) -> LogRecord | None:
         """Decode a record, unless it is invalid, or was left under the same key by an earlier epoch."""
-        record = decode(value, LogRecord)
+        record = unpack_record(value)
         if record is None or record.fence != self.fence:
             return None
         highest = max([*record.numbers, record.commit.pages if record.commit else 0])
@@ -190,7 +190,7 @@ class SentStore(PageStore):
         keys = (
             item.key
             for item in self._node.scan(keyspace=self._keyspace, damaged=[])
-            if (position := position_of(item.key, item.value))
+            if (position := position_of(item.key, item.value or b""))
             and position[0] not in kept
             and is_obsolete(*position)
         )

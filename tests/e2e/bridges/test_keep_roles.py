@@ -5,6 +5,7 @@ import sqlite3
 
 import pytest
 
+from peernode.bridges.sql_keep.sent_format import record_key
 from peernode.bridges.sql_keep.sent_store import SentStore
 
 from ...waiting import wait_until
@@ -29,7 +30,7 @@ def wait_for_equal(till, copy):
 
 @pytest.mark.fast
 def test_a_copy_follows_a_sender(bridges):
-    """The copy is read-only, the commands know both roles, and a second sender is refused."""
+    """The copy is read-only, the commands know both roles, junk is ignored, and a second sender is refused."""
     till, copy, _, _ = start_roles(bridges)
     write(till, "INSERT INTO t VALUES ('second')")
     wait_for_values(copy, "first", "second")
@@ -42,6 +43,12 @@ def test_a_copy_follows_a_sender(bridges):
     )
     assert bridges.command("sql", "verify", copy, node="n2").returncode == 0
     assert bridges.command("sql", "verify", till).returncode == 0
+    with bridges.cluster.connect("n1") as node:
+        epoch = SentStore(node, bridges.keyspace).epochs()[0]
+        node.put(record_key(epoch.id, epoch.records), b"junk", keyspace=bridges.keyspace)
+        node.incr(b"image/counter", keyspace=bridges.keyspace)
+    write(till, "INSERT INTO t VALUES ('third')")
+    wait_for_values(copy, "first", "second", "third")
     write(other := bridges.directory / "n3/app.db", TABLE)
     refused = bridges.command("sql", "keep", other, "-k", bridges.keyspace, "--send-only", node="n3")
     assert refused.returncode == 6 and "--take-over" in refused.stderr

@@ -9,6 +9,7 @@ from contextlib import closing
 import pytest
 
 from ...waiting import wait_until
+from ..bridges.keep import write
 from ..bridges.test_health import bridge_process
 from ..harness.daemons import Daemons
 from ..redis.packages.installed import INSTALL_S_MAX
@@ -188,3 +189,15 @@ def test_a_database_is_current_only_with_all_changes(daemons: Daemons, tmp_path)
         wait_until(
             lambda: copies(web) == expected | {"two.db": ("older", True), "standby.db": ("other", True)}
         )
+
+
+@pytest.mark.rotating
+def test_a_sender_and_its_copy_are_asked_for_their_versions(daemons: Daemons, tmp_path) -> None:
+    """Their stored reports have no checksum, so only their replies show that the copy is up to date."""
+    hub = HttpClient(daemons("hub")).start()
+    write(tmp_path / "till", "CREATE TABLE sale (item)")
+    with (
+        bridge_process(daemons, "sql", "keep", str(tmp_path / "till"), "-k", "till", "--send-only"),
+        bridge_process(daemons, "sql", "keep", str(tmp_path / "copy"), "-k", "till", "--receive-only"),
+    ):
+        wait_until(lambda: copies(hub) == dict.fromkeys(("till", "copy"), ("current", True)))

@@ -141,7 +141,7 @@ class Shop(Machine):
         self.replace_database(files)
 
     def cut_power(self):
-        """Lose the commits that nobody has synced."""
+        """Lose the commits that were not synced."""
         self.replace_database(self._durable)
 
     def replace_database(self, files):
@@ -179,7 +179,7 @@ class Office(Machine):
         if self.path.exists():
             before, self.content, writers = self.content, read(self.path), self.simulation.committed
             assert self.content in writers, (
-                f"committed: {self.node.name} shows a state that nobody has committed"
+                f"committed: {self.node.name} shows a state that was never committed"
             )
             is_same_file = (
                 before and writers[before] is writers[self.content] and not self.simulation.may_go_back

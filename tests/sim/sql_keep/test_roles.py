@@ -4,7 +4,6 @@ import sqlite3
 import zlib
 from functools import partial
 
-import msgspec
 import pytest
 
 from peernode.bridges.sql_keep import sender, sent_store
@@ -12,7 +11,7 @@ from peernode.bridges.sql_keep.base_image import pack_chunk
 from peernode.bridges.sql_keep.page_checksums import page_checksum
 from peernode.bridges.sql_keep.sender import Sender
 from peernode.bridges.sql_keep.sender_state import SenderState
-from peernode.bridges.sql_keep.sent_format import Commit, ImageRecord, LogRecord, record_key
+from peernode.bridges.sql_keep.sent_format import Commit, ImageRecord, LogRecord, pack, record_key
 from peernode.bridges.sql_keep.sent_store import Epoch, SentStore
 from peernode.bridges.sql_keep.standby import LocalCopy
 
@@ -65,7 +64,7 @@ def rows_without_blobs(simulation):
 
 @scripted
 def stalled_link(simulation):
-    """The other members seem alive, but receive nothing. The bridge is restarted again and again."""
+    """The other members seem alive, but receive nothing. The bridge is restarted many times."""
     for _ in range(15):
         sell(simulation.shop, 3, simulation.check_size)
         simulation.shop.kill()
@@ -201,13 +200,13 @@ def forge_image(node, pages, checksums=None, count=None, page_bytes=PAGE_BYTES, 
         node.add(pack_chunk(pages, checksums))
     total = checksums[0] ^ checksums[1]
     record = ImageRecord(1 << 62, "thief", page_bytes, mode, Commit(count or 2, total, 1, 1), [total])
-    node.put(b"image/x", node.finish().packed + msgspec.msgpack.encode(record), KEYSPACE)
+    node.put(b"image/x", node.finish().packed + pack(record), KEYSPACE)
 
 
 def forge_record(node, numbers, content, pages=2):
     epoch = SentStore(node, KEYSPACE).epochs()[0]
     record = LogRecord(epoch.fence, numbers, content, Commit(pages, 1, 1, 1))
-    node.put(record_key(epoch.id, epoch.records), msgspec.msgpack.encode(record), KEYSPACE)
+    node.put(record_key(epoch.id, epoch.records), pack(record), KEYSPACE)
 
 
 def first_page(simulation):
@@ -298,7 +297,7 @@ def never_reuses_keys(patch):
 @caught_by(image_overtakes, "whole|committed")
 def reads_records_of_any_epoch(patch):
     """A record that an earlier epoch has left under the same key counts."""
-    patch.setattr(Epoch, "parse", lambda _, value: sent_store.decode(value, LogRecord))
+    patch.setattr(Epoch, "parse", lambda _, value: sent_store.unpack_record(value))
 
 
 @caught_by(RANDOM, "whole|committed|newest")
