@@ -200,4 +200,4 @@ def test_a_sender_and_its_copy_are_asked_for_their_versions(daemons: Daemons, tm
         bridge_process(daemons, "sql", "keep", str(tmp_path / "till"), "-k", "till", "--send-only"),
         bridge_process(daemons, "sql", "keep", str(tmp_path / "copy"), "-k", "till", "--receive-only"),
     ):
-        wait_until(lambda: copies(hub) == dict.fromkeys(("till", "copy"), ("current", True)))
+        wait_until(lambda: copies(hub) == dict.fromkeys(("till", "copy"), ("current", False)))

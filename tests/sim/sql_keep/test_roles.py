@@ -333,7 +333,7 @@ def accepts_an_older_file(patch):
 @caught_by(older_file, "newest")
 @caught_by(missing_file, "newest")
 def forgets_a_refusal(patch):
-    """A file that was refused is judged anew at the next start."""
+    """A file that was refused is judged again at the next start."""
     after_init(patch, Sender, lambda it: setattr(it._state, "is_refused", False))
 
 
