@@ -196,8 +196,8 @@ class SqliteFailover:
                 self._local.refresh()
                 self._file.set_read_only(False)  # leave an ordinary, writable database behind
         finally:
-            self._file.close()
             self._local.history.close()
+            self._file.close()
             self._reporter.close()
         return self._bridge.exit_code if self._bridge.is_stopped else self._exit_code or 0
 
@@ -374,7 +374,7 @@ class SqliteFailover:
         self._file.use_wal()
         self._local.adopt_owner(quorum=True)
         if head is not None and head.writer != self._bridge.name:
-            self._local.history.detach()
+            self._local.history.prepare_for_writes()
         self._shipper = PageShipper(self._bridge, self._local, self._page_store, head, lease.fence)
         self._file.set_read_only(False)
 

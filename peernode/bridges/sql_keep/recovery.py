@@ -28,7 +28,21 @@ POLL_S = 0.1
 
 
 def check_target(target: Path) -> None:
-    """Raise PeernodeError if `target` exists, or a log that SQLite would apply to a database of that name."""
+    """Raise PeernodeError if `target` exists, or a log that SQLite would apply to a database of that name.
+
+    A name that SQLite would take for the log of another database is refused too, and so is a missing directory.
+    """
+    if str(target) == "-":
+        raise invalid_error(
+            "a database cannot be written to standard output", "give --to the name of a new file"
+        )
+    if not target.parent.is_dir():
+        raise invalid_error(f"there is no directory {target.parent}", "create it, or correct --to")
+    for database in (str(target).removesuffix(it) for it in SUFFIXES):
+        if database != str(target) and os.path.lexists(database):
+            raise invalid_error(
+                f"SQLite would take {target} for a part of {database}", "give --to another name"
+            )
     for path in (f"{target}{suffix}" for suffix in SUFFIXES):
         if os.path.lexists(path):
             raise invalid_error(f"{path} already exists", "give --to the name of a new file")

@@ -300,7 +300,9 @@ class LocalCopy:
                 )
             self.record_snapshots(*([ancestor] if ancestor else []), matched.snapshot)
             if file.first_page:
-                self.history.save_replaced(patch.checksums, matched.pages)
+                if ancestor is not None:
+                    self.history.rule_out_gap(matched, self._page_store)
+                self.history.save_replaced(patch.checksums, patch.read, matched.pages)
                 file.apply_pages(
                     patch.checksums,
                     patch.read,

@@ -16,7 +16,7 @@ from ...bridges.main_loop import invalid_error
 from ...bridges.sql_keep.history.reader import Period, open_history, periods
 from ...bridges.sql_keep.history.segments import history_path, list_segments
 from ...bridges.sql_keep.recovery import check_target, write_current, write_database
-from ...bridges.sql_keep.sent_store import open_page_store
+from ...bridges.sql_keep.sent_store import SentStore, open_page_store
 from ...bridges.sql_keep.standby import keyspace_of
 from ...bridges.sql_keep.tamper_detection import FileTampered
 from ...bridges.sql_keep.transfer import ProgressListener, show_progress
@@ -117,7 +117,7 @@ def recover_earlier(
                 f"this machine cannot recover a state of {file} from before {format_time(before_ms)}",
                 hint=f"see `peernode sql history {file}`, here and on the other machines",
             )
-        write_database(target, state.mark, reader.pages(state), listener)
+        write_database(target, state.mark, reader.pages(state, target.parent), listener)
     warnings = []
     if lost is not None:
         warnings.append(f"the later state of {format_time(lost.mark.at_ms)} is lost; try another copy")
@@ -137,8 +137,12 @@ def recover_current(
                 f"{file} is not replicated in this cluster", "name its keyspace with --keyspace"
             )
         page_store, warnings = open_page_store(node, keyspace), list[str]()
-        if page_store.has_sender:  # there are no voters to ask
-            warnings += (it["reason"] for it in awaited_parts(catch_up(node, context.output, [])))
+        absent: list[str] = []
+        if isinstance(page_store, SentStore):  # there are no voters to ask
+            caught_up = catch_up(node, context.output, [])
+            warnings += (it["reason"] for it in awaited_parts(caught_up))
+            warnings += ["it reaches no other member"] * page_store.is_cut_off()
+            absent = caught_up["unreachable"]
         try:
             head = page_store.head(quorum=True)
         except PeernodeError as error:
@@ -151,7 +155,10 @@ def recover_current(
             )
         head = write_current(page_store, head, target, listener)
     warnings = [f"the cluster may have a later version than this node: {it}" for it in warnings]
-    return {"at_ms": head.at_ms, "degraded": bool(warnings), "warnings": warnings}
+    notes = [f"the sender {head.writer} cannot be reached, and may have later changes"] * (
+        head.writer in absent
+    )
+    return {"at_ms": head.at_ms, "degraded": bool(warnings), "warnings": warnings + notes}
 
 
 def with_history(file: Path) -> Path:

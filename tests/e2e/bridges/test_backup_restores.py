@@ -15,7 +15,8 @@ from ..harness.daemons import cut
 from . import test_forgotten_deletes as forgetting
 from .directories import texts, write
 from .pairs import SqliteFile
-from .running import TIMEOUT_S
+from .postgres import driver
+from .running import TIMEOUT_S, wait_for_value
 from .sync import SCHEMA
 
 pytestmark = pytest.mark.rotating
@@ -161,3 +162,53 @@ def test_selection_of_plain_keys(site, tmp_path):
     (tmp_path / "hash").write_text(json.dumps({"key": "h", "type": "hash", "part": 1, "members": members}))
     summary = restore(site, str(tmp_path / "hash"), "--overwrite")
     assert (summary["restored"], summary["expired"]) == (0, 1)
+
+
+def test_rows_return_to_postgresql(bridges, server):
+    """Changed and deleted rows return. A table with generated keys is refused with the way to copy a file."""
+    one, file = SqliteFile(bridges.directory / "n1/a.db"), bridges.directory / "all.jsonl"
+    one.script(f"{SCHEMA}; CREATE TABLE sale (id integer PRIMARY KEY)")
+    refused = bridges.command("sql", "sync", one.path, "--table", "sale")
+    assert "`peernode sql keep FILE --send-only`" in refused.stderr
+    with driver().connect(url := server.database(), autocommit=True) as two:
+        two.execute(SCHEMA)
+        for node, place in (("n1", one.path), ("n2", url)):
+            bridges.start(node, "sql", "sync", place, "--table", "item").wait_for_output("syncing item")
+        two.execute("INSERT INTO item (id, mark) VALUES ('a', 'old'), ('b', 'old')")
+        one.has(a="old", b="old")
+        assert bridges.command("backup", file).returncode == 0
+        two.execute("UPDATE item SET mark = 'oops'; DELETE FROM item WHERE id = 'b'")
+        one.has(a="oops")
+        options = ("--keyspace", bridges.keyspace, "--prefix", "item", "--overwrite", "--json")
+        assert json.loads(bridges.command("restore", file, *options, node="n3").stdout)["restored"] == 2
+        one.has(a="old", b="old")
+        wait_until(lambda: two.execute("SELECT mark FROM item").fetchall() == [("old",)] * 2, TIMEOUT_S)
+
+
+@pytest.mark.parametrize(
+    "options", [{"policy": "fww"}, {"policy": "coordinated"}, {}, {"shards": 2, "replicas": 2}]
+)
+def test_overwritten_keys_and_counters_last(bridges, options):
+    """What is counted as restored reaches every node, and a value that an fww keyspace keeps is not counted."""
+    nodes, file, name = (
+        bridges.cluster.clients("n1", "n2", "n3"),
+        bridges.directory / "all.jsonl",
+        bridges.keyspace,
+    )
+    one, is_fww, keys = nodes[0], options.get("policy") == "fww", (b"changed", b"deleted")
+    one.create_keyspace(name, **options)
+    for key in keys:
+        one.put(key, b"1", keyspace=name)
+    assert bridges.command("backup", file).returncode == 0
+    one.delete(b"deleted", keyspace=name)
+    if "policy" in options:
+        one.delete(b"changed", keyspace=name)
+        one.put(b"changed", b"2", keyspace=name)
+    else:
+        assert bridges.command("kv", "incr", "changed", "--keyspace", name, node="n2").returncode == 0
+    result = bridges.command("restore", file, "--keyspace", name, "--overwrite", "--json", node="n3")
+    assert [json.loads(result.stdout)[it] for it in ("restored", "existing")] == [2 - is_fww, is_fww]
+    wait_for_value(
+        lambda: [[it and it.value for it in node.get_many(keys, keyspace=name)] for node in nodes],
+        [[b"2" if is_fww else b"1", b"1"]] * 3,
+    )

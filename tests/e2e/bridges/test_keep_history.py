@@ -6,13 +6,15 @@ import os
 import pytest
 
 from peernode.bridges.sql_keep import base_image
+from peernode.bridges.sql_keep.history.reader import GAP_MS_MIN
+from peernode.bridges.sql_keep.history.recorder import IMAGE_FILE_BYTES_MAX
 from peernode.bridges.sql_keep.page_store import PageStore
 
 from ...integration.cli.in_process import run_with_streams
 from .keep import dump, rows, write
 from .mutants import SMALL_CHUNK_BYTES
-from .running import TIMEOUT_S, repeating, wait_for_value
-from .test_keep_large import create, insert, start, wait_for_equal
+from .running import TIMEOUT_S, pause_for, repeating, wait_for_value
+from .test_keep_large import ROW_BYTES, create, insert, start, wait_for_equal
 
 
 def sql(*words, node="n2"):
@@ -71,7 +73,12 @@ def test_recovery_crosses_a_vacuum_a_new_schema_and_a_new_base_image(bridges, mo
     assert sql("recover", two, "--before", states[0][0].at_ms, "--to", new)[0] == 3
     assert sql("recover", "-k", "unused", "--to", new)[0] == 3
     assert sql("recover", "-k", bridges.keyspace, "--before", "1m", "--to", new)[0] == 2
-    assert "No such file" in sql("recover", two, "--to", new / "missing")[1]
+    for name, text in (
+        (new / "missing", "no directory"),
+        ("-", "standard output"),
+        (f"{two}-journal", "part of"),
+    ):
+        assert text in sql("recover", two, "--to", name)[1]
     assert sql("history", new)[0] == 3 and not new.exists()
 
 
@@ -125,3 +132,56 @@ def test_a_receive_only_copy_recovers_what_a_sender_has_deleted(bridges):
         )
         assert (result.returncode, "has the state of 2" in result.stderr) == (0, True), result.stderr
         assert rows(new, "SELECT count(*) FROM t") == [(count,)]
+
+
+@pytest.mark.rotating
+def test_a_large_replica_recovers_what_it_deletes_as_the_writer(bridges):
+    """A commit of several log chunks is no gap, two commits are one, and a failover costs no state."""
+    one, two, _ = create(bridges, IMAGE_FILE_BYTES_MAX // ROW_BYTES)
+    writer, standby = start(bridges, one), start(bridges, two)
+    wait_for_equal(bridges, one, two)
+    pause_for(GAP_MS_MIN / 1000)
+    write(one, "UPDATE t SET n = 2 WHERE id < 150")
+    wait_for_value(
+        lambda: [(it["status"], it["states"]) for it in sql("history", two)[1]], [("recoverable", 2)]
+    )
+    assert standby.stop() == 0
+    for number in (3, 4):
+        pause_for(GAP_MS_MIN / 2000)
+        write(one, f"UPDATE t SET n = {number} WHERE id < 150")
+    standby.start()
+    wait_for_equal(bridges, one, two)
+    assert writer.stop() == 0
+    standby.wait_for_output(" writes app.db")
+    write(two, "DELETE FROM t; VACUUM")
+    assert standby.stop() == 0
+    periods = sql("history", two)[1]
+    assert [it["status"] for it in periods] == ["recoverable", "missed", "recoverable", "missed"]
+    assert (
+        sql("recover", two, "--before", periods[1]["until_ms"], "--to", new := two.with_name("new.db"))[0]
+        == 0
+    )
+    assert rows(new, "SELECT count(*), max(n) FROM t") == [(IMAGE_FILE_BYTES_MAX // ROW_BYTES, 2)]
+
+
+@pytest.mark.rotating
+def test_recovery_of_a_sent_file_says_when_it_may_be_old(bridges):
+    """States survive a new page size. A node that is cut off and a lost state each give exit code 8."""
+    one, two, _ = create(bridges, 20)
+    sender = bridges.start("n1", "sql", "keep", one, "--send-only")
+    copy = bridges.start("n2", "sql", "keep", two, "--receive-only")
+    wait_for_value(lambda: rows(two, "SELECT count(*) FROM t"), [(20,)])
+    assert sender.stop() == 0
+    write(one, "PRAGMA journal_mode=DELETE; PRAGMA page_size=1024; VACUUM; DELETE FROM t WHERE id > 9")
+    sender.start()
+    wait_for_value(lambda: sum(it["states"] for it in sql("history", two)[1]), 2)
+    with bridges.split("n3"), bridges.cluster.connect("n3") as node:
+        wait_for_value(lambda: sum(it["state"] == "alive" for it in node.members()), 1)
+        code, result = sql("recover", "-k", bridges.keyspace, "--to", two.with_name("cut.db"), node="n3")
+    assert code == 8 and "the sender n1 cannot be reached" in result["warnings"][-1]
+
+    assert copy.stop() == 0
+    write(two, "DELETE FROM t")
+    code, result = sql("recover", two, "--before", "now", "--to", new := two.with_name("new.db"))
+    assert code == 8 and "is lost" in result["warnings"][0]
+    assert rows(new, "SELECT count(*) FROM t") + rows(new, "PRAGMA page_size") == [(20,), (4096,)]

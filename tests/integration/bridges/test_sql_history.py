@@ -80,7 +80,7 @@ class Copy:
             new = ((it, self.source.checksums.get(it)) for it in range(1, self.head.pages + 1))
             changed = PageMap(it for it in new if it[1] != self.file.checksums.get(it[0]))
             if is_recorded:
-                self.history.save_replaced(changed, self.head.pages)
+                self.history.save_replaced(changed, read, self.head.pages)
             if is_killed:
                 return self.restart()
             self.file.apply_pages(changed, read, self.head.pages, True)
@@ -102,7 +102,7 @@ class Copy:
             if (state := history.last_before(before_ms)[0]) is None:
                 return None
             try:
-                write_database(target, state.mark, history.pages(state), ignore_progress)
+                write_database(target, state.mark, history.pages(state, self.directory), ignore_progress)
             except PeernodeError as error:
                 raise AssertionError(f"offered a state that cannot be built: {error}") from None
         with closing(sqlite3.connect(target)) as database:
@@ -131,6 +131,7 @@ def random_change(rng, step):
             f"UPDATE t SET n = {step} WHERE rowid % 7 = {rng.randrange(7)}",
             f"UPDATE t SET n = {step} WHERE rowid = 1",
             f"DELETE FROM t WHERE rowid % 3 = {rng.randrange(3)}; VACUUM",
+            f"UPDATE t SET n = {step}",
             f"CREATE TABLE t{step} (a)",
         ]
     )
@@ -194,7 +195,12 @@ def never_syncs(patch):
 @caught_by(SEEDS, "lost")
 def forgets_truncated_pages(patch):
     """The pages beyond the end of a file that shrinks are not saved."""
-    wrap(patch, HistoryRecorder, "save_replaced", lambda save, it, changed, _: save(it, changed, 1 << 30))
+    wrap(
+        patch,
+        HistoryRecorder,
+        "save_replaced",
+        lambda save, it, changed, read, _: save(it, changed, read, 1 << 30),
+    )
 
 
 @caught_by(Seeded(play, range(1, 40, 3)), "lost")
@@ -242,6 +248,40 @@ def test_small_commits_share_a_private_file_and_its_syncs(copy):
     [segment] = copy.path.iterdir()
     assert copy.syncs - syncs <= 4 and segment.stat().st_size < 100 * 1024
     assert [it.stat().st_mode & 0o077 for it in (segment, copy.path)] == [0, 0]
+
+
+def test_an_update_of_every_row_is_saved_as_differences(copy, monkeypatch):
+    """It takes little space, and its states survive a kill before an update, and a power cut after a later one."""
+    monkeypatch.setattr(recorder, "RECORD_BYTES", 8192)
+    apply(copy, insert(200))
+    for number in range(2, 6):
+        copy.commit(f"UPDATE t SET n = {number}", 10)
+        copy.follow(is_killed=number == 4)
+    assert sum(segments.list_segments(copy.path).values()) < 2 * 200 * 200
+    apply(copy, "UPDATE t SET n = 9 WHERE rowid = 100")
+    copy.cut_power(SimpleNamespace(randint=min))
+    assert [copy.recover(at_ms + 1) for at_ms, _ in copy.had[:-1]] == copy.had[:-1]
+
+
+@pytest.mark.parametrize("has_wal", [False, True])
+def test_a_large_file_keeps_its_history_as_the_writer(copy, monkeypatch, has_wal):
+    """The image is saved in steps, while the application replaces every page and asks for a checkpoint."""
+    for name, value in (("IMAGE_FILE_BYTES_MAX", 0), ("RECORD_BYTES", 1024), ("IMAGE_STEP_RECORDS", 2)):
+        monkeypatch.setattr(recorder, name, value)
+    apply(copy, insert(100))
+    with closing(sqlite3.connect(copy.file.path, isolation_level=None)) as reading:
+        reading.executescript("BEGIN; SELECT * FROM t" * has_wal)
+        apply(copy, "UPDATE t SET n = 2 WHERE rowid > 90")
+    copy.history.prepare_for_writes()
+    copy.file.set_read_only(False)
+    assert sum(segments.list_segments(copy.path).values()) < 100 * 100
+    with closing(sqlite3.connect(copy.file.path, isolation_level=None)) as application:
+        for _ in range(20):
+            application.executescript("UPDATE t SET pad = randomblob(200); PRAGMA wal_checkpoint")
+            copy.file.refresh()
+            copy.history.step()
+        assert application.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall() == [(0, 0, 0)]
+    assert [copy.recover(at_ms + 1) for at_ms, _ in copy.had] == copy.had
 
 
 def test_a_state_ages_from_its_replacement(copy):

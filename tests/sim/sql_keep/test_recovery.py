@@ -40,7 +40,7 @@ def check_recovery(office, shown):
         for at_ms in filter(None, shown):
             state, _ = history.last_before(at_ms + 1)
             assert state is not None, f"recovered: the state of {at_ms} is lost"
-            write_database(target, state.mark, history.pages(state), ignore_progress)
+            write_database(target, state.mark, history.pages(state, target.parent), ignore_progress)
             assert read(target) == shown[at_ms], f"recovered: not the committed state of {at_ms}"
             target.unlink()
 

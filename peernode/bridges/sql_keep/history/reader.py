@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import sqlite3
+import tempfile
 from array import array
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -12,10 +14,11 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from ..database import SqliteFile
-from ..page_checksums import PageChecksums, PageReader
+from ..page_checksums import FileHead, PageChecksums, PageReader, page_checksum
 from ..page_collections import PageSet
 from ..transfer import ProgressListener
-from .records import Mark, ReplacedPages
+from ..wal import write_all
+from .records import Mark, ReplacedPages, difference
 from .segments import history_path, list_segments, read_segment
 
 GAP_MS_MIN = 2000
@@ -108,18 +111,56 @@ class HistoryReader:
         last = max(best.values(), key=lambda it: (it.mark.at_ms, it.position), default=None)
         return best.get(True), None if last is best.get(True) else last
 
-    def pages(self, state: State) -> Iterator[tuple[int, bytes]]:
-        """Yield the numbers and contents of a state's pages, in any order. The caller must verify them."""
-        found = PageSet()
-        for name in (it for it in self._segments if it >= state.position[0]):
-            for offset, record in read_segment(self._directory, name):
-                if isinstance(record, ReplacedPages) and (name, offset) > state.position:
-                    if wanted := {it for it in record.numbers if it <= state.mark.pages and it not in found}:
-                        yield from (it for it in record.unpacked() if it[0] in wanted)
-                    found.update(wanted)
+    def pages(self, state: State, directory: Path) -> Iterator[tuple[int, bytes]]:
+        """Yield the numbers and contents of a state's pages, in any order. The caller must verify them.
+
+        Pages that were saved as differences are rebuilt in a temporary file in `directory`.
+        """
+        found, chained = PageSet(), PageSet()
+        for record in self._saved_after(state):
+            wanted = {it for it in record.numbers if it <= state.mark.pages and it not in found}
+            if record.bases:
+                chained.update(wanted)
+            elif wanted:
+                yield from (it for it in record.unpacked() if it[0] in wanted)
+            found.update(wanted)
+        if chained:
+            yield from self._undo_differences(state, chained, directory)
         for number in range(1, min(state.mark.pages, len(self._checksums)) + 1):
             if number not in found:
                 yield number, self._read(number)
+
+    def _undo_differences(
+        self, state: State, numbers: PageSet, directory: Path
+    ) -> Iterator[tuple[int, bytes]]:
+        """Take some pages back from the file's snapshot to `state`, one change at a time."""
+        size, spooled = state.mark.page_bytes, PageSet()
+        with tempfile.TemporaryFile(dir=directory) as spool:
+
+            def read(number: int) -> bytes:
+                if number in spooled:
+                    return os.pread(spool.fileno(), size, number * size)
+                return self._read(number) if number <= len(self._checksums) else b""
+
+            for record in self._saved_after(state, is_newest_first=True):
+                saved = record.unpacked() if any(it in numbers for it in record.numbers) else ()
+                for at, (number, page) in enumerate(saved):
+                    if number not in numbers or len(page) != size:
+                        continue
+                    if record.bases:
+                        if page_checksum(number, base := read(number)) != record.bases[at]:
+                            continue
+                        page = difference(page, base)
+                    write_all(spool.fileno(), page, number * size)
+                    spooled.update([number])
+            yield from ((it, read(it)) for it in numbers)
+
+    def _saved_after(self, state: State, *, is_newest_first: bool = False) -> Iterator[ReplacedPages]:
+        step = -1 if is_newest_first else 1
+        for name in [it for it in self._segments if it >= state.position[0]][::step]:
+            for offset, record in read_segment(self._directory, name)[::step]:
+                if isinstance(record, ReplacedPages) and (name, offset) > state.position:
+                    yield record
 
     def _marks(self) -> Iterator[tuple[Mark, Position, bool]]:
         """Undo the log on the checksums alone. Yield each mark, and whether the pages add up to its checksum."""
@@ -134,13 +175,15 @@ class HistoryReader:
                         yield record, (name, offset), total == record.total
                     continue
                 checksums.frombytes(bytes(checksums.itemsize * max(0, record.numbers[-1] - len(checksums))))
-                for number, checksum in zip(record.numbers, record.checksums, strict=True):
+                for at, (number, checksum) in enumerate(zip(record.numbers, record.checksums, strict=True)):
+                    if record.bases and record.bases[at] != checksums[number - 1]:
+                        continue
                     if number <= count:
                         total ^= checksums[number - 1] ^ checksum
                     checksums[number - 1] = checksum
 
 
-def is_gap(mark: Mark, following: Mark) -> bool:
+def is_gap(mark: Mark, following: Mark | FileHead) -> bool:
     is_next = (following.fence, following.end) == (mark.fence, mark.end + 1)
     return not is_next and abs(following.at_ms - mark.at_ms) >= GAP_MS_MIN
 

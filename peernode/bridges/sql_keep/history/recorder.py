@@ -2,7 +2,8 @@
 
 If a power cut took a replaced page with it, every earlier state would lack that page. As in a rollback journal, the
 log is therefore synced before a page is replaced for the first time in an epoch. A page that changes again needs no
-sync, so a power cut can cost the states of the last epoch, and no others.
+sync, so a power cut can cost the states of the last epoch, and no others. A page that was saved as a difference
+needs its successor, so its next change is synced too.
 """
 
 from __future__ import annotations
@@ -11,26 +12,31 @@ import math
 import sqlite3
 import time
 import zlib
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from itertools import islice
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from itertools import chain, islice, pairwise, takewhile
 
 from ....text.progress import size_text
 from ...history_space import NO_SPACE
 from ..database import SqliteFile
-from ..page_checksums import FileHead
+from ..page_checksums import FileHead, PageReader, page_checksum
 from ..page_collections import PageMap, PageSet
+from ..page_patch import PageChunk
+from ..page_store import PageStore, is_full
 from ..transfer import with_progress
-from .records import Mark, ReplacedPages
+from .reader import is_gap
+from .records import Mark, ReplacedPages, difference
 from .segments import SegmentLog, expire_others, history_path, read_segment
 
 EPOCH_S = 5.0
 PRUNE_INTERVAL_S = 10.0
 EXPIRE_OTHERS_INTERVAL_S = 600.0
 RECORD_BYTES = 256 << 10
-"""The size of the pages in one record, before compression."""
+"""The size of the pages in one record, before compression. A larger change may be saved as differences."""
+IMAGE_STEP_RECORDS = 32
+"""How much of a large file a new writer saves in one `step`, during which it publishes nothing."""
 IMAGE_FILE_BYTES_MAX = 32 << 20
-"""The largest file that is saved whole although only a part of it changes. That delays the copy or a failover."""
+"""The largest file for which the copy or a failover waits until it is saved whole."""
 CHANGES_PER_IMAGE = 16
 """A file is saved whole after this multiple of its size was replaced, so that later damage spares earlier states."""
 
@@ -49,8 +55,12 @@ class HistoryRecorder:
         """The size of the file when the epoch began. Earlier states need no page that was added since."""
         self._synced = PageSet()
         self._pages_since_image = 0
+        self._pending: Iterator[None] = iter(())
+        """Saves the rest of the image that `prepare_for_writes` has begun, one record for each item."""
 
     def close(self) -> None:
+        """Complete a pending image, for which the file must still be open."""
+        self._continue_image()
         if self._opened is not None:
             with suppress(OSError):
                 self._opened.close()
@@ -59,39 +69,64 @@ class HistoryRecorder:
         """Record that the file has the published state `head`."""
         mark = Mark(head.at_ms, head.fence, head.end, head.total, head.pages, head.page_bytes)
         if self._age_s and head.is_whole and mark != self._mark:
+            self._continue_image()
             with self._tolerating_failure():
                 segments, self._mark = self._segments(), mark
                 segments.append(mark)
 
-    def save_replaced(self, changed: PageMap, count: int) -> None:
-        """Save what the file loses when it gets the pages in `changed`, and a size of `count` pages."""
+    def rule_out_gap(self, head: FileHead, page_store: PageStore) -> None:
+        """If the page log shows that `head` is one commit after the file's state, mark that state just before it.
+
+        The positions alone suggest a gap after a failover, and when a commit fills several chunks of the log.
+        """
+        mark = self._current_mark()
+        if mark is None or page_store.has_sender or head.end <= mark.end or not is_gap(mark, head):
+            return
+        chunks = pairwise(page_store.read_log(mark.end, head.end))
+        if sum(1 for _ in takewhile(lambda it: is_same_commit(*it), chunks)) == head.end - 1 - mark.end:
+            self._mark = mark._replace(fence=head.fence, end=head.end - 1)
+
+    def save_replaced(self, changed: PageMap, read: PageReader, count: int) -> None:
+        """Save what the file loses when it gets the pages in `changed` from `read`, and a size of `count` pages."""
         old_count = len(self._file.checksums)
         numbers = PageSet(it for it in changed if it <= old_count)
         numbers.update(range(count + 1, old_count + 1))
         self._pages_since_image += len(numbers)
         if self._pages_since_image >= CHANGES_PER_IMAGE * old_count and self._is_small:
             self.save_image()
+        elif len(numbers) * self._file.page_bytes <= RECORD_BYTES:
+            self._save(numbers, self._records(numbers))
         else:
-            self._save(numbers)
+            # The header on page 1 differs between replicas, so that page cannot be the base of a difference.
+            paired = PageSet(it for it in changed if 1 < it <= min(count, old_count))
+            others = PageSet(it for it in numbers if it not in paired)
+            self._save(numbers, chain(self._records(others), self._differences(paired, changed, read)))
+            self._synced.clear()
 
     def save_image(self) -> None:
         """Save every page, so that the states up to now no longer depend on the file."""
         self._pages_since_image, self._epoch_end_s = 0, -math.inf
-        self._save(PageSet(range(1, len(self._file.checksums) + 1)))
+        numbers = PageSet(range(1, len(self._file.checksums) + 1))
+        self._save(numbers, self._records(numbers))
 
     def detach(self) -> None:
-        """Prepare for changes that this history will not see: the file becomes the writer's, or was taken away."""
-        if self._current_mark() is None:
-            return
-        if self._is_small:
+        """Prepare for changes that this history will not see, because the file was taken away."""
+        self._continue_image()
+        if self._current_mark() is not None:
             self.save_image()
-        elif self._age_s:
-            self._log(
-                f"the history of {self._file.path.name} ends here; other copies keep the earlier states"
-            )
+
+    def prepare_for_writes(self) -> None:
+        """Like `detach`, for a file that becomes the writer's. A large file is saved by the next calls of `step`."""
+        self._continue_image()
+        if self._is_small or self._current_mark() is None:
+            self.detach()
+        else:
+            self._pending = self._saving_pinned_image()
+            next(self._pending, None)
 
     def step(self) -> None:
-        """Enforce the limits at intervals, because states age, and other programs fill the disk."""
+        """Continue an image, and enforce the limits, because states age, and other programs fill the disk."""
+        self._continue_image(IMAGE_STEP_RECORDS)
         if time.monotonic() >= self._next_prune_s:
             self._next_prune_s = time.monotonic() + PRUNE_INTERVAL_S
             with suppress(OSError):  # the next write reports a history that cannot be used
@@ -111,9 +146,9 @@ class HistoryRecorder:
         except (OSError, sqlite3.OperationalError) as error:
             code = getattr(error, "sqlite_errorcode", None)
             with suppress(OSError):
-                is_full = code == sqlite3.SQLITE_FULL or getattr(error, "errno", None) in NO_SPACE
+                has_no_space = code == sqlite3.SQLITE_FULL or getattr(error, "errno", None) in NO_SPACE
                 is_shared = self._directory.stat().st_dev == self._file.path.parent.stat().st_dev
-                if is_full and is_shared and self._segments().sizes:
+                if has_no_space and is_shared and self._segments().sizes:
                     self._segments().drop_oldest()
             raise
 
@@ -143,7 +178,43 @@ class HistoryRecorder:
             self._segments()
         return self._mark if self._mark and self._mark.total == self._file.checksums.total else None
 
-    def _save(self, numbers: PageSet) -> None:
+    def _continue_image(self, records_max: int | None = None) -> None:
+        for _ in islice(self._pending, records_max):
+            pass
+
+    def _saving_pinned_image(self) -> Iterator[None]:
+        """Save the file as it is now. A read transaction keeps checkpoints from copying later commits into it."""
+        file, numbers = self._file, range(1, len(self._file.checksums) + 1)
+        checksums, size = file.checksums.of_range(numbers), file.page_bytes
+
+        def records() -> Iterator[ReplacedPages]:
+            remaining = iter(numbers)
+            while batch := list(islice(remaining, RECORD_BYTES // size)):
+                found = ((it, file.read_file_page(it)) for it in batch if file.page_bytes == size)
+                pages = {it: page for it, page in found if page_checksum(it, page) == checksums[it - 1]}
+                if pages:
+                    yield packed(pages, [checksums[it - 1] for it in pages])
+
+        with (
+            suppress(sqlite3.Error),  # `sql history` shows the states as lost
+            closing(
+                sqlite3.connect(f"{file.path.as_uri()}?mode=ro", uri=True, isolation_level=None)
+            ) as reader,
+        ):
+            reader.executescript("BEGIN; PRAGMA schema_version")
+            in_wal = PageSet(it for it in file.wal_pages() if it in numbers)
+            for _ in self._saving(in_wal, self._records(in_wal)):
+                pass
+            self._pages_since_image, self._epoch_end_s = 0, -math.inf
+            yield from self._saving(PageSet(numbers), records())
+
+    def _save(self, numbers: PageSet, records: Iterable[ReplacedPages]) -> None:
+        self._continue_image()
+        for _ in self._saving(numbers, records):
+            pass
+
+    def _saving(self, numbers: PageSet, records: Iterable[ReplacedPages]) -> Iterator[None]:
+        """Append the records of the pages `numbers`, and yield after each."""
         if not self._age_s:
             return
         with self._tolerating_failure():
@@ -152,7 +223,7 @@ class HistoryRecorder:
                 segments.prune(leaving=2 * size)  # for the WAL and the file
             self._repeat_mark(segments)
             saved_pages = saved_bytes = 0
-            for record in self._records(numbers):
+            for record in records:
                 saved_pages += len(record.numbers)
                 saved_bytes += len(record.content)
                 if saved_bytes * count // saved_pages > segments.bytes_max:
@@ -162,17 +233,30 @@ class HistoryRecorder:
                     )
                     return
                 segments.append(record)
+                yield
             self._sync(segments, numbers)
             self.problem = self._last_logged = ""
 
     def _records(self, numbers: PageSet) -> Iterator[ReplacedPages]:
-        """Yield the pages, without those that have lost their content."""
+        return (packed(*it) for it in self._batches(numbers))
+
+    def _differences(self, numbers: PageSet, changed: PageMap, read: PageReader) -> Iterator[ReplacedPages]:
+        """Yield records with differences from the new pages, where the first page of a record is mostly unchanged."""
+        for pages, checksums in self._batches(numbers):
+            number, page = next(iter(pages.items()))
+            if 2 * difference(page, read(number)).count(0) < len(page):
+                yield packed(pages, checksums)
+            else:
+                differences = {it: difference(old, read(it)) for it, old in pages.items()}
+                yield packed(differences, checksums)._replace(bases=[changed.get(it) or 0 for it in pages])
+
+    def _batches(self, numbers: PageSet) -> Iterator[tuple[dict[int, bytes], list[int]]]:
+        """Yield the pages for each record with their checksums, without those that have lost their content."""
         file = self._file
         remaining = with_progress(numbers, len(numbers), file.page_bytes, "reading", file.on_progress)
         while batch := list(islice(remaining, RECORD_BYTES // file.page_bytes)):
             if pages := {it: page for it in batch if (page := file.read_page(it))}:
-                checksums = [file.checksums.get(it) or 0 for it in pages]
-                yield ReplacedPages(list(pages), checksums, zlib.compress(b"".join(pages.values()), 1))
+                yield pages, [file.checksums.get(it) or 0 for it in pages]
 
     def _sync(self, segments: SegmentLog, numbers: PageSet) -> None:
         if is_new_epoch := time.monotonic() >= self._epoch_end_s:
@@ -194,3 +278,12 @@ class HistoryRecorder:
             if text != self._last_logged:
                 self._last_logged = text
                 self._log(text)
+
+
+def is_same_commit(chunk: PageChunk, following: PageChunk) -> bool:
+    """Return whether two chunks of the page log belong together. A commit fills its chunks in page order."""
+    return is_full(chunk) and max(chunk) < min(following, default=0)
+
+
+def packed(pages: dict[int, bytes], checksums: list[int]) -> ReplacedPages:
+    return ReplacedPages(list(pages), checksums, zlib.compress(b"".join(pages.values()), 1))

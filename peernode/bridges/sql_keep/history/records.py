@@ -29,11 +29,15 @@ class Mark(NamedTuple):
 
 
 class ReplacedPages(NamedTuple):
-    """Pages of equal size with their checksums. `content` is their compressed concatenation."""
+    """Pages of equal size with their checksums. `content` is their compressed concatenation.
+
+    With `bases`, each page is stored as its XOR with the page that replaced it, which has that checksum.
+    """
 
     numbers: list[int]
     checksums: list[int]
     content: bytes
+    bases: list[int] | None = None
 
     def unpacked(self) -> Iterator[tuple[int, bytes]]:
         pages = zlib.decompress(self.content)
@@ -42,6 +46,11 @@ class ReplacedPages(NamedTuple):
 
 
 Record = Mark | ReplacedPages
+
+
+def difference(one: bytes, other: bytes) -> bytes:
+    """Return the XOR of two strings of equal length."""
+    return (int.from_bytes(one) ^ int.from_bytes(other)).to_bytes(len(one))
 
 
 def encode(record: Record, segment: str) -> bytes:
