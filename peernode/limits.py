@@ -437,6 +437,10 @@ SENT_RECORD_BYTES_MAX = 192 << 10
 """The pages in one record of a sender's log. They fit into a value even if they do not compress."""
 SENT_PAGE_CACHE_BYTES = 4 << 20
 """Recently changed pages of which a sender stores only the differences. This is part of the stored format."""
+SENT_SEGMENTS_MAX = 64
+"""Restarts of a sender that continue one log. Each adds about 30 bytes to the record of its image."""
+SENT_VERSIONS_SAVED_MAX = 3
+"""Versions that a sender keeps next to its file because the file may have been older. Each has the file's size."""
 SENT_EPOCHS_READ_MAX = 16
 """Base images of one keyspace that are considered, the latest first. A sender keeps at most two."""
 WRITER_TERMS_KEPT = 32

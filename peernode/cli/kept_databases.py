@@ -9,7 +9,7 @@ from itertools import takewhile
 
 from ..bridges.sql_keep.backups import ConsistentCopy, is_file_key, prepare_restore
 from ..bridges.sql_keep.page_store import BASE_KEY, HEAD_KEY, PageStore, unpack_head
-from ..bridges.sql_keep.sent_format import IMAGE_PREFIX, record_key, unpack_image
+from ..bridges.sql_keep.sent_format import IMAGE_PREFIX, unpack_image
 from ..bridges.sql_keep.sent_store import SentStore
 from ..client import Client, Item, NewItem, PeernodeError
 from .blob_transfer import KeyspaceSaver
@@ -69,7 +69,7 @@ def save_sent_database(node: Client, keyspace: str, saver: KeyspaceSaver, report
         saver.add_exactly(BlobKey(IMAGE_PREFIX + epoch.id, [epoch.value], None))
         count = 0
         for value in takewhile(epoch.parse, store.values(epoch, 0, epoch.head.end)):
-            saver.add(Item(record_key(epoch.id, count), value, ""))
+            saver.add(Item(epoch.key(count), value, ""))
             count += 1
         if count == epoch.head.end:
             return True
@@ -78,13 +78,12 @@ def save_sent_database(node: Client, keyspace: str, saver: KeyspaceSaver, report
     return True
 
 
-def sender_conflict(node: Client, keyspace: str, key: bytes, *, overwrite: bool) -> str:
-    """Return why the keys of a sender's database, of which `key` is the first, must not be written, or ""."""
+def sender_conflict(node: Client, keyspace: str) -> str:
+    """Return why the keys of a sender's database must not be written, or ""."""
     definition = node.keyspace(keyspace)
     if definition["policy"] != "lww" or definition.get("placement"):
         return ""
-    stored = {IMAGE_PREFIX + it.id for it in SentStore(node, keyspace).epochs()}
-    if not stored or (stored == {key} and not overwrite):
+    if not SentStore(node, keyspace).epochs():
         return ""
     return (
         "the cluster has a version of this database, which only its sender replaces; to get the saved one, "
@@ -115,7 +114,7 @@ def restorable_lines(
             refused.add(keyspace)
         if item and keyspace and keyspace not in examined and is_file_key(item.key):
             examined.add(keyspace)
-            if reason := sender_conflict(node, keyspace, item.key, overwrite=overwrite):
+            if reason := sender_conflict(node, keyspace):
                 report.skip(Skipped(keyspace.encode(), reason, is_failure=overwrite))
                 refused.add(keyspace)
         if keyspace not in refused:

@@ -40,7 +40,7 @@ from .page_patch import PagePatch
 from .raw_file_writer import create
 from .tamper_detection import SUFFIXES, FileTampered, TruncationTripwire, is_same_file, lstat_or_none
 from .transfer import REPORTED_PAGES, ProgressListener, Transfer, ignore_progress, with_progress
-from .wal import DatabaseBusy, WalFiles, WalIndexHeader
+from .wal import DatabaseBusy, WalFiles, WalIndexHeader, prevent_checkpoint_on_close
 
 BUSY_TIMEOUT_S = 2.0
 CHECKPOINT_TIMEOUT_MS = 20
@@ -61,7 +61,8 @@ class SqliteFile:
     called.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, busy_timeout_s: float = BUSY_TIMEOUT_S) -> None:
+        self._busy_timeout_s = busy_timeout_s
         self.path, self.checksums, self.changed = path, PageChecksums(), PageSet()
         self.on_progress: ProgressListener = ignore_progress
         self.page_count = 0
@@ -87,9 +88,18 @@ class SqliteFile:
         """The size and modification time with which `create` left the file, until it is first opened."""
 
     def close(self) -> None:
-        """Close the database. A WAL is deleted if it belongs to content that another file or `cp` has replaced."""
-        if self._wal is not None and (self.is_replaced or (self._tripwire and self._tripwire.is_tripped)):
-            self._wal.unlink()
+        """Close the database. A WAL is deleted if it belongs to content that another file or `cp` has replaced.
+
+        A file that was only moved away gets the WAL's transactions first. Content that `cp` has written does not.
+        """
+        if self._connection is not None and self._wal is not None and self._tripwire is not None:
+            if self._tripwire.is_tripped:
+                prevent_checkpoint_on_close(self._file)
+                self._wal.unlink()
+            elif self.is_replaced:
+                with suppress(sqlite3.DatabaseError):
+                    self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+                self._wal.unlink()
         self._disconnect()
 
     @property
@@ -398,7 +408,7 @@ class SqliteFile:
     def _connect(self) -> sqlite3.Connection:
         if self._connection is None:
             self._file = os.open(self.path, os.O_RDWR | os.O_NOFOLLOW)
-            self._connection = sqlite3.connect(self.path, timeout=BUSY_TIMEOUT_S, isolation_level=None)
+            self._connection = sqlite3.connect(self.path, timeout=self._busy_timeout_s, isolation_level=None)
             self._connection.execute("PRAGMA writable_schema=ON")  # the schema may come from a newer SQLite
         return self._connection
 
@@ -532,7 +542,7 @@ class SqliteFile:
         self.check()
         self._connection.executescript(
             f"PRAGMA busy_timeout={CHECKPOINT_TIMEOUT_MS}; PRAGMA wal_checkpoint(TRUNCATE);"
-            f"PRAGMA busy_timeout={BUSY_TIMEOUT_S * 1000:.0f}"
+            f"PRAGMA busy_timeout={self._busy_timeout_s * 1000:.0f}"
         )
         self._signature = self._current_signature()
 

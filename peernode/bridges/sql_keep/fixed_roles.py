@@ -35,7 +35,8 @@ BEHIND_LOGGED_S, BEHIND_WARNING_S = 2.0, 30.0
 def send(bridge: Bridge, bar: ProgressBar, *, may_take_over: bool) -> int:
     """Publish the bridge's SQLite file until the bridge is stopped. Return the exit code. Raises PeernodeError."""
     path = Path(bridge.location)
-    with exclusive_use(path, []), closing(SqliteFile(path)) as file:
+    # A connection that waits for a lock to switch to WAL mode would shut out the application's readers meanwhile.
+    with exclusive_use(path, []), closing(SqliteFile(path, busy_timeout_s=0)) as file:
         SendingLoop(bridge, file, bar, may_take_over).run()
     return bridge.exit_code
 
@@ -109,10 +110,10 @@ class SendingLoop:
             bridge.warn("refusal", f"{refusal.message}; {refusal.hint}")
         except FileTampered as tampered:
             bridge.log(f"{tampered}; restart the programs that have it open")
+            self._sender.reopen()  # at once, before an application combines the new file with the old WAL
             quiet = QuietPeriod(self._file.path)
             while not quiet.is_reached():
                 time.sleep(POLL_S)
-            self._sender.reopen()
         except sqlite3.DatabaseError as error:
             if self._has_started or isinstance(error, sqlite3.OperationalError):
                 raise

@@ -5,30 +5,37 @@ keeps a whole version in the cluster: an epoch is deleted only after another nod
 image waits for that confirmation too, so at most two epochs exist. Until then, only page numbers accumulate.
 
 Each process writes under new ids, because it cannot know whether it has started from an old copy of its disk. It
-alternates between two of them, so that its tombstones do not accumulate.
+alternates between two of them, so that its tombstones do not accumulate. Its first epoch inherits the image and the
+log of the previous process, so a restart costs one small row.
 """
 
 from __future__ import annotations
 
 import math
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from itertools import islice
-from pathlib import Path
 from random import Random
 
 from ...client import PeernodeError
-from ...limits import BASE_IMAGE_CHANGE_BYTES_MIN, SENT_FILE_BYTES_MAX, SENT_LOG_RECORDS_MAX
+from ...limits import (
+    BASE_IMAGE_CHANGE_BYTES_MIN,
+    SENT_FILE_BYTES_MAX,
+    SENT_LOG_RECORDS_MAX,
+    SENT_SEGMENTS_MAX,
+)
 from ...text.progress import size_text
 from ..main_loop import Bridge
 from ..replica_freshness import is_behind
-from .base_image import unshared_bytes
+from .base_image import BaseImage, unshared_bytes
 from .database import SqliteFile
 from .image_upload import uploaded_image
-from .page_checksums import SCHEMA_COOKIE_OFFSET, PageChecksums, PageReader, header_word
+from .page_checksums import SCHEMA_COOKIE_OFFSET, FileHead, PageChecksums, PageReader, header_word
+from .page_collections import PageSet
 from .page_fetcher import PageFetcher
 from .page_patch import PagePatch
-from .sender_state import SenderState, is_older, read_state
+from .sender_state import SenderState, holds_less, is_older, read_state
 from .sent_format import (
     IMAGE_PREFIX,
     RANDOM_BITS,
@@ -37,6 +44,7 @@ from .sent_format import (
     ImageRecord,
     LogRecord,
     PageCache,
+    Segment,
     log_budget,
     pack,
     pages_max,
@@ -61,8 +69,9 @@ class SendingRefused(PeernodeError):
 
 @dataclass
 class OpenLog:
-    """The log of the epoch that this process has begun, with the number of records that it has written."""
+    """The log of the epoch that this process has begun, with the number of records in it."""
 
+    id: bytes
     fence: int
     cache: PageCache
     records: int = 0
@@ -85,17 +94,17 @@ class Sender:
         self._spare_id: bytes | None = None
         self._confirmed_fence = 0
         self._question_due_s, self._question_delay_s = -math.inf, 0.0
-        self._saved: Path | None = None
         self._rival = ""
 
     @property
     def problems(self) -> list[str]:
         """What the operator should look at, although sending continues."""
-        saved = (
-            f"{self._file.path.name} may be older than the cluster's version, which it replaces; "
-            f"that version is saved in {self._saved}: delete that file if you do not need it"
-        )
-        return [self._rival] * bool(self._rival) + [saved] * bool(self._saved and self._saved.exists())
+        saved = [
+            f"{self._file.path.name} may be older than the cluster's version, which it has replaced; "
+            f"that version is saved in {it}: delete that file if you do not need it"
+            for it in self._state.saved_paths(self._file.path)
+        ]
+        return [self._rival, *saved] if self._rival else saved
 
     def step(self, now_s: float) -> str:
         """Publish what can be published. Return what the rest waits for, or "" if nothing is left.
@@ -159,8 +168,8 @@ class Sender:
     def _admit(self, epochs: list[Epoch]) -> bool:
         """Decide whether the file may follow the cluster's version. Return False if both are still empty."""
         file, state = self._file, self._state
-        if self._is_suspect and file.has_data and not file.is_intact:
-            raise self._refusal(f"{file.path.name} is damaged")
+        if self._is_suspect:
+            self._check_intact()
         if epochs and file.checksums.total != epochs[0].head.total:
             self._check_succession(epochs[0])
         elif not (epochs or file.has_data):
@@ -182,23 +191,44 @@ class Sender:
                 state.is_refused = True
                 state.save(file.path)
             raise self._refusal(f"{file.path.name} is missing, empty or older than the cluster's version")
-        has_gone_back = len(file.checksums) < head.pages or file.checksums.total in epoch.totals
-        if (is_old or has_gone_back or self._is_suspect) and not is_saved:
+        if not is_saved and (is_old or self._is_suspect or self._has_gone_back(epoch)):
+            self._check_intact()
             self._save_current()
             state.saved_total = head.total
             state.save(file.path)
+
+    def _check_intact(self) -> None:
+        if self._file.has_data and not self._file.is_intact:
+            raise self._refusal(f"{self._file.path.name} is damaged")
+
+    def _has_gone_back(self, epoch: Epoch) -> bool:
+        """Return whether the file equals an earlier version, or holds less than the last one."""
+        file, head = self._file, epoch.head
+        if len(file.checksums) < head.pages or file.checksums.total in epoch.totals:
+            return True
+        with self._fetched(head, file.checksums) as patch:
+            return patch is not None and holds_less(file, patch, head)
+
+    @contextmanager
+    def _fetched(self, head: FileHead, local: PageChecksums) -> Iterator[PagePatch | None]:
+        """Yield the pages in which a version differs from `local`, or None if this node cannot supply them."""
+        with (
+            PagePatch(local, self._file.path) as patch,
+            PageFetcher(self._store, patch, self._file.on_progress) as fetcher,
+        ):
+            yield patch if fetcher.fetch(head) else None
 
     def _save_current(self) -> None:
         """Save the cluster's version next to the file, if this node has one that differs."""
         file, head = self._file, self._store.head()
         if head is None or not head.is_whole or head.total == file.checksums.total:
             return
-        with (
-            PagePatch(PageChecksums(), file.path) as patch,
-            PageFetcher(self._store, patch, file.on_progress) as fetcher,
-        ):
-            if fetcher.fetch(head):
-                self._saved = file.save_copy(patch.read, head.pages)
+        with self._fetched(head, PageChecksums()) as patch:
+            if patch is not None:
+                self._state.add_saved(saved := file.save_copy(patch.read, head.pages))
+                self._bridge.log(
+                    f"the cluster's version, which {file.path.name} replaces, is saved in {saved}"
+                )
             elif not self._may_take_over:
                 raise self._refusal(f"{file.path.name} may be old, and the cluster's version cannot be saved")
 
@@ -220,24 +250,51 @@ class Sender:
             self._store.delete(
                 lambda fence, count: fence < latest.fence and self._state.may_replace(fence, count)
             )
-            stored = {it.id for it in self._store.epochs()}
+            epochs = self._store.epochs()
+            stored = {it.id for it in epochs} | {it.id for epoch in epochs for it in epoch.image.inherited}
             self._spare_id = next((it for it in self._own_ids if it not in stored), None)
             self._confirmed_fence, self._question_due_s, self._question_delay_s = latest.fence, now_s, 0.0
 
     def _publish(self, latest: Epoch | None, epochs: list[Epoch]) -> str:
         log = self._log
-        if latest and log and (log.fence, log.records) == (latest.fence, latest.records):
+        is_open = latest and log and (log.fence, log.records) == (latest.fence, latest.records)
+        if latest and log and is_open:
             with self._file.verified_snapshot() as read:
                 if self._suits_log(latest):
-                    self._append(latest, log, read)
+                    self._append(log, read)
                     return ""
         if latest is not None and self._confirmed_fence != latest.fence:
             return "another member to store the last base image"
         if is_behind(self._bridge.node, allows_lag=True):
             return "this node to catch up with the cluster"
+        cache = self._prepare_to_inherit(latest) if latest and not is_open else None
         with self._file.verified_snapshot() as read:
-            self._begin_epoch(epochs, read)
+            if latest and cache and self._suits_log(latest):
+                inherited = *latest.image.inherited, Segment(latest.id, latest.fence, latest.records)
+                image = latest.image._replace(inherited=inherited)
+                self._append(self._begin_epoch(epochs, image, latest.base, cache), read)
+            else:
+                self._store_image(epochs, read)
         return ""
+
+    def _prepare_to_inherit(self, epoch: Epoch) -> PageCache | None:
+        """Find the pages that have changed since `epoch`, and return the cache of its log, if that can continue.
+
+        It cannot if a record that was written is missing on this node, because a copy may have applied that one.
+        """
+        file, head = self._file, epoch.head
+        if (
+            self._state.sent[epoch.fence] != head.end
+            or len(epoch.image.inherited) >= SENT_SEGMENTS_MAX
+            or (head.page_bytes, head.writer) != (file.page_bytes, self._bridge.name)
+        ):
+            return None
+        with self._fetched(head, file.checksums) as patch:
+            if patch is None:
+                return None
+            file.changed = PageSet(patch.checksums)
+        file.changed.update(range(head.pages + 1, len(file.checksums) + 1))
+        return self._store.cache_after(epoch)
 
     def _suits_log(self, epoch: Epoch) -> bool:
         file = self._file
@@ -252,7 +309,7 @@ class Sender:
             unshared_bytes(epoch.base, file.checksums, file.page_bytes) > IMAGE_COST_RATIO * changed_bytes
         )
 
-    def _append(self, epoch: Epoch, log: OpenLog, read: PageReader) -> None:
+    def _append(self, log: OpenLog, read: PageReader) -> None:
         """Write the changed pages to the log. After a write with an unknown outcome, the log is not continued."""
         file, commit, remaining = self._file, self._commit(), len(self._file.changed)
         numbers = with_progress(file.changed, remaining, file.page_bytes, "storing", file.on_progress)
@@ -263,7 +320,7 @@ class Sender:
             self._state.sent[log.fence] = log.records + 1
             self._state.save(file.path)
             try:
-                self._store.put(record_key(epoch.id, log.records), pack(record))
+                self._store.put(record_key(log.id, log.records), pack(record))
             except PeernodeError as error:
                 self._log = log if error.code == "storage_full" else None
                 raise
@@ -273,7 +330,7 @@ class Sender:
                 break
         file.changed.clear()
 
-    def _begin_epoch(self, epochs: list[Epoch], read: PageReader) -> None:
+    def _store_image(self, epochs: list[Epoch], read: PageReader) -> None:
         file, commit = self._file, self._commit()
         if commit.pages * file.page_bytes > SENT_FILE_BYTES_MAX:
             text = f"not sending, because {file.path.name} is larger than {size_text(SENT_FILE_BYTES_MAX)}"
@@ -282,16 +339,25 @@ class Sender:
         with uploaded_image(
             file, self._store.blobs(), old, lambda: nullcontext(read), file.on_progress
         ) as base:
-            fence = self._state.add_epoch(self._random.getrandbits(RANDOM_BITS), {it.fence for it in epochs})
-            self._state.save(file.path)
-            epoch_id = self._spare_id or self._random.randbytes(6).hex().encode()
-            self._spare_id, self._log = None, None
-            record = ImageRecord(fence, self._bridge.name, file.page_bytes, file.mode, commit, base.totals)
-            self._store.put(IMAGE_PREFIX + epoch_id, base.ref.packed + pack(record))
-        self._own_ids = [*self._own_ids[-1:], epoch_id]
-        self._log = OpenLog(fence, PageCache(file.page_bytes))
-        self._is_admitted, self._may_take_over = True, False
+            image = ImageRecord(0, self._bridge.name, file.page_bytes, file.mode, commit, base.totals)
+            self._begin_epoch(epochs, image, base, PageCache(file.page_bytes))
         file.changed.clear()
+
+    def _begin_epoch(
+        self, epochs: list[Epoch], image: ImageRecord, base: BaseImage, cache: PageCache
+    ) -> OpenLog:
+        """Store `image` under a new fence and an id of this process, and open its log."""
+        stored = {fence for it in epochs for fence in it.fences}
+        fence = self._state.add_epoch(self._random.getrandbits(RANDOM_BITS), stored)
+        self._state.sent[fence] = records = image.inherited[-1].end if image.inherited else 0
+        self._state.save(self._file.path)
+        epoch_id = self._spare_id or self._random.randbytes(6).hex().encode()
+        self._spare_id, self._log = None, None
+        self._store.put(IMAGE_PREFIX + epoch_id, base.ref.packed + pack(image._replace(fence=fence)))
+        self._own_ids = [*self._own_ids[-1:], epoch_id]
+        self._log = OpenLog(epoch_id, fence, cache, records)
+        self._is_admitted, self._may_take_over = True, False
+        return self._log
 
     def _commit(self) -> Commit:
         """Describe the current snapshot, after making sure that a power cut cannot take it from the file."""

@@ -9,17 +9,19 @@ from __future__ import annotations
 import json
 import os
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...limits import WRITER_TERMS_KEPT
+from ...limits import SENT_VERSIONS_SAVED_MAX, WRITER_TERMS_KEPT
 from .database import SqliteFile
 from .page_checksums import SCHEMA_COOKIE_OFFSET, FileHead, header_word
+from .page_patch import PagePatch
 from .raw_file_writer import sync_directory
 from .sent_format import RANDOM_BITS, TERM_SHIFT
 from .standby import sidecar_path
 
-AUTO_VACUUM_OFFSET = 52
+FREE_PAGES_OFFSET, AUTO_VACUUM_OFFSET = 36, 52
+LEAF_PAGE_TYPES = 0x0A, 0x0D
 
 
 @dataclass
@@ -35,6 +37,18 @@ class SenderState:
     """Whether the file was found to be empty or old. Further writes to it must not hide that."""
     saved_total: int | None = None
     """The checksum of the cluster's version that was last saved next to the file."""
+    saved_names: list[str] = field(default_factory=list)
+
+    def saved_paths(self, database: Path) -> list[Path]:
+        """Return the versions that were saved next to the file, and that the operator has not removed."""
+        return [path for it in self.saved_names if (path := database.with_name(it)).exists()]
+
+    def add_saved(self, path: Path) -> None:
+        """Note a saved version. At the limit it replaces the latest one, to spare the application's disk."""
+        earlier = [it for it in self.saved_paths(path) if it != path]
+        if len(earlier) >= SENT_VERSIONS_SAVED_MAX:
+            earlier.pop().unlink()
+        self.saved_names = [it.name for it in (*earlier, path)]
 
     def may_replace(self, fence: int, records: int) -> bool:
         """Return whether an epoch with this many records is this sender's own, or one that it has taken over."""
@@ -78,3 +92,23 @@ def is_older(file: SqliteFile, head: FileHead) -> bool:
     schema = header_word(file.first_page, SCHEMA_COOKIE_OFFSET)
     may_shrink = schema > head.schema or header_word(file.first_page, AUTO_VACUUM_OFFSET)
     return schema < head.schema or (len(file.checksums) < head.pages and not may_shrink)
+
+
+def holds_less(file: SqliteFile, patch: PagePatch, head: FileHead) -> bool:
+    """Return whether the file uses fewer pages than the version `head`, or as many pages for fewer rows.
+
+    That is true of a backup from before the last insert, but also after a delete. `patch` has the differing pages.
+    """
+    first_page = patch.read(1) if 1 in patch.checksums else file.first_page
+    used = len(file.checksums) - header_word(file.first_page, FREE_PAGES_OFFSET)
+    used_before = head.pages - header_word(first_page, FREE_PAGES_OFFSET)
+    if used != used_before:
+        return used < used_before
+    # A page that the application has changed again meanwhile cannot be read, and does not count.
+    pages = ((file.read_page(it), it) for it in patch.checksums if it <= head.pages)
+    return sum(_cells(page) - _cells(patch.read(it)) for page, it in pages if page) < 0
+
+
+def _cells(page: bytes) -> int:
+    """Return the number of entries in a leaf of a b-tree (sqlite.org/fileformat2.html, 1.6), or 0 for other pages."""
+    return int.from_bytes(page[3:5]) if page[0] in LEAF_PAGE_TYPES else 0

@@ -4,6 +4,8 @@ An *epoch* is a base image and a log of the transactions that followed it. `imag
 has changed pages. A record is written once, and the last one of a transaction describes the resulting version. An
 image and any unbroken beginning of its log are therefore a committed version, in whatever order the rows arrive.
 
+After a restart, an epoch names the image of its predecessor again, and inherits that log as its first *segments*.
+
 A sender may lie, so the size of its image bounds everything that its records make a reader allocate or write.
 """
 
@@ -21,6 +23,7 @@ from ...limits import (
     SENT_LOG_BYTES_MIN,
     SENT_PAGE_CACHE_BYTES,
     SENT_RECORD_BYTES_MAX,
+    SENT_SEGMENTS_MAX,
 )
 from .base_image import CHECKSUM_BYTES, BaseImage, chunk_ranges
 from .page_checksums import MAGIC, FileHead, header_word, page_bytes_of
@@ -45,6 +48,14 @@ class Commit(NamedTuple):
     at_ms: int
 
 
+class Segment(NamedTuple):
+    """The part of a log that one epoch has written. `end` is the index of the first record after it."""
+
+    id: bytes
+    fence: int
+    end: int
+
+
 class ImageRecord(NamedTuple):
     """What follows the blob reference in `image/ID`. `totals` has the checksum of each chunk."""
 
@@ -54,6 +65,7 @@ class ImageRecord(NamedTuple):
     mode: int
     commit: Commit
     totals: list[int]
+    inherited: tuple[Segment, ...] = ()
 
 
 class LogRecord(NamedTuple):
@@ -83,12 +95,18 @@ def unpack_record(value: bytes) -> LogRecord | None:
 def _unpack_image_record(payload: bytes) -> ImageRecord | None:
     with suppress(ValueError, TypeError):
         match msgpack.unpackb(payload):
-            case [fence, str(writer), int(size), int(mode), fields, list(totals)]:
+            case [fence, str(writer), int(size), int(mode), fields, list(totals), list(segments)]:
                 totals = [_integer(it, 0, CHECKSUM_LIMIT) for it in totals]
-                return ImageRecord(
-                    _integer(fence, 1, FENCE_LIMIT), writer, size, mode, _commit_of(fields), totals
-                )
+                fence, inherited = _integer(fence, 1, FENCE_LIMIT), tuple(map(_segment_of, segments))
+                return ImageRecord(fence, writer, size, mode, _commit_of(fields), totals, inherited)
     return None
+
+
+def _segment_of(fields: list[object]) -> Segment:
+    epoch_id, fence, end = fields
+    if not isinstance(epoch_id, bytes) or len(epoch_id) > WRITER_CHARS_MAX:
+        raise ValueError("the id of a segment is invalid")
+    return Segment(epoch_id, _integer(fence, 1, FENCE_LIMIT), _integer(end, 0, WORD_LIMIT))
 
 
 def _commit_of(fields: list[object]) -> Commit:
@@ -107,8 +125,11 @@ def _integer(value: object, lowest: int, limit: int) -> int:
     return value
 
 
-def unpack_image(value: bytes) -> tuple[FileHead, BaseImage] | None:
-    """Return the first version of an epoch and its image, or None if `value` is no valid record of an image."""
+def unpack_image(value: bytes) -> tuple[ImageRecord, FileHead, BaseImage] | None:
+    """Return the record of an epoch, its first version and its image, or None if `value` is no valid record.
+
+    A version has the fence of the epoch that began its log, so a restart of the sender is no event for a copy.
+    """
     ref, payload = split_value(value)
     if ref is None or (record := _unpack_image_record(payload)) is None:
         return None
@@ -117,21 +138,17 @@ def unpack_image(value: bytes) -> tuple[FileHead, BaseImage] | None:
         size not in PAGE_SIZES
         or len(record.writer) > WRITER_CHARS_MAX
         or not record.writer.isprintable()
+        or len(record.inherited) > SENT_SEGMENTS_MAX
         or count * size > SENT_FILE_BYTES_MAX
         or ref.size != count * (size + CHECKSUM_BYTES)
         or len(record.totals) != len(chunk_ranges(count, size))
     ):
         return None
+    fence = record.inherited[0].fence if record.inherited else record.fence
     head = FileHead(
-        record.fence,
-        record.writer,
-        size,
-        record.mode,
-        is_whole=True,
-        generation=record.fence,
-        base_pages=count,
+        fence, record.writer, size, record.mode, is_whole=True, generation=fence, base_pages=count
     )
-    return with_commit(head, record.commit, 0), BaseImage(ref, record.fence, record.totals)
+    return record, with_commit(head, record.commit, 0), BaseImage(ref, fence, record.totals)
 
 
 def with_commit(head: FileHead, commit: Commit, end: int) -> FileHead:

@@ -21,6 +21,7 @@ from .page_store import PageStore
 from .sent_format import (
     IMAGE_PREFIX,
     ROW_OVERHEAD_BYTES,
+    ImageRecord,
     LogRecord,
     PageCache,
     is_database_header,
@@ -47,17 +48,25 @@ def open_page_store(node: Client, keyspace: str) -> PageStore:
 class Epoch:
     """A base image, and as much of its log as this node holds without a gap. `head` is the last version in it."""
 
-    def __init__(self, epoch_id: bytes, value: bytes, head: FileHead, base: BaseImage) -> None:
-        self.id, self.value, self.head, self.base = epoch_id, value, head, base
-        self.fence, self.records, self.log_bytes = head.fence, 0, 0
+    def __init__(
+        self, epoch_id: bytes, value: bytes, image: ImageRecord, head: FileHead, base: BaseImage
+    ) -> None:
+        self.id, self.value, self.image, self.head, self.base = epoch_id, value, image, head, base
+        self.fence, self.records, self.log_bytes = image.fence, 0, 0
+        self.fences = {image.fence, *(it.fence for it in image.inherited)}
+        """The fences of all epochs that have written a part of the log."""
         self.last_value: bytes | None = None
         self.totals = array("Q", [head.total])
         """The file checksum of each version."""
 
+    def key(self, index: int) -> bytes:
+        """Return the key of a record of the log."""
+        return record_key(next((it.id for it in self.image.inherited if index < it.end), self.id), index)
+
     def parse(self, value: bytes) -> LogRecord | None:
         """Decode a record, unless it is invalid, or was left under the same key by an earlier epoch."""
         record = unpack_record(value)
-        if record is None or record.fence != self.fence:
+        if record is None or record.fence not in self.fences:
             return None
         highest = max([*record.numbers, record.commit.pages if record.commit else 0])
         is_bounded = len(record.numbers) <= record_pages_max(self.head.page_bytes)
@@ -112,7 +121,7 @@ class SentStore(PageStore):
         return self.blobs().state(epoch.base.ref).is_complete
 
     def epoch_of(self, head: FileHead) -> Epoch | None:
-        return next((it for it in self._epochs if it.fence == head.fence), None)
+        return next((it for it in self._epochs if it.head.fence == head.fence), None)
 
     def base(self, head: FileHead) -> BaseImage | None:
         self.epochs()
@@ -155,11 +164,15 @@ class SentStore(PageStore):
         self._decoded = epoch, position, cache
         yield {it: zlib.compress(cache.pages[it], 1) for it in changed}
 
+    def cache_after(self, epoch: Epoch) -> PageCache | None:
+        """Return the cache with which the log of `epoch` continues, if `read_log` has just read all of that log."""
+        return self._decoded[2] if self._decoded and self._decoded[:2] == (epoch, epoch.records) else None
+
     def values(self, epoch: Epoch, start: int, end: int) -> Iterator[bytes]:
         """Yield the values under the keys of the records from `start` up to `end`, until one is missing."""
         count = 2
         while start < end:
-            keys = [record_key(epoch.id, it) for it in range(start, min(start + count, end))]
+            keys = [epoch.key(it) for it in range(start, min(start + count, end))]
             for item in list(self._node.get_many(keys, keyspace=self._keyspace)):
                 if item is None:
                     return
@@ -186,12 +199,13 @@ class SentStore(PageStore):
 
     def delete(self, is_obsolete: Callable[[int, int], bool]) -> None:
         """Delete each record for which `is_obsolete` holds, given its fence and the length of the log up to it."""
-        kept = {it.fence for it in self.epochs() if not is_obsolete(it.fence, it.records)}
+        kept = [it for it in self.epochs() if not is_obsolete(it.fence, it.records)]
+        images, logs = {it.fence for it in kept}, {fence for it in kept for fence in it.fences}
         keys = (
             item.key
             for item in self._node.scan(keyspace=self._keyspace, damaged=[])
             if (position := position_of(item.key, item.value or b""))
-            and position[0] not in kept
+            and position[0] not in (logs if position[1] else images)
             and is_obsolete(*position)
         )
         while batch := list(islice(keys, PAGES_COMMIT_KEYS_MAX)):

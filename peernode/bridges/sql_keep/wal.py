@@ -13,7 +13,7 @@ import os
 import struct
 from array import array
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple
@@ -36,6 +36,8 @@ FIRST_READ_MARK, WRITE_LOCK, CHECKPOINT_GOAL, INDEX_HEADER_BYTES = 104, 120, 128
 """Byte offsets in the WAL index (the -shm file)."""
 BLOCK_BYTES, BLOCK_FRAMES, BLOCK_SLOTS, HASH_FACTOR = 32768, 4096, 8192, 383
 """The index consists of blocks. Each has the page numbers of its frames, followed by a hash table of them."""
+SHARED_LOCK = struct.pack("hhqqi0q", fcntl.F_RDLCK, os.SEEK_SET, (1 << 30) + 2, 510, 0)
+"""The `struct flock` of SQLite's shared lock on a database file."""
 READ_ATTEMPTS_MAX = 100
 BATCH_BYTES = 1 << 20
 """About this many bytes of frames are checksummed and written at once."""
@@ -244,6 +246,15 @@ class WalFiles:
 
     def _offset(self, frame_index: int) -> int:
         return HEADER_BYTES + frame_index * (FRAME_BYTES + self._page_bytes)
+
+
+def prevent_checkpoint_on_close(database: int) -> None:
+    """Keep SQLite from copying the WAL into a database when its last connection closes, until `database` is closed.
+
+    SQLite does that only with an exclusive lock. A lock of an open file also excludes the process that holds it.
+    """
+    with suppress(BlockingIOError):  # another process has the exclusive lock
+        fcntl.fcntl(database, fcntl.F_OFD_SETLK, SHARED_LOCK)
 
 
 def write_all(file: int, content: bytes, offset: int) -> None:

@@ -265,6 +265,11 @@ class Reader:
             self.reads += 1
 
 
+def last_state(bridge: BridgeProcess) -> str:
+    """Return the last line of a bridge's log, except the notice with which a writer goes on after a crash."""
+    return "".join([it for it in bridge.output.splitlines() if "are now replicated" not in it][-1:])
+
+
 def play(bridges: Bridges, seed: int) -> str:
     rng, paths = Random(seed), [bridges.directory / node / "app.db" for node in NODES]
     write(paths[0], f"PRAGMA page_size={rng.choice((1024, 4096, 65536))}; {bank.SCHEMA}")
@@ -273,9 +278,7 @@ def play(bridges: Bridges, seed: int) -> str:
     administrator = Administrator(bridges, rng, dict(zip(NODES, readers, strict=True)))
 
     def writer() -> BridgeProcess | None:
-        return next(
-            (it for it in bridges.all if " writes app.db" in "".join(it.output.splitlines()[-1:])), None
-        )
+        return next((it for it in bridges.all if " writes app.db" in last_state(it)), None)
 
     def is_equal() -> bool:
         results = [[rows(path, f"SELECT * FROM {table}") for table in TABLES] for path in paths]

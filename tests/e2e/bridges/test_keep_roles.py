@@ -89,6 +89,8 @@ def test_a_backup_has_the_senders_version(bridges, daemons):
     wait_for_equal(till, copy)
     backup, restored = bridges.directory / "all.jsonl", bridges.directory / "restored.db"
     assert bridges.command("backup", backup, node="n2").returncode == 0
+    skipped = bridges.command("restore", backup, "--keyspace", bridges.keyspace)
+    assert "only its sender" in skipped.stderr and "--overwrite" not in skipped.stdout + skipped.stderr
     write(till, "CREATE TABLE bulk AS SELECT randomblob(3000000)")
     wait_for_equal(till, copy)
     refused = bridges.command("restore", backup, "--keyspace", bridges.keyspace, "--overwrite")

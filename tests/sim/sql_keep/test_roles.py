@@ -6,12 +6,19 @@ from functools import partial
 
 import pytest
 
-from peernode.bridges.sql_keep import sender, sent_store
+from peernode.bridges.sql_keep import sender, sender_state, sent_store
 from peernode.bridges.sql_keep.base_image import pack_chunk
 from peernode.bridges.sql_keep.page_checksums import page_checksum
 from peernode.bridges.sql_keep.sender import Sender
 from peernode.bridges.sql_keep.sender_state import SenderState
-from peernode.bridges.sql_keep.sent_format import Commit, ImageRecord, LogRecord, pack, record_key
+from peernode.bridges.sql_keep.sent_format import (
+    Commit,
+    ImageRecord,
+    LogRecord,
+    pack,
+    position_of,
+    record_key,
+)
 from peernode.bridges.sql_keep.sent_store import Epoch, SentStore
 from peernode.bridges.sql_keep.standby import LocalCopy
 
@@ -161,6 +168,45 @@ def older_file_of_equal_size(simulation):
     simulation.end()
     assert [*map(read, shop.path.parent.glob("*.lost-*"))] == [newest], "newest: the version was not saved"
     assert shop.role.problems
+
+
+@scripted
+def older_file_from_an_earlier_epoch(simulation):
+    """The backup lacks a row, and equals no version that the cluster still stores."""
+    shop, backup = simulation.shop, simulation.shop._files()
+    for _ in range(20):
+        shop.write("INSERT INTO mark VALUES (0)")
+        shop.run()
+    simulation.end()
+    newest, simulation.may_go_back = read(shop.path), True
+    shop.replace_database(backup)
+    simulation.end()
+    assert [*map(read, shop.path.parent.glob("*.lost-*"))] == [newest], "newest: the version was not saved"
+
+
+@scripted
+def restarts(simulation):
+    """Each start adds one sale, which needs no new image."""
+    shop, images = simulation.shop, len(simulation.cluster.chunk_lists)
+    for _ in range(3):
+        shop.kill()
+        shop.write(size=1)
+        simulation.end()
+        simulation.version_on(simulation.offices[0])
+    assert len(simulation.cluster.chunk_lists) == images, "bounded: a restart has stored an image"
+
+
+@scripted
+def deletes_before_each_start(simulation):
+    """Every start is doubtful."""
+    shop = simulation.shop
+    for _ in range(6):
+        shop.write(size=1)
+        simulation.end()
+        shop.kill()
+        shop.write("DELETE FROM sale WHERE id > 1")
+        simulation.end()
+    assert len([*shop.path.parent.glob("*.lost-*")]) == 3, "bounded: saved versions accumulate"
 
 
 @scripted
@@ -342,6 +388,30 @@ def forgets_a_refusal(patch):
 def replaces_without_saving(patch):
     """The cluster's version is not saved before a doubtful file replaces it."""
     patch.setattr(Sender, "_save_current", noop)
+
+
+@caught_by(older_file_from_an_earlier_epoch, "newest")
+def ignores_missing_rows(patch):
+    """Only the size of a file makes it doubtful."""
+    patch.setattr(sender, "holds_less", noop)
+
+
+@caught_by(deletes_before_each_start, "bounded")
+def keeps_every_saved_version(patch):
+    """No saved version is ever replaced."""
+    patch.setattr(sender_state, "SENT_VERSIONS_SAVED_MAX", 100)
+
+
+@caught_by(restarts, "bounded")
+def stores_an_image_at_each_start(patch):
+    """A new process does not inherit the log."""
+    patch.setattr(Sender, "_prepare_to_inherit", noop)
+
+
+@caught_by(restarts, "whole|newest")
+def deletes_an_inherited_log(patch):
+    """The records of an obsolete epoch are deleted although the next one has inherited them."""
+    patch.setattr(sent_store, "position_of", lambda *row: (it := position_of(*row)) and (it[0], 0))
 
 
 @caught_by(old_disk, "newest")
