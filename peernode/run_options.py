@@ -22,6 +22,7 @@ class RunOptions:
     log_level: str = "info"
     votes: bool = True
     no_relay: bool = False
+    no_compression: bool = False
     network: str = "lan"
     dead_after_ms: int | None = None
     """The longest outage of this node that is not a death, or None for that of `network`."""

@@ -45,6 +45,7 @@ class Config(msgspec.Struct, frozen=True):
     protocol_max: int = PROTOCOL_MAX
     votes: bool = True  # whether this node may become a voter of a coordinated keyspace
     relays: bool = True  # whether this node relays between members that cannot dial each other
+    compresses: bool = True  # whether this node agrees to compress links that have an end outside a LAN
     is_witness: bool = False  # whether this node votes without a full replica (replica/witness.py)
     redis_cluster: str = ""  # the advertised address of the Redis Cluster port, if there is one
     expected_members: int = 0  # how many new nodes form a cluster from a secret; with 0, this node only joins

@@ -94,6 +94,7 @@ class DaemonSetup:
     is_witness: bool = False
     network: Network = Network.LAN
     dead_after_s: float = 0.0
+    compresses: bool = True
     memory: MemoryBudget = FULL_BUDGET
     config: Config | None = None
     faults: FaultInjector | None = None
@@ -392,6 +393,7 @@ def config_of(setup: DaemonSetup) -> Config:
         tags,
         votes=setup.votes,
         relays=setup.relays,
+        compresses=setup.compresses,
         redis_cluster=redis_cluster,
         expected_members=setup.expected_members,
         secret_id=setup.secret_id,

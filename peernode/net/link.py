@@ -72,6 +72,7 @@ class Link:
         self._traffic = traffic
         self._stream, self._decoder, self._early_frames = stream, decoder, early_frames
         self.outbox = Outbox()
+        self.is_compressed = False
         self._parked = trio.lowlevel.ParkingLot()
         self._closing = self._has_backlog = False
         self._scope = trio.CancelScope()

@@ -19,9 +19,10 @@ from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.inputs import Input, LinkDown, LinkUp, Received
 from peernode.protocol.limits import MEMBERS_MAX
 from peernode.protocol.membership.detector.evidence import TcpAckState
+from peernode.protocol.network_profile import Network
 from peernode.protocol.queries import NodeQueries
 from peernode.protocol.types import LinkId, NodeId, node_text
-from peernode.protocol.wire.hello import Hello, close_frame
+from peernode.protocol.wire.hello import Compression, Hello, close_frame
 
 from ..log import Log
 from ..net.handshake import HandshakeResult
@@ -137,6 +138,7 @@ class PeerLinks:
     def hello(self, *, probe: bool = False) -> Hello:
         """Return this node's HELLO handshake message for a new connection."""
         node, environment = self.node, self._owner.environment
+        wish = Compression.ACCEPTED if node.config.network is Network.LAN else Compression.WANTED
         return Hello(
             protocol_min=node.config.protocol_min,
             protocol_max=node.config.protocol_max,
@@ -148,6 +150,7 @@ class PeerLinks:
             nonce=environment.entropy(16),
             probe=probe,
             witness=node.config.is_witness,
+            compression=wish if node.config.compresses else Compression.REFUSED,
         )
 
     async def run_link(
@@ -166,6 +169,7 @@ class PeerLinks:
         link = Link(
             link_id, peer, stream, handshake.decoder, handshake.early_frames, self.traffic, self.read_loop
         )
+        link.is_compressed = handshake.established.is_compressed
         self.by_id[link_id] = link
         self.log.event("link.up", link=str(link_id), peer=node_text(peer)[:8])
         self.dispatch(LinkUp(link_id, handshake.established, dialled, seed, credential_of(stream)))
@@ -190,6 +194,13 @@ class PeerLinks:
         """Return the IP address at the other end of a link's connection, or None if there is no such link."""
         link = self.by_id.get(link_id) if link_id is not None else None
         return link.remote_host() if link is not None else None
+
+    def may_compress(self, peer: NodeId) -> bool:
+        """Return whether data for or from a linked member may be compressed, also on other connections to it.
+
+        That is so if one of the two nodes is not `lan`, and neither has `--no-compression` or an older version.
+        """
+        return any(link.is_compressed for link in self.by_id.values() if link.peer == peer)
 
     def degraded_paths(self) -> dict[NodeId, str]:
         """Return a description of the problem for each peer whose network path is slow or lossy."""

@@ -11,6 +11,7 @@ each other. Fields may be appended.
 from __future__ import annotations
 
 from collections.abc import Callable
+from enum import IntEnum
 from hashlib import sha256
 from typing import Annotated
 
@@ -26,13 +27,22 @@ from .registry import MessageRegistry, MessageRoute, MessageStream
 
 HELLO_DOMAIN = b"peernode/hello/v1\0"
 CLOSE_DOMAIN = b"peernode/close/v1\0"
+HELLO_FIELDS_MIN = 9
+
+
+class Compression(IntEnum):
+    """One end's wish. A link is compressed if one end wants it and the other does not refuse."""
+
+    REFUSED = 0
+    ACCEPTED = 1
+    WANTED = 2
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True):
     """The first handshake message: the sender's identity and supported protocol versions.
 
     `probe` is true if the connection is only a liveness check. `dialer_port` is the TCP port of the dialing end as
-    the sender sees it, or 0. Neither it nor `witness` is sent unless needed.
+    the sender sees it, or 0. The fields after `probe` are not sent unless needed.
     """
 
     protocol_min: Annotated[int, msgspec.Meta(ge=1, le=255)]
@@ -46,6 +56,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     probe: bool = False
     witness: bool = False
     dialer_port: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0
+    compression: int = Compression.REFUSED
 
 
 class Close(msgspec.Struct, frozen=True, array_like=True):
@@ -91,6 +102,7 @@ class EstablishedLink(msgspec.Struct, frozen=True):
     is_witness: bool = False
     via: NodeId | None = None
     may_be_proxied: bool = False
+    is_compressed: bool = False
 
 
 ROUTES = (MessageRoute(1, Confirm, MessageStream.LINK),)
@@ -122,9 +134,9 @@ class Handshake:
         self._keys, self._registry, self._check_version = keys, registry, check_version
         self._own_hello, self._peer, self._dialled = own_hello, peer, dialled
         fields = msgspec.structs.astuple(own_hello)
-        self._own_body = _encode(
-            fields if own_hello.dialer_port else fields[: -1 if own_hello.witness else -2]
-        )
+        while len(fields) > HELLO_FIELDS_MIN and not fields[-1]:
+            fields = fields[:-1]
+        self._own_body = _encode(fields)
         self._peer_hello: Hello | None = None
         self._transcript = b""
         self.version = 0
@@ -206,6 +218,7 @@ class Handshake:
             )
         dialer_hello = self._own_hello if self._dialled else peer_hello
         ports = {self._own_hello.dialer_port, peer_hello.dialer_port} - {0}
+        wishes = self._own_hello.compression, peer_hello.compression
         return EstablishedLink(
             peer=self._peer,
             version=self.version,
@@ -216,6 +229,7 @@ class Handshake:
             dialled_at=(dialer_hello.wall_ms, dialer_hello.nonce),
             is_witness=peer_hello.witness,
             may_be_proxied=len(ports) > 1,
+            is_compressed=Compression.WANTED in wishes and Compression.REFUSED not in wishes,
         )
 
 

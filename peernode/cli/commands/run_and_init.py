@@ -242,6 +242,12 @@ def check_memory(context: click.Context, parameter: click.Parameter, size: int |
     help="Never carry traffic between members that cannot dial each other.",
 )
 @click.option(
+    "--no-compression",
+    is_flag=True,
+    help="Never compress what this node exchanges with other members. By default, it is compressed if either end "
+    "is wan or metered.",
+)
+@click.option(
     "--network",
     default="lan",
     metavar="lan|wan|metered",
