@@ -272,7 +272,10 @@ class Config(msgspec.Struct, frozen=True):
     lock_wait_s: float = 0.05
     """How long a voter lets a transaction wait for a lock before voting NO. This also breaks deadlocks."""
     vote_s: float = 0.5
-    """How long a commit attempt may stay undecided before it is recovered as if its coordinator had died."""
+    """How long a commit attempt may stay undecided before it is recovered as if its coordinator had died.
+
+    This and the other timeouts of commits and reads grow with the round-trip time (`StepOutbox.transit_s`).
+    """
     in_doubt_s: float = 0.6
     """How long a voter waits for the outcome of a transaction before it starts recovery itself.
 

@@ -300,8 +300,9 @@ class Coordinator:
         )
         for node in sorted(participants):
             self._outbox.send(node, prepare)
+        timeout_s = self._config.vote_s + self._outbox.transit_s(participants)
         self._timers.after(
-            turn.now, self._config.vote_s, lambda turn: self._recover_if_stuck(turn, attempt), coarse=True
+            turn.now, timeout_s, lambda turn: self._recover_if_stuck(turn, attempt), coarse=True
         )
 
     def on_vote(self, turn: Turn, sender: NodeId, step: Vote) -> None:
@@ -402,7 +403,7 @@ class Coordinator:
             self._recover(turn, attempt.header)
             self._timers.after(
                 turn.now,
-                self._config.in_doubt_s,
+                self._config.in_doubt_s + self._outbox.transit_s(attempt.participants),
                 lambda turn: self._recover_if_stuck(turn, attempt),
                 coarse=True,
             )
@@ -538,7 +539,9 @@ class Coordinator:
         received votes from a majority within the vote timeout.
         """
         return not self._has_quorums(turn, self._voter_groups_of(task)) or any(
-            attempt.lacks_quorum and turn.now.mono_s - attempt.started_s > self._config.vote_s
+            attempt.lacks_quorum
+            and turn.now.mono_s - attempt.started_s
+            > self._config.vote_s + self._outbox.transit_s(attempt.participants)
             for attempt in self._attempts.values()
             if task.full_keys & attempt.full_keys
         )

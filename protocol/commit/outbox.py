@@ -29,22 +29,34 @@ from .messages import (
 
 AddressedSteps = list[tuple[NodeId, Step]]
 
+ROUND_TRIPS = 3
+"""How many round trips a timeout allows for: the two phases of a commit, and the retransmission of a lost packet."""
+TRANSIT_MAX_S = 3.0
+"""The most that is added to a timeout, so that a first recovery begins while the client still waits."""
+
 
 class StepOutbox:
     """Buffers outgoing commit protocol steps until the end of the turn.
 
     `link_to` returns the link to a member. A step for a member without a link is dropped; the protocol retries
-    every request that matters.
+    every request that matters. `rtt_ms` returns the round-trip time to a member, if it is known.
     """
 
-    def __init__(self, me: NodeId, link_to: Callable[[NodeId], LinkId | None]) -> None:
-        self.me, self._link_to = me, link_to
+    def __init__(
+        self, me: NodeId, link_to: Callable[[NodeId], LinkId | None], rtt_ms: Callable[[NodeId], float | None]
+    ) -> None:
+        self.me, self._link_to, self._rtt_ms = me, link_to, rtt_ms
         self._ready: AddressedSteps = []
         self._needs_durability: AddressedSteps = []
         self._awaiting_disk: DurabilityQueue[tuple[NodeId, Step]] = DurabilityQueue()
 
     def can_reach(self, node: NodeId) -> bool:
         return node == self.me or self._link_to(node) is not None
+
+    def transit_s(self, nodes: Iterable[NodeId]) -> float:
+        """Return the time to add to a timeout for an exchange with `nodes`, by the distance of the farthest one."""
+        rtt_ms = max([self._rtt_ms(node) or 0.0 for node in nodes], default=0.0)
+        return min(ROUND_TRIPS * rtt_ms / 1000, TRANSIT_MAX_S)
 
     def send(self, to: NodeId, step: Step) -> None:
         self._ready.append((to, step))

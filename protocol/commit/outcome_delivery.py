@@ -47,6 +47,7 @@ class PendingOutcome:
         self.unacknowledged = {*to.voters, *to.coordinator}
         self.best_effort = to.best_effort - self.unacknowledged
         self.recipients = frozenset(self.unacknowledged | self.best_effort)
+        self.since_s = 0.0
 
 
 class OutcomeDelivery:
@@ -93,6 +94,7 @@ class OutcomeDelivery:
 
     def _track(self, turn: Turn, pending: PendingOutcome) -> PendingOutcome:
         self._pending[pending.outcome.header.txid] = pending
+        pending.since_s = turn.now.mono_s
         if len(self._pending) > OUTCOMES_UNACKED_MAX:
             self._pending.popitem(last=False)  # a voter will take over this delivery
         self._schedule_resend(turn)
@@ -171,8 +173,10 @@ class OutcomeDelivery:
     def _resend(self, turn: Turn) -> None:
         self._is_resend_scheduled = False
         for pending in list(self._pending.values())[:COMMIT_STEPS_MAX]:
+            late_s = turn.now.mono_s - pending.since_s - self._config.outcome_ack_delay_s
             for node in sorted(pending.unacknowledged):
-                self._outbox.send(node, pending.outcome)
+                if late_s >= self._outbox.transit_s((node,)):
+                    self._outbox.send(node, pending.outcome)
             self._finish_if_acknowledged(turn, pending)
         if self._pending:
             self._schedule_resend(turn)

@@ -212,7 +212,8 @@ class TxnRecoveries:
             for node in proposal.recipients:
                 self._outbox.send(node, proposal.step)
         backoff_s = min(self._config.recover_s * 2 ** min(round, 16), self._config.recover_max_s)
-        delay_s = backoff_s * (1 + self._rng.random())
+        transit_s = self._outbox.transit_s(node for proposal in proposals for node in proposal.recipients)
+        delay_s = backoff_s * (1 + self._rng.random()) + transit_s
         self._timers.after(turn.now, delay_s, lambda turn: self._retry(turn, recovery))
 
     def _new_proposal(self, voter_group: VoterGroup, step: RequestPromise) -> Proposal:

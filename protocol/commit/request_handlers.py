@@ -120,6 +120,7 @@ class Transactions(Component):
             has_run_ended=self._has_run_ended,
             stored_records=store.records(TXN_RECORD).values(),
             cannot_store=cannot_store,
+            rtt_ms=membership.linked_rtt_ms,
         )
 
         handover = Handover(me, membership, self.voter_sets, self.committed_store)

@@ -91,9 +91,10 @@ class CommitProtocol:
         has_run_ended: Callable[[TxnId], bool],
         stored_records: Iterable[bytes],
         cannot_store: StorageCheck = lambda keyspace, value: False,
+        rtt_ms: Callable[[NodeId], float | None] = lambda node: None,
     ) -> None:
         self._config, self._voter_config = config, voter_config
-        self.outbox = StepOutbox(me, link_to)
+        self.outbox = StepOutbox(me, link_to, rtt_ms)
         self._timers = Timers()
         self.recoveries = TxnRecoveries(
             config, voter_config, self.outbox, self._timers, rng, self._promised_ballot, self._on_recovered

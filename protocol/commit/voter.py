@@ -509,10 +509,14 @@ class LocalVoter:
 
     def _expedite_recovery(self, turn: Turn, header: TxnHeader) -> None:
         """Schedule recovery of a transaction sooner than the normal in-doubt timeout would."""
-        delay_s = self._config.expedite_s * (1 + self._rank(header))
+        delay_s = self._config.expedite_s * (1 + self._rank(header)) + self._transit_s(header)
         self._timers.after(
             turn.now, delay_s, lambda turn: self._recover_if_in_doubt(turn, header), coarse=True
         )
+
+    def _transit_s(self, header: TxnHeader) -> float:
+        voters = (node for group in header.voter_groups for node in self._voter_config.voters(group))
+        return self._outbox.transit_s((coordinator_of(header), *voters))
 
     def _recover_if_in_doubt(self, turn: Turn, header: TxnHeader) -> None:
         """Start recovery of a transaction if it is still in doubt and this voter has voted on it.
@@ -554,7 +558,7 @@ class LocalVoter:
     ) -> None:
         record = self.records.get(header.txid) or empty_record(header)
         if not record.has_voted:
-            delay_s = self._config.in_doubt_s * (1 + 0.2 * self._rank(header))
+            delay_s = self._config.in_doubt_s * (1 + 0.2 * self._rank(header)) + self._transit_s(header)
             self._timers.after(
                 turn.now, delay_s, lambda turn: self._recover_if_in_doubt(turn, header), coarse=True
             )

@@ -290,6 +290,11 @@ class Membership(Component):
             self.dialer.on_unexpected_peer(failed.address, now_s)
         self._redials.on_dial_failed(node, failed.outcome, now_s)
 
+    def linked_rtt_ms(self, node: NodeId) -> float | None:
+        """Return the recent minimum round-trip time to a member, or None if it has no link."""
+        member = self.table.members.get(node)
+        return member.rtt_ms if member is not None and self.dialer.active_link(node) is not None else None
+
     def link_to(self, node: NodeId) -> LinkId | None:
         """Return the link for a direct message to a member. If None is returned, the caller must retry later."""
         return self.dialer.link_for(node, self._now_s)

@@ -369,7 +369,8 @@ class QuorumReader:
             self._restart_in_epoch(turn, group_read, epoch)
             return
         self._send_to_pending_voters(turn, group_read)
-        delay_s = min(self._config.read_retry_s, pending.deadline_s - turn.now.mono_s)
+        retry_s = self._config.read_retry_s + self._outbox.transit_s(group_read.voters)
+        delay_s = min(retry_s, pending.deadline_s - turn.now.mono_s)
         self._timers.after(
             turn.now, delay_s, lambda turn: self._send_with_retry(turn, group_read), coarse=True
         )
