@@ -581,9 +581,11 @@ LINK_CONTROL_BYTES_MAX = 2 << 20
 """Control messages queued for one peer. A peer that does not read even these is disconnected."""
 LINK_ORDERED_BYTES_MAX = 16 * 1024
 """The size of a link's send queue up to which control messages do not overtake bulk messages."""
-SEND_BYTES_MAX = 256 * 1024
-"""One write to a link. It is large enough to be efficient, and small enough for control messages to overtake bulk
-messages."""
+SEND_BYTES_MAX = 32 * 1024
+"""One write to a link, and one part of a large bulk message. Control messages cannot overtake it, and it takes 0.2 s
+at 1.5 Mbit/s."""
+LINK_WINDOW_BITS = 14
+"""The compression window of a link is 16 KiB, as a power of two. That takes 130 kB of memory at each end."""
 RECEIVE_BYTES_MAX = 64 * 1024
 """One read from a link or a client."""
 UNAUTHENTICATED_MAX = 64

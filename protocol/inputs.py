@@ -66,6 +66,12 @@ class LinkUp(Input, frozen=True):
     credential: tuple[bytes, ...] = ()  # the certificates that the peer presented
 
 
+class FrameDropped(Input, frozen=True):
+    """A bulk frame did not fit into the send queue of a link."""
+
+    link: LinkId
+
+
 class LinkDown(Input, frozen=True):
     """A link closed without this node closing it. `reason` and `proof` are set if the peer sent them."""
 

@@ -22,6 +22,7 @@ from .errors import CloseReason
 from .inputs import (
     Barrier,
     Durable,
+    FrameDropped,
     Input,
     LinkDown,
     LinkUp,
@@ -74,6 +75,9 @@ class Node:
             Woke: self._on_wake,
             LinkUp: self._links.on_link_up,
             LinkDown: self._links.on_link_down,
+            FrameDropped: lambda turn, dropped: components.membership.heartbeats.on_frame_dropped(
+                dropped.link, turn.now.mono_s
+            ),
             Received: self._links.on_received,
             Durable: self._on_durable,
             PersistFailed: self._on_commit_failed,

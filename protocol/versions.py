@@ -111,3 +111,7 @@ ROSTER_SINCE = 8
 """A node keeps a roster of absent members, and tells its peers which ones were removed from it."""
 COLLECTORS_SINCE = 8
 """A node serves its diagnostic report, and those that it has collected, on a bulk connection."""
+FRAME_PARTS_SINCE = 8
+"""A large frame may be sent in parts."""
+SPARED_LINKS_SINCE = 8
+"""A node that needs to know what a metered peer holds asks it, so writes on such a link need no heartbeat."""

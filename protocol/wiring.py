@@ -379,6 +379,7 @@ class Components(StoreComponents):
 
     def heartbeat_payload(self, turn: Turn) -> HeartbeatPayload:
         """Return the replication, gossip and clock data for a round of heartbeats, and advance the scrub."""
+        is_pressing = self.broadcast.has_pressing_news
         heads = self.broadcast.next_heads(turn.now.mono_s)
         streams = self.gossip.heads_to_announce(turn.now)
         # Do not scrub while a joining node is busy with its first sync.
@@ -393,6 +394,13 @@ class Components(StoreComponents):
             self.lag_ms,
             self.divergence.heartbeat_digests(),
             is_busy=is_busy or self.change_feed.has_expiry_soon,
+            is_pressing=is_pressing,
+        )
+
+    def is_pushed(self, author: NodeId, peer: NodeId, link: LinkId) -> bool:
+        routes = self.membership.routes
+        return routes.has_link(peer, author) or link in self.gossip.eager_links(
+            author, routes.forwarding_links(author)
         )
 
     def announce_heads(self, turn: Turn, links: list[LinkId], origins: Iterable[Origin]) -> None:

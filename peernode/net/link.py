@@ -11,18 +11,20 @@ node closes it, the last frame is a CLOSE with the reason, written within `CLOSE
 from __future__ import annotations
 
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
 import trio
 
 from peernode.protocol.errors import CloseReason, ProtocolViolation
+from peernode.protocol.limits import FRAME_BYTES_MAX
 from peernode.protocol.membership.detector.evidence import TcpAckState
 from peernode.protocol.types import LinkId, NodeId
 from peernode.protocol.wire.frames import FrameDecoder, FrameKind
 from peernode.protocol.wire.hello import parse_close_reason, read_close
 
-from ..limits import CLOSE_S
+from ..limits import CLOSE_S, LINK_WINDOW_BITS
+from .compression import FrameCompression
 from .lingering_close import lingering_close
 from .outbox import Outbox
 from .read_loop import ReadLoop
@@ -55,6 +57,7 @@ class Link:
     """Reads and writes frames on an authenticated connection to one peer.
 
     `early_frames` arrived together with the handshake, and `decoder` may hold the start of the next frame.
+    `cuts_frames` is whether the peer accepts large frames in parts.
     """
 
     def __init__(
@@ -66,13 +69,18 @@ class Link:
         early_frames: list[tuple[FrameKind, bytes]],
         traffic: TrafficCounters,
         read_loop: ReadLoop,
+        *,
+        is_compressed: bool = False,
+        cuts_frames: bool = False,
     ) -> None:
         self.id, self.peer = link, peer
         self._read_loop = read_loop
         self._traffic = traffic
         self._stream, self._decoder, self._early_frames = stream, decoder, early_frames
-        self.outbox = Outbox()
-        self.is_compressed = False
+        self.is_compressed = is_compressed
+        self._compression = FrameCompression(LINK_WINDOW_BITS, FRAME_BYTES_MAX) if is_compressed else None
+        self._unpacked, self._parts = FrameDecoder(), FrameDecoder()
+        self.outbox = Outbox(self._compression, cuts=cuts_frames)
         self._parked = trio.lowlevel.ParkingLot()
         self._closing = self._has_backlog = False
         self._scope = trio.CancelScope()
@@ -99,7 +107,8 @@ class Link:
         if self._closing or (self._has_backlog and not is_urgent) or not self.outbox:
             return
         try:
-            is_done = self._stream.send_now(self._dequeue()) and not self.outbox
+            while (is_done := self._stream.send_now(self._dequeue())) and self.outbox:
+                pass
         except trio.BrokenResourceError:
             return  # the reading task reports the error
         if not is_done:
@@ -165,9 +174,14 @@ class Link:
         if self._closing:
             return
         envelopes: list[bytes] = []
-        for kind, payload in frames:
+        size = 0
+        for kind, payload in self._unwrap(frames):
             if kind is FrameKind.ENVELOPE:
+                if size > FRAME_BYTES_MAX:  # one read can expand a thousandfold
+                    receive(self.id, tuple(envelopes))
+                    envelopes, size = [], 0
                 envelopes.append(payload)
+                size += len(payload)
                 continue
             if envelopes:
                 receive(self.id, tuple(envelopes))
@@ -181,6 +195,18 @@ class Link:
             )
         receive(self.id, tuple(envelopes))  # even without a complete message, the bytes are a sign of life
 
+    def _unwrap(self, frames: Iterable[tuple[FrameKind, bytes]]) -> Iterator[tuple[FrameKind, bytes]]:
+        """Decompress frames, and then join parts. Any other nesting is passed on, and counts as a violation."""
+        for outer in frames:
+            inner = [outer]
+            if outer[0] is FrameKind.COMPRESSED and self._compression is not None:
+                inner = self._unpacked.feed(self._compression.unpack(outer[1]))
+            for kind, payload in inner:
+                if kind is FrameKind.PART:
+                    yield from self._parts.feed(payload)
+                else:
+                    yield kind, payload
+
     async def _write(self) -> None:
         while True:
             while not self._has_backlog and not self._closing:
@@ -189,10 +215,11 @@ class Link:
                 self._scope.cancel()  # `run` writes the last frame
                 return
             try:
-                await self._stream.send_all(self._dequeue())
+                await self._stream.send_all(b"")
             except (trio.BrokenResourceError, trio.ClosedResourceError):
                 return  # the reading task reports the error
-            self._has_backlog = bool(self.outbox)
+            self._has_backlog = False
+            self.flush()
 
     def _dequeue(self) -> bytes:
         queued = self.outbox.take()

@@ -16,12 +16,13 @@ from peernode.protocol.core.effects import (
 )
 from peernode.protocol.errors import CloseReason, ProtocolViolation
 from peernode.protocol.identity.keys import Ed25519Keys
-from peernode.protocol.inputs import Input, LinkDown, LinkUp, Received
+from peernode.protocol.inputs import FrameDropped, Input, LinkDown, LinkUp, Received
 from peernode.protocol.limits import MEMBERS_MAX
 from peernode.protocol.membership.detector.evidence import TcpAckState
 from peernode.protocol.network_profile import Network
 from peernode.protocol.queries import NodeQueries
 from peernode.protocol.types import LinkId, NodeId, node_text
+from peernode.protocol.versions import FRAME_PARTS_SINCE
 from peernode.protocol.wire.hello import Compression, Hello, close_frame
 
 from ..log import Log
@@ -97,11 +98,14 @@ class PeerLinks:
             if link is None:
                 continue
             self._to_flush[link] = None
+            shed = link.outbox.shed
             if not link.send(send.frame, bulk=send.bulk):
                 self._abort(
                     link_id,
                     ProtocolViolation(CloseReason.STUCK, "the peer is not reading the data sent to it"),
                 )
+            elif link.outbox.shed > shed:
+                self._owner.dispatch(FrameDropped(link_id))
 
     def flush(self) -> None:
         """Write the queued messages, with one write for each link."""
@@ -167,9 +171,16 @@ class PeerLinks:
         link_id = LinkId(self._last_link_id)
         peer = handshake.established.peer
         link = Link(
-            link_id, peer, stream, handshake.decoder, handshake.early_frames, self.traffic, self.read_loop
+            link_id,
+            peer,
+            stream,
+            handshake.decoder,
+            handshake.early_frames,
+            self.traffic,
+            self.read_loop,
+            is_compressed=handshake.established.is_compressed,
+            cuts_frames=handshake.established.version >= FRAME_PARTS_SINCE,
         )
-        link.is_compressed = handshake.established.is_compressed
         self.by_id[link_id] = link
         self.log.event("link.up", link=str(link_id), peer=node_text(peer)[:8])
         self.dispatch(LinkUp(link_id, handshake.established, dialled, seed, credential_of(stream)))

@@ -45,6 +45,10 @@ class PeerVectors(dict[NodeId, dict[Origin, int]]):
         """Return how many peers have announced that they hold all entries of `origin` up to `head`."""
         return sum(1 for node in self if self.head(node, origin) >= head)
 
+    def peers_lacking(self, origin: Origin, head: int) -> list[NodeId]:
+        """Return the peers at the other end of `links_lacking`."""
+        return [self._links[link] for link in self.links_lacking(origin, head)]
+
     def links_lacking(self, origin: Origin, head: int) -> list[LinkId]:
         """Return the links to peers that have not announced all entries of `origin` up to `head`.
 

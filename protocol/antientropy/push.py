@@ -14,7 +14,8 @@ from ..core.component import Component, MessageHandler
 from ..core.disk import DiskView
 from ..core.head_announcements import Announcements
 from ..core.turn import Turn
-from ..errors import CloseReason, ProtocolViolation
+from ..errors import CloseReason, ProtocolViolation, RequestError
+from ..keyspaces.definitions import SYSTEM_KEYSPACE
 from ..limits import HEARTBEAT_HEADS_MAX
 from ..membership.cluster_view import ClusterView
 from ..replica.messages import Batch, DurableAck
@@ -51,6 +52,10 @@ class EntryPusher(Component):
         """Returns whether a request is waiting for peers to acknowledge the entries that are sent now."""
         self.announcements = Announcements(config.head_announce_s, HEARTBEAT_HEADS_MAX)
         """The origins whose head has advanced since it was last announced in a heartbeat."""
+        self.has_pressing_news = False
+        """Whether a head has advanced by a pull, or by a system row, which callers wait to see confirmed."""
+        self._routine_heads: dict[Origin, int] = {}
+        """The heads that pushed batches of other rows are about to reach."""
         self._precedes_commit = precedes_commit
         """Returns whether a batch may wait for the disk sync of a transaction that its author has already begun."""
 
@@ -64,13 +69,24 @@ class EntryPusher(Component):
                 turn.send(links, batch)
         else:
             self._replica.versions.skip_batches(own)
+        if own and all(entry.keyspace != SYSTEM_KEYSPACE for entry in own):
+            self._routine_heads[own[-1].origin] = own[-1].seq
         for origin, head in heads.items():
+            routine_head = self._routine_heads.pop(origin, 0)
+            if head < routine_head:
+                self._routine_heads[origin] = routine_head
             if head and self._replica.advertises(origin):
                 self.announcements.add(origin)
+                self.has_pressing_news |= head > routine_head
+
+    def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
+        self._routine_heads.clear()
 
     def next_heads(self, now_s: float) -> list[Head]:
         """Return the version vector heads to announce in the next heartbeat."""
-        return self.heads_of(self.announcements.next_batch(now_s))
+        origins = self.announcements.next_batch(now_s)
+        self.has_pressing_news &= self.announcements.has_news
+        return self.heads_of(origins)
 
     def heads_of(self, origins: Iterable[Origin]) -> list[Head]:
         """Return the heads of `origins`, except for those that a vector checkpoint has absorbed meanwhile."""
@@ -92,10 +108,18 @@ class EntryPusher(Component):
                 self._sync.on_heads_announced(turn, link.id, [(author, lineage, batch.last)])
             else:
                 self._sync.on_head_relayed(turn, link.id, (author, lineage), batch.last)
-        elif batch.needs_ack and ack_link is not None and self._replica.advertises((author, lineage)):
+            return
+        self._note_routine((author, lineage), batch)
+        if batch.needs_ack and ack_link is not None and self._replica.advertises((author, lineage)):
             turn.send_after_commit((ack_link,), DurableAck([(author, lineage, batch.last)]))
         elif can_wait:
             turn.is_urgent, turn.expects_commit = False, True
+
+    def _note_routine(self, origin: Origin, batch: Batch) -> None:
+        """Record a merged batch as routine, if it and all that is staged before it are."""
+        head = self._routine_heads.get(origin) or self._replica.versions.checkpoints.head_of(origin)
+        if batch.first == head + 1 and all(row.keyspace != SYSTEM_KEYSPACE for row in batch.rows):
+            self._routine_heads[origin] = batch.last
 
     def _may_show_false_conflict(self, link: PeerLink, author: NodeId, batch: Batch) -> bool:
         """Return whether a version in a batch conflicts with one whose delete this store may have missed.

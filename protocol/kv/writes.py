@@ -261,6 +261,9 @@ class KeyWriter(Component):
                 turn.emit(Reply(waiter.ref, outcome))
             elif turn.now.mono_s < waiter.deadline_s:
                 self._waiting.append(waiter)
+                if isinstance(outcome, CountResult):  # its writes were pushed without a request for acks
+                    for node in self._sync.peer_heads.peers_lacking(last.origin, last.seq):
+                        self._cluster.ask_for_heartbeat(node, turn.now.mono_s)
             elif waiter.is_required:
                 turn.reply_early(waiter.ref, too_few_acks(ack_count, waiter.acks))
             else:

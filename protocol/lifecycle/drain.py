@@ -70,8 +70,10 @@ class Drain(Component):
         if self._leave is None or self._membership.is_leaving:
             return
         written = self._replica.origin, self._replica.versions.own_head
-        is_busy = self._sync.peer_heads.links_lacking(*written) or not self._participant.is_drained
-        if is_busy and turn.now.mono_s < self._until_s:
+        lacking = self._sync.peer_heads.peers_lacking(*written)
+        if (lacking or not self._participant.is_drained) and turn.now.mono_s < self._until_s:
+            for node in lacking:
+                self._membership.heartbeats.ask_if_spared(node, turn.now.mono_s)
             return
         self._until_s = inf
         is_replicated = self._sync.peer_heads.count_holders(*written) > 0

@@ -212,6 +212,8 @@ class HeartbeatPayload(msgspec.Struct, frozen=True):
     """The digests of this node's version vector and of the data stored at that vector."""
     is_busy: bool
     """Whether background work advances with each round, so that rounds must keep the full rate."""
+    is_pressing: bool = False
+    """Whether even metered peers must hear of `heads` at once."""
 
 
 class LeaveAck(Payload, frozen=True):

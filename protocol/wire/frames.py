@@ -18,13 +18,16 @@ HEADER = Struct(">IB")
 class FrameKind(IntEnum):
     """The type of a frame's content.
 
-    HELLO and CLOSE have the same format in all versions; JOIN carries the ticket exchange.
+    HELLO and CLOSE have the same format in all versions; JOIN carries the ticket exchange. COMPRESSED holds whole
+    frames. The payloads of consecutive PART frames add up to one large frame, which other frames can thus overtake.
     """
 
     HELLO = 0
     ENVELOPE = 1
     CLOSE = 2
     JOIN = 3
+    COMPRESSED = 4
+    PART = 5
 
 
 KINDS = tuple(FrameKind)

@@ -80,6 +80,17 @@ def status(api: Api, params: SyncStatusParams, respond: Responder[SyncStatus]) -
         survey_stores(api, partial(report_lag, api, respond))
 
 
+def unconfirmed_peers(api: Api) -> set[NodeId]:
+    """Return the peers on healthy metered links that have not confirmed all writes. They rarely do unless asked."""
+    return {
+        node
+        for node, member in api.node.members.items()
+        if (member.record.is_metered or api.node.record.is_metered)
+        and member.state is MemberState.ALIVE
+        and api.store.queries.lag(node).ahead
+    }
+
+
 def report_lag(
     api: Api, respond: Responder[SyncStatus], survey: Survey, unasked: Collection[NodeId] = ()
 ) -> None:
@@ -87,7 +98,7 @@ def report_lag(
         member for _, member in sorted(api.node.members.items()) if member.state is not MemberState.LEFT
     ]
     in_shards, reasons = LagTotals(api), api.node.claims.sync_problems(survey)
-    uncompared = {*survey.unreached} & {*api.node.indirect_peers}
+    uncompared = ({*survey.unreached} & {*api.node.indirect_peers}) | (unconfirmed_peers(api) & {*unasked})
     views = {it.node: peer_view(api, it, in_shards, is_compared=it.node not in uncompared) for it in others}
     own, has_blobs = own_transfers(api.runtime), api.runtime.blobs.progress().blobs > 0
 
@@ -176,7 +187,10 @@ def keys(api: Api, params: SyncKeys, respond: Responder[SyncKeysResponse]) -> No
         ]
         return {"items": records, "next": page.next}
 
-    with_indirect_peers(api, partial(api.when_durable, find_holders))
+    if unconfirmed_peers(api):
+        survey_stores(api, lambda _: api.when_durable(find_holders))
+    else:
+        with_indirect_peers(api, partial(api.when_durable, find_holders))
 
 
 def blobs_of(entry: Entry) -> set[NamedBlob]:

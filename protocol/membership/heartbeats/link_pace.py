@@ -7,6 +7,7 @@ from math import inf
 from ...config import Config
 from ...network_profile import PING_S, ping_interval_s, slack_s
 from ...types import NodeId
+from ...versions import QUIET_SINCE, SPARED_LINKS_SINCE
 from ...wire.frames import FrameKind, frame
 from ..record import MemberRecord
 from ..table import Member, MemberState
@@ -21,10 +22,12 @@ KEEP_MAPPING_S = 55.0
 
 
 class LinkPace:
-    """The pace of the link to one peer. `is_old` is whether the peer's version lacks quiet mode."""
+    """The pace of the link to one peer. `version` is that of its protocol."""
 
-    def __init__(self, config: Config, node: NodeId, active: ActiveLink, *, is_old: bool) -> None:
-        self._config, self.node, self.active, self.is_old = config, node, active, is_old
+    def __init__(self, config: Config, node: NodeId, active: ActiveLink, version: int) -> None:
+        self._config, self.node, self.active = config, node, active
+        self.is_old = version < QUIET_SINCE
+        self.spared_from_s = -inf if version >= SPARED_LINKS_SINCE else inf
         self.is_metered = self.is_watched = self.is_chosen_by_peer = False
         self.ping_s, self.heartbeat_s, self._slack_s = PING_S, QUIET_HEARTBEAT_S, 0.0
         self.own_ping_s = PING_S
@@ -62,6 +65,14 @@ class LinkPace:
     def overdue_s(self) -> float:
         """The time from which the peer's next sign of life is a whole heartbeat interval late."""
         return self.active.last_rx_s + 2 * self._config.heartbeat_s
+
+    def is_spared(self, now_s: float) -> bool:
+        """Return whether the writes that this link has carried need no heartbeat after them."""
+        return self.is_metered and now_s >= self.spared_from_s
+
+    def suspects(self, node: NodeId) -> bool:
+        """Return whether the peer suspects or reports a member."""
+        return any(map(node.startswith, self.suspected))
 
     def is_trusted(self, member: Member | None) -> bool:
         """Return whether this is a direct link to the current run of a member that is not suspected."""

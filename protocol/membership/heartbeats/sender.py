@@ -19,6 +19,10 @@ A cluster that is too large for a full mesh, and a link to an older version, alw
 
 Heads and gossip streams that have advanced are announced at once on watched links and to their authors, so a write
 costs each node a constant number of messages. The other peers are told later, in a batch.
+
+A metered link is *spared* these announcements until its next heartbeat, and TCP's acknowledgment stands for the
+response to a message. That ends whenever the peer may lack a write: one that a pull has brought, one whose author
+does not reach the peer, or one that a full send queue has dropped.
 """
 
 from __future__ import annotations
@@ -36,7 +40,6 @@ from ...core.turn import Outgoing, Turn
 from ...limits import HEARTBEAT_REPORTS_MAX
 from ...network_profile import PING_S
 from ...types import LinkId, NodeId
-from ...versions import QUIET_SINCE
 from ..detector.evidence import HeartbeatReport
 from ..record import PREFIX_BYTES, Heartbeat, HeartbeatPayload, MemberRecord, Pace
 from ..table import GONE_STATES, MemberTable
@@ -51,6 +54,8 @@ NEW_LINK_S = 2.5
 """How long a new link has the full rate, which gives both ends enough samples of the other's clock."""
 RESPONSE_S = 0.5
 """How long a message on an idle link may go without any response before the link is checked."""
+DROPPING_S = 60.0
+"""How long a link is not spared after its send queue has dropped a frame."""
 
 
 class HeartbeatSource(Protocol):
@@ -61,6 +66,9 @@ class HeartbeatSource(Protocol):
 
     def heartbeat_payload(self, turn: Turn) -> HeartbeatPayload:
         """Return the data for the heartbeats of one round."""
+
+    def is_pushed(self, author: NodeId, peer: NodeId, link: LinkId) -> bool:
+        """Return whether the routes let an author's broadcasts reach a peer without a request."""
 
     def announce_heads(self, turn: Turn, links: list[LinkId], origins: Iterable[tuple[NodeId, int]]) -> None:
         """Send the current heads of `origins` in a message of their own."""
@@ -106,7 +114,7 @@ class HeartbeatSender:
 
     def on_link_up(self, node: NodeId, active: ActiveLink, version: int, now_s: float) -> None:
         self.links = {link: it for link, it in self.links.items() if it.node != node}
-        pace = self.links[active.link] = LinkPace(self._config, node, active, is_old=version < QUIET_SINCE)
+        pace = self.links[active.link] = LinkPace(self._config, node, active, version)
         self._update(pace)
         self.timer.due_s = now_s
 
@@ -150,6 +158,18 @@ class HeartbeatSender:
             self.links[active.link].is_wanted = True
             (self.timer.expedite if at_once else self.timer.hurry)(now_s)
 
+    def ask_if_spared(self, node: NodeId, now_s: float) -> None:
+        """Get a heartbeat from a peer that would not announce by itself which writes it has received."""
+        active = self._dialer.active_link(node)
+        if active is not None and (pace := self.links.get(active.link)) is not None and pace.is_metered:
+            self.ask(node, now_s)
+
+    def on_frame_dropped(self, link: LinkId, now_s: float) -> None:
+        """Let heartbeats show the peer what it lacks."""
+        if (pace := self.links.get(link)) is not None and pace.is_metered:
+            pace.spared_from_s, pace.owes_answer = max(pace.spared_from_s, now_s + DROPPING_S), True
+            self.timer.hurry(now_s)
+
     def compare_at(self, pace: LinkPace, due_s: float) -> None:
         """Get a heartbeat from a peer at `due_s`, to compare the member tables again."""
         pace.compare_s, self._check_s = due_s, min(self._check_s, due_s)
@@ -176,14 +196,22 @@ class HeartbeatSender:
             pace.answer_by_s = now_s + RESPONSE_S + (pace.active.rtt_ms or 0.0) / 1000
             self._check_s = min(self._check_s, pace.answer_by_s)
 
+    def _check_response(self, pace: LinkPace, now_s: float) -> None:
+        pace.answer_by_s = inf
+        trusts_tcp = pace.is_spared(now_s) and pace.active.via is None
+        acks = self._dialer.read_tcp_acks(pace.active.link) if trusts_tcp else None
+        if acks is None or (acks.unacked and acks.since_ack_s >= RESPONSE_S):
+            self.ask(pace.node, now_s, at_once=True)
+        elif acks.unacked:
+            pace.answer_by_s = now_s + RESPONSE_S
+
     def is_round_due(self, now_s: float) -> bool:
         """Return whether `send_round` must be called now."""
         if now_s >= self._check_s:
             since_s = self._check_s
             for pace in self.links.values():
                 if now_s >= pace.answer_by_s:
-                    pace.answer_by_s = inf
-                    self.ask(pace.node, now_s, at_once=True)
+                    self._check_response(pace, now_s)
                 if now_s >= pace.compare_s:
                     pace.compare_s = inf
                     self.ask(pace.node, now_s)
@@ -201,7 +229,7 @@ class HeartbeatSender:
         has_news |= payload.digests[1] != self._rows_digest
         has_changed, self._rows_digest = self._review(reports, now_s), payload.digests[1]
         is_full = self._is_full(now_s)
-        authors = {it[0] for it in (*payload.heads, *payload.streams)}
+        authors = {NodeId(it[0]) for it in (*payload.heads, *payload.streams)}
         asked, told, routine, pinged = [], [], [], []
         for pace in self.links.values():
             is_fast = not pace.is_metered and (is_full or now_s < pace.active.since_s + NEW_LINK_S)
@@ -209,7 +237,7 @@ class HeartbeatSender:
                 pace.withdraw_credit(members.get(pace.node), now_s, is_reported=pace.node in self._reported_s)
                 pace.is_wanted, pace.asked_s = False, now_s
                 asked.append(pace)
-            elif pace.owes_answer or (has_news and (pace.is_watched or pace.node in authors)):
+            elif pace.owes_answer or (has_news and self._needs_news(pace, payload, authors, now_s)):
                 told.append(pace)
             elif self.timer.is_last_chance(pace.heartbeat_sent_s + pace.heartbeat_s):
                 routine.append(pace)
@@ -236,6 +264,23 @@ class HeartbeatSender:
         if is_full or is_waiting or payload.is_busy:
             self.timer.hurry(now_s)
         self._schedule_check(now_s)
+
+    def _needs_news(
+        self, pace: LinkPace, payload: HeartbeatPayload, authors: set[NodeId], now_s: float
+    ) -> bool:
+        """Return whether a peer is told at once that the heads or streams of `authors` have advanced."""
+        if not pace.is_watched and pace.node not in authors:
+            return False
+        if payload.is_pressing or not authors or not pace.is_spared(now_s):
+            return True
+        return not all(self._reaches(author, pace) for author in authors - {self._me, pace.node})
+
+    def _reaches(self, author: NodeId, pace: LinkPace) -> bool:
+        """Return whether a third member's broadcasts reach a peer, as far as both have told this node."""
+        active = self._dialer.active_link(author)
+        author_pace = self.links.get(active.link) if active is not None else None
+        is_cut = pace.suspects(author) or (author_pace is not None and author_pace.suspects(pace.node))
+        return not is_cut and self._source.is_pushed(author, pace.node, pace.active.link)
 
     def _review(self, reports: list[HeartbeatReport], now_s: float) -> bool:
         """Update the doubts and the standing of this node. Return whether the standing has changed."""

@@ -115,6 +115,11 @@ class Routes:
             and self._is_healthy(peer, contacts.run)
         }
 
+    def has_link(self, peer: NodeId, other: NodeId) -> bool:
+        """Return whether a peer says that it has a direct link to another member. Without NAT, all should."""
+        neighbor = self.peer_contacts[peer].members.get(other) if peer in self.peer_contacts else None
+        return not self.has_nat or (neighbor is not None and neighbor.contact == Contact.LINKED)
+
     def relays_to(self, member: Member) -> list[NodeId]:
         """Return the members that can relay between this node and an indirect peer, in order of preference.
 

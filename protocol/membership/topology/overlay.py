@@ -29,6 +29,8 @@ from .rings import RINGS, Rings
 M = TypeVar("M")
 NO_NODES: frozenset[NodeId] = frozenset()
 MASS_FAILURE_THRESHOLD = RINGS // 2
+IDLE_ROUTE_MAX_S = 600.0
+"""The longest that an unused relayed link stays open."""
 
 
 class Overlay:
@@ -100,11 +102,13 @@ class Overlay:
         return self.should_link(node) and node not in self.routes
 
     def needed_routes(self, now_s: float) -> set[NodeId]:
-        """Return the indirect peers that are pinned, or were needed recently."""
+        """Return the indirect peers that are pinned, or were needed recently.
+
+        A node renews its leases within the outage that it tolerates, and a handshake for each would cost more.
+        """
+        idle_s = max(self._config.idle_link_s, min(self._config.outage_s, IDLE_ROUTE_MAX_S))
         self._route_needed_s = {
-            node: at_s
-            for node, at_s in self._route_needed_s.items()
-            if now_s < at_s + self._config.idle_link_s
+            node: at_s for node, at_s in self._route_needed_s.items() if now_s < at_s + idle_s
         }
         return self.routes.keys() & (self._route_needed_s.keys() | self._pinned)
 

@@ -63,7 +63,7 @@ def test_oversized_frame_is_rejected_by_its_header(length: int) -> None:
         )
 
 
-@pytest.mark.parametrize("kind", [4, 0x16, 255])
+@pytest.mark.parametrize("kind", [6, 0x16, 255])
 def test_an_unknown_kind_is_malformed(kind: int) -> None:
     """An unknown frame kind is rejected as soon as the header arrives, without waiting for the payload."""
     with pytest.raises(ProtocolViolation) as raised:

@@ -1,0 +1,58 @@
+"""Compresses the frames of one connection, with one DEFLATE stream (RFC 1951) in each direction.
+
+A frame can refer to earlier ones, which removes the ids and keys that small messages repeat. The length of a
+compressed frame therefore says something about all others in the window, so secrets must bypass the compressor.
+"""
+
+from __future__ import annotations
+
+import zlib
+
+from peernode.protocol.errors import CloseReason, ProtocolViolation
+from peernode.protocol.wire.frames import FrameKind, frame
+
+FLUSH_MARK = b"\0\0\xff\xff"
+"""The end of every flushed block. It is not sent, as in RFC 7692, section 7.2.1."""
+PLAIN_BYTES_MIN = 32
+"""The length below which compression cannot pay for its header."""
+PRIMER_BYTES_MAX = 1024
+"""The length up to which data enters the window even if it grows by that, because later frames will refer to it."""
+
+
+class FrameCompression:
+    """One end of a compressed connection. Both ends must use the same arguments.
+
+    The window has `2 ** window_bits` bytes (9 to 15). An end takes at most seven times that plus 16 kB of memory.
+    A compressed frame expands to at most `plain_bytes_max`.
+    """
+
+    def __init__(self, window_bits: int, plain_bytes_max: int) -> None:
+        self._window_bits, self._plain_bytes_max = window_bits, plain_bytes_max
+        self._deflater = self._new_deflater()
+        self._inflater = zlib.decompressobj(-window_bits)
+
+    def pack(self, frames: bytes) -> bytes:
+        """Return whole frames as one COMPRESSED frame, or unchanged if that saves nothing. Send results in order."""
+        if not PLAIN_BYTES_MIN <= len(frames) <= self._plain_bytes_max:
+            return frames
+        deflated = self._deflater.compress(frames) + self._deflater.flush(zlib.Z_SYNC_FLUSH)
+        if len(frames) > PRIMER_BYTES_MAX and len(deflated) + 1 >= len(frames):
+            self._deflater = self._new_deflater()  # the peer's window will lack these bytes
+            return frames
+        return frame(FrameKind.COMPRESSED, deflated.removesuffix(FLUSH_MARK))
+
+    def unpack(self, payload: bytes) -> bytes:
+        """Return the frames in the payload of a COMPRESSED frame. Raises `ProtocolViolation`."""
+        try:
+            frames = self._inflater.decompress(payload + FLUSH_MARK, self._plain_bytes_max + 1)
+        except zlib.error as error:
+            raise ProtocolViolation(CloseReason.MALFORMED, f"a compressed frame: {error}") from None
+        if len(frames) > self._plain_bytes_max:
+            text = f"a compressed frame expands to more than {self._plain_bytes_max} bytes"
+            raise ProtocolViolation(CloseReason.TOO_LARGE, text)
+        if self._inflater.eof:  # zlib would keep all further input
+            raise ProtocolViolation(CloseReason.MALFORMED, "a compressed frame ends the stream")
+        return frames
+
+    def _new_deflater(self) -> zlib._Compress:
+        return zlib.compressobj(wbits=-self._window_bits, memLevel=self._window_bits - 8)

@@ -1,0 +1,33 @@
+"""Recognizes the frames that may carry credentials, which must stay out of a link's compression window."""
+
+from __future__ import annotations
+
+from ..access import rows
+from ..lifecycle import client_tickets, node_tickets
+from ..membership.admission.cert_renewal import Certificates
+from ..membership.relays.messages import RelayCallback, RelayOffer
+from ..wire.envelope import read_header
+from ..wire.frames import HEADER
+from ..wiring import build_registry
+
+KEY_PREFIXES = (
+    rows.KEY_PREFIX,
+    client_tickets.KEY_PREFIX,
+    node_tickets.TICKET_PREFIX,
+    node_tickets.USE_PREFIX,
+)
+"""How the keys of users' and tickets' rows begin. Every message that carries a row has its key verbatim."""
+MESSAGE_TYPES = frozenset(
+    number
+    for number, route in build_registry().routes.items()
+    if route.payload in (Certificates, RelayOffer, RelayCallback)
+)
+
+
+def may_hold_credentials(frame: bytes) -> bool:
+    """Return whether an ENVELOPE frame has a relay's token, certificates, or a row of a user or a ticket."""
+    if len(frame) == HEADER.size:
+        return False
+    return any(prefix in frame for prefix in KEY_PREFIXES) or (
+        read_header(frame[HEADER.size :]).header.type in MESSAGE_TYPES
+    )
