@@ -235,7 +235,7 @@ def key_of(prefix: bytes, number: int) -> bytes:
 
 
 def packed_head(head: FileHead) -> bytes:
-    count = len(head) if head.generation else head._fields.index("generation")
+    count = head._fields.index("previous_ms" if head.generation else "generation")
     return bytes(msgpack.packb(dict(islice(head._asdict().items(), count))))
 
 
@@ -246,9 +246,10 @@ def unpack_head(value: bytes) -> FileHead | None:
         reigns = tuple(FileSnapshot(*it) for it in head.reigns)
     except (ValueError, TypeError):
         return None
-    numbers = chain((it for name, it in head._asdict().items() if name not in ("writer", "reigns")), *reigns)
+    others = "writer", "reigns", "previous_ms"
+    numbers = chain((it for name, it in head._asdict().items() if name not in others), *reigns)
     is_valid = isinstance(head.writer, str) and all(isinstance(it, int) for it in numbers)
-    return head._replace(reigns=reigns) if is_valid else None
+    return head._replace(reigns=reigns, previous_ms=None) if is_valid else None
 
 
 def write_of(key: bytes, value: bytes | None) -> dict[str, Any]:

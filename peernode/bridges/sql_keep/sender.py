@@ -30,6 +30,7 @@ from ..main_loop import Bridge
 from ..replica_freshness import is_behind
 from .base_image import BaseImage, unshared_bytes
 from .database import SqliteFile
+from .history.reader import GAP_MS_MIN
 from .image_upload import uploaded_image
 from .page_checksums import SCHEMA_COOKIE_OFFSET, FileHead, PageChecksums, PageReader, header_word
 from .page_collections import PageSet
@@ -95,6 +96,9 @@ class Sender:
         self._confirmed_fence = 0
         self._question_due_s, self._question_delay_s = -math.inf, 0.0
         self._rival = ""
+        self._published: Commit | FileHead | None = None
+        self._step_s = self._matched_s = -math.inf
+        """When this step began, and the last one that found the file to be the version `_published`."""
 
     @property
     def problems(self) -> list[str]:
@@ -111,7 +115,10 @@ class Sender:
 
         Raises SendingRefused, FileTampered and the errors of the disk and the daemon. It may be repeated after each.
         """
+        self._step_s = now_s
         self._read_file()
+        if self._published and self._published.total == self._file.checksums.total:
+            self._matched_s = now_s  # also while the daemon is down
         epochs = self._store.epochs()
         self._check_rivals(epochs)
         if not (self._is_admitted or self._admit(epochs)):
@@ -126,6 +133,7 @@ class Sender:
             self._delete_obsolete(latest, now_s)
         if latest is not None and latest.head.total == self._file.checksums.total:
             self._may_take_over = False
+            self._published, self._matched_s = latest.head, now_s
             return ""
         if epochs and is_cut_off:
             return "a connection to another member"
@@ -317,8 +325,7 @@ class Sender:
             pages = {it: read(it) for it in islice(numbers, record_pages_max(file.page_bytes))}
             remaining -= len(pages)
             record = LogRecord(log.fence, list(pages), log.cache.encode(pages), None if remaining else commit)
-            self._state.sent[log.fence] = log.records + 1
-            self._state.save(file.path)
+            self._state.save_count(file.path, log.fence, log.records + 1)
             try:
                 self._store.put(record_key(log.id, log.records), pack(record))
             except PeernodeError as error:
@@ -328,7 +335,7 @@ class Sender:
             log.records += 1
             if not remaining:
                 break
-        file.changed.clear()
+        self._note_published(commit)
 
     def _store_image(self, epochs: list[Epoch], read: PageReader) -> None:
         file, commit = self._file, self._commit()
@@ -341,7 +348,11 @@ class Sender:
         ) as base:
             image = ImageRecord(0, self._bridge.name, file.page_bytes, file.mode, commit, base.totals)
             self._begin_epoch(epochs, image, base, PageCache(file.page_bytes))
-        file.changed.clear()
+        self._note_published(commit)
+
+    def _note_published(self, commit: Commit) -> None:
+        self._file.changed.clear()
+        self._published, self._matched_s = commit, self._step_s
 
     def _begin_epoch(
         self, epochs: list[Epoch], image: ImageRecord, base: BaseImage, cache: PageCache
@@ -364,4 +375,8 @@ class Sender:
         file = self._file
         file.sync()
         schema = header_word(file.first_page, SCHEMA_COOKIE_OFFSET)
-        return Commit(len(file.checksums), file.checksums.total, schema, self._bridge.clock.now_ms())
+        is_prompt = 1000 * (self._step_s - self._matched_s) < GAP_MS_MIN
+        previous_ms = self._published.at_ms if self._published and is_prompt else 0
+        return Commit(
+            len(file.checksums), file.checksums.total, schema, self._bridge.clock.now_ms(), previous_ms
+        )

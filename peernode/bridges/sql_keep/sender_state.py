@@ -19,9 +19,11 @@ from .page_patch import PagePatch
 from .raw_file_writer import sync_directory
 from .sent_format import RANDOM_BITS, TERM_SHIFT
 from .standby import sidecar_path
+from .wal import write_all
 
 FREE_PAGES_OFFSET, AUTO_VACUUM_OFFSET = 36, 52
 LEAF_PAGE_TYPES = 0x0A, 0x0D
+SECTOR_BYTES = 512
 
 
 @dataclass
@@ -63,6 +65,21 @@ class SenderState:
         kept = stored.union(sorted(self.sent)[-WRITER_TERMS_KEPT:])
         self.sent = {it: records for it, records in self.sent.items() if it in kept} | {fence: 0}
         return fence
+
+    def save_count(self, database: Path, fence: int, records: int) -> None:
+        """Save the number of records of an epoch that has been saved before.
+
+        Usually only digits within one sector change. They are overwritten in place, which needs one sync and not two.
+        """
+        self.sent[fence] = records
+        content = json.dumps(vars(self)).encode()
+        with suppress(FileNotFoundError), sidecar_path(database).open("r+b", buffering=0) as file:
+            saved = file.readall()
+            if len(saved) == len(content) and saved[SECTOR_BYTES:] == content[SECTOR_BYTES:]:
+                write_all(file.fileno(), content[:SECTOR_BYTES], 0)
+                os.fsync(file.fileno())
+                return
+        self.save(database)
 
     def save(self, database: Path) -> None:
         path = sidecar_path(database)

@@ -46,6 +46,7 @@ class Commit(NamedTuple):
     total: int
     schema: int
     at_ms: int
+    previous_ms: int = 0
 
 
 class Segment(NamedTuple):
@@ -110,12 +111,13 @@ def _segment_of(fields: list[object]) -> Segment:
 
 
 def _commit_of(fields: list[object]) -> Commit:
-    pages, total, schema, at_ms = fields
+    pages, total, schema, at_ms, previous_ms = fields
     return Commit(
         _integer(pages, 1, WORD_LIMIT),
         _integer(total, 0, CHECKSUM_LIMIT),
         _integer(schema, 0, WORD_LIMIT),
         _integer(at_ms, 0, TIME_LIMIT_MS),
+        _integer(previous_ms, 0, TIME_LIMIT_MS),
     )
 
 

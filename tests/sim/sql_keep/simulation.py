@@ -92,6 +92,7 @@ class Shop(Machine):
 
     def write(self, sql="INSERT INTO sale (item) VALUES (?)", size=40):
         simulation, is_new = self.simulation, not self.path.exists()
+        before = self._content
         try:
             with closing(sqlite3.connect(self.path, timeout=0, isolation_level=None)) as database:
                 database.executescript("PRAGMA synchronous=OFF")
@@ -108,6 +109,7 @@ class Shop(Machine):
         except sqlite3.Error as error:
             raise AssertionError(f"application: {error}") from None
         simulation.committed[self._content] = self
+        simulation.origins.setdefault(self._content, (before, simulation.now_s * 1000))
         simulation.largest = max(simulation.largest, self._page_count() * PAGE_BYTES)
         if is_new:
             self._durable = self._files()
@@ -199,6 +201,8 @@ class Simulation:
     def __init__(self, home, seed):
         self.home, self.random, self.cluster = home, Random(seed), Cluster()
         self.committed, self.now_s, self.largest, self.starts = {}, 1, 0, 0
+        self.origins = {}
+        """For each committed state, the one before it and the time of its commit."""
         self.history_s, self.may_go_back, self._had_whole = 0, False, False
         self.shop = Shop(self, "shop", clock=self.random.choice((0, 10**9)))
         self.shops, self.offices = [self.shop], [Office(self, "hq"), Office(self, "lab")]

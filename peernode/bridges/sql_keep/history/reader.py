@@ -184,7 +184,11 @@ class HistoryReader:
 
 
 def is_gap(mark: Mark, following: Mark | FileHead) -> bool:
-    is_next = (following.fence, following.end) == (mark.fence, mark.end + 1)
+    """Return whether the database may have had other states in between. Only a sender names the previous one."""
+    if following.previous_ms is None:
+        is_next = (following.fence, following.end) == (mark.fence, mark.end + 1)
+    else:
+        is_next = following.previous_ms == mark.at_ms
     return not is_next and abs(following.at_ms - mark.at_ms) >= GAP_MS_MIN
 
 

@@ -67,7 +67,9 @@ class HistoryRecorder:
 
     def mark(self, head: FileHead) -> None:
         """Record that the file has the published state `head`."""
-        mark = Mark(head.at_ms, head.fence, head.end, head.total, head.pages, head.page_bytes)
+        mark = Mark(
+            head.at_ms, head.fence, head.end, head.total, head.pages, head.page_bytes, head.previous_ms
+        )
         if self._age_s and head.is_whole and mark != self._mark:
             self._continue_image()
             with self._tolerating_failure():

@@ -26,6 +26,7 @@ class Mark(NamedTuple):
     total: int
     pages: int
     page_bytes: int
+    previous_ms: int | None = None
 
 
 class ReplacedPages(NamedTuple):
