@@ -493,8 +493,11 @@ JOURNAL_THROTTLE_FACTOR = 8
 """Scales the delay of commits to a journal file that is over its capacity. The delay is this factor, times the
 commit's share of the capacity, times the time that SQLite has spent on the other file so far. Commits therefore stop
 only if SQLite is some fifty times slower than the writers."""
-JOURNAL_AGE_MAX_S = 5.0
-"""How long after its first commit a journal file is applied to the database and emptied, even if it is not full."""
+JOURNAL_AGE_MAX_S = 120.0
+"""How long after its first commit a journal file is applied to the database and emptied, even if it is not full.
+That writes about 70 kB, which rare commits share."""
+JOURNAL_DELETE_DELAY_S = 5.0
+"""How long a delete or a value with a TTL stays in the journal, so that dead values do not linger on the disk."""
 JOURNAL_DELETES_MAX = 8192
 """The deletes after which a journal file is applied early. Until then, scans must skip each deleted row."""
 JOURNAL_PURGE_DELAY_S = 0.1

@@ -93,6 +93,8 @@ class IntegrityChecker:
                 with trio.move_on_after(INTEGRITY_CHECK_INTERVAL_S):
                     await self._requested.wait()
                 self._requested, callbacks, self._callbacks = trio.Event(), self._callbacks, []
+                if callbacks:  # a client's check covers the writes of the last minutes too
+                    await self.apply_journal()
                 result = await self._check()
                 for on_result in callbacks:
                     on_result(result)

@@ -63,7 +63,16 @@ class StoreChanges:
 class Changes:
     """The changes to all stores of a node. `blocks` are inserted first, and `purges` are performed last."""
 
-    __slots__ = ("blocks", "deleted_count", "only_removes", "purges", "row_count", "size", "stores")
+    __slots__ = (
+        "blocks",
+        "deleted_count",
+        "may_expire",
+        "only_removes",
+        "purges",
+        "row_count",
+        "size",
+        "stores",
+    )
 
     def __init__(self, stages: Iterable[Stage] = ()) -> None:
         self.stores: defaultdict[int, StoreChanges] = defaultdict(StoreChanges)
@@ -76,6 +85,8 @@ class Changes:
         """The total length of the values of these rows, in bytes."""
         self.deleted_count = 0
         """The number of tombstones and dropped entries among these rows."""
+        self.may_expire = False
+        """Whether one of these values may have a TTL."""
         self.only_removes = False
         """Whether all of the users' values serve requests that only remove data. `CommitGroup` sets it."""
         for stage in stages:
@@ -113,6 +124,8 @@ class Changes:
                     self.deleted_count += 1
                 else:
                     size += len(row.value)
+                    if row.expires_ms:
+                        self.may_expire = True
             elif isinstance(row, MetaRow):
                 store.metadata[row.name] = row.value
             elif isinstance(row, HeadRow):
@@ -146,6 +159,7 @@ class Changes:
         self.purges += later.purges
         self.row_count += later.row_count
         self.deleted_count += later.deleted_count
+        self.may_expire |= later.may_expire
         self.size += later.size
 
     def _add_block(self, block: RowBlock, replica: int) -> None:
@@ -153,5 +167,6 @@ class Changes:
             self.blocks.append(block)
         else:  # a node that fills a shard also serves clients, whose commits must not wait for SQLite
             self.stores[replica].entries[block.keyspace].update(zip(block.keys, block.entries(), strict=True))
+            self.may_expire = True
         self.size += block.size
         self.row_count += len(block.keys)

@@ -19,6 +19,7 @@ from typing import Protocol
 
 from ...limits import (
     JOURNAL_AGE_MAX_S,
+    JOURNAL_DELETE_DELAY_S,
     JOURNAL_DELETES_MAX,
     JOURNAL_FILL_MAX,
     JOURNAL_FREE_BYTES_MIN,
@@ -184,6 +185,8 @@ class CommitPipeline:
             self.hurry()
         elif changes.purges:
             segment.due_s = min(segment.due_s, self._now_s() + JOURNAL_PURGE_DELAY_S)
+        elif changes.deleted_count or changes.may_expire:
+            segment.due_s = min(segment.due_s, self._now_s() + JOURNAL_DELETE_DELAY_S)
         return sync_s
 
     def _throttle(self, active: Segment, changes: Changes) -> None:

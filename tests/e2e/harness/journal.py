@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
+from peernode.client import PeernodeError
 from peernode.store.journal.files import journal_paths
 from peernode.store.journal.recovery import COMMITS_META_KEY
 from peernode.store.rollback_detection import counter_files
@@ -14,7 +15,9 @@ from peernode.store.writer import StoreWriter
 from ...waiting import wait_until
 from .daemons import Daemon
 
-KEEPS_JOURNAL = "from peernode.store.journal import pipeline; pipeline.JOURNAL_AGE_MAX_S = 1e6\n"
+KEEPS_JOURNAL = """from peernode.store.journal import pipeline
+pipeline.JOURNAL_AGE_MAX_S = pipeline.JOURNAL_DELETE_DELAY_S = 1e6
+"""
 """A patch with which a daemon does not apply its journal because of its age."""
 APPLIES_AT_ONCE = "from peernode.store.journal import pipeline; pipeline.JOURNAL_AGE_MAX_S = 0\n"
 """A patch with which a daemon applies its journal whenever the SQLite thread is free."""
@@ -42,6 +45,8 @@ def replay_journal(database: Path) -> None:
 def await_applied(daemon: Daemon) -> None:
     """Wait until the database of a running daemon contains all commits that the daemon has made so far."""
     last_commit = max(wait_until(lambda: counter_files(daemon.directory))).to_bytes(8, "big")
+    with daemon.connect() as node, suppress(PeernodeError):
+        node.call("store.check", fresh=True)  # it applies the journal, whatever it then finds
     query = "SELECT 1 FROM mark WHERE name = ? AND value >= ?"
     with closing(open_reader(daemon.directory / "store.sqlite")) as database:
         wait_until(

@@ -10,7 +10,13 @@ from threading import Event
 import pytest
 from msgspec.structs import replace
 
-from peernode.limits import JOURNAL_AGE_MAX_S, JOURNAL_FILL_MAX, JOURNAL_RETRY_S, JOURNAL_ROW_BYTES
+from peernode.limits import (
+    JOURNAL_AGE_MAX_S,
+    JOURNAL_DELETE_DELAY_S,
+    JOURNAL_FILL_MAX,
+    JOURNAL_RETRY_S,
+    JOURNAL_ROW_BYTES,
+)
 from peernode.memory_budget import FULL_BUDGET
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.core.rows import Entry, PurgeReplica, ReplicaRow, ShardRows
@@ -101,13 +107,22 @@ def test_a_segment_without_space_is_kept(store, restarts):
 
 
 def test_later_commits_do_not_keep_a_value_in_the_journal(store):
-    """The age of a segment counts from its first commit, so an expired value leaves a busy journal too."""
+    """The delay counts from the first delete in a segment, so an expired value leaves a busy journal too."""
     store.commit(entry(0, b"short-lived"))
     for _ in range(4):
         assert b"short-lived" in store.journal()
         store.commit(entry(0, None))
-        store.advance(JOURNAL_AGE_MAX_S / 4)
+        store.advance(JOURNAL_DELETE_DELAY_S / 4)
     assert store.journal() == b""
+
+
+def test_rare_commits_share_a_transaction(store):
+    """The age of a segment without deletes counts from its first commit."""
+    for number in range(12):
+        store.commit(entry(number))
+        assert numbers_in_database(store.path) == []
+        store.advance(JOURNAL_AGE_MAX_S / 12)
+    assert (numbers_in_database(store.path), store.journal()) == ([*range(12)], b"")
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
@@ -119,7 +134,7 @@ def test_a_purged_shard_leaves_the_journal_early(store, is_killed):
     if is_killed:
         store.close()
         store.open()
-    store.advance(JOURNAL_AGE_MAX_S / 10)
+    store.advance(JOURNAL_DELETE_DELAY_S / 10)
     assert not [file for file in store.path.parent.iterdir() if b"confidential" in file.read_bytes()]
 
 
