@@ -35,9 +35,9 @@ POLL_S, IDLE_POLL_S = 0.03, 0.2
 """The interval for polling the change log, and the longer one used after `IDLE_S` without local changes."""
 IDLE_S = 5.0
 PAUSED_RECHECK_S = 1.0
+"""The interval for checking whether a paused table can be synchronized again."""
 TOKEN_CHECK_S = 2.0, 600.0
 """The shortest interval at which a new token is checked, and the longest, which applies while a gap stays open."""
-"""The interval for checking whether a paused table can be synchronized again."""
 HELD_RETRY_S, AUDIT_INTERVAL_S = 3.0, 5.0
 """The interval between retries of held-back rows, and between full comparisons of all tables with the cluster."""
 BACKGROUND_SHARE, SHARE_WINDOW_S = 0.03, 10.0
@@ -147,7 +147,9 @@ class DatabaseSyncer:
 
         It is None while tables are being resynchronized.
         """
-        self._counts: dict[str, Any] | None = None
+        self._counts: dict[str, Any] = {}
+        self._are_counts_stale, self._recount_s = True, -math.inf
+        """Counting takes time in proportion to the backlog, so it gets `BACKGROUND_SHARE` until that is sent."""
         with backend.transaction(writes=True):
             backend.create_internal_tables()
             self._prepare()
@@ -165,12 +167,11 @@ class DatabaseSyncer:
                 for it in (
                     self._publish_progress(),
                     self._retry_held(),
-                    self._refresh_token(),
                     self._audit(),
                     self._forget_old_deletes(),
                 )
             ]
-            idle = ThrottledTask(self._idle_steps())
+            idle_tasks = [ThrottledTask(self._refresh_token()), ThrottledTask(self._idle_steps())]
             paused = "".join(f"; paused table {reason}" for reason in self._pause_reasons)
             sent_s, recheck_s = time.monotonic(), time.monotonic() + PAUSED_RECHECK_S
             while not bridge.is_stopped:
@@ -178,12 +179,13 @@ class DatabaseSyncer:
                     sent_s, wait_s = time.monotonic(), 0.0
                 else:
                     wait_s = POLL_S if time.monotonic() < sent_s + IDLE_S else IDLE_POLL_S
+                    self._recount_s = -math.inf
                 other = self._merger.policy_warning
                 bridge.log_state(
                     f"syncing {', '.join(tables) or 'no tables'} in the keyspace {bridge.keyspace!r}{paused}{other}"
                 )
                 has_received = self._receive_changes(changes, wait_s)
-                for task in tasks if has_received or not wait_s else (*tasks, idle):
+                for task in tasks if has_received or not wait_s else (*tasks, *idle_tasks):
                     task.advance()
                 self._log_revived()
                 bridge.report(self._report)
@@ -284,7 +286,7 @@ class DatabaseSyncer:
     def _retry_held(self) -> Iterator[float]:
         """Periodically retry the held-back rows, because the cause of a rejection can disappear unnoticed."""
         while True:
-            self._counts, store_keys = None, [b""]  # `sql verify --repair` may have changed the counts
+            self._are_counts_stale, store_keys = True, [b""]  # `sql verify --repair` may have changed them
             while store_keys := self._backend.held_keys(store_keys[-1]):
                 self._merger.receive(store_keys)
                 yield 0
@@ -408,12 +410,14 @@ class DatabaseSyncer:
                 backend.set_state("turn", os.urandom(8).hex())
                 state = backend.state()
         if writes:
-            self._state, self._counts = state, None
+            self._state, self._are_counts_stale = state, True
 
     def _report(self) -> dict[str, Any]:
         bridge = self._bridge
-        if self._counts is None:
+        if self._are_counts_stale and (started_s := time.monotonic()) >= self._recount_s:
             row_counts = counts(self._backend)
+            self._are_counts_stale = False
+            self._recount_s = started_s + (time.monotonic() - started_s) / BACKGROUND_SHARE
             self._counts = {
                 **row_counts,
                 "problems": problems(self._backend, bridge.location, self._pause_reasons, row_counts["held"]),
