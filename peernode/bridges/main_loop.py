@@ -25,6 +25,7 @@ from ..limits import BRIDGE_PROBLEM_CHARS_MAX, BRIDGE_PROBLEMS_MAX, BRIDGE_RETRY
 from ..system import daemon_registry
 from .child_command import TERMINATION_SIGNALS
 from .cluster_clock import ClusterClock
+from .report_pacing import ReportPacer
 
 UNUSED_KEYSPACE_HINT = "pass an unused name to --keyspace; the keyspace is created automatically"
 REPORTS_KEYSPACE = "bridges"
@@ -87,6 +88,7 @@ class Bridge:
         self._wakeup.acquire()
         self._state = ""
         self._reported, self._reported_s = b"", -math.inf
+        self._pacer = ReportPacer(kind)
         self.is_report_deferred = False
         self._command = f"{COMMANDS[kind]} {location}"
         self._error_streak: ErrorStreak | None = None
@@ -291,16 +293,21 @@ class Bridge:
         problems = [shortened(it) for it in messages if it][:BRIDGE_PROBLEMS_MAX]
         self._send_heartbeat(problems)
         value = json.dumps({**self._report, "problems": problems}).encode()
-        is_due = value != self._reported or time.monotonic() >= self._reported_s + REPORT_REFRESH_S
-        if not (self._report and is_due):
+        if not self._report:
             return
-        self._reported_s = time.monotonic()
-        stored = self.node.get(self._key, keyspace=REPORTS_KEYSPACE) if value == self._reported else None
-        if stored is None or stored.value != value:
+        report, now_s = json.loads(value), time.monotonic()
+        is_due = self._pacer.is_due(report, now_s)
+        if value == self._reported and now_s < self._reported_s + REPORT_REFRESH_S:
+            return
+        self._reported_s = now_s
+        stored = None if is_due else self.node.get(self._key, keyspace=REPORTS_KEYSPACE)
+        if stored is None or stored.value != self._reported:
             self.node.call(
                 "kv.put", key=self._key, value=value, keyspace=REPORTS_KEYSPACE, **{"while": "connection"}
             )
             self._reported = value
+            self._pacer.note_stored(report, now_s)
+        self.is_report_deferred = value != self._reported
 
     def _stop(self, signum: int, _: object) -> None:
         self._signal = signum

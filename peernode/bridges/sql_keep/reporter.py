@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import sqlite3
 import time
 from collections.abc import Callable
@@ -44,8 +43,6 @@ class Reporter:
         self._omitted: Report = {} if stores_version else {"pages": 0, "total": None, "at_ms": None}
         self._responder: SqlStatusResponder | None = None
         self._busy_since_s: float | None = None
-        self._stored_progress: tuple[float, Report] = -math.inf, {}
-        """The time and content of a transfer's stored report. It changes seldom, as each change is replicated."""
 
     def close(self) -> None:
         if self._responder is not None:
@@ -54,7 +51,6 @@ class Reporter:
     def publish(self) -> None:
         """Publish the report of this bridge, and answer `sql status`."""
         self._busy_since_s = None
-        self._stored_progress = (-math.inf, {})
         self._bar.finish()
         self._respond(lambda: self._report() | self._omitted, self._current_report)
 
@@ -65,10 +61,8 @@ class Reporter:
         if time.monotonic() > self._busy_since_s + TRANSFER_REPORTED_AFTER_S:
             progress = {"place": self._bridge.location, "total": IN_TRANSFER, "transfer": transfer._asdict()}
             report = self._report() | progress
-            if time.monotonic() > self._stored_progress[0] + REPORT_REFRESH_S:
-                self._stored_progress = time.monotonic(), report
             try:
-                self._respond(lambda: self._stored_progress[1], lambda: report)
+                self._respond(lambda: report | self._omitted, lambda: report)
             except PeernodeError:  # work on the local file must not depend on the daemon
                 self._busy_since_s = time.monotonic() + REPORT_REFRESH_S
 

@@ -1,7 +1,7 @@
 """Determines whether the copies of a synchronized directory are equal, for `files status` and `files recover`.
 
-A stored report can be stale, for example if its bridge is suspended. When the reports agree, each bridge is
-therefore sent a request for confirmation. It responds after examining all changes that it has been notified of.
+A stored report can be stale, for example if its bridge is suspended or busy. Each bridge is therefore
+sent a request for confirmation. It responds after examining all changes that it has been notified of.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from ....client.answers import Event
 from ....limits import REPORTED_NAMES_MAX
 from ...main_loop import Bridge, request_reports, survey_reports
 from ...replica_freshness import reaches_majority
+from ...report_pacing import is_working
 from ..ignore.rules import IGNORE_FILE
 from ..path_versions import display_path
 
@@ -47,8 +48,13 @@ def directory_statuses(node: Client, keyspace: str | None) -> list[Report]:
     directories = []
     for name, stored in groups.items():
         group, doubts = stored, unreadable
-        if has_majority and not doubts and reports_agree(stored):
-            group, doubts = current_reports(node, name, stored)
+        if has_majority and not doubts:
+            current, doubts = current_reports(node, name, stored)
+            # A bridge does not respond in the middle of a long merge.
+            group = [
+                old if new.get("no_response") and is_working("files", old) else new
+                for old, new in zip(stored, current, strict=True)
+            ]
         verdict = {"equal": has_majority and not doubts and reports_agree(group), "doubts": doubts}
         for report in group:
             if not has_majority:
@@ -109,7 +115,8 @@ class FilesStatusResponder:
             fields = {
                 name: value
                 for name, value in report().items()
-                if name in ("total", "changed_ms", "is_emptied", *OUT_OF_SYNC_FIELDS, *PROGRESS_FIELDS)
+                if name
+                in ("files", "total", "changed_ms", "is_emptied", *OUT_OF_SYNC_FIELDS, *PROGRESS_FIELDS)
             }
             data = json.dumps(fields | {"node": self._bridge.name, "place": self._bridge.location})
             for request in requests:
