@@ -1,6 +1,6 @@
 """What the dashboard shows of the bridges: which copies of each directory and database have the current version.
 
-A bridge stores a new report whenever its state changes, so the evidence arrives without polling. The bridges of a
+A bridge stores a new report when it has finished a change, so the evidence arrives without polling. The bridges of a
 directory are also asked to confirm their reports, unless the cluster has a metered member, which that broadcast
 would reach. `equal` needs this confirmation, as in `files status`.
 """
