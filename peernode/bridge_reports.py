@@ -166,16 +166,18 @@ def confirm_directories(group: list[Report], replies: list[Report]) -> tuple[lis
     The report of a bridge that did not reply gets `no_response`. Bridges of version 0.2 never reply, so their reports
     are left unchanged.
     """
-    current = [
-        refreshed("files", it, replies) or it | {"problems": [NO_RESPONSE_MESSAGE], "no_response": True}
-        if it.get("responds")
-        else it
-        for it in group
-    ]
+    current = [_confirmed(it, replies) if it.get("responds") else it for it in group]
     return current, [
         f"{place} on {node} is not compared, because its report has not arrived: see peernode health"
         for node, place in sorted({*map(_bridge_of, replies)} - {*map(_bridge_of, group)})
     ]
+
+
+def _confirmed(report: Report, replies: list[Report]) -> Report:
+    if (current := refreshed("files", report, replies)) is None:
+        return report | {"problems": [NO_RESPONSE_MESSAGE], "no_response": True}
+    # A reply lacks the problems of the main loop, such as a switched link.
+    return current | {"problems": report["problems"]} if report.get("problems") else current
 
 
 def _bridge_of(report: Report) -> tuple[str, str]:

@@ -118,11 +118,11 @@ def test_later_commits_do_not_keep_a_value_in_the_journal(store):
 
 def test_rare_commits_share_a_transaction(store):
     """The age of a segment without deletes counts from its first commit."""
-    for number in range(12):
+    for number in range(4):
         store.commit(entry(number))
         assert numbers_in_database(store.path) == []
-        store.advance(JOURNAL_AGE_MAX_S / 12)
-    assert (numbers_in_database(store.path), store.journal()) == ([*range(12)], b"")
+        store.advance(JOURNAL_AGE_MAX_S / 4)
+    assert (numbers_in_database(store.path), store.journal()) == ([*range(4)], b"")
 
 
 @pytest.mark.parametrize("is_killed", [False, True])

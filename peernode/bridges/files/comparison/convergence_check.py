@@ -50,9 +50,9 @@ def directory_statuses(node: Client, keyspace: str | None) -> list[Report]:
         group, doubts = stored, unreadable
         if has_majority and not doubts:
             current, doubts = current_reports(node, name, stored)
-            # A bridge does not respond in the middle of a long merge.
+            # A bridge does not respond in the middle of a long merge, or while it retries. Its report says why.
             group = [
-                old if new.get("no_response") and is_working("files", old) else new
+                old if new.get("no_response") and (is_working("files", old) or old.get("problems")) else new
                 for old, new in zip(stored, current, strict=True)
             ]
         verdict = {"equal": has_majority and not doubts and reports_agree(group), "doubts": doubts}
