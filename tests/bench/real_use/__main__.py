@@ -13,6 +13,7 @@ import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from shutil import which
 from threading import Semaphore
@@ -51,6 +52,7 @@ def parse_options() -> argparse.Namespace:
         "--quick", action="store_true", help="one event after a short pause, with open connections"
     )
     parser.add_argument("--no-peers", action="store_true", help="leave out NATS, rsync and Syncthing")
+    parser.add_argument("--poor-link", action="store_true", help="add 150 ms to a round trip, and lose 1 %%")
     parser.add_argument("--tree", type=Path, default=ROOT, help="measure this checkout")
     options = parser.parse_args()
     if os.geteuid() != 0 or not all(map(which, ("ip", "nft", "unshare", "setpriv"))):
@@ -62,11 +64,15 @@ def parse_options() -> argparse.Namespace:
 
 def main() -> None:
     options, began_s = parse_options(), time.monotonic()
-    plan, tree = QUICK if options.quick else Plan(), str(options.tree.resolve())
+    plan = replace(QUICK if options.quick else Plan(), is_link_poor=options.poor_link)
+    tree = str(options.tree.resolve())
+    links = "poor" if plan.is_link_poor else "perfect"
     describe = ["git", "-C", tree, "describe", "--always", "--dirty"]
     commit = subprocess.run(describe, capture_output=True, text=True, check=False).stdout.strip()
     print(
-        f"Measuring {commit or tree}, with pauses of {plan.window_s:g} s.", load_average("before"), flush=True
+        f"Measuring {commit or tree}, with {links} links and pauses of {plan.window_s:g} s.",
+        load_average("before"),
+        flush=True,
     )
     with tempfile.TemporaryDirectory(prefix="pn-") as directory:
         scenarios = [

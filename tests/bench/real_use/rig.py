@@ -16,7 +16,7 @@ from shutil import which
 
 from ...e2e.bridges.running import pause_for
 from ...e2e.harness.daemons import environment
-from ...e2e.harness.nat import Internet
+from ...e2e.harness.nat import Internet, Router
 
 SITES = ("hub", "site", "other")
 """A hub and two metered sites."""
@@ -24,6 +24,7 @@ OFFICE = ("hub", "hub2", "hub3", "site")
 """Three `lan` nodes and one metered site."""
 PAIR = ("hub", "site")
 
+POOR_LINK = Path(__file__).with_name("poor_link.py")
 WAIT_S, POLL_S = 600.0, 0.5
 METER_RULES = """
     add table ip bill
@@ -61,6 +62,8 @@ class Plan:
     """How often a small event is measured."""
     scale: float = 1.0
     """The factor for the sizes of large files, and for the numbers of files and rows."""
+    is_link_poor: bool = False
+    """Whether each site's link has delay and loss."""
 
 
 @dataclass(frozen=True)
@@ -87,6 +90,8 @@ class Rig:
             add = self.net.add_hub if name.startswith("hub") else self.net.add_site_machine
             self.net.hosts[name] = add(name)
             self.net.hosts[name].run("ip link set eth0 gso_max_segs 1")
+            if self.plan.is_link_poor and name in self.net.routers:
+                self._worsen_link(self.net.routers[name])
         if "site" in self.net.hosts:
             self.net.hosts["site"].run(f"nft '{METER_RULES}'")
 
@@ -167,6 +172,16 @@ class Rig:
         self.apply(change)
         pause_for(self.plan.window_s)
         return self._traffic() - before - self.idle_bytes_per_s * (time.monotonic() - began_s)
+
+    def _worsen_link(self, router: Router) -> None:
+        """Put a program that delays and loses frames between a router's bridge and its port for the site."""
+        router.run(
+            "ip link set port0 nomaster arp off && ip link add line type veth peer name bridged && "
+            "ip link set line arp off up && ip link set bridged master br0 up"
+        )
+        self.programs.append(
+            subprocess.Popen([*router.prefix, sys.executable, "-P", POOR_LINK, "port0", "line"])
+        )
 
     def _traffic(self) -> int:
         """Return the IP bytes that the site has sent and received."""
