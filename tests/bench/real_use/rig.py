@@ -30,13 +30,13 @@ METER_RULES = """
     add table ip bill
     add counter ip bill total
     add counter ip bill merged
-    add chain ip bill tally
-    add rule ip bill tally counter name total
-    add rule ip bill tally meta length > 1500 counter name merged
+    add chain ip bill both
+    add rule ip bill both counter name total
+    add rule ip bill both meta length > 1500 counter name merged
     add chain ip bill in { type filter hook prerouting priority 0; }
-    add rule ip bill in iifname eth0 jump tally
+    add rule ip bill in iifname eth0 jump both
     add chain ip bill out { type filter hook postrouting priority 0; }
-    add rule ip bill out oifname eth0 jump tally
+    add rule ip bill out oifname eth0 jump both
 """
 
 Figures = Iterator[tuple[str, float]]
