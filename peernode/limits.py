@@ -339,6 +339,16 @@ DIRECTORY_PATHS_MAX = 100_000
 second."""
 FILES_SCRUBBED_PER_S = 20
 """Files that a running `peernode files` reads per second, to find changes that it was not notified of."""
+BATCH_SYNC_FILES_MIN = 16
+"""From this number of changed files on, `peernode files` syncs their file system once instead of each file."""
+BATCH_SYNC_FILES_MAX = 512
+"""The files that one such sync covers. They are all open at once, and a process can usually open 1,024."""
+BATCH_SYNC_DIRTY_BYTES_PER_FILE = 256 * 1024
+"""The machine's unwritten data that such a sync may have to wait for, for each file that it covers."""
+LARGE_FILES_SCRUB_S = 86_400
+"""How often a running `peernode files` begins to read all large files."""
+LARGE_FILES_SCRUB_SAVE_S = 60.0
+"""How often it records how far it has read them, so that it can continue after a restart."""
 CHUNKS_SCRUBBED_PER_S = 2
 """Chunks of large files that a running `peernode files` reads per second, to find changes that it was not notified
 of."""
@@ -789,6 +799,8 @@ BLOB_RETRY_MAX_S = 5.0
 """The longest such delay, plus `BLOB_RETRY_MIN_S` for each other blob that waits, which bounds the total rate."""
 BLOB_STALLED_S = 3.0
 """A blob whose chunks no member has supplied for this long is reported as stuck."""
+BLOB_HUB_WAIT_S = 120.0
+"""How long members wait for one that fetches a blob from a metered member for them, while it makes no progress."""
 BLOB_WAITS_MAX = 4096
 """Requests that wait for blobs at a time. A further one is answered without waiting, and its client repeats it."""
 BLOB_RESUMABLE_CHUNKS_MAX = 100_000

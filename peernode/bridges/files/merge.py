@@ -15,6 +15,7 @@ import errno
 import os
 import time
 from collections.abc import Callable, Iterable
+from contextlib import closing
 
 from ...client import PeernodeError
 from ..version_store import VersionWrite
@@ -26,7 +27,7 @@ from .history.keeper import NO_ROOM_REASON, VersionKeeper
 from .history.timeline import Timeline
 from .ignore.rules import IGNORE_FILE, IgnoreRules
 from .large.large_files import CHANGED_REASON, LargeFiles, TransferPending
-from .merge_plan import MergePlan, write_order
+from .merge_plan import MergePlan, prepared_writes
 from .path_versions import (
     ABSENT,
     DIRECTORY,
@@ -123,6 +124,9 @@ class PathMerger:
         self.waiting.clear()
         self.outdated.clear()
         self._keeper.begin_batch()
+        self._directory.sync_ahead(
+            [path for path, it in signatures.items() if it and it != self._state_db.get(path).signature]
+        )
         for path, stored in self._store.read(signatures).items():
             last_reason = self.blocked.pop(path, None)
             kind = body_of(resolve_siblings(stored)[0]).kind if stored.versions else ABSENT
@@ -189,7 +193,7 @@ class PathMerger:
             return self._read(path, signature)
         record = self._state_db.get(path)
         if on_disk.summary != record.local or record.signature not in (None, signature):
-            self._directory.sync_change(path, on_disk.kind)
+            self._directory.sync_change(path, on_disk)
         return on_disk if self._directory.signature(path) == signature else None
 
     def _send(self, plan: MergePlan, puts: list[VersionWrite]) -> None:
@@ -504,42 +508,48 @@ class PathMerger:
             is_unsent = self._is_receive_only and not (record.version and body_of(record.version).kind)
             return is_ignored(path, is_directory) or record.is_leftover or is_unsent
 
-        is_delete = {path: body_of(version).kind == ABSENT for path, (version, _) in plan.writes.items()}
-        for path in write_order(is_delete):
-            version, context = plan.writes[path]
-            try:
-                body = body_of(version)
-                summary = self._state_db.get(path).local
-                if body.kind == ABSENT and path.endswith(b"/" + IGNORE_FILE):
-                    self._check_hides_nothing(path, is_ignored)
-                if not (
-                    body.kind == ABSENT
-                    and summary.kind == DIRECTORY
-                    and self._directory.has_only(path, is_local)
-                ):
-                    destination = self._keeper.destination(path)
-                    summary = self._directory.write(path, body, summary, plan.staged.get(path), destination)
-                    self._keeper.finish(path)
-                signature = self._directory.signature(path) if body.kind == FILE else ()
-                is_intact = signature[4:6] == (body.size, body.modified_ns)
-                done[path] = PathRecord(
-                    summarized(version), context, summary, signature if is_intact else None
-                )
-            except OSError as error:
-                if error.errno == errno.ENOTEMPTY and self._large.is_transferring_below(path):
-                    self.outdated.add(path)
-                    continue
-                if error.errno == errno.ENOTEMPTY and self._state_db.get(path).version is None:
-                    # A restored directory has new files, so it is sent as new.
-                    done[path] = PathRecord(signature=None)
-                self.blocked[path] = DIRECTORY_CONFLICTS.get(error.errno or 0) or error.strerror or str(error)
-                # Not on the first failure: related changes may be in flight.
-                if error.errno in MISSING_PATH_ERRNOS and self._is_receive_only:
-                    self._revert_parents(path)
-                elif (
-                    error.errno in DIRECTORY_CONFLICTS and path in were_blocked and not self._is_receive_only
-                ):
-                    self._resolve_directory_conflict(path, error)
+        bodies = {path: body_of(version) for path, (version, _) in plan.writes.items()}
+        with closing(prepared_writes(self._directory, bodies)) as paths:
+            for path in paths:
+                version, context = plan.writes[path]
+                try:
+                    body, summary = bodies[path], self._state_db.get(path).local
+                    if body.kind == ABSENT and path.endswith(b"/" + IGNORE_FILE):
+                        self._check_hides_nothing(path, is_ignored)
+                    if not (
+                        body.kind == ABSENT
+                        and summary.kind == DIRECTORY
+                        and self._directory.has_only(path, is_local)
+                    ):
+                        destination = self._keeper.destination(path)
+                        summary = self._directory.write(
+                            path, body, summary, plan.staged.get(path), destination
+                        )
+                        self._keeper.finish(path)
+                    signature = self._directory.signature(path) if body.kind == FILE else ()
+                    is_intact = signature[4:6] == (body.size, body.modified_ns)
+                    done[path] = PathRecord(
+                        summarized(version), context, summary, signature if is_intact else None
+                    )
+                except OSError as error:
+                    if error.errno == errno.ENOTEMPTY and self._large.is_transferring_below(path):
+                        self.outdated.add(path)
+                        continue
+                    if error.errno == errno.ENOTEMPTY and self._state_db.get(path).version is None:
+                        # A restored directory has new files, so it is sent as new.
+                        done[path] = PathRecord(signature=None)
+                    self.blocked[path] = (
+                        DIRECTORY_CONFLICTS.get(error.errno or 0) or error.strerror or str(error)
+                    )
+                    # Not on the first failure: related changes may be in flight.
+                    if error.errno in MISSING_PATH_ERRNOS and self._is_receive_only:
+                        self._revert_parents(path)
+                    elif (
+                        error.errno in DIRECTORY_CONFLICTS
+                        and path in were_blocked
+                        and not self._is_receive_only
+                    ):
+                        self._resolve_directory_conflict(path, error)
         self._directory.sync()
         self._state_db.update(done.items())
         return bool(done)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Generator
 from itertools import chain
 
 from ..version_store import VersionWrite
 from ..versions import ItemVersion
+from .disk.directory_io import SyncedDirectory
 from .disk.staged_file import StagedFile
-from .path_versions import PathRecord, body_of
+from .path_versions import ABSENT, FILE, PathRecord, PathState, body_of, parents_of
 
 
 class MergePlan:
@@ -48,3 +50,19 @@ def write_order(is_deleted_by_path: dict[bytes, bool]) -> list[bytes]:
     """Order paths for writing: deletions first, children before parents; then the rest, parents first."""
     deleted = sorted((path for path, is_deleted in is_deleted_by_path.items() if is_deleted), reverse=True)
     return deleted + sorted(path for path, is_deleted in is_deleted_by_path.items() if not is_deleted)
+
+
+def prepared_writes(
+    directory: SyncedDirectory, bodies: dict[bytes, PathState]
+) -> Generator[bytes, None, None]:
+    """Yield paths to be written. Small files come last, when their directories exist, and are synced together."""
+    order = write_order({path: body.kind == ABSENT for path, body in bodies.items()})
+    parents = {parent for path in order for parent in parents_of(path)}
+    small = {
+        path: body
+        for path in order
+        if (body := bodies[path]).kind == FILE and not body.large_content and path not in parents
+    }
+    yield from (path for path in order if path not in small)
+    with directory.preparing(small):
+        yield from small

@@ -157,6 +157,7 @@ def never_audits() -> None:
 def compares_soon() -> None:
     """Shorten the intervals between the periodic comparisons of `files`, and its wait for an open file."""
     verify.PASS_INTERVAL_S, mirror.SCAN_INTERVAL_RANGE_S, mirror.OPEN_FILE_DEBOUNCE_S = 0.5, (0.5, 0.5), 0.5
+    verify.LARGE_FILES_SCRUB_S = 0.5
 
 
 def syncs_as_tmpfs() -> None:

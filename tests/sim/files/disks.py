@@ -9,6 +9,8 @@ import stat
 from contextlib import contextmanager
 from unittest.mock import patch
 
+from peernode.bridges.files.disk import batch_sync, directory_io
+
 
 class Disk:
     """The durable state of some flat directories."""
@@ -31,6 +33,13 @@ class Disk:
             inode = self._hold(path)
             self._data[inode] = self._read(inode)
 
+    def sync_all(self, descriptor):
+        """Sync everything, if the descriptor belongs to this disk."""
+        path = os.readlink(f"/proc/self/fd/{descriptor}")  # noqa: PTH115
+        if any(f"{path}/".startswith(f"{it}/") for it in self._names):
+            for directory in self._names:
+                self._keep(directory)
+
     def lose_power(self, choose):
         """Rewrite the directories. `choose` picks one of the possible outcomes, which begin with the worst one."""
         for directory, durable in self._names.items():
@@ -48,12 +57,15 @@ class Disk:
                         (directory / name).write_bytes(outcome)
                         (directory / name).chmod(os.fstat(self._open[inode]).st_mode)
                         os.utime(directory / name, ns=(modified_ns, modified_ns))
-            self._names[directory] = self._list(directory)
-            self._data |= {inode: self._read(inode) for inode in self._names[directory].values()}
+            self._keep(directory)
 
     def close(self):
         for descriptor in self._open.values():
             os.close(descriptor)
+
+    def _keep(self, directory):
+        self._names[directory] = self._list(directory)
+        self._data |= {inode: self._read(inode) for inode in self._names[directory].values()}
 
     def _list(self, directory):
         return {path.name: self._hold(path) for path in directory.iterdir()}
@@ -70,7 +82,7 @@ class Disk:
 
 @contextmanager
 def syncing_to(disks, before_sync):
-    """Replace `os.fsync` by one that updates the disks' durable state, after calling `before_sync`."""
+    """Replace `fsync` and `syncfs` by ones that update the disks' durable state, after calling `before_sync`."""
 
     def fsync(descriptor):
         before_sync()
@@ -78,5 +90,16 @@ def syncing_to(disks, before_sync):
         for disk in disks:
             disk.sync_directory(status) if stat.S_ISDIR(status.st_mode) else disk.sync_file(descriptor)
 
-    with patch.object(os, "fsync", fsync):
+    def syncfs(descriptor):
+        before_sync()
+        for disk in disks:
+            disk.sync_all(descriptor)
+        return True
+
+    with patch.object(os, "fsync", fsync), patch.object(batch_sync, "sync_file_system", syncfs):
         yield
+
+
+def batching():
+    """Return a context in which even one file is synced as a batch."""
+    return patch.object(directory_io, "is_worth_batching", bool)

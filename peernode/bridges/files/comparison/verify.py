@@ -7,16 +7,23 @@ running bridge.
 from __future__ import annotations
 
 import os
+import sqlite3
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from itertools import islice
+from zlib import crc32
 
 from ....client import Client
 from ....client.blobs import Blobs, Chunk, chunk_of, reference_of
-from ....limits import BRIDGE_BATCH_KEYS_MAX, CHUNKS_SCRUBBED_PER_S, FILES_SCRUBBED_PER_S
+from ....limits import (
+    BRIDGE_BATCH_KEYS_MAX,
+    CHUNKS_SCRUBBED_PER_S,
+    FILES_SCRUBBED_PER_S,
+    LARGE_FILES_SCRUB_S,
+    LARGE_FILES_SCRUB_SAVE_S,
+)
 from ....text.progress import ProgressBar
-from ...version_store import VersionStore
 from ...versions import StoredVersions
 from ..disk.directory_io import SyncedDirectory, UnreadContent, UnsupportedPath
 from ..disk.watcher import walk
@@ -35,11 +42,14 @@ from ..path_versions import (
     resolve_siblings,
     size_of,
 )
+from ..safeguards.old_deletes import DirectoryStore
 from ..state_db import StateDb
 
 VERIFY_STEP_CHUNKS = 32
 PASS_INTERVAL_S = 10.0
 """The pause between two passes of the scrubber over all paths."""
+PASS_END = 1 << 32
+"""The position of a finished pass over the large files."""
 
 
 def compare(
@@ -157,29 +167,74 @@ def difference(on_disk: PathState, expected: PathState) -> str:
     return ""
 
 
+class LargeFileReader:
+    """Reads all large files slowly, once a day by cluster time, and continues after a restart.
+
+    The files are ordered by the CRC of their paths, so that one number in the state database records the position.
+    """
+
+    def __init__(self, directory: SyncedDirectory, state_db: StateDb, now_ms: Callable[[], int]) -> None:
+        self._directory, self._state_db, self._now_ms = directory, state_db, now_ms
+        self._began_ms = state_db.meta.get("scrub_began_ms", 0)
+        self._hashers = self._hashers_from(state_db.meta.get("scrub_position", PASS_END))
+        self._save_s = 0.0
+
+    @property
+    def is_reading(self) -> bool:
+        return bool(self._hashers)
+
+    def step(self, now_s: float) -> None:
+        """Read the next few chunks, if a pass is running or due."""
+        if not self._hashers:
+            if abs((now_ms := self._now_ms()) - self._began_ms) < LARGE_FILES_SCRUB_S * 1000:
+                return
+            self._hashers = self._hashers_from(0)
+            if not self._hashers:
+                return
+            self._began_ms = now_ms
+        hasher = self._hashers.pop()
+        with suppress(OSError):  # the full scan finds a file that has changed
+            if not hasher.step(CHUNKS_SCRUBBED_PER_S):
+                self._hashers.append(hasher)
+        if now_s >= self._save_s or not self._hashers:
+            self._save_s = now_s + LARGE_FILES_SCRUB_SAVE_S
+            with suppress(sqlite3.OperationalError):  # on a full disk, a restart repeats some reads
+                position = crc32(self._hashers[-1].path) if self._hashers else PASS_END
+                self._state_db.set_meta("scrub_position", position)
+                self._state_db.set_meta("scrub_began_ms", self._began_ms)
+
+    def _hashers_from(self, position: int) -> list[FileHasher]:
+        hashers = (
+            FileHasher(self._directory, path, record.signature)
+            for path, record in self._state_db.records.items()
+            if record.signature and record.local.large_size and crc32(path) >= position
+        )
+        return sorted(hashers, key=lambda hasher: crc32(hasher.path), reverse=True)
+
+
 class FileScrubber:
     """Finds changes that produced no notification, such as writes through a memory mapping.
 
     Each second it compares a few of the bridge's path records with both the directory and the keyspace. `next_s` is
-    the monotonic time at which `step` next has work. Large files are read in a separate, slower pass, whose results
+    the monotonic time at which `step` next has work. Large files are read in a separate, daily pass, whose results
     the comparison then sees. With `blobs`, it also finds large files whose chunks the daemon has lost.
     """
 
     def __init__(
-        self, directory: SyncedDirectory, state_db: StateDb, store: VersionStore, blobs: Blobs | None
+        self, directory: SyncedDirectory, state_db: StateDb, store: DirectoryStore, blobs: Blobs | None
     ) -> None:
         self._directory, self._state_db, self._store, self._blobs = directory, state_db, store, blobs
         self._unconfirmed: list[bytes] = []
         """The large files whose chunks have not been looked up in this round."""
         self._remaining: list[bytes] = []
-        self._hashers: list[FileHasher] = []
+        self._large_files = LargeFileReader(directory, state_db, store.forgotten.clock.now_ms)
         self.next_s = self._next_round_s = time.monotonic() + 1
 
     def step(self, now_s: float, is_in_sync: Callable[[bytes], bool]) -> list[tuple[bytes, str]]:
         """Check the next few paths for which `is_in_sync` is true. Return (path, description) per mismatch."""
         if now_s < self.next_s:
             return []
-        self._hash_large_file()
+        self._large_files.step(now_s)
         if self._blobs and not self._unconfirmed and now_s >= self._next_round_s:
             self._unconfirmed = [path for path, it in self._state_db.records.items() if it.local.large_size]
             self._next_round_s = now_s + PASS_INTERVAL_S
@@ -188,7 +243,7 @@ class FileScrubber:
         ]
         paths = list(filter(is_in_sync, self._remaining[-FILES_SCRUBBED_PER_S:]))
         del self._remaining[-FILES_SCRUBBED_PER_S:]
-        self.next_s = now_s + (1 if self._remaining or self._hashers else PASS_INTERVAL_S)
+        self.next_s = now_s + (1 if self._remaining or self._large_files.is_reading else PASS_INTERVAL_S)
         results = [(path, self._difference(path, stored)) for path, stored in self._store.read(paths).items()]
         results += [(path, "has chunks that this node's daemon lacks") for path in self._incomplete_files()]
         return [(path, reason) for path, reason in results if reason and is_in_sync(path)]
@@ -201,19 +256,6 @@ class FileScrubber:
             if local.large_size and self._blobs.state(LargeContent(local.content).reference).error:
                 yield path
         del self._unconfirmed[-FILES_SCRUBBED_PER_S:]
-
-    def _hash_large_file(self) -> None:
-        if not self._hashers and not self._remaining:
-            self._hashers = [
-                FileHasher(self._directory, path, it.signature)
-                for path, it in self._state_db.records.items()
-                if it.signature and it.local.large_size
-            ]
-        if self._hashers:
-            hasher = self._hashers.pop()
-            with suppress(OSError):  # the full scan finds a file that has changed
-                if not hasher.step(CHUNKS_SCRUBBED_PER_S):
-                    self._hashers.append(hasher)
 
     def _difference(self, path: bytes, stored: StoredVersions) -> str:
         """Describe how the file or the keyspace differs from the record of `path`, or return "".

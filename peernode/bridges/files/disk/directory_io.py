@@ -14,8 +14,8 @@ import os
 import pwd
 import signal
 import stat
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from functools import lru_cache
 from itertools import chain
 from pathlib import Path
@@ -37,6 +37,7 @@ from ..path_versions import (
     may_escape,
     parents_of,
 )
+from .batch_sync import is_worth_batching, sync_together
 from .read_only import real_mode, writable
 from .staged_file import StagedFile
 from .symlinks import UnportableLink, portable_target
@@ -72,6 +73,10 @@ class SyncedDirectory:
         self.root, self._node, self.file_bytes_max = root, node, file_bytes_max
         self._large_contents: dict[bytes, tuple[StatSignature, LargeContent]] = {}
         self._unsynced: set[bytes] = set()
+        self._synced_ahead: dict[bytes, tuple[StatSignature, PathState] | OSError] = {}
+        """What `sync_ahead` has made durable at each path, or why it could not."""
+        self._prepared: dict[bytes, tuple[bytes, PathState]] = {}
+        """The name and the summary of the durable temporary file that `preparing` has created for each path."""
 
     def signature(self, path: bytes) -> StatSignature:
         """Return the stat fields used to detect changes to `path`, or `()` if it does not exist."""
@@ -182,6 +187,31 @@ class SyncedDirectory:
             return is_open_for_writing(parent, name)
         return False
 
+    @contextmanager
+    def preparing(self, bodies: Mapping[bytes, PathState]) -> Iterator[None]:
+        """Create and sync many small files at once, under temporary names, for the calls of `write` in the block.
+
+        `write` itself creates any that fail here, and reports the error.
+        """
+        names: dict[bytes, bytes] = {}
+        try:
+            with ExitStack() as stack:
+                files, summaries = {}, {}
+                for path, body in bodies.items() if is_worth_batching(len(bodies)) else ():
+                    with suppress(OSError), self._open_writable_parent(path) as (parent, _):
+                        names[path] = new_temp_name()
+                        file = stack.enter_context(new_file(parent, names[path], body.content))
+                        summaries[path], files[path] = set_metadata(file, body), file
+                durable = files.keys() - sync_together(files, os.fsync).keys()
+            self._prepared = {path: (names[path], summaries[path]) for path in durable}
+            for path in names.keys() - durable:
+                self._remove_beside(path, names[path])
+            yield
+        finally:
+            while self._prepared:
+                path, (name, _) = self._prepared.popitem()
+                self._remove_beside(path, name)
+
     def write(
         self,
         path: bytes,
@@ -209,10 +239,13 @@ class SyncedDirectory:
             self._unsynced.add(path)
             if before.kind == DIRECTORY != body.kind:
                 os.rmdir(name, dir_fd=parent)
-            temp_name, exists = TEMP_PREFIX + os.urandom(8).hex().encode(), before.kind in (FILE, LINK)
+            temp_name, exists = new_temp_name(), before.kind in (FILE, LINK)
             if body.kind in (FILE, LINK):
                 try:
-                    summary = create_at(parent, temp_name, body, staged)
+                    if path in self._prepared:
+                        temp_name, summary = self._prepared.pop(path)
+                    else:
+                        summary = create_at(parent, temp_name, body, staged)
                     created = signature_of(os.fstat(staged.fd)) if staged else ()
                     self._forget_if_changed(path)
                     rename_at(parent, temp_name, name, EXCHANGE if exists else NO_REPLACE)
@@ -245,9 +278,25 @@ class SyncedDirectory:
                 sync_file(file)
         return signature
 
-    def sync_change(self, path: bytes, kind: str) -> None:
-        """Sync what another program has written to `path`, which is now a `kind`. `sync` then covers its name."""
-        if kind in (FILE, DIRECTORY):
+    def sync_ahead(self, paths: Collection[bytes]) -> None:
+        """Sync many changed paths at once, so that `sync_change` can skip those that stay as they are now."""
+        self._synced_ahead, files = {}, {}
+        with ExitStack() as stack:
+            for path in paths if is_worth_batching(len(paths)) else ():
+                with suppress(OSError):  # the caller's own read reports it
+                    signature, state = self.signature(path), self.read(path)
+                    if state.kind in (FILE, DIRECTORY):
+                        files[path] = stack.enter_context(self.open_file(path))
+                        self._synced_ahead[path] = signature, state.summary
+            self._synced_ahead.update(sync_together(files, sync_file))
+
+    def sync_change(self, path: bytes, state: PathState) -> None:
+        """Sync what another program has written to `path`, which was read as `state`. `sync` then covers its name."""
+        if isinstance(synced := self._synced_ahead.pop(path, None), OSError):
+            raise synced
+        if state.kind in (FILE, DIRECTORY) and not (
+            synced and synced == (self.signature(path), state.summary)
+        ):
             with self.open_file(path) as file:
                 sync_file(file)
         self._unsynced.add(path)
@@ -257,14 +306,28 @@ class SyncedDirectory:
 
         Otherwise a power cut could undo a change, and the result would be mistaken for a local edit.
         """
-        for directory in sorted({it for path in self._unsynced for it in parents_of(path)}):
-            try:
-                with self._open_parent(directory and directory + b"/") as (parent, _):
-                    sync_file(parent)
-            except OSError as error:
-                if error.errno not in (*MISSING_PATH_ERRNOS, errno.EACCES):
-                    raise
+        directories = sorted({it for path in self._unsynced for it in parents_of(path)})
+        is_batch = is_worth_batching(len(directories))
+        with ExitStack() as stack:
+            files = {}
+            for directory in directories:
+                try:
+                    with self._open_parent(directory and directory + b"/") as (parent, _):
+                        if is_batch:
+                            files[directory] = os.dup(parent)
+                            stack.callback(os.close, files[directory])
+                        else:
+                            sync_file(parent)
+                except OSError as error:
+                    if error.errno not in (*MISSING_PATH_ERRNOS, errno.EACCES):
+                        raise
+            for failure in sync_together(files, sync_file).values():
+                raise failure
         self._unsynced.clear()
+
+    def _remove_beside(self, path: bytes, temp_name: bytes) -> None:
+        with suppress(OSError), self._open_writable_parent(path) as (parent, _):  # or else a scan removes it
+            os.unlink(temp_name, dir_fd=parent)
 
     def _read_at(self, parent: int, name: bytes, path: bytes) -> PathState:
         """Read the entry `name` as the content of `path`. A link gets the target that the cluster stores for it."""
@@ -369,17 +432,32 @@ def create_at(parent: int, name: bytes, body: PathState, staged: StagedFile | No
     if body.kind == LINK:
         os.symlink(body.content, name, dir_fd=parent)
         return body.summary
+    with new_file(parent, name, body.content) as file:
+        return finish_file(file, body)
+
+
+def new_temp_name() -> bytes:
+    return TEMP_PREFIX + os.urandom(8).hex().encode()
+
+
+@contextmanager
+def new_file(parent: int, name: bytes, content: bytes) -> Iterator[int]:
     with os.fdopen(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=parent), "wb") as file:
-        file.write(body.content)
+        file.write(content)
         file.flush()
-        return finish_file(file.fileno(), body)
+        yield file.fileno()
 
 
 def finish_file(file: int, body: PathState) -> PathState:
     """Apply the metadata in `body` to a newly written file, sync it, and return its summary."""
+    summary = set_metadata(file, body)
+    os.fsync(file)
+    return summary
+
+
+def set_metadata(file: int, body: PathState) -> PathState:
     summary = set_owner_and_mode(file, body)
     os.utime(file, ns=(body.modified_ns, body.modified_ns))
-    os.fsync(file)
     return summary
 
 
