@@ -581,6 +581,12 @@ CHUNK_BYTES_MAX = 960 * 1024
 """One chunk of a blob. It fits into one client request, and is a multiple of every SQLite page size."""
 BLOB_BATCH_MAX = 256
 """Chunks or blobs that one request to another member lists."""
+DELTA_BASES_MAX = 3
+"""Old chunks against which one new chunk is encoded. Each costs about 1 kB of checksums."""
+DELTA_MISSES_MAX = 2
+"""Chunks in a row that share nothing with their old ones, after which a transfer stops sending checksums."""
+DELTA_PROBE_INTERVAL = 16
+"""Such a transfer still sends checksums for one in this many chunks, to notice where the blobs are similar again."""
 BLOB_COLLECT_DELAY_S = 5.0
 """How long a blob stays after its last entry is gone, so that renaming a file does not transfer it again."""
 UNKNOWN_BLOBS_MAX = 1024
@@ -588,4 +594,5 @@ UNKNOWN_BLOBS_MAX = 1024
 BLOB_RESUME_S = 30.0
 """How long the chunks of an interrupted upload stay, so that another upload can resume it."""
 BLOB_LIST_WAIT_S = 120.0
-"""How long collection waits for the chunk list of a new blob, which may share the chunks of the one it replaces."""
+"""How long collection waits for the chunk list of a new blob, which may share the chunks of the one it replaces.
+A replaced blob stays equally long for the differences of a transfer that is stuck."""

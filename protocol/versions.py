@@ -101,6 +101,8 @@ RELAY_CALLBACKS_SINCE = 8
 """A relay dials an end of a relayed connection that cannot dial it."""
 DISTANT_CLOCKS_SINCE = 8
 """A node passes on the clock offsets of members that have no hub in common with a peer."""
+DELTAS_SINCE = 8
+"""A node serves chunks compressed and as differences, and tells whether it is fetching a blob."""
 ALIASES_SINCE = 8
 """A node tells a peer at which address it has reached it, if the advertised one does not work."""
 RIVALS_SINCE = 8

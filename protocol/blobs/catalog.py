@@ -33,6 +33,8 @@ class Blob(msgspec.Struct, eq=False, gc=False):
     error: str = ""
     progressed_s: float = 0.0
     """When the blob became wanted, or its transfer last made progress."""
+    base: BlobRef | None = None
+    """An earlier blob that this incomplete one probably resembles, so that only their differences need to travel."""
 
     @property
     def ref(self) -> BlobRef:
@@ -73,13 +75,16 @@ class KeyspaceBlobs:
         self._unknown: dict[Blob, None] = {}
         """Blobs that were unpinned before anything was known of them, oldest first."""
         self._collect_at_s = inf
+        self._last_named = b""
+        """The referrer that has last named a blob."""
 
     def set_referrer(self, referrer: bytes, refs: Iterable[BlobRef], now_s: float) -> tuple[Blob, ...]:
         """Record what the durable values of a referrer name, and return these blobs."""
         self.unreadable_referrers.discard(referrer)
         old, new = self.referrers.pop(referrer, ()), tuple(map(self._blob, refs))
         if new:
-            self.referrers[referrer] = new
+            self._choose_bases(new, old or self._predecessors(referrer))
+            self.referrers[referrer], self._last_named = new, referrer
         for blobs, change in ((new, 1), (old, -1)):
             for blob in blobs:
                 self.named_count += bool(blob.entries + change) - bool(blob.entries)
@@ -106,7 +111,7 @@ class KeyspaceBlobs:
 
     def set_complete(self, blob: Blob) -> None:
         blob.is_complete = blob.has_list = True
-        blob.bytes_held, blob.error = blob.size, ""
+        blob.bytes_held, blob.error, blob.base = blob.size, "", None
         self.wanted.pop(blob, None)
 
     def set_damaged(self, blob: Blob, now_s: float) -> None:
@@ -132,6 +137,15 @@ class KeyspaceBlobs:
             not blob.has_list and now_s < blob.progressed_s + BLOB_LIST_WAIT_S for blob in self.wanted
         )
 
+    def bases_in_use(self, now_s: float) -> set[BlobRef]:
+        """Return the bases of the wanted blobs, except of those whose transfer has long been stuck."""
+        return {
+            blob.base
+            for blob in self.wanted
+            if blob.base and blob.base.packed in self.blobs
+            if not blob.error or now_s < blob.progressed_s + BLOB_LIST_WAIT_S
+        }
+
     def begin_collection(self, pending: Collection[BlobRef], now_s: float) -> list[Blob]:
         """Forget the blobs that are no longer needed, and return those whose chunks must stay.
 
@@ -145,6 +159,19 @@ class KeyspaceBlobs:
         next_s = min(self._unneeded_until_s.values(), default=inf)
         self._collect_at_s = max(next_s, now_s + BLOB_COLLECT_DELAY_S)
         return list(self.blobs.values())
+
+    def _predecessors(self, referrer: bytes) -> tuple[Blob, ...]:
+        """Return the blobs of the previous key in a series, such as `image/1` for the new key `image/2`."""
+        series = referrer.rpartition(b"/")[0]
+        is_same_series = series and series == self._last_named.rpartition(b"/")[0]
+        return self.referrers.get(self._last_named, ()) if is_same_series else ()
+
+    def _choose_bases(self, new: tuple[Blob, ...], old: tuple[Blob, ...]) -> None:
+        if old:
+            earlier = max(old, key=lambda blob: blob.is_complete)
+            for blob in new:
+                if not (blob.is_complete or blob in old):
+                    blob.base = earlier.base or earlier.ref
 
     def _blob(self, ref: BlobRef) -> Blob:
         packed = ref.packed

@@ -8,6 +8,7 @@ import msgspec
 
 from ..limits import BLOB_BATCH_MAX, CHUNK_BYTES_MAX
 from ..wire.fields import Counter, Heads
+from .delta import CHECKSUMS_BYTES_MAX
 from .format import REF_BYTES
 
 Hash = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
@@ -33,6 +34,22 @@ class GetChunk(BlobRequest, frozen=True):
     kind = "blob.chunk"
     hash: Hash
     verify: bool
+
+
+class GetDelta(BlobRequest, frozen=True):
+    """Asks for a chunk or chunk list without the pieces that have these checksums. See delta.py."""
+
+    kind = "blob.delta"
+    hash: Hash
+    checksums: Annotated[bytes, msgspec.Meta(max_length=CHECKSUMS_BYTES_MAX)]
+    may_compress: bool
+
+
+class IsFetching(BlobRequest, frozen=True):
+    """Asks whether the peer is obtaining a blob, so that the sender need not fetch it from a metered member."""
+
+    kind = "blob.fetching"
+    ref: PackedRef
 
 
 class FindChunks(BlobRequest, frozen=True):

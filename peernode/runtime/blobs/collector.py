@@ -123,6 +123,8 @@ class Collector:
         rules, keyspace, marks = self._context.rules, space.keyspace, Marks()
         pending = rules.staged_references(keyspace) | rules.prepared_references(keyspace)
         pending.update(blob.ref for blob in self._fetcher.running if blob.keyspace == keyspace)
+        if self._context.has_remote_members:
+            pending |= space.bases_in_use(trio.current_time())
         blobs = space.begin_collection(sorted(pending), trio.current_time())
         self._disk.claimed = set[bytes]().union(*(lease.hashes for lease in space.leases.values()))
         try:

@@ -84,6 +84,22 @@ class BlobContext:
             node for node in self._bulk.peers() if not (self.rules.is_witness(node) or self._is_silent(node))
         ]
 
+    @property
+    def has_remote_members(self) -> bool:
+        """Whether this node or another one that stores blobs has a network profile other than `lan`."""
+        node = self.owner.node
+        records = [node.record, *(node.members[peer].record for peer in self.rules.data_peers())]
+        return any(record.network for record in records)
+
+    def is_metered(self, peer: NodeId) -> bool:
+        return (member := self.owner.node.member(peer)) is not None and member.record.is_metered
+
+    def supports(self, peer: NodeId, version: int) -> bool:
+        """Return whether this node and a member both speak a version of the protocol."""
+        node = self.owner.node
+        member = node.member(peer)
+        return member is not None and min(node.config.protocol_max, member.record.protocol_max) >= version
+
     def serve(
         self,
         request_type: type[R],

@@ -3,12 +3,16 @@
 A node serves every chunk that it has, even of an incomplete blob, so a blob flows along a chain of members while it
 is still arriving. An attempt that leaves chunks missing is repeated after a delay that grows with the time since the
 last progress, or at once when a link comes up.
+
+A metered member is asked last, and should upload a blob only once. The members are therefore ranked, and each leaves
+that transfer to a *hub*, an unmetered member of better rank, for as long as one says that it is fetching the blob.
 """
 
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from heapq import heappop, heappush
 from itertools import compress, count
 from math import inf
@@ -16,13 +20,17 @@ from math import inf
 import trio
 
 from peernode.protocol.blobs.catalog import Blob
-from peernode.protocol.blobs.format import Chunk, chunk_of
-from peernode.protocol.blobs.messages import FindChunks, GetChunk
+from peernode.protocol.blobs.delta import SimilarChunks
+from peernode.protocol.blobs.format import Chunk, unpack_reference
+from peernode.protocol.blobs.messages import FindChunks, IsFetching
 from peernode.protocol.limits import BLOB_BATCH_MAX
 from peernode.protocol.types import NodeId
+from peernode.protocol.versions import DELTAS_SINCE
 
 from ...limits import (
     BLOB_FETCHES_MAX,
+    BLOB_HUB_WAIT_S,
+    BLOB_POLL_S,
     BLOB_RETRY_MAX_S,
     BLOB_RETRY_MIN_S,
     BLOB_STALLED_S,
@@ -32,6 +40,7 @@ from ...limits import (
 )
 from ...net.bulk_connection import BulkError
 from .context import BlobContext, batches
+from .exchange import ChunkExchange
 from .types import BlobError
 
 NO_SOURCE = "no reachable member has the missing chunks"
@@ -51,7 +60,10 @@ class Fetcher:
         self._sleep = trio.CancelScope()
         self._downloads: dict[tuple[int, bytes], trio.Event] = {}
         self._buffers = trio.Semaphore(CHUNK_DOWNLOADS_MAX)
-        context.serve(GetChunk, self._serve_chunk, is_large=True)
+        self._exchange = ChunkExchange(context)
+        self._linked_s = self._stored_s = -inf
+        """When a link last came up, and when a chunk of any blob last arrived."""
+        context.serve(IsFetching, self._serve_is_fetching)
         context.serve(FindChunks, self._serve_find)
 
     def want(self, blob: Blob, source: NodeId | None = None) -> None:
@@ -75,7 +87,8 @@ class Fetcher:
             self._context.catalog[blob.keyspace].set_damaged(blob, trio.current_time())
             self.expedite(blob)
 
-    def retry_all(self) -> None:
+    def on_link_up(self) -> None:
+        self._linked_s = trio.current_time()
         retries, self._retry_at_s, self._retries = self._retry_at_s, {}, []
         for blob in retries:
             self.want(blob)
@@ -93,7 +106,12 @@ class Fetcher:
                 await trio.sleep_forever()
 
     async def download(
-        self, peer: NodeId, keyspace: int, chunks: Sequence[Chunk], on_stored: Callable[[Chunk], bool]
+        self,
+        peer: NodeId,
+        keyspace: int,
+        chunks: Sequence[Chunk],
+        on_stored: Callable[[Chunk], bool],
+        similar: SimilarChunks,
     ) -> None:
         """Fetch chunks in order, while `on_stored` returns true. Raises `BlobError` or `BulkError` at a failure."""
         queue, errors = list(reversed(chunks)), list[BlobError | BulkError]()
@@ -102,7 +120,7 @@ class Fetcher:
             try:
                 while queue and not errors:
                     chunk = queue.pop()
-                    if await self._download_chunk(peer, keyspace, *chunk) and not on_stored(chunk):
+                    if await self._download_chunk(peer, keyspace, *chunk, similar) and not on_stored(chunk):
                         queue.clear()
             except (BlobError, BulkError) as error:
                 errors.append(error)
@@ -125,31 +143,63 @@ class Fetcher:
             is_stuck = trio.current_time() >= blob.progressed_s + BLOB_STALLED_S
         except BlobError as error:
             reason, is_stuck = str(error), True
+            blob.base = None  # a full disk may need its space
         self.running.remove(blob)
-        if blob.is_wanted:
+        if blob.is_wanted and reason is None:
+            self._schedule_retry(blob, BLOB_POLL_S)
+        elif blob.is_wanted and reason:
             if is_stuck and reason != blob.error:
                 self._context.owner.log.repeated("blob.stalled", why=reason)
             blob.error = reason if is_stuck else ""
-            self._schedule_retry(blob)
+            self._schedule_retry(blob, BLOB_RETRY_MIN_S)
         self._sleep.cancel()
         self._context.notify()
 
-    def _schedule_retry(self, blob: Blob) -> None:
+    def _schedule_retry(self, blob: Blob, delay_min_s: float) -> None:
         now_s = trio.current_time()
         delay_max_s = BLOB_RETRY_MAX_S + BLOB_RETRY_MIN_S * len(self._retry_at_s)
-        due_s = now_s + min(max(BLOB_RETRY_MIN_S, (now_s - blob.progressed_s) / 4), delay_max_s)
+        due_s = now_s + min(max(delay_min_s, (now_s - blob.progressed_s) / 4), delay_max_s)
         if due_s < self._retry_at_s.get(blob, inf):
             self._retry_at_s[blob] = due_s
             heappush(self._retries, (due_s, next(self._order), blob))
 
-    async def _fetch(self, blob: Blob, source: NodeId | None) -> str:
-        """Ask each linked member once for what is missing. Return the reason if the blob stays incomplete."""
-        reason, peers = NO_SOURCE, sorted(self._context.sources(), key=lambda peer: peer != source)
+    async def _fetch(self, blob: Blob, source: NodeId | None) -> str | None:
+        """Try to complete a blob. Return the reason if it stays incomplete, or None if it waits for a hub."""
+        peers = sorted(self._context.sources(), key=lambda peer: peer != source)
+        metered = [peer for peer in peers if self._context.is_metered(peer)]
+        unmetered = [peer for peer in peers if peer not in metered]
+        reason = await self._ask_each(unmetered, blob, NO_SOURCE)
+        if not (metered and blob.is_wanted):
+            return reason
+        # Until an entry names the blob, no hub knows of it.
+        if blob.entries and await self._should_wait_for_hub(unmetered, blob):
+            return None
+        return await self._ask_each(metered, blob, reason)
+
+    async def _should_wait_for_hub(self, unmetered: list[NodeId], blob: Blob) -> bool:
+        """A hub gets a moment to learn of the entry or to link to the source. An older one cannot be asked."""
+        context, node = self._context, self._context.owner.node
+        own_rank = node.record.is_metered, node.record.is_behind_nat, context.owner.keys.node_id
+        waited_s = trio.current_time() - max(blob.progressed_s, self._linked_s)
+        for hub in unmetered:
+            if (member := node.member(hub)) is None or (False, member.record.is_behind_nat, hub) > own_rank:
+                continue
+            can_answer = context.supports(hub, DELTAS_SINCE)
+            if waited_s < (BLOB_STALLED_S if can_answer else BLOB_HUB_WAIT_S):
+                return True
+            with suppress(BulkError):
+                if can_answer and any(await context.ask(hub, IsFetching(blob.keyspace, blob.packed))):
+                    return True
+        return False
+
+    async def _ask_each(self, peers: list[NodeId], blob: Blob, reason: str) -> str:
+        """Ask each of these members once for what is missing. Return the last failure, or else `reason`."""
         missing = await self._inspect(blob)
         for peer in peers:
             try:
                 if blob.is_wanted and not blob.has_list:
-                    if not await self._download_chunk(peer, blob.keyspace, blob.ref.hash, None):
+                    similar = await self._exchange.similar_chunks(peer, blob)
+                    if not await self._download_chunk(peer, blob.keyspace, blob.ref.hash, None, similar):
                         continue
                     missing = await self._inspect(blob)
                 if blob.is_wanted and missing:
@@ -187,12 +237,15 @@ class Fetcher:
 
         # A blob that cannot be completed must not take the space in which smaller ones would fit.
         self._disk.require_space(sum(chunk.size for chunk in missing))
+        similar = await self._exchange.similar_chunks(peer, blob)
         for batch in batches(list(missing), BLOB_BATCH_MAX):
             if blob.is_wanted:
                 found = await self._context.ask(peer, FindChunks(blob.keyspace, [*batch]))
-                await self.download(peer, blob.keyspace, list(compress(batch, found)), on_stored)
+                await self.download(peer, blob.keyspace, list(compress(batch, found)), on_stored, similar)
 
-    async def _download_chunk(self, peer: NodeId, keyspace: int, chunk_hash: bytes, size: int | None) -> bool:
+    async def _download_chunk(
+        self, peer: NodeId, keyspace: int, chunk_hash: bytes, size: int | None, similar: SimilarChunks
+    ) -> bool:
         """Fetch and store a chunk, unless another transfer has stored it. Return false if the peer lacks it."""
         while (other := self._downloads.get((keyspace, chunk_hash))) is not None:
             await other.wait()
@@ -205,27 +258,24 @@ class Fetcher:
             ):
                 return True
             async with self._buffers:
-                if (data := await self._get_verified(peer, keyspace, chunk_hash)) is None:
+                if (data := await self._exchange.get(peer, keyspace, chunk_hash, similar)) is None:
                     return False
                 await self._disk.write(keyspace, chunk_hash, data)
+                self._stored_s = trio.current_time()
                 return size in (None, len(data))
         finally:
             self._downloads.pop((keyspace, chunk_hash)).set()
 
-    async def _get_verified(self, peer: NodeId, keyspace: int, chunk_hash: bytes) -> bytes | None:
-        for verify in (False, True):
-            data = await self._context.ask(peer, GetChunk(keyspace, chunk_hash, verify))
-            self._disk.counters.bytes_received += len(data)
-            if chunk_of(data).hash == chunk_hash:
-                return data
-            if not data:
-                return None
-        raise BulkError("the member sent a chunk that does not match its hash")
-
-    async def _serve_chunk(self, _: NodeId, request: GetChunk) -> bytes:
-        data = await self._disk.read(request.keyspace, request.hash, verify=request.verify) or b""
-        self._disk.counters.bytes_sent += len(data)
-        return data
+    async def _serve_is_fetching(self, _: NodeId, request: IsFetching) -> bytes:
+        """Say yes if the blob has just arrived, or has its turn among transfers that make progress."""
+        if (blob := self._context.catalog.find(request.keyspace, unpack_reference(request.ref))) is None:
+            return bytes([False])
+        active_s = blob.progressed_s
+        if blob.is_wanted:
+            if blob.error and blob not in self.running and blob not in self._ready:
+                return bytes([False])
+            active_s = max(active_s, self._stored_s, self._linked_s)
+        return bytes([blob.is_needed and trio.current_time() < active_s + BLOB_HUB_WAIT_S])
 
     async def _serve_find(self, _: NodeId, request: FindChunks) -> bytes:
         chunks = list(map(Chunk._make, request.chunks))

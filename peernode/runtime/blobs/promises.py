@@ -18,6 +18,7 @@ import msgspec
 import trio
 
 from peernode.protocol.blobs.catalog import Blob, ChunkLease
+from peernode.protocol.blobs.delta import SimilarChunks
 from peernode.protocol.blobs.format import BLOB_CHUNKS_MAX, Chunk, unpack_reference
 from peernode.protocol.blobs.messages import KeepBlob, KeepResponse, Prefetch, Settle, SettleResponse
 from peernode.protocol.limits import BLOB_BATCH_MAX, BLOB_RESUME_S
@@ -77,7 +78,7 @@ class Promises:
         chunks = list(map(Chunk._make, request.chunks))
         lease.hashes.update(chunk.hash for chunk in chunks)
         renew()
-        await self._fetcher.download(writer, request.keyspace, chunks, renew)
+        await self._fetcher.download(writer, request.keyspace, chunks, renew, SimilarChunks())
         return b""
 
     async def _serve_keep(self, writer: NodeId, request: KeepBlob) -> bytes:

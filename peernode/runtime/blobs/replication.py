@@ -82,8 +82,10 @@ class Replicator:
         unasked = [node for node in members if node not in self._holders]
         if active + len(unasked) < needed:
             return False
-        unasked.sort(key=self._context.owner.node.is_linked, reverse=True)
-        for node in unasked[: max(0, needed + BLOB_SPARE_HOLDERS - active)]:
+        own = self._context.owner.node
+        unasked.sort(key=lambda node: (not own.is_linked(node), self._context.is_metered(node)))
+        spares = 0 if own.record.is_metered else BLOB_SPARE_HOLDERS  # each would cost another upload
+        for node in unasked[: max(0, needed + spares - active)]:
             self._holders[node] = Holder()
             self._context.owner.nursery.start_soon(self._feed, node, self._holders[node])
         return True

@@ -114,7 +114,7 @@ class BlobService:
 
     def on_link_up(self) -> None:
         if self.is_in_use:
-            self._fetcher.retry_all()
+            self._fetcher.on_link_up()
             self._context.notify()
 
     def on_durable(self, stages: Iterable[Stage]) -> None:
