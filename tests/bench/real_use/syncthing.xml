@@ -21,6 +21,7 @@
     <crashReportingEnabled>false</crashReportingEnabled>
     <crashReportingURL>http://127.0.0.1:9/unused</crashReportingURL>
     <startBrowser>false</startBrowser>
+    <setLowPriority>false</setLowPriority>
     <reconnectionIntervalS>5</reconnectionIntervalS>
   </options>
 </configuration>
