@@ -2,6 +2,8 @@
 
 import errno
 import os
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -70,13 +72,27 @@ def test_a_change_after_the_batch_is_synced_again(tmp_path, monkeypatch):
     assert synced == [b"new"]
 
 
-@pytest.mark.parametrize("has_syncfs_succeeded", [False, True])
-def test_an_error_is_reported_for_its_file(tmp_path, monkeypatch, has_syncfs_succeeded):
+def test_a_batch_costs_one_call_that_sees_all_its_errors(tmp_path, monkeypatch):
+    """The only sync uses the descriptor that was opened before any file of the batch was written."""
+    directory, synced = SyncedDirectory(tmp_path, "n1"), []
+
+    def syncfs(file):
+        synced.append(Path(f"/proc/self/fd/{file}").read_bytes())
+        return True
+
+    monkeypatch.setattr(batch_sync, "LIBC", SimpleNamespace(syncfs=None))  # any other system call raises
+    monkeypatch.setattr(batch_sync, "sync_file_system", syncfs)
+    monkeypatch.setattr(os, "fsync", fail)
+    with batching(), directory.preparing({name: PathState(FILE, name, 0o600) for name in (b"b", b"a", b"c")}):
+        assert len(list(tmp_path.iterdir())) == 3
+    assert synced == [b"b"]
+
+
+def test_an_error_is_reported_for_its_file(tmp_path, monkeypatch):
     """A file that the disk has refused is neither sent nor installed, and no temporary file remains."""
     directory, body = SyncedDirectory(tmp_path, "n1"), PathState(FILE, b"new", 0o600)
     (tmp_path / "a").write_text("old")
-    monkeypatch.setattr(batch_sync, "sync_file_system", lambda _: has_syncfs_succeeded)
-    monkeypatch.setattr(batch_sync, "check_writeback", fail)
+    monkeypatch.setattr(batch_sync, "sync_file_system", lambda _: False)
     monkeypatch.setattr(os, "fsync", fail)
     with batching():
         directory.sync_ahead([b"a"])

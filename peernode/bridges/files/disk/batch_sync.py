@@ -1,8 +1,8 @@
 """Makes many open files durable with one syncfs(2) for each file system, where that is as safe as an fsync of each.
 
 `syncfs` exists only on Linux, and ignores a failed journal commit before version 5.17. It does not reach the server
-of every FUSE or network file system. It also waits for the data of all other programs, so it is avoided while they
-have written much.
+of every FUSE or network file system, and overlayfs hides the write errors of the file system below it. It also waits
+for the data of all other programs, so it is avoided while they have written much.
 """
 
 from __future__ import annotations
@@ -24,11 +24,9 @@ LOCAL_FILE_SYSTEMS = {
     0x9123683E: "btrfs",
     0xF2F52010: "f2fs",
     0x01021994: "tmpfs",
-    0x794C7630: "overlay",
 }
 """The file systems on which `syncfs` is used, by their type in statfs(2)."""
 STATFS_WORDS = 32
-SYNC_FILE_RANGE_WAIT_BEFORE = 1
 
 
 def is_worth_batching(count: int) -> bool:
@@ -47,17 +45,19 @@ def is_worth_batching(count: int) -> bool:
 def sync_together(files: Mapping[bytes, int], sync_one: Callable[[int], None]) -> dict[bytes, OSError]:
     """Sync open files, if `is_worth_batching`. Return the error for each path that is not durable.
 
-    A failed `syncfs` may concern another program's file, so each file then gets its first `sync_one`. A successful
-    one omits errors that it has reported to another program, so each file is still asked for its own.
+    `syncfs` reports every write error of the file system since its descriptor was opened, and earlier ones that no
+    `syncfs` has reported. The first of `files` must therefore have been opened before the caller wrote any of them.
+    An error may concern another program's file, so each file then gets its first `sync_one`.
     """
     by_device, errors = defaultdict[int, list[bytes]](list), {}
     for path, file in files.items():
         by_device[os.fstat(file).st_dev].append(path)
     for paths in by_device.values():
-        finish = check_writeback if sync_file_system(files[paths[0]]) else sync_one
+        if sync_file_system(files[paths[0]]):
+            continue
         for path in paths:
             try:
-                finish(files[path])
+                sync_one(files[path])
             except OSError as error:
                 errors[path] = error
     return errors
@@ -73,9 +73,3 @@ def sync_file_system(file: int) -> bool:
     """Sync the file system of an open file, if it is a local one. Return whether that has succeeded."""
     status = (ctypes.c_ulong * STATFS_WORDS)()
     return LIBC.fstatfs(file, status) == 0 and status[0] in LOCAL_FILE_SYSTEMS and LIBC.syncfs(file) == 0
-
-
-def check_writeback(file: int) -> None:
-    """Raise OSError if the kernel has failed to write a file's data. This causes no I/O."""
-    if LIBC.sync_file_range(file, ctypes.c_int64(0), ctypes.c_int64(0), SYNC_FILE_RANGE_WAIT_BEFORE):
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
