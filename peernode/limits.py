@@ -601,6 +601,8 @@ LINK_WINDOW_BITS = 14
 """The compression window of a link is 16 KiB, as a power of two. That takes 130 kB of memory at each end."""
 RECEIVE_BYTES_MAX = 64 * 1024
 """One read from a link or a client."""
+COMPRESSED_RECEIVE_BYTES_MAX = 4 * 1024
+"""One read from a compressed link. It can expand a thousandfold, and stays in memory until it is stored."""
 UNAUTHENTICATED_MAX = 64
 """Unauthenticated connections, up to a quarter of `RESERVED_FDS`. A further one closes the oldest from the host
 that has the most."""

@@ -17,6 +17,8 @@ PLAIN_BYTES_MIN = 32
 """The length below which compression cannot pay for its header."""
 PRIMER_BYTES_MAX = 1024
 """The length up to which data enters the window even if it grows by that, because later frames will refer to it."""
+SAMPLE_BYTES = 1024
+"""How much of a large write is tried first if the previous one did not compress. A full attempt takes 1 ms."""
 
 
 class FrameCompression:
@@ -30,15 +32,20 @@ class FrameCompression:
         self._window_bits, self._plain_bytes_max = window_bits, plain_bytes_max
         self._deflater = self._new_deflater()
         self._inflater = zlib.decompressobj(-window_bits)
+        self._has_failed = False
 
     def pack(self, frames: bytes) -> bytes:
         """Return whole frames as one COMPRESSED frame, or unchanged if that saves nothing. Send results in order."""
         if not PLAIN_BYTES_MIN <= len(frames) <= self._plain_bytes_max:
             return frames
-        deflated = self._deflater.compress(frames) + self._deflater.flush(zlib.Z_SYNC_FLUSH)
-        if len(frames) > PRIMER_BYTES_MAX and len(deflated) + 1 >= len(frames):
-            self._deflater = self._new_deflater()  # the peer's window will lack these bytes
+        if self._has_failed and len(frames) > 8 * SAMPLE_BYTES and not _sample_shrinks(frames):
             return frames
+        deflated = self._deflater.compress(frames) + self._deflater.flush(zlib.Z_SYNC_FLUSH)
+        if len(frames) > PRIMER_BYTES_MAX:
+            self._has_failed = len(deflated) + 1 >= len(frames)
+            if self._has_failed:
+                self._deflater = self._new_deflater()  # the peer's window will lack these bytes
+                return frames
         return frame(FrameKind.COMPRESSED, deflated.removesuffix(FLUSH_MARK))
 
     def unpack(self, payload: bytes) -> bytes:
@@ -56,3 +63,8 @@ class FrameCompression:
 
     def _new_deflater(self) -> zlib._Compress:
         return zlib.compressobj(wbits=-self._window_bits, memLevel=self._window_bits - 8)
+
+
+def _sample_shrinks(data: bytes) -> bool:
+    middle = len(data) // 2
+    return len(zlib.compress(data[middle : middle + SAMPLE_BYTES], 1, -zlib.MAX_WBITS)) < SAMPLE_BYTES

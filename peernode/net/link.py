@@ -20,10 +20,10 @@ from peernode.protocol.errors import CloseReason, ProtocolViolation
 from peernode.protocol.limits import FRAME_BYTES_MAX
 from peernode.protocol.membership.detector.evidence import TcpAckState
 from peernode.protocol.types import LinkId, NodeId
-from peernode.protocol.wire.frames import FrameDecoder, FrameKind
+from peernode.protocol.wire.frames import HEADER, FrameDecoder, FrameKind
 from peernode.protocol.wire.hello import parse_close_reason, read_close
 
-from ..limits import CLOSE_S, LINK_WINDOW_BITS
+from ..limits import CLOSE_S, COMPRESSED_RECEIVE_BYTES_MAX, LINK_WINDOW_BITS
 from .compression import FrameCompression
 from .lingering_close import lingering_close
 from .outbox import Outbox
@@ -77,7 +77,6 @@ class Link:
         self._read_loop = read_loop
         self._traffic = traffic
         self._stream, self._decoder, self._early_frames = stream, decoder, early_frames
-        self.is_compressed = is_compressed
         self._compression = FrameCompression(LINK_WINDOW_BITS, FRAME_BYTES_MAX) if is_compressed else None
         self._unpacked, self._parts = FrameDecoder(), FrameDecoder()
         self.outbox = Outbox(self._compression, cuts=cuts_frames)
@@ -163,6 +162,8 @@ class Link:
             self._traffic.received += len(chunk)
             self._deliver(self._decoder.feed(chunk), receive)
 
+        if self._compression is not None:
+            self._stream.receive_bytes_max = COMPRESSED_RECEIVE_BYTES_MAX
         if self._early_frames:
             self._deliver(self._early_frames, receive)
         try:
@@ -181,7 +182,7 @@ class Link:
                     receive(self.id, tuple(envelopes))
                     envelopes, size = [], 0
                 envelopes.append(payload)
-                size += len(payload)
+                size += HEADER.size + len(payload)
                 continue
             if envelopes:
                 receive(self.id, tuple(envelopes))

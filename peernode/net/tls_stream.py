@@ -190,7 +190,7 @@ class TlsStream:
 
     def _receive_now(self, on_chunk: Callable[[bytes], None], on_input: Callable[[], None]) -> bool:
         try:
-            self._feed(os.read(self.socket.fileno(), RECEIVE_BYTES_MAX))
+            self._feed(os.read(self.socket.fileno(), self.receive_bytes_max))
             received = self._decrypt()
         except BlockingIOError:
             return True

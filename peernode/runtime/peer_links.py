@@ -206,13 +206,6 @@ class PeerLinks:
         link = self.by_id.get(link_id) if link_id is not None else None
         return link.remote_host() if link is not None else None
 
-    def may_compress(self, peer: NodeId) -> bool:
-        """Return whether data for or from a linked member may be compressed, also on other connections to it.
-
-        That is so if one of the two nodes is not `lan`, and neither has `--no-compression` or an older version.
-        """
-        return any(link.is_compressed for link in self.by_id.values() if link.peer == peer)
-
     def degraded_paths(self) -> dict[NodeId, str]:
         """Return a description of the problem for each peer whose network path is slow or lossy."""
         for link in self.by_id.values():

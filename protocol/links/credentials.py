@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from ..access import rows
 from ..lifecycle import client_tickets, node_tickets
-from ..membership.admission.cert_renewal import Certificates
 from ..membership.relays.messages import RelayCallback, RelayOffer
+from ..sharding.forwarding.messages import Forward
 from ..wire.envelope import read_header
 from ..wire.frames import HEADER
 from ..wiring import build_registry
@@ -20,12 +20,13 @@ KEY_PREFIXES = (
 MESSAGE_TYPES = frozenset(
     number
     for number, route in build_registry().routes.items()
-    if route.payload in (Certificates, RelayOffer, RelayCallback)
+    if route.payload in (Forward, RelayOffer, RelayCallback)
 )
+"""A forwarded request names its user's password by the start of its hash. The other two carry a relay's token."""
 
 
 def may_hold_credentials(frame: bytes) -> bool:
-    """Return whether an ENVELOPE frame has a relay's token, certificates, or a row of a user or a ticket."""
+    """Return whether an ENVELOPE frame has one of the `MESSAGE_TYPES`, or a row of a user or a ticket."""
     if len(frame) == HEADER.size:
         return False
     return any(prefix in frame for prefix in KEY_PREFIXES) or (

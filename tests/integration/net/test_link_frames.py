@@ -16,7 +16,7 @@ from peernode.protocol.limits import FRAME_BYTES_MAX
 from peernode.protocol.wire.envelope import Envelope, EnvelopeHeader
 from peernode.protocol.wire.frames import HEADER, FrameDecoder, FrameKind, frame
 
-BATCH, RELAY_OFFER = 20, 95
+BATCH, FORWARD, RELAY_OFFER = 20, 87, 95
 
 
 def message(content, message_type=BATCH):
@@ -72,9 +72,26 @@ def test_repetition_is_saved_and_noise_costs_only_the_headers_of_parts():
     assert len(wire.carry(large := message(noise(250_000)))) <= len(large) + 8 * HEADER.size
 
 
+def test_noise_is_only_sampled_until_text_follows():
+    """Of many large writes that do not compress, only the first is deflated, and the next text shrinks again."""
+    compression, noise = FrameCompression(LINK_WINDOW_BITS, FRAME_BYTES_MAX), Random(1).randbytes
+    compression.pack(noise(SEND_BYTES_MAX))
+    deflater = compression._deflater
+    assert all(compression.pack(it) == it for it in map(noise, [SEND_BYTES_MAX] * 10))
+    assert compression._deflater is deflater
+    assert len(compression.pack(noise(10_000).hex().encode())) < 13_000
+
+
+def test_pings_count_towards_a_delivery():
+    """Empty messages are delivered in bounded portions too."""
+    wire, sender = Wire(), FrameCompression(LINK_WINDOW_BITS, FRAME_BYTES_MAX)
+    wire.receive(b"".join(sender.pack(frame(FrameKind.ENVELOPE, b"") * 110_000) for _ in range(2)))
+    assert len(wire.deliveries) == 2
+
+
 @pytest.mark.parametrize(
     ("prefix", "message_type"),
-    [(b"\0access", BATCH), (b"\0ticket", BATCH), (b"\0invite", BATCH), (b"", RELAY_OFFER)],
+    [(b"\0access", BATCH), (b"\0ticket", BATCH), (b"\0invite", BATCH), (b"", FORWARD), (b"", RELAY_OFFER)],
 )
 def test_credentials_stay_out_of_the_window(prefix, message_type):
     """A right guess at a credential is no shorter on the wire than a wrong one."""

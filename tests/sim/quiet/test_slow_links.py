@@ -141,6 +141,21 @@ def test_waiting_for_replicas_and_leaving_ask_for_confirmation():
     swarm.until(lambda: membership.is_leaving, 3.0, "the site waits for its timeout")
 
 
+def test_an_idle_relayed_link_outlasts_a_lease_and_then_closes():
+    """Two sites keep a link that they have used for the outage that they tolerate, and no longer."""
+    swarm = sites()
+    one, other = swarm.sites
+
+    def is_linked():
+        return one.node.queries.is_linked(other.keys.node_id)
+
+    swarm.until(lambda: not is_linked(), 200.0, "an unused link stays open")
+    swarm.require_success(swarm.put(one, acks=2), "a write with two acknowledgments")
+    swarm.advance(100)
+    assert is_linked()
+    swarm.until(lambda: not is_linked(), 60.0, "an unused link stays open")
+
+
 def test_distance_does_not_multiply_commit_steps():
     """With 150 ms of delay in each direction and 1 % of loss, commits take hardly more steps than on a LAN."""
     near = CountingSwarm("H H H", "wan wan wan", delay_s=0.0).commit_steps(0.0, 20)
