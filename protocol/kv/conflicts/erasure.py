@@ -11,7 +11,6 @@ from contextlib import suppress
 from itertools import islice
 
 from ...antientropy.peer_vectors import PeerVectors
-from ...core.rows import Entry
 from ...core.turn import Turn
 from ...keyspaces.definitions import SIBLINGS_KEYSPACE
 from ...limits import OVERWRITTEN_KEYS_MAX
@@ -56,11 +55,6 @@ class ValueEraser:
         if has_room := len(self._overwritten) < OVERWRITTEN_KEYS_MAX:
             self._overwritten[full_key] = policy_tag
         return has_room
-
-    def schedule_if_needed(self, placeholder: Entry) -> bool:
-        """Like `schedule`, but read the key first. Raises `CorruptRow`."""
-        full_key = placeholder.keyspace, placeholder.key
-        return not self._read(full_key).overwritten or self.schedule(full_key, placeholder.expires_ms)
 
     def step(self, turn: Turn, cutoff_ms: int, rows_max: int) -> bool:
         if self._cluster.replicas_below(PURGE_SINCE):

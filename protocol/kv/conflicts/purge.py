@@ -24,7 +24,7 @@ from ...core.turn import Turn
 from ...gc.orphan_entry_rewrite import is_closed
 from ...keyspaces.definitions import SIBLINGS_KEYSPACE, SYSTEM_KEYSPACE
 from ...keyspaces.index import Keyspaces
-from ...limits import DELETED_KEYS_KEPT_MAX
+from ...limits import DELETED_KEYS_KEPT_MAX, GC_ROWS_MIN
 from ...membership.cluster_view import ClusterView
 from ...replica.entry import dead_since_ms
 from ...replica.gc_horizon import gc_flag_key
@@ -179,7 +179,8 @@ class PlaceholderScan:
             if not self._remaining:
                 return True
             self._scanned_state = state
-        keys_max = rows_max // KEY_COST_ROWS
+        # Writes raise `rows_max`, so that purges outpace them. This scan frees no space, so it slows down instead.
+        keys_max = min(rows_max, GC_ROWS_MIN**2 // rows_max) // KEY_COST_ROWS
         entries = list(
             islice(self._store.scan_present(self._remaining[-1], b"", self._after, 0, []), keys_max)
         )
@@ -195,8 +196,10 @@ class PlaceholderScan:
 
     def _correct(self, turn: Turn, entry: Entry, cutoff_ms: int) -> None:
         full_key = entry.keyspace, entry.key
-        if self._repair.reveal_if_live(turn, full_key, entry.expires_ms):
-            if entry.node == self._replica.origin[0] and not self._eraser.schedule_if_needed(entry):
+        versions = self._repair.reveal_if_live(turn, full_key, entry.expires_ms)
+        if versions.live:
+            should_erase = entry.node == self._replica.origin[0] and versions.overwritten
+            if should_erase and not self._eraser.schedule(full_key, entry.expires_ms):
                 self._scanned_state = None
             return
         placeholder = self._replica.newest(full_key)

@@ -61,13 +61,14 @@ class SiblingRepair(Component, MergeObserver):
                 with suppress(CorruptRow):  # reads of the key report it
                     self.reveal_if_live(turn, *self._hidden.popitem())
 
-    def reveal_if_live(self, turn: Turn, full_key: FullKey, policy_tag: int) -> bool:
-        """Return whether a key has a live sibling, and if so give its placeholder a value. Raises `CorruptRow`."""
-        if not KeyVersions(newest_rows(self._replica, self._store, version_prefix(full_key))).live:
-            return False
-        if (placeholder := self._replica.newest(full_key)) is None or placeholder.value is None:
+    def reveal_if_live(self, turn: Turn, full_key: FullKey, policy_tag: int) -> KeyVersions:
+        """Return the versions of a key, and give its placeholder a value if one is live. Raises `CorruptRow`."""
+        versions = KeyVersions(newest_rows(self._replica, self._store, version_prefix(full_key)))
+        if versions.live and (
+            (placeholder := self._replica.newest(full_key)) is None or placeholder.value is None
+        ):
             self._replica.put(turn, full_key, b"", policy_tag)
-        return True
+        return versions
 
     def _note_hidden(self, placeholder: Entry) -> None:
         if len(self._hidden) < HIDDEN_KEYS_MAX:

@@ -6,7 +6,7 @@ import pytest
 
 from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE
 from peernode.protocol.keyspaces.policies import FWW, MANUAL
-from peernode.protocol.kv.conflicts import resolution
+from peernode.protocol.kv.conflicts import purge, resolution
 from peernode.protocol.kv.conflicts.erasure import ValueEraser
 from peernode.protocol.kv.conflicts.purge import DeadKeyPurger, PlaceholderScan
 from peernode.protocol.kv.conflicts.row_names import RowNames, origin_tag
@@ -14,6 +14,7 @@ from peernode.protocol.kv.conflicts.row_repair import SiblingRepair
 from peernode.protocol.kv.conflicts.siblings import KeyVersions, decode
 from peernode.protocol.kv.conflicts.superseded import SUPERSEDED_VERSION_RECORD, SupersededVersions
 from peernode.protocol.kv.watcher import Watcher
+from peernode.protocol.limits import GC_ROWS_MAX, GC_ROWS_MIN
 from peernode.protocol.replica.replica import Replica
 from peernode.protocol.versions import PROTOCOL_MAX, PURGE_SINCE
 
@@ -423,3 +424,21 @@ def test_script_passes(script) -> None:
 def test_mutant_is_caught(mutant) -> None:
     """The clients' reads reveal each wrong rule."""
     mutant.assert_caught()
+
+
+def test_writes_slow_the_placeholder_scan_down(monkeypatch) -> None:
+    """The budget that lets purges outpace writes does not make each write pay for a scan of other keys."""
+    step, sizes = PlaceholderScan.step, {}
+
+    def step_with_each_budget(scan, turn, cutoff_ms, _):
+        for rows_max in (GC_ROWS_MIN, GC_ROWS_MAX):
+            with monkeypatch.context() as patch:
+                patch.setattr(purge, "islice", lambda _, size, key=rows_max: sizes.update({key: size}) or ())
+                is_done = step(scan, turn, cutoff_ms, rows_max)
+        return is_done
+
+    monkeypatch.setattr(PlaceholderScan, "step", step_with_each_budget)
+    cluster = Script()
+    cluster.write(cluster.nodes[0])
+    cluster.advance(2 * PURGE_S)
+    assert 0 < sizes[GC_ROWS_MAX] < sizes[GC_ROWS_MIN]
