@@ -26,6 +26,7 @@ PAIR = ("hub", "site")
 
 POOR_LINK = Path(__file__).with_name("poor_link.py")
 WAIT_S, POLL_S = 600.0, 0.5
+IDLE_WINDOWS = 3
 METER_RULES = """
     add table ip bill
     add counter ip bill total
@@ -81,7 +82,8 @@ class Rig:
         self.net, self.plan, self.on_set_up = net, plan, on_set_up
         self.cache = net.home.parent / "samples"
         self.cache.mkdir(exist_ok=True)
-        self.idle_bytes_per_s = 0.0
+        self.idle_rates: list[float] = []
+        """The bytes a second in each window without events."""
         self.programs: list[subprocess.Popen[bytes]] = []
 
     def add_machines(self, names: Iterable[str]) -> None:
@@ -162,16 +164,24 @@ class Rig:
         """End the setup, let its connections close, and measure the traffic without events."""
         self.on_set_up()
         pause_for(self.plan.settle_s)
-        before, began_s = self._traffic(), time.monotonic()
-        pause_for(self.plan.window_s)
-        self.idle_bytes_per_s = (self._traffic() - before) / (time.monotonic() - began_s)
+        self.idle_rates = [self._idle_rate() for _ in range(IDLE_WINDOWS)]
 
     def cost(self, change: Change) -> float:
-        """Return the bytes from a change until a window after its arrival, less the idle traffic of that time."""
+        """Return the bytes from a change until a window after its arrival, less the idle traffic of that time.
+
+        The quietest idle window counts, because a rare message in another would make the change look cheaper.
+        """
         before, began_s = self._traffic(), time.monotonic()
         self.apply(change)
         pause_for(self.plan.window_s)
-        return self._traffic() - before - self.idle_bytes_per_s * (time.monotonic() - began_s)
+        cost = self._traffic() - before - min(self.idle_rates) * (time.monotonic() - began_s)
+        assert cost > 0, "no idle window was free of other traffic"
+        return cost
+
+    def _idle_rate(self) -> float:
+        before, began_s = self._traffic(), time.monotonic()
+        pause_for(self.plan.window_s)
+        return (self._traffic() - before) / (time.monotonic() - began_s)
 
     def _worsen_link(self, router: Router) -> None:
         """Put a program that delays and loses frames between a router's bridge and its port for the site."""

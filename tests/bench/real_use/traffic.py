@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from statistics import median
+from statistics import mean, median
 
 from .programs import MIRRORS, WRITERS, peernode_mirror
 from .rig import OFFICE, SITES, Change, Figures, Rig, Unavailable
@@ -26,7 +26,7 @@ def median_cost(rig: Rig, new_change: Callable[[], Change]) -> float:
 
 
 def idle_megabytes_a_day(rig: Rig) -> float:
-    return rig.idle_bytes_per_s * DAY_S / 1e6
+    return mean(rig.idle_rates) * DAY_S / 1e6
 
 
 def write(rig: Rig, program: str, origin: str) -> Figures:
