@@ -47,6 +47,9 @@ class Config(msgspec.Struct, frozen=True):
     relays: bool = True  # whether this node relays between members that cannot dial each other
     compresses: bool = True  # whether this node agrees to compress links that have an end outside a LAN
     is_witness: bool = False  # whether this node votes without a full replica (replica/witness.py)
+    is_leaf: bool = (
+        False  # whether this node is outside the membership, and holds one user's ranges (leaves/)
+    )
     redis_cluster: str = ""  # the advertised address of the Redis Cluster port, if there is one
     expected_members: int = 0  # how many new nodes form a cluster from a secret; with 0, this node only joins
     secret_id: bytes = b""  # the id of the cluster secret that this node was started with
