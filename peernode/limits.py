@@ -267,6 +267,34 @@ MEMBERS_RETRY_S = 1.0
 """How long a remote client waits before it requests the member list from another member."""
 REMOTE_REFUSALS_MAX = 8
 """Refused remote clients whose connections stay open for CLOSE_S, so that the reason is certain to arrive."""
+LEAVES_MAX = 2048
+"""Leaf links of one member. A further one replaces a link of the user that has the most, or is refused."""
+LEAF_LINKS_MAX = 4
+"""Links with one leaf's identity, for clones and for links that the leaf has given up. The oldest gives way."""
+LEAF_HANDSHAKES_MAX = 1024
+"""Leaves that wait for their handshake, up to an eighth of the file descriptors."""
+LEAF_HANDSHAKES_PER_S = 100
+"""The rate at which a member begins the handshakes of leaves. Each takes a few milliseconds of CPU time."""
+LEAF_HANDSHAKE_S = 30.0
+"""The time for a leaf's handshake, which includes the wait behind all others."""
+LEAF_WORK_S, LEAF_WORK_SHARE = 0.01, 0.8
+"""After this much work for leaf links, a daemon pauses that work, so that it takes at most this share of the time."""
+LEAF_PART_BYTES = 16_000
+"""The part of a payload in one frame of a leaf link. The frame fits into one TLS record."""
+LEAF_WINDOW_BITS = 12
+"""The compression window of a leaf link is 4 KiB, as a power of two. That takes 44 kB of memory at each end."""
+LEAF_QUEUE_BYTES_MAX = 32 << 20
+"""Unsent payloads of one leaf link. Each channel limits its own, so only a faulty peer is disconnected by this."""
+LEAF_BUFFERS_BYTES_MAX = 256 << 20
+"""Unsent and partly received payloads of all leaf links together. Beyond it, the links with the most are closed."""
+LEAF_REDIAL_S = 1.0
+"""A leaf's first pause between dials, which doubles."""
+LEAF_STABLE_S = 60.0
+"""How long a leaf's link must have lasted for its pauses to start from the beginning again."""
+LEAF_REFUSED_PAUSE_MAX_S = 3600.0
+"""The longest pause before a leaf dials a member again that has refused it, or whose version has no leaves."""
+LEAF_MOVE_S = 86_400.0
+"""How long a leaf stays with one member before it dials again, and prefers another."""
 REMOTE_CLIENT_SILENCE_S = 4.0
 """How long the machine of a remote client, or of its member, may leave sent data or probes unacknowledged. This
 tolerates one or two lost packets."""

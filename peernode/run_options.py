@@ -14,6 +14,7 @@ class RunOptions:
     cluster: str = "dev"
     seeds: tuple[str, ...] = ()
     ticket: str | None = None
+    leaf: bool = False
     listen: str | None = None
     advertise: str | None = None
     data_dir: Path | None = None

@@ -31,6 +31,13 @@ HUB_PAUSE_S = (26.0, 28.0)
 UNANSWERED_HANDSHAKE_S = 1800.0
 """The longest interval between handshakes at a hub's address while knocks there get no answer."""
 
+LEAF_PING_S = {Network.LAN: 10.0, Network.WAN: 25.0, Network.METERED: 50.0}
+"""The interval between pings on an idle leaf link. Some mobile networks drop a NAT mapping after a minute."""
+LEAF_SILENT_PINGS = 3
+"""The number of those intervals without input after which either end closes the link."""
+LEAF_CONNECT_S = {Network.LAN: 3.0, Network.WAN: 5.0, Network.METERED: 10.0}
+"""How long a leaf waits for a TCP connection before it tries the next address."""
+
 SLACK_MAX_S = 5.0
 PING_S, PING_MAX_S = 1.0, 30.0
 """The range of the interval between pings to a neighbor. Within it, four pings fit into a tolerated outage."""

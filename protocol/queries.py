@@ -23,7 +23,7 @@ from .keyspaces.definitions import (
 from .keyspaces.epochs import NextVoters
 from .keyspaces.voter_identity import VoterCandidate, VoterId
 from .lifecycle.removal import PreparedRevocation
-from .membership.admission.revocation import REVOCATION_RECORD
+from .membership.admission.revocation import REVOCATION_RECORD, Revoked
 from .membership.aliases import dialed_alias
 from .membership.detector.evidence import TcpAckState
 from .membership.record import MemberRecord
@@ -278,6 +278,10 @@ class NodeQueries:
     def revocation_count(self) -> int:
         """A count that increases with every revocation."""
         return self._components.revocations.count
+
+    @property
+    def revocations(self) -> list[Revoked]:
+        return self._components.revocations.all
 
     def rejection_reason(self, node: NodeId, credential: tuple[bytes, ...]) -> str:
         """Return why a node or client with valid certificates is revoked, or an empty string if it is not."""

@@ -117,3 +117,5 @@ FRAME_PARTS_SINCE = 8
 """A large frame may be sent in parts."""
 SPARED_LINKS_SINCE = 8
 """A node that needs to know what a metered peer holds asks it, so writes on such a link need no heartbeat."""
+LEAVES_SINCE = 8
+"""Members serve leaves."""

@@ -10,6 +10,7 @@ from typing import Generic, TypeVar, cast
 import msgspec
 
 from peernode.protocol.core.rows import Entry
+from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Barrier
 from peernode.protocol.types import Instant
 from peernode.protocol.wire.fields import Head
@@ -51,6 +52,8 @@ class DaemonState:
         self.metrics: NodeMetrics | None = None
         self.certificate: ServerCertificate | None = None
         """The certificate of the Redis and HTTP ports, or None if they do not use TLS."""
+        self.uplink_error: RequestError | None = None
+        """Why this leaf has no link to a member. The code is `not_allowed` if it has been revoked."""
         self.requests = 0
         """The number of RPC method calls so far, over all frontends."""
         self.redis = RedisCounts()

@@ -29,6 +29,7 @@ from ..limits import (
     LOGIN_S,
     OWNER_RESERVED,
     RESERVED_FDS,
+    UNAUTHENTICATED_MAX,
 )
 from ..system.resource_limits import files_max
 
@@ -307,3 +308,8 @@ def files_for_clients() -> int:
 def files_reserved() -> int:
     """Return the number of file descriptors that are reserved for the daemon's own use."""
     return min(RESERVED_FDS, files_max() // 4)
+
+
+def unauthenticated_max() -> int:
+    """Return how many connections to the peer port may be in their handshake."""
+    return min(UNAUTHENTICATED_MAX, files_reserved() // 4)

@@ -18,7 +18,7 @@ from peernode.protocol.identity.keys import NodeKey
 from peernode.protocol.identity.tickets import Ticket, parse
 from peernode.protocol.types import node_text
 
-from ..api.connection_limit import files_reserved
+from ..api.connection_limit import unauthenticated_max
 from ..client import PeernodeError, connect_sync
 from ..limits import ISSUER_WAIT_S, JOIN_ATTEMPT_S
 from ..log import Log
@@ -215,7 +215,9 @@ async def join_cluster(
 
     async def await_knocks(sock: trio.socket.SocketType) -> None:
         await has_failed.wait()
-        await PeerListener({KNOCK_PREFIX: answer_knock}, lambda *_: None, log, files_reserved()).serve(sock)
+        await PeerListener({KNOCK_PREFIX: answer_knock}, lambda *_: None, log, unauthenticated_max()).serve(
+            sock
+        )
 
     dialed: tuple[str, ...] = ()
     async with trio.open_nursery() as nursery:

@@ -28,10 +28,10 @@ from peernode.protocol.membership.tags import check_tags
 from peernode.protocol.network_profile import Network
 from peernode.protocol.types import NodeId, node_text
 
-from ..limits import UNAUTHENTICATED_MAX
+from ..limits import LEAVES_MAX, UNAUTHENTICATED_MAX
 from ..log import Log
 from ..memory_budget import budget_for
-from ..net.address import join_address, scoped_host
+from ..net.address import join_address, scoped_host, split_address
 from ..net.local_addresses import WILDCARD_HOSTS, reaches_listener
 from ..run_options import RunOptions
 from ..runtime.data_dir import DataDir, DataDirError, members_in
@@ -49,6 +49,7 @@ from .console import notice_if_slow, print_line, print_notice
 from .existing_cluster_hint import confirm_second_cluster, suggest_existing_nodes
 from .fatal_errors import StartError, caused_by_option, describe_fatal_error, is_corruption
 from .http_frontend import answering_probes
+from .leaf_start import LEAF_ADDRESS, check_role, ensure_enrolled
 from .local_socket import open_socket_or_spare, remove_socket, restore_socket
 from .peer_port import advertised_address, listen, normalize_address
 from .sd_notify import notify, notify_pause
@@ -58,7 +59,7 @@ from .store_repair import repair_store
 from .witness_checks import is_witness
 
 FILES_WANTED = 4096
-"""The limit of open files to ask for, besides unauthenticated connections. Links, clients and the store need many."""
+"""The limit of open files to ask for, besides leaves and handshakes. Links, clients and the store need many."""
 
 ERROR_CODES = {2: "invalid", 7: "not_allowed"}
 """The error code that `--json` prints for an exit code."""
@@ -147,17 +148,21 @@ async def run(options: RunOptions, environment: Environment) -> bool:
     check_no_shared_passwords(options)
     group = shared_group(options)
     secret = load_secret(options)
-    raise_file_limit(FILES_WANTED + UNAUTHENTICATED_MAX)
+    raise_file_limit(FILES_WANTED + UNAUTHENTICATED_MAX + 2 * LEAVES_MAX)
     log = Log(options.log_level, lambda: environment.now().wall_ms)
     certificate = load_tls(options, log, environment)
     faults = open_faults()
     path = data_dir_path(options)
     with locked_data_dir(path) as data_dir:
+        check_role(options, data_dir)
         only_votes = is_witness(options, data_dir)
-        with caused_by_option("listen"):
-            listener = await listen(options, data_dir)
-        host, port = scoped_host(listener.getsockname()), listener.getsockname()[1]
-        advertised = advertised_address(options, port)
+        listener, uplink, advertised = None, None, None
+        host, port = split_address(LEAF_ADDRESS)
+        if not options.leaf:
+            with caused_by_option("listen"):
+                listener = await listen(options, data_dir)
+            host, port = scoped_host(listener.getsockname()), listener.getsockname()[1]
+            advertised = advertised_address(options, port)
         http = open_http(options, certificate)
         tags = options.tags if http is None else http.tags | options.tags
         if why := check_tags(tags):
@@ -178,12 +183,18 @@ async def run(options: RunOptions, environment: Environment) -> bool:
         if secret is not None:
             enroll(data_dir, secret, environment)
         with answering_probes(http, "has not joined its cluster yet"):
-            seeds, is_new = await ensure_membership(options, data_dir, listener, listens_at, environment, log)
+            seeds: tuple[str, ...] = ()
+            if listener is None:
+                uplink, is_new = await ensure_enrolled(options, data_dir, environment, log), False
+            else:
+                seeds, is_new = await ensure_membership(
+                    options, data_dir, listener, listens_at, environment, log
+                )
+                data_dir.save_port(port)
         follows = advertised is None and host in WILDCARD_HOSTS
         if follows:
             host = own_host((*(data_dir.known_peers() or ()), *seeds))
         address = advertised or join_address(host, port)
-        data_dir.save_port(port)
         if only_votes:
             data_dir.mark_as_witness()
         keys = Ed25519Keys(data_dir.node_key(b""), data_dir.grant())
@@ -208,6 +219,7 @@ async def run(options: RunOptions, environment: Environment) -> bool:
             name=name,
             address=address,
             listener=listener,
+            uplink=uplink,
             local=local,
             local_path=str(local_path),
             seeds=seeds,
@@ -293,6 +305,8 @@ async def serve_until_signal(
             "new": is_new or runtime.node.has_formed_cluster,
             "through": member.record.name if member else through and node_text(through)[:8],
         }
+        if setup.uplink is not None:
+            ready |= {"leaf": True, "cluster_id": setup.uplink.cluster.hex()}
         log.bar.clear()
         print_line(sys.stdout, json.dumps(ready, ensure_ascii=False) if is_json else ready_line(ready))
 
@@ -317,7 +331,8 @@ async def freeze_startup_objects() -> None:
 def ready_line(ready: dict[str, object]) -> str:
     """Return the text form of the line that announces that the node is ready."""
     how = f"through {ready['through']}" if ready["through"] else "new" if ready["new"] else "alone"
-    peers = f"{ready['name']} {ready['id']} peers {ready['address']}"
+    how, address = ("leaf", "none") if "leaf" in ready else (how, ready["address"])
+    peers = f"{ready['name']} {ready['id']} peers {address}"
     return f"ready {peers} socket {ready['socket']} cluster {ready['cluster_id']} ({how})"
 
 

@@ -26,21 +26,27 @@ from peernode.protocol.types import NodeId
 from peernode.protocol.versions import WITNESS_SINCE
 
 from ..api.api import Api, DaemonState
-from ..api.connection_limit import files_reserved
+from ..api.connection_limit import unauthenticated_max
 from ..api.diagnostics.metrics import NodeMetrics
 from ..api.diagnostics.transfers import answer_surveys
+from ..client.tunnel.client_certificate import Credential
 from ..frontends.dns.config import DnsConfig
 from ..frontends.http.config import HttpConfig as HttpSetup
 from ..frontends.redis.config import RedisConfig as RedisSetup
 from ..frontends.remote_clients import serve_remote_client
 from ..frontends.socket.server import serve as serve_clients
+from ..leaves.acceptor import LeafAcceptor
+from ..leaves.channels import open_channels
+from ..leaves.dialer import DIALER, NOT_CONNECTED
+from ..leaves.link import LEAF_PREFIX
 from ..limits import CLOSE_WAIT_S, FIRST_SYNC_S, MEMORY_TIGHT_BYTES, NOT_READY_MAX_S, NOT_READY_S
 from ..log import Log
 from ..memory_budget import FULL_BUDGET, MemoryBudget
+from ..net.address import split_address
 from ..net.bulk_connection import BULK_PREFIX
 from ..net.join import JOIN_PREFIX
 from ..net.knock import KNOCK_PREFIX
-from ..net.listener import RELAY_PREFIX, TLS_HANDSHAKE, PeerListener
+from ..net.listener import RELAY_PREFIX, TLS_HANDSHAKE, HandshakeHandler, PeerListener
 from ..net.server_certificate import ServerCertificate
 from ..net.tls import TlsContexts
 from ..runtime.data_dir import DataDir
@@ -79,7 +85,9 @@ class DaemonSetup:
     keys: Ed25519Keys
     name: str
     address: str
-    listener: trio.socket.SocketType
+    listener: trio.socket.SocketType | None
+    uplink: Credential | None = None
+    """On a leaf, which has no `listener`: the certificate with which it connects to members."""
     local: sockets.socket | None = None
     local_path: str = ""
     seeds: tuple[str, ...] = ()
@@ -197,7 +205,8 @@ async def serve(
             nursery.cancel_scope.cancel()
         return runtime.should_restart
     finally:
-        setup.listener.close()
+        if setup.listener is not None:
+            setup.listener.close()
         if setup.redis is not None:
             setup.redis.close()
         if setup.dns is not None:
@@ -225,24 +234,27 @@ def start_tasks(
     runtime.log.event("daemon.started", version=VERSION, address=setup.address)
     inbound = InboundHandler(runtime, serve_remote_client)
     runtime.links.dialer.admit_joiner = inbound.accept_joiner
-    listener = PeerListener(
-        {
-            TLS_HANDSHAKE: inbound.accept_peer,
-            JOIN_PREFIX: inbound.accept_joiner,
-            KNOCK_PREFIX: inbound.answer_knock,
-            BULK_PREFIX: runtime.links.bulk.accept,
-            RELAY_PREFIX: runtime.links.relay.accept,
-        },
-        inbound.on_refused,
-        runtime.log,
-        files_reserved(),
-    )
-    nursery.start_soon(listener.serve, setup.listener)
+    handlers: dict[bytes, HandshakeHandler] = {
+        TLS_HANDSHAKE: inbound.accept_peer,
+        JOIN_PREFIX: inbound.accept_joiner,
+        KNOCK_PREFIX: inbound.answer_knock,
+        BULK_PREFIX: runtime.links.bulk.accept,
+        RELAY_PREFIX: runtime.links.relay.accept,
+    }
+    if setup.listener is not None:
+        listener = PeerListener(handlers, inbound.on_refused, runtime.log, unauthenticated_max())
+        nursery.start_soon(listener.serve, setup.listener)
     nursery.start_soon(runtime.tick_forever)
     nursery.start_soon(runtime.links.read_loop.serve)
     answer_surveys(runtime)
     if setup.local is not None:
         api = open_api(runtime, setup, SERVICES)
+        if setup.uplink is None:
+            handlers[LEAF_PREFIX] = LeafAcceptor(api, inbound).accept
+        else:
+            DIALER.get(api).configure(setup.uplink)
+            nursery.start_soon(DIALER.get(api).run)
+        open_channels(api)
         nursery.start_soon(serve_clients, setup.local, api, runtime.log, setup.socket_group, setup.restore)
         if setup.redis is not None:
             from ..frontends.redis.server import (
@@ -279,9 +291,9 @@ def start_input(setup: DaemonSetup) -> Start:
 
 
 def open_api(runtime: Runtime, setup: DaemonSetup, services: tuple[Service, ...]) -> Api:
-    shared = DaemonState(
-        runtime, setup.local_path, str(setup.data_dir.path), setup.listener.getsockname()[:2]
-    )
+    listen = split_address(setup.address) if setup.listener is None else setup.listener.getsockname()[:2]
+    shared = DaemonState(runtime, setup.local_path, str(setup.data_dir.path), listen)
+    shared.uplink_error = NOT_CONNECTED if setup.uplink is not None else None
     api = shared.root_view()
     shared.certificate = setup.certificate
     if setup.certificate is not None:
@@ -399,6 +411,7 @@ def config_of(setup: DaemonSetup) -> Config:
         secret_id=setup.secret_id,
         secret_created_ms=setup.secret_created_ms,
         requires_user=setup.requires_user,
+        is_leaf=setup.uplink is not None,
         network=setup.network,
         dead_after_s=setup.dead_after_s,
         caches=setup.memory.core_caches,

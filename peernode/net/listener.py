@@ -16,7 +16,7 @@ import trio
 
 from peernode.protocol.errors import CloseReason, ProtocolViolation
 
-from ..limits import ACCEPT_RETRY_S, BACKLOG_MAX, HANDSHAKE_S, UNAUTHENTICATED_MAX
+from ..limits import ACCEPT_RETRY_S, BACKLOG_MAX, HANDSHAKE_S
 from ..log import Log
 from .address import STREAM_ERRORS, join_address
 from .tcp_info import reset_if_unacked
@@ -66,9 +66,9 @@ async def accept(
 class PendingHandshake:
     """An accepted connection whose handshake has not completed."""
 
-    def __init__(self, host: str) -> None:
+    def __init__(self, host: str, timeout_s: float) -> None:
         self.host = host
-        self.scope = trio.CancelScope(deadline=trio.current_time() + HANDSHAKE_S)
+        self.scope = trio.CancelScope(deadline=trio.current_time() + timeout_s)
         self.has_sent_data = False
 
 
@@ -76,8 +76,7 @@ class PeerListener:
     """Accepts connections on the peer port, and limits how many are unauthenticated.
 
     `handlers` perform the handshake that each first byte starts, and `on_refused` is called when one fails.
-    `reserved_fds` is the number of file descriptors that the daemon keeps for itself. Unauthenticated connections
-    get at most a quarter of them.
+    At most `pending_max` connections are unauthenticated, each for `timeout_s`.
     """
 
     def __init__(
@@ -85,12 +84,13 @@ class PeerListener:
         handlers: Mapping[bytes, HandshakeHandler],
         on_refused: Callable[[ProtocolViolation, str], None],
         log: Log,
-        reserved_fds: int,
+        pending_max: int,
+        timeout_s: float = HANDSHAKE_S,
     ) -> None:
         self._handlers = handlers
         self._on_refused = on_refused
         self._log = log
-        self._pending_max = max(1, min(UNAUTHENTICATED_MAX, reserved_fds // 4))
+        self._pending_max, self._timeout_s = max(1, pending_max), timeout_s
         self._pending: dict[PendingHandshake, None] = {}
 
     async def serve(self, sock: trio.socket.SocketType) -> None:
@@ -98,8 +98,7 @@ class PeerListener:
         async with trio.open_nursery() as nursery:
             while True:
                 accepted, address = await accept(sock, self._on_accept_error)
-                self._evict_pending()
-                nursery.start_soon(self._serve_one, accepted, address)
+                nursery.start_soon(self.serve_accepted, accepted, address)
 
     def _on_accept_error(self, error: OSError) -> None:
         self._log.repeated("listener.not_accepted", why=str(error))
@@ -111,8 +110,10 @@ class PeerListener:
             oldest.scope.cancel()
             del self._pending[oldest]
 
-    async def _serve_one(self, accepted: trio.socket.SocketType, address: str) -> None:
-        pending = PendingHandshake(address.rpartition(":")[0])
+    async def serve_accepted(self, accepted: trio.socket.SocketType, address: str) -> None:
+        """Perform the handshake of one connection, and serve it."""
+        self._evict_pending()
+        pending = PendingHandshake(address.rpartition(":")[0], self._timeout_s)
         self._pending[pending] = None
         serve: ServeConnection | None = None
         try:

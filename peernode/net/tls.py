@@ -20,6 +20,8 @@ from peernode.protocol.types import ClusterId, NodeId
 from .tls_stream import TlsStream
 
 ALPN = "peernode/1"
+LEAF_ALPN = "peernode-leaf/1"
+"""The protocol that a leaf offers. Members before version 0.5 do not select it."""
 
 
 class TlsContexts:
@@ -34,6 +36,7 @@ class TlsContexts:
         self.accept = _context(ssl.PROTOCOL_TLS_SERVER, chain, key)
         self.accept.verify_mode = ssl.CERT_REQUIRED
         self.accept.load_verify_locations(cadata=root)
+        self.accept.set_alpn_protocols([ALPN, LEAF_ALPN])
         self.dial = member_context(chain, key, root)
         self.join = _context(ssl.PROTOCOL_TLS_SERVER, chain, key)
         """The context for accepting joiners. They have no certificate yet, and authenticate with a ticket instead."""
@@ -59,10 +62,12 @@ def joiner_context() -> ssl.SSLContext:
     return context
 
 
-def peer_of(stream: TlsStream, cluster: ClusterId) -> NodeId:
+def peer_of(stream: TlsStream, cluster: ClusterId, protocol: str = ALPN) -> NodeId:
     """Return the node id in the peer's certificate, after the TLS handshake. Raises `ProtocolViolation`."""
-    if stream.tls.selected_alpn_protocol() != ALPN:
-        raise ProtocolViolation(CloseReason.NOT_A_MEMBER, f"the peer does not support the protocol {ALPN}")
+    if stream.tls.selected_alpn_protocol() != protocol:
+        raise ProtocolViolation(
+            CloseReason.NOT_A_MEMBER, f"the peer does not support the protocol {protocol}"
+        )
     leaf = stream.tls.getpeercert(binary_form=True)
     if leaf is None:
         raise ProtocolViolation(CloseReason.NOT_A_MEMBER, "the peer presented no certificate")

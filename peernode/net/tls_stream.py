@@ -58,6 +58,14 @@ class TlsStream:
         self._at_eof = False
         """Whether the input has ended, by a close or a TLS error."""
 
+    @property
+    def peer_host(self) -> str:
+        """The IP address of the other end, or an empty string if it has disconnected."""
+        try:
+            return str(self.socket.getpeername()[0])
+        except OSError:
+            return ""
+
     async def do_handshake(self) -> None:
         is_done = False
         while not is_done:

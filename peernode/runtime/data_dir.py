@@ -8,6 +8,8 @@
     seeds           the members' addresses when the node joined
     others          the members' last known addresses
     from-secret     present if the node issued its own certificates from a cluster secret
+    leaf            only on a leaf: the tickets that it has used, the current one last
+    uplink/         only on a leaf: its key and certificate for each ticket, and revocations
     losses          incidents of data loss, until an operator acknowledges them
     leases          since when each held lock is known (api/data/lock_lease_file.py)
     address         the port that the daemon last listened on
@@ -109,10 +111,30 @@ class DataDir:
         return self._load_or_create_key(self.cluster_key_file, seed)
 
     def grant(self) -> Grant:
-        """Load the member's certificate chains. Raises `DataDirError` if they are missing or corrupt."""
-        return Grant(
-            _read_required(self.chain_file, read_chain), _read_required(self.path / "issuing.pem", read_chain)
-        )
+        """Load the member's certificate chains. Raises `DataDirError` if they are missing or corrupt.
+
+        A leaf has no issuing chain. That also keeps versions without leaves from starting on its directory.
+        """
+        chain = _read_required(self.chain_file, read_chain)
+        return Grant(chain, () if self.is_leaf else _read_required(self.path / "issuing.pem", read_chain))
+
+    @property
+    def is_leaf(self) -> bool:
+        return (self.path / "leaf").exists()
+
+    def leaf_tickets(self) -> dict[str, tuple[str, ...]]:
+        """Map the id of each ticket that this leaf has used to its addresses. The current one is last."""
+        fields = (line.split(",") for line in self._read_addresses("leaf") or ())
+        return {name: tuple(addresses) for name, *addresses in fields}
+
+    def save_leaf_ticket(self, name: str, addresses: tuple[str, ...]) -> None:
+        self._write("leaf", encode_lines((*self.leaf_tickets(), ",".join((name, *addresses)))))
+
+    def save_leaf_chain(self, chain: Chain) -> None:
+        self._write("chain.pem", to_pem(chain))
+
+    def uplink_directory(self, ticket: str) -> Path:
+        return self.path / "uplink" / ticket
 
     def check(self, node: NodeId) -> None:
         """Verify the permissions, key and certificates that the next start of `node` needs.

@@ -56,6 +56,7 @@ from peernode.protocol.inputs import (
     WriteKeys,
     WriteMembers,
 )
+from peernode.protocol.leaves.link import CloseLeafLink, SendLeafPayload
 from peernode.protocol.links.bulk_dial import DialBulk
 from peernode.protocol.membership.admission.cert_renewal import CertificatesInstalled, InstallCertificates
 from peernode.protocol.membership.relays.messages import DialRelayEnd, JoinRelay, OpenRelay
@@ -80,12 +81,21 @@ from .local_store import LocalStore
 from .node_disk import NodeDisk, WriteAccess
 from .peer_links import PeerLinks
 from .relay import join_relay
+from .revocation_watch import RevocationWatch
 from .snapshots.service import SnapshotService
 from .time_and_random import Environment
 from .write_trace import WriteTrace
 
 Notification = (
-    Invalidated | MemberChanged | NewChanges | NewEvents | ServeRequest | ShardChanges | ShardRolesChanged
+    Invalidated
+    | MemberChanged
+    | NewChanges
+    | NewEvents
+    | ServeRequest
+    | ShardChanges
+    | ShardRolesChanged
+    | SendLeafPayload
+    | CloseLeafLink
 )
 """The effects that `Runtime.subscribe` can deliver."""
 N = TypeVar("N", bound=Notification)
@@ -178,6 +188,7 @@ class Runtime:
 
         self.after_turn: list[Callable[[], None]] = []
         """Callbacks for the end of each turn. The socket frontend uses one to flush its buffered responses."""
+        self.revocation_watch = RevocationWatch(self.node, self.after_turn)
         self.on_effects: list[Callable[[list[Effect]], None]] = []
         """Called with the effects of each turn before they are performed. Peer messages are queued, but unsent."""
         self._subscribers: defaultdict[type, list[Callable[[Any], None]]] = defaultdict(list)
@@ -368,6 +379,8 @@ class Runtime:
             ServeRequest: self._notify,
             ShardChanges: self._notify,
             ShardRolesChanged: self._notify,
+            SendLeafPayload: self._notify,
+            CloseLeafLink: self._notify,
             EmitLog: lambda line: log.event(line.event, **dict(line.fields)),
             InstallCertificates: lambda effect: nursery.start_soon(self._install_certificates, effect),
             Shutdown: lambda _: self.stopped.set(),

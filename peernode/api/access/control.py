@@ -54,7 +54,7 @@ LOGIN_REQUIRED = replace(
 
 
 class ClientOrigin(NamedTuple):
-    """Where a request comes from: its frontend (socket, ticket, redis, http or shard) and its address or uid."""
+    """Where a request comes from: its frontend (such as socket, ticket, leaf or redis) and its address or uid."""
 
     frontend: str
     address: str = ""

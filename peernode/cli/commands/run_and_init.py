@@ -81,6 +81,12 @@ def check_memory(context: click.Context, parameter: click.Parameter, size: int |
     help="Join a cluster with this ticket from `peernode invite`.",
 )
 @click.option(
+    "--leaf",
+    is_flag=True,
+    help="Run a leaf, which is no member and stores only what a user is granted. Its first start needs a --ticket "
+    "from `invite --client --user`. It opens no port for other nodes.",
+)
+@click.option(
     "--secret-file",
     type=argument_parsers.FileName(path_type=Path),
     metavar="FILE",
@@ -301,6 +307,7 @@ def run(output: str | None, no_voter: bool, **given: Any) -> int:
     peernode run
     peernode run --name b --seed 127.0.0.1:7755
     peernode run --secret-file cluster.secret --seed nodes.internal --expect 3
+    peernode run --leaf --ticket TICKET --network metered
     """
     from ... import daemon
     from ...daemon.console import print_notice

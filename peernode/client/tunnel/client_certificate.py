@@ -7,17 +7,16 @@ the application restarts, even once it has expired for new clients.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 import trio
 
 from peernode.protocol.errors import RequestError
-from peernode.protocol.identity.certificates import client_identity, cluster_id_of, from_pem, to_pem
-from peernode.protocol.identity.keys import NodeKey
+from peernode.protocol.identity.certificates import client_identity, cluster_of, from_pem, to_pem
+from peernode.protocol.identity.keys import Ed25519Keys, NodeKey
 from peernode.protocol.identity.tickets import Ticket, parse
-from peernode.protocol.types import ClusterId
+from peernode.protocol.types import Grant
 
 from ...limits import NEXT_MEMBER_S, REACH_S, REMOTE_CLIENT_MEMBERS_MAX
 from ...net.address import join_address, split_address
@@ -26,6 +25,8 @@ from ...net.join import IssuerNotReady, IssuerUnreachable, JoinResult, TicketRef
 from ...net.tls import member_context
 from ...system import daemon_registry
 from ..errors import NoDaemon, NotAllowed, PeernodeError
+from .private_files import write_atomically
+from .revocations import StoredRevocations
 
 CREDENTIALS_DIR = ".programs"
 """The subdirectory of the peernode home that holds client credentials.
@@ -41,23 +42,27 @@ class Credential:
     """
 
     def __init__(
-        self,
-        directory: Path,
-        cluster: ClusterId,
-        addresses: tuple[str, ...],
-        ticket_addresses: tuple[str, ...] = (),
+        self, directory: Path, addresses: tuple[str, ...], ticket_addresses: tuple[str, ...] = ()
     ) -> None:
         self._directory = directory
-        self.cluster = cluster
         self.addresses = addresses
         self._ticket_addresses = ticket_addresses
         chain = directory / "chain.pem"
         certificates = from_pem(chain.read_bytes())
-        identity = client_identity(certificates[0], cluster)
+        self.cluster = cluster_of(certificates)
+        keys = Ed25519Keys(NodeKey.from_pem((directory / "key.pem").read_bytes()), Grant(certificates, ()))
+        self.revocations = StoredRevocations(directory.with_name(f"revoked-{self.cluster.hex()}"), keys)
+        identity = client_identity(certificates[0], self.cluster)
         self.has_user = identity is not None and identity.ticket_id is not None
         root = to_pem(certificates[-1:]).decode()
         self.context = member_context(chain, directory / "key.pem", root)
         """The mutual TLS context for connections to members. Both ends present a certificate of the cluster."""
+
+    @classmethod
+    def load(cls, directory: Path, ticket_addresses: tuple[str, ...]) -> Credential:
+        """Return the credential in `directory`, with the addresses that it has saved."""
+        saved = (directory / "members").read_text(errors="replace").split()
+        return cls(directory, tuple(dict.fromkeys((*saved, *ticket_addresses))), ticket_addresses)
 
     @property
     def uses_any_member(self) -> bool:
@@ -65,7 +70,9 @@ class Credential:
 
     def pinned_to(self, address: str) -> Credential:
         """Return a copy of the credential that dials only `address`. Raises `ValueError` if that is malformed."""
-        return Credential(self._directory, self.cluster, (join_address(*split_address(address)),))
+        pinned = Credential(self._directory, (join_address(*split_address(address)),))
+        pinned.revocations = self.revocations
+        return pinned
 
     def prefer(self, address: str) -> None:
         self.addresses = tuple(dict.fromkeys((address, *self.addresses)))
@@ -82,7 +89,7 @@ class Credential:
         is_new, self.addresses = {*addresses} != {*self.addresses}, addresses
         if is_new:
             with suppress(OSError):  # the next start uses the older list
-                _write_atomically(self._directory / "members", "\n".join(addresses).encode())
+                write_atomically(self._directory / "members", "\n".join(addresses).encode())
 
 
 def read_ticket(text: str) -> Ticket:
@@ -97,12 +104,8 @@ async def credential_for(ticket: Ticket) -> Credential:
     """Load the stored credential for `ticket`, redeeming the ticket first if needed. Raises `PeernodeError`."""
     directory = daemon_registry.home() / CREDENTIALS_DIR / ticket.ticket_id.hex()
     try:
-        daemon_registry.make_private(directory.parent)
-        daemon_registry.make_private(directory)
-        if not (directory / "chain.pem").exists():
-            await _redeem(ticket, directory)
-        addresses = tuple(dict.fromkeys((*(directory / "members").read_text().split(), *ticket.addresses)))
-        return Credential(directory, cluster_id_of(ticket.cluster_key), addresses, ticket.addresses)
+        await redeem_once(ticket, directory, ticket.addresses)
+        return Credential.load(directory, ticket.addresses)
     except OSError as error:
         text = f"cannot save the client certificate: {error}"
         raise PeernodeError(
@@ -110,14 +113,19 @@ async def credential_for(ticket: Ticket) -> Credential:
         ) from None
 
 
-async def _redeem(ticket: Ticket, directory: Path) -> None:
-    """Exchange `ticket` for a certificate, and store the certificate in `directory`.
+async def redeem_once(ticket: Ticket, directory: Path, addresses: tuple[str, ...]) -> None:
+    """Exchange `ticket` for a certificate and store that in `directory`, unless it has one.
 
     Members are tried in order, so that the first one counts all uses of the ticket as long as it is reachable.
+    Raises `NotAllowed`, `NoDaemon` or `OSError`.
     """
+    daemon_registry.make_private(directory.parent)
+    daemon_registry.make_private(directory)
+    if (directory / "chain.pem").exists():
+        return
     key = _load_or_create_key(directory / "key.pem")
     failures: dict[str, Exception] = {}
-    for address in ticket.addresses:
+    for address in addresses:
         try:
             joined = await _join(ticket, address, key)
         except (IssuerUnreachable, TicketRefused) as failure:
@@ -126,8 +134,8 @@ async def _redeem(ticket: Ticket, directory: Path) -> None:
                 break
         else:
             members = dict.fromkeys((address, *joined.addresses, *ticket.addresses))
-            _write_atomically(directory / "members", "\n".join(members).encode())
-            _write_atomically(directory / "chain.pem", to_pem(joined.grant.chain))
+            write_atomically(directory / "members", "\n".join(members).encode())
+            write_atomically(directory / "chain.pem", to_pem(joined.grant.chain))
             return
     if rejections := [it for it in failures.values() if isinstance(it, TicketRefused)]:
         hint = "create a new ticket on any member: peernode invite --client"
@@ -158,20 +166,8 @@ def _load_or_create_key(path: Path) -> NodeKey:
     """
     if not path.exists():
         with suppress(FileExistsError):
-            _write_atomically(path, NodeKey.from_seed(os.urandom(32)).to_pem(), os.link)
+            write_atomically(path, NodeKey.from_seed(os.urandom(32)).to_pem(), os.link)
     return NodeKey.from_pem(path.read_bytes())
-
-
-def _write_atomically(path: Path, content: bytes, install: Callable[[Path, Path], None] = os.replace) -> None:
-    temporary = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
-    with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
-    try:
-        install(temporary, path)
-    finally:
-        temporary.unlink(missing_ok=True)
 
 
 def credential_for_sync(text: str) -> Credential:

@@ -12,6 +12,8 @@ lifecycle/removal.py applies revocations to links and to the member table.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from hashlib import sha256
 from typing import Annotated
 
 import msgspec
@@ -157,3 +159,8 @@ class Revocations(Component):
             raise ProtocolViolation(CloseReason.WRONG_CLUSTER, "the revocation belongs to another cluster")
         self._statements[revoked.statement] = (statement, revoked)
         self._by_node.setdefault(statement.node, []).append((statement, revoked))
+
+
+def digest_of(revocations: Iterable[Revocation]) -> bytes:
+    """Return a short hash of a set of revocations, with which a client shows which ones it has."""
+    return sha256(b"".join(sorted(it.signature for it in revocations))).digest()[:16]

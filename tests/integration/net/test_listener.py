@@ -11,7 +11,6 @@ import pytest
 import trio
 
 from peernode.log import Log
-from peernode.net import listener as listener_module
 from peernode.net.listener import TLS_HANDSHAKE, PeerListener, open_listener
 from peernode.runtime.fault_injection import (
     CANNOT_DROP_PACKETS,
@@ -47,7 +46,6 @@ async def test_handshake_timeout_resets_the_connection(monkeypatch) -> None:
 
     Otherwise it would assume that the peer is paused, and would not redial after the path is repaired.
     """
-    monkeypatch.setattr(listener_module, "HANDSHAKE_S", 0.3)
 
     async def greet(sock: trio.socket.SocketType) -> None:
         await sock.recv(1)
@@ -55,7 +53,7 @@ async def test_handshake_timeout_resets_the_connection(monkeypatch) -> None:
         await trio.sleep_forever()
 
     listener = PeerListener(
-        {TLS_HANDSHAKE: greet}, lambda *_: None, Log("info", lambda: 0, io.StringIO()), 256
+        {TLS_HANDSHAKE: greet}, lambda *_: None, Log("info", lambda: 0, io.StringIO()), 64, timeout_s=0.3
     )
     with await open_listener("127.0.0.1", 0) as port, trio.socket.socket() as dialling:
         async with trio.open_nursery() as nursery:

@@ -1,0 +1,52 @@
+"""The revocations that a remote client or a leaf has learned. A revoked member still has valid certificates."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from peernode.protocol.config import Config
+from peernode.protocol.errors import DECODE_ERRORS, CloseReason, ProtocolViolation
+from peernode.protocol.membership.admission.revocation import Revocations, Revoked, digest_of
+from peernode.protocol.types import Keys, NodeId
+
+from .private_files import write_atomically
+
+
+class StoredRevocations:
+    """The revocations of one cluster. Each is a file in `directory`, so processes that share it lose none."""
+
+    def __init__(self, directory: Path, keys: Keys) -> None:
+        self._directory = directory
+        self._known = Revocations(Config(name="", address=""), keys, {})
+        self._saved: set[bytes] = set()
+        self.rejection_reason = self._known.rejection_reason
+        for file in directory.glob("[!.]*"):
+            with suppress(OSError, ProtocolViolation, *DECODE_ERRORS):  # the next member sends it again
+                self._known.add(revoked := msgspec.msgpack.decode(file.read_bytes(), type=Revoked))
+                self._saved.add(revoked.signature)
+
+    @property
+    def digest(self) -> bytes:
+        """The digest of the saved revocations. A member sends all of its own if theirs is another."""
+        return digest_of(it for it in self._known.all if it.signature in self._saved)
+
+    def add(self, revocations: Iterable[Revoked]) -> None:
+        """Apply and save revocations. Raises `ProtocolViolation` if the cluster key has not signed one."""
+        for revoked in revocations:
+            self._known.add(revoked)
+        for revoked in (it for it in self._known.all if it.signature not in self._saved):
+            with suppress(OSError):  # on a full disk, it holds until the process exits
+                self._directory.mkdir(mode=0o700, exist_ok=True)
+                write_atomically(
+                    self._directory / revoked.signature[:16].hex(), msgspec.msgpack.encode(revoked)
+                )
+                self._saved.add(revoked.signature)
+
+    def check(self, member: NodeId, credential: tuple[bytes, ...]) -> None:
+        """Raise `ProtocolViolation` if a member has been revoked."""
+        if reason := self.rejection_reason(member, credential):
+            raise ProtocolViolation(CloseReason.REVOKED, f"this member was {reason}")

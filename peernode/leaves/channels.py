@@ -1,0 +1,31 @@
+"""The channels of the leaf link. An end ignores the channels that it does not know."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from ..api.api import Api
+from .core_channel import CoreChannel
+from .member_news import NewsReceiver, NewsSender
+from .switchboard import SWITCHBOARD, ChannelHandler
+
+
+class Channel(NamedTuple):
+    """The handlers of a channel at both ends. Each is created once, with the number of its channel."""
+
+    on_member: Callable[[Api, int], ChannelHandler]
+    on_leaf: Callable[[Api, int], ChannelHandler]
+
+
+CHANNELS = {
+    0: Channel(CoreChannel, CoreChannel),
+    1: Channel(NewsSender, NewsReceiver),
+}
+
+
+def open_channels(api: Api) -> None:
+    SWITCHBOARD.get(api).handlers = {
+        number: (channel.on_leaf if api.node.config.is_leaf else channel.on_member)(api, number)
+        for number, channel in CHANNELS.items()
+    }

@@ -1,0 +1,74 @@
+"""Connects a daemon's leaf links to the handlers of their channels, and paces the work that the links cause."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from itertools import count
+from typing import Protocol
+
+import trio
+
+from peernode.protocol.types import LinkId, NodeId
+
+from ..api.api import Api, FeatureState
+from ..limits import LEAF_WORK_S, LEAF_WORK_SHARE
+from ..net.tls_stream import TlsStream
+from .link import Hello, LeafLink
+
+
+class ChannelHandler(Protocol):
+    """One end of a channel, for all links of a daemon. `on_payload` may raise `ProtocolViolation`."""
+
+    def on_up(self, link: LeafLink) -> None: ...
+    def on_payload(self, link: LeafLink, payload: bytes) -> None: ...
+    def on_down(self, link: LeafLink) -> None: ...
+
+
+class Switchboard:
+    """The leaf links that are up: any number on a member, and at most one on a leaf."""
+
+    def __init__(self, api: Api) -> None:
+        self._nursery = api.runtime.nursery
+        self.hello = Hello(api.node.config.network, api.node.config.compresses)
+        self.links: dict[LinkId, LeafLink] = {}
+        self.handlers: Mapping[int, ChannelHandler] = {}
+        self._ids = count(1)
+        self._turn = trio.Lock()
+        self._worked_s = 0.0
+
+    def new_link(self, stream: TlsStream, peer: NodeId) -> LeafLink:
+        return LeafLink(stream, LinkId(next(self._ids)), peer, self._nursery)
+
+    async def serve(self, link: LeafLink) -> None:
+        """Serve a link that has been greeted, until it ends."""
+        self.links[link.id] = link
+        try:
+            for handler in self.handlers.values():
+                await self.in_turn(link, partial(handler.on_up, link))
+            await link.run(self._on_payload)
+        finally:
+            del self.links[link.id]
+        for handler in self.handlers.values():
+            handler.on_down(link)
+
+    async def in_turn(self, link: LeafLink, work: Callable[[], None]) -> None:
+        """Call `work` after that of the links that came earlier, unless the link has ended by then.
+
+        Without turns, the work of a thousand reconnecting leaves would all come before the next heartbeat or request.
+        """
+        async with self._turn:
+            started_s = trio.current_time()
+            if link.end is None:
+                work()
+            self._worked_s += trio.current_time() - started_s
+            if self._worked_s >= LEAF_WORK_S:
+                pause_s, self._worked_s = min(self._worked_s, 1.0) * (1 / LEAF_WORK_SHARE - 1), 0.0
+                await trio.sleep(pause_s)
+
+    async def _on_payload(self, link: LeafLink, channel: int, payload: bytes) -> None:
+        if (handler := self.handlers.get(channel)) is not None:  # a later version may have more channels
+            await self.in_turn(link, partial(handler.on_payload, link, payload))
+
+
+SWITCHBOARD = FeatureState(Switchboard)

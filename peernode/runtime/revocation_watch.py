@@ -1,0 +1,45 @@
+"""Tells the connections of remote clients and leaves when they, or the members that admitted them, are revoked."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from peernode.protocol.queries import NodeQueries
+from peernode.protocol.types import NodeId
+
+
+class RevocationWatch:
+    """Checks all watched certificates after a new revocation. Other turns cost one comparison for all of them."""
+
+    def __init__(self, node: NodeQueries, after_turn: list[Callable[[], None]]) -> None:
+        self._node, self._after_turn = node, after_turn
+        self._checked_count = 0
+        self.listeners: list[Callable[[], None]] = []
+        """Called after each new revocation, from the first use of `watching` on."""
+
+    @contextmanager
+    def watching(
+        self, client: NodeId, credential: tuple[bytes, ...], on_revoked: Callable[[str], None]
+    ) -> Iterator[None]:
+        """Call `on_revoked` with the reason if the client is revoked already, or as soon as it is."""
+
+        def check() -> None:
+            if reason := self._node.rejection_reason(client, credential):
+                on_revoked(reason)
+
+        if self._check_all not in self._after_turn:
+            self._checked_count = self._node.revocation_count
+            self._after_turn.insert(0, self._check_all)
+        check()
+        self.listeners.append(check)
+        try:
+            yield
+        finally:
+            self.listeners.remove(check)
+
+    def _check_all(self) -> None:
+        if self._node.revocation_count != self._checked_count:
+            self._checked_count = self._node.revocation_count
+            for listener in self.listeners:
+                listener()

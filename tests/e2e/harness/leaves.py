@@ -1,0 +1,64 @@
+"""Starts real leaves for tests, on this machine or behind the routers of `nat.py`."""
+
+from __future__ import annotations
+
+from ...waiting import wait_until
+from .daemons import Daemon, Daemons
+from .nat import Internet
+
+
+def invite_leaf(hub: Daemon, user: str, *grants: str) -> str:
+    """Return a ticket of a user, who is created if necessary and gets grants such as "write sales shop1/"."""
+    with hub.connect() as owner:
+        if user not in {it["name"] for it in owner.call("user.list")}:
+            owner.call("user.add", name=user)
+        for grant in grants:
+            level, keyspace, *prefix = grant.split()
+            keys = {"keyspace": keyspace, "prefix": "".join(prefix).encode()}
+            owner.call("user.grant", name=user, level=level, scope="keys", **keys)
+        return str(owner.call("ticket.create", client=True, user=user)["ticket"])
+
+
+def start_leaf(leaf: Daemon, *options: str, prefix: tuple[str, ...] = ()) -> Daemon:
+    """Start `run --leaf` with further options, and wait until it is ready. It need not reach a member for that."""
+    return leaf.start("--leaf", *options, listen=None, prefix=prefix)
+
+
+def add_leaf(
+    daemons: Daemons,
+    hub: Daemon,
+    user: str,
+    *grants: str,
+    options: tuple[str, ...] = (),
+    prefix: tuple[str, ...] = (),
+) -> Daemon:
+    """Enroll a leaf that has the name of its new user, and wait for its link. See `invite_leaf` for `grants`."""
+    ticket = invite_leaf(hub, user, *grants)
+    leaf = start_leaf(daemons(user), "--ticket", ticket, *options, prefix=prefix)
+    await_uplink(leaf)
+    return leaf
+
+
+def add_leaf_behind_nat(
+    internet: Internet, site: str, *grants: str, options: tuple[str, ...] = (), prefix: tuple[str, ...] = ()
+) -> Daemon:
+    """Like `add_leaf`, at a new site. Start it again with `start_leaf(leaf, prefix=internet.hosts[site].prefix)`."""
+    host = internet.hosts[site] = internet.add_site_machine(site)
+    return add_leaf(
+        internet.daemons, internet["hub"], site, *grants, options=options, prefix=(*host.prefix, *prefix)
+    )
+
+
+def uplink_events(leaf: Daemon) -> list[str]:
+    """Return the log lines about a leaf's link since its last start."""
+    lines = leaf.log.read_text().rpartition(" daemon.started ")[2].splitlines()
+    return [line for line in lines if " uplink." in line]
+
+
+def await_uplink(leaf: Daemon, count: int = 1) -> None:
+    """Wait until a leaf has connected `count` times since its last start."""
+    try:
+        wait_until(lambda: sum(" uplink.connected " in line for line in uplink_events(leaf)) >= count)
+    except AssertionError as failure:
+        failure.add_note(leaf.log.read_text())
+        raise
