@@ -144,6 +144,7 @@ METHOD_TABLE = {
     "store.check": NODE_QUERY.handled_by(
         "admin.store_check.check", on_replica="admin.store_check.check_replica"
     ),
+    "store.copy": ADMIN.handled_by("admin.store_copy.copy", is_node_local=True, needs_keys=True),
     "store.seen": ADMIN.handled_by("admin.store_check.seen", is_node_local=True),
     "event.publish": ACTION.handled_by("data.event.publish"),
     "event.subscribe": ACTION.handled_by("data.event.subscribe", http_alternative="use GET /v1/events"),

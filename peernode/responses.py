@@ -623,6 +623,15 @@ class ProbeReport(TypedDict):
     """For the id of each member that has answered only at an address that it does not advertise, that address."""
 
 
+class StoreCopy(TypedDict):
+    """Response to `store.copy`: two paths on the node's machine, and the settings that no file records."""
+
+    data_dir: bytes
+    database: bytes
+    address: str
+    requires_user: bool
+
+
 class StoreInfo(TypedDict):
     """Response to `store.info`: what a backup needs. The fields without `has_` are also in `Status`."""
 

@@ -37,6 +37,7 @@ AWAITED = {
     "lock": "a majority of the voters for locks",
     "node.ok_to_stop": "the members to report on their data",
     "store.check": "the database to be checked",
+    "store.copy": "the database to be copied",
     "sync": "the members to report on their data, and for writes that this node lacks",
     "txn": "a majority of the keyspace's voters",
     "user": "the members to confirm the change",

@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import shutil
 import stat
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -71,6 +72,7 @@ class DataDir:
             os.close(self._lock)
             text = f"another daemon runs on {path}; to start a second one give it another --name"
             raise DataDirError(text) from None
+        shutil.rmtree(self.database_copy.parent, ignore_errors=True)  # left by a crash during a backup
 
     @property
     def is_member(self) -> bool:
@@ -90,6 +92,11 @@ class DataDir:
     @property
     def database(self) -> Path:
         return self.path / "store.sqlite"
+
+    @property
+    def database_copy(self) -> Path:
+        """The copy that exists during `backup --identity`, alone in its directory."""
+        return self.path / "store.sqlite-copy" / self.database.name
 
     @property
     def chain_file(self) -> Path:

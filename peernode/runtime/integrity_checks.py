@@ -46,7 +46,7 @@ class IntegrityChecker:
         self._callbacks: list[Callable[[IntegrityResult], None]] = []
         self._requested = trio.Event()
         self._missing_keys, self._cached_until_s = 0, -inf
-        self.apply_journal: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        self.apply_journal: Callable[[], Awaitable[object]] = trio.lowlevel.checkpoint
         """Returns once the database contains the commits so far."""
         self._is_stopped = False
         self._has_seen_damage = False

@@ -90,7 +90,7 @@ class NodeDisk:
         """None without write access, and after `close`."""
         if write_access is not None:
             self.integrity_checker = write_access.integrity_checker
-            self.integrity_checker.apply_journal = self._apply_journal
+            self.integrity_checker.apply_journal = self.apply_journal
             owner.nursery.start_soon(self.integrity_checker.run)
             self.committer = write_access.start_committer(self.on_commit_outcome, owner.nursery)
             self._reader.on_slow_scans = self.committer.hurry_journal
@@ -180,11 +180,12 @@ class NodeDisk:
         total_bytes, used_bytes = self.store_bytes()
         return total_bytes - used_bytes
 
-    async def _apply_journal(self) -> None:
-        """Have the commits so far applied to the database, and wait for that unless the disk is full or stuck."""
+    async def apply_journal(self) -> bool:
+        """Wait until the database has the commits so far. Return False if the disk is full or stuck."""
         assert self.committer is not None
         segments = self._reader.journaled_segments()
         self.committer.hurry_journal()
         with trio.move_on_after(DISK_STUCK_S):
             while segments := segments & self._reader.journaled_segments():  # noqa: ASYNC110 - too rare for an event
                 await trio.sleep(APPLIED_POLL_S)
+        return not segments

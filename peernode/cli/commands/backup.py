@@ -5,11 +5,12 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import closing, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 from functools import partial
 from itertools import groupby
-from shlex import join
-from typing import Any
+from pathlib import Path
+from shlex import join, quote
+from typing import Any, BinaryIO
 
 import click
 
@@ -25,7 +26,14 @@ from ...responses import CaughtUp
 from .. import argument_parsers
 from ..blob_transfer import KeyspaceSaver
 from ..catch_up import awaited_parts, catch_up, describe, report_gaps, require_all
-from ..formats.backup_file import BackupWriter, has_valid_checksum, open_backup, open_target, read_backup
+from ..formats.backup_file import (
+    INCOMPLETE_BACKUP,
+    BackupWriter,
+    has_valid_checksum,
+    open_backup,
+    open_target,
+    read_backup,
+)
 from ..formats.directory import Skipped
 from ..formats.jsonl import (
     SHARDED,
@@ -34,6 +42,7 @@ from ..formats.jsonl import (
     ParsedLine,
     wall_ms,
 )
+from ..formats.node_archive import is_node_archive
 from ..formats.restore_keyspaces import create_missing
 from ..global_options import Context, client_command
 from ..kept_databases import restorable_lines, save_database, save_sent_database
@@ -71,7 +80,12 @@ USERS_LEFT_OUT = "users and their grants are not part of a backup; a new cluster
     is_flag=True,
     help="Save what is available if some data is not, and exit with 1.",
 )
-def backup(context: Context, target: str, is_partial: bool) -> int:
+@click.option(
+    "--identity",
+    is_flag=True,
+    help="Save this node as a whole, with its private keys and the users, so that a new machine can replace it.",
+)
+def backup(context: Context, target: str, is_partial: bool, identity: bool) -> int:
     """Back up all keys and keyspaces to one file.
 
     The backup includes keyspace policies, expiry times and the large files of `files` and `sql keep`, but not users,
@@ -92,11 +106,19 @@ def backup(context: Context, target: str, is_partial: bool) -> int:
     back up another node. The node checks its database first, and so does each member that serves a shard for the
     backup. If damage may have hidden or lost keys, no FILE is written.
 
+    With --identity, FILE is instead a tar archive of this node as of one moment, for `restore --identity`. Only root
+    and the daemon's user can make it, on the node's machine. Anyone who reads it can act as a member.
+
     \b
     peernode backup all.jsonl
     peernode backup "$(date +%F).jsonl.gz"
     peernode backup - | ssh host 'cat >all.jsonl'
+    peernode backup --identity hub.tar.gz
     """
+    if identity:
+        from ..identity_backup import save_node
+
+        return save_node(context, target, is_partial=is_partial)
     report, output = TransferSummary("backed_up"), context.output
     with (
         translate_os_errors(target),
@@ -238,7 +260,26 @@ def cluster_clock(node: Client) -> Callable[[], float]:
     metavar="TEXT",
     help="Restore only the keys with this prefix, this file or directory, or this table.",
 )
-def restore(context: Context, source: str, overwrite: bool, keyspace: str | None, prefix: str) -> int:
+@click.option(
+    "--identity",
+    is_flag=True,
+    help="Recreate the node that `backup --identity` has saved, in an empty data directory.",
+)
+@click.option(
+    "--data-dir",
+    type=argument_parsers.FileName(path_type=Path),
+    metavar="DIR",
+    help="With --identity: the directory to fill. Default: the one that `run` uses for the saved node's name.",
+)
+def restore(
+    context: Context,
+    source: str,
+    overwrite: bool,
+    keyspace: str | None,
+    prefix: str,
+    identity: bool,
+    data_dir: Path | None,
+) -> int:
     """Restore a backup into an empty or a running cluster.
 
     Existing keys are left unchanged and counted. Missing keys are written, even if they were deleted after the
@@ -255,15 +296,29 @@ def restore(context: Context, source: str, overwrite: bool, keyspace: str | None
     FILE is verified first: if it is damaged or truncated, nothing is written. Input from a pipe is written as it
     arrives. FILE can be the output of `peernode backup` or `peernode kv export`, or lines selected from a backup.
 
+    With --identity, no daemon is needed: start the restored node with `peernode run`. It has forgotten all
+    enrollments and removals since the backup, unless another member has them.
+
     \b
     peernode restore all.jsonl
     peernode restore all.jsonl.gz --overwrite
     peernode restore all.jsonl --keyspace default --prefix config/
     peernode restore all.jsonl --keyspace stock --prefix item --overwrite
+    peernode restore --identity hub.tar.gz
     """
+    if identity:
+        if overwrite or keyspace is not None or prefix:
+            raise click.UsageError(
+                "--identity restores a whole node: omit --overwrite, --keyspace and --prefix"
+            )
+        from ..identity_backup import restore_node
+
+        return restore_node(context, source, data_dir)
+    if data_dir is not None:
+        raise click.UsageError("--data-dir needs --identity; select a running node with --node or --socket")
     report, stats, trailer = TransferSummary("restored"), RestoreStats(), dict[str, Any]()
     manual: dict[str, ManualRestore] = {}
-    with translate_os_errors(source), open_backup(source) as (file, rewind), context.connect() as node:
+    with translate_os_errors(source), open_keys(source) as (file, rewind), context.connect() as node:
         time_ms, has_users = cluster_clock(node), store_info(node).get("has_users")
         if rewind is not None:
             if not has_valid_checksum(file):
@@ -320,7 +375,7 @@ def restore(context: Context, source: str, overwrite: bool, keyspace: str | None
     if has_users or trailer.get("had_users"):
         report.notes.append(USERS_LEFT_OUT)
     if trailer.get("partial"):
-        report.notes.append("the backup is incomplete: some data was unavailable or damaged when it was made")
+        report.notes.append(INCOMPLETE_BACKUP)
     if stats.created:
         report.notes.append(f"created {', '.join(printable(name.encode()) for name in stats.created)}")
     if kept := unchanged - settled - sum(it.withheld + it.failed for it in manual.values()):
@@ -338,6 +393,19 @@ def restore(context: Context, source: str, overwrite: bool, keyspace: str | None
         report.notes.append(f"keys that have expired since the backup: {stats.expired}")
     report.show(context.output, sys.stdout)
     return report.exit_code(strict=False)
+
+
+@contextmanager
+def open_keys(source: str) -> Iterator[tuple[BinaryIO, Callable[[], object] | None]]:
+    """Open a backup like `open_backup`, but refuse that of a whole node."""
+    with open_backup(source) as (file, rewind):
+        if is_node_archive(file):
+            raise PeernodeError(
+                f"{source} is the backup of a whole node, which cannot be loaded into a running one",
+                code="invalid",
+                hint=f"on the machine that replaces that node, run: peernode restore --identity {quote(source)}",
+            )
+        yield file, rewind
 
 
 def await_replica(node: Client, context: Context, selection: Selection, stats: RestoreStats) -> None:

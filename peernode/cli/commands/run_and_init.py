@@ -340,11 +340,8 @@ def init(context: Context, name: str | None, data_dir: Path | None) -> int:
     from ... import daemon
     from ...daemon.fatal_errors import StartError
 
-    defaults = run.make_context("run", []).params
-    given = {"name": name, "cluster": context.cluster or None, "data_dir": data_dir}
-    options: dict[str, Any] = {key: defaults[key] if it is None else it for key, it in given.items()}
     try:
-        path = daemon.init(RunOptions(**options))
+        path = daemon.init(options_of_run(context, name, data_dir))
     except StartError as error:
         print_error(context.output, "invalid", str(error), error.hint)
         return error.code
@@ -353,6 +350,14 @@ def init(context: Context, name: str | None, data_dir: Path | None) -> int:
     else:
         print(path)
     return 0
+
+
+def options_of_run(context: Context, name: str | None, data_dir: Path | None) -> RunOptions:
+    """Return the options that select a data directory, with the defaults that `run` would use."""
+    defaults = run.make_context("run", []).params
+    given = {"name": name, "cluster": context.cluster or None, "data_dir": data_dir}
+    options: dict[str, Any] = {key: defaults[key] if it is None else it for key, it in given.items()}
+    return RunOptions(**options)
 
 
 COMMANDS = {"run": run, "init": init}

@@ -48,6 +48,7 @@ FORMATS = PLAIN, WITH_COLLECTIONS, WITH_BLOBS = 1, 2, 3
 GZIP_MAGIC = b"\x1f\x8b"
 GZIP_ERRORS = (EOFError, zlib.error, gzip.BadGzipFile)
 READ_ERRORS = (*GZIP_ERRORS, UnicodeError)
+INCOMPLETE_BACKUP = "the backup is incomplete: some data was unavailable or damaged when it was made"
 
 
 # Writing

@@ -45,6 +45,7 @@ OWNER_ONLY_METHODS = {
     "keyspace.voters",
     "keyspace.vouch",
     "node.tags",
+    "store.copy",
     "store.seen",
     "secret.retire",
     "sync.skip",
