@@ -93,7 +93,7 @@ def test_restored_hub_is_the_same_cluster(daemons: Daemons, monkeypatch: pytest.
 
 @pytest.mark.rotating
 def test_surviving_member_supplies_later_removals(daemons: Daemons) -> None:
-    """The restored node admits nobody until it has heard from the other member, and then has its writes."""
+    """The restored node admits no user until it has heard from the other member, and then has its writes."""
     (hub, other), archive = daemons.start(["hub", "other"]), daemons.home / "hub.tar"
     await_first_syncs(hub, other)
     (hub.directory / "cluster.key").unlink()
