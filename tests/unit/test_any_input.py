@@ -42,6 +42,7 @@ from peernode.protocol.inputs import (
     Durable,
     Expect,
     ExpireCollection,
+    FrameDropped,
     Increment,
     Input,
     KeepKeyspace,
@@ -138,6 +139,7 @@ INPUTS: dict[type[Input], st.SearchStrategy[Input]] = {
     Start: st.builds(Start, seeds),
     Tick: st.builds(Tick),
     Woke: st.builds(Woke, st.floats(0.5, 1e6)),
+    FrameDropped: st.builds(FrameDropped, links),
     LinkDown: st.builds(LinkDown, links, texts, st.none() | st.sampled_from(CloseReason)),
     Probed: st.builds(Probed, addresses, node_ids, st.sampled_from([1_000, 2_000])),
     DialFailed: st.builds(

@@ -56,7 +56,7 @@ def nats_writer(rig: Rig, origin: str) -> Writer:
     }
     for name, leaf in leaves.items():
         config = rig.path(name, "nats.conf")
-        config.write_text(f'listen: "127.0.0.1:4222"\nleafnodes {{ {leaf} }}\n')
+        config.write_text(f'listen: "127.0.0.1:4222"\nping_max: 1000\nleafnodes {{ {leaf} }}\n')
         rig.start(name, "nats-server", "-c", config)
     sender, receiver = (NatsClient(rig, name) for name in sorted(PAIR, key=lambda name: name != origin))
     receiver.send(b"SUB reading 1")
@@ -72,14 +72,13 @@ class NatsClient:
         self.send(b'CONNECT {"verbose":false}')
 
     def send(self, line: bytes) -> None:
-        """Send a line after a PONG, without which the server would close the connection after some minutes."""
-        self._socket.sendall(b"PONG\r\n%b\r\n" % line)
+        """Send a line. The client answers no pings, which the server's `ping_max` tolerates."""
+        self._socket.sendall(b"%b\r\n" % line)
 
     def publish(self, value: bytes) -> None:
         self.send(b"PUB reading %d\r\n%b" % (len(value), value))
 
     def has_received(self, value: bytes) -> bool:
-        self.send(b"PONG")
         with suppress(BlockingIOError):
             self._received += self._socket.recv(1 << 16, socket.MSG_DONTWAIT)
         return value in self._received

@@ -111,6 +111,8 @@ CASES: dict[str, CommandCase] = {
     "sql sync": CommandCase(None, None, "{database} --table nosuch"),
     "sql status": CommandCase("", "{database}", "{file}"),
     "sql verify": CommandCase(None, "{database}", "{file}"),
+    "sql history": CommandCase(None, "{database}", "", *NO_DAEMON_NEEDED),
+    "sql recover": CommandCase(None, "-k nosuch --to {new_file}", "-k nosuch --to {file}"),
     "sql conflicts": CommandCase(None, "{database}", "{file}", *NO_DAEMON_NEEDED),
     "sql resolve": CommandCase(None, "{database} 00 --take kept", "{file} 00 --take kept"),
     "sql unsync": CommandCase(None, "{database}", "{file}", *NO_DAEMON_NEEDED),
