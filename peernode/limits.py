@@ -295,6 +295,8 @@ LEAF_REFUSED_PAUSE_MAX_S = 3600.0
 """The longest pause before a leaf dials a member again that has refused it, or whose version has no leaves."""
 LEAF_MOVE_S = 86_400.0
 """How long a leaf stays with one member before it dials again, and prefers another."""
+REMOTE_CLIENT_PROBE_MAX_S = 50
+"""The longest interval between the TCP keepalive probes of an idle remote client. It keeps a NAT mapping alive."""
 REMOTE_CLIENT_SILENCE_S = 4.0
 """How long the machine of a remote client, or of its member, may leave sent data or probes unacknowledged. This
 tolerates one or two lost packets."""

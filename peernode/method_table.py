@@ -83,6 +83,7 @@ METHOD_TABLE = {
     "node.log": NODE_QUERY.handled_by("admin.log.log"),
     "node.tags": ADMIN.handled_by("admin.tags.tags", is_node_local=True),
     "members.list": QUERY.handled_by("admin.members.list_all"),
+    "members.revocations": QUERY.handled_by("admin.members.revocations"),
     "members.roster": QUERY.handled_by("admin.members.roster"),
     "members.reports": NODE_QUERY.handled_by("diagnostics.member_reports.reports"),
     "members.subscribe": QUERY.handled_by("admin.members.subscribe", http_alternative=USE_SOCKET),

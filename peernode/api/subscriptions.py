@@ -115,6 +115,9 @@ class NotificationSink:
         """Whether earlier requests have left subscriptions, tracked keys or anything else to clean up."""
         return bool(self._subscriptions or self._close_callbacks)
 
+    def calls_on_close(self, key: object) -> bool:
+        return key in self._close_callbacks
+
     def call_on_close(self, key: object, callback: Callable[[], object]) -> None:
         """Register a callback to run when the connection closes, replacing any callback with the same `key`.
 

@@ -50,11 +50,13 @@ async def serve_remote_client(runtime: Runtime, stream: TlsStream, client: Clien
                 return
             with trio.socket.from_stdlib_socket(relay_end) as local:
                 fds = stream.socket.fileno(), local.fileno()
-                error = runtime.attach_remote_client(server_end, fds, client, stream.peer_host, end_relay)
-                if error is None:
+                attached = runtime.attach_remote_client(server_end, fds, client, stream.peer_host, end_relay)
+                if isinstance(attached, RequestError):
+                    error = attached
+                else:
                     runtime.log.event("program.connected", id=name)
                     with scope:
-                        await relay(stream, local)
+                        await relay(stream, local, is_urgent=attached)
                     runtime.log.event("program.disconnected", id=name, why=reasons[0] if reasons else "")
     if reasons:
         error = RequestError("not_allowed", f"this client no longer has access to the cluster: {reasons[0]}")

@@ -28,7 +28,7 @@ from ..limits import (
 )
 from ..net.address import STREAM_ERRORS, DialError, connect, expand_address
 from ..net.listener import PEER_GONE_ERRORS
-from ..net.tls import LEAF_ALPN, credential_of, peer_of
+from ..net.tls import LEAF_ALPN, peer_of
 from ..net.tls_stream import TlsStream
 from .link import LEAF_PREFIX, LeafLink, LinkEnd
 from .switchboard import SWITCHBOARD
@@ -123,7 +123,7 @@ class LeafDialer:
             raise
         try:
             member = peer_of(stream, self.credential.cluster, LEAF_ALPN)
-            self.credential.revocations.check(member, credential_of(stream))
+            self.credential.revocations.admit(stream, member)
             await (link := self._board.new_link(stream, member)).greet(self._board.hello)
         except BaseException:
             stream.socket.close()

@@ -132,7 +132,7 @@ class LeafLink:
         if now_s >= self._received_s + silence_s:
             self.close(None, f"nothing was received for {silence_s:g} s")
         due_s = self._sent_s + 2 * self.ping_s
-        if self._received_s > self._sent_s:
+        if self._received_s >= self._sent_s:
             due_s = min(due_s, self._received_s + self.ping_s + delay_s)
         if now_s >= due_s and self.end is None and not self._is_writing:
             self._sent_s = now_s

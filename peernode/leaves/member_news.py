@@ -10,7 +10,6 @@ from typing import Annotated
 import msgspec
 
 from peernode.protocol.core.effects import MemberChanged
-from peernode.protocol.leaves.link import LeafCloseReason
 from peernode.protocol.membership.admission.revocation import Revoked, digest_of
 from peernode.protocol.membership.record import Address
 from peernode.protocol.types import LinkId
@@ -18,7 +17,6 @@ from peernode.protocol.versions import LEAVES_SINCE
 
 from ..api.api import Api
 from ..limits import REMOTE_CLIENT_MEMBERS_MAX
-from ..net.tls import credential_of
 from .dialer import DIALER
 from .link import LeafLink, decode
 
@@ -81,10 +79,8 @@ class NewsReceiver:
     def on_payload(self, link: LeafLink, payload: bytes) -> None:
         news = decode(payload, MemberNews)
         self._credential.revocations.add(news.revocations)
-        if why := self._credential.revocations.rejection_reason(link.peer, credential_of(link.stream)):
-            link.close(LeafCloseReason.PROTOCOL, f"this member was {why}")
-        else:
-            self._credential.update_members(news.addresses)
+        self._credential.revocations.admit(link.stream, link.peer)
+        self._credential.update_members(news.addresses)
 
     def on_down(self, link: LeafLink) -> None:
         pass

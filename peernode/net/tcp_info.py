@@ -12,7 +12,7 @@ from __future__ import annotations
 import socket
 import struct
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import NamedTuple
 
@@ -20,7 +20,7 @@ import trio
 
 from peernode.protocol.membership.detector.evidence import TcpAckState
 
-from ..limits import REMOTE_CLIENT_SILENCE_S
+from ..limits import REMOTE_CLIENT_PROBE_MAX_S, REMOTE_CLIENT_SILENCE_S
 
 TCP_INFO = struct.Struct("=3xB20xI28xI")
 """Fields of `tcp_info` in linux/tcp.h: probes (unanswered zero-window probes), unacked, last_ack_recv in ms."""
@@ -99,24 +99,66 @@ def enable_keepalive(sock: socket.socket | trio.socket.SocketType, interval_s: i
     sock.setsockopt(socket.IPPROTO_TCP, KEEP_INTERVAL, interval_s)
 
 
-@asynccontextmanager
-async def while_acknowledged(sock: trio.socket.SocketType) -> AsyncIterator[None]:
-    """Cancel the `async with` block when the remote machine stops acknowledging TCP segments.
+class AckMonitor:
+    """Notices that the remote machine has stopped acknowledging the TCP segments of a connection.
 
-    TCP keepalives alone are not enough, because they are not sent while data is in flight.
+    Keepalive probes alone are not enough, because they are not sent while data is in flight. They also cost traffic,
+    so their interval grows with the time since the last `on_use`, except while `is_urgent` returns True.
     """
 
-    async def watch() -> None:
-        while (acks := read_ack_state(sock)) is not None:
-            if acks.unacked and acks.since_ack_s > REMOTE_CLIENT_SILENCE_S:
-                nursery.cancel_scope.cancel()
-            await trio.sleep(TCP_KEEPALIVE_S)
+    def __init__(self, sock: trio.socket.SocketType, is_urgent: Callable[[], bool]) -> None:
+        self._sock, self._is_urgent = sock, is_urgent
+        self._idle_s = TCP_KEEPALIVE_S
+        self._used_s = self._resumed_s = trio.current_time()
+        self._pause = trio.CancelScope()
 
-    with suppress(OSError):  # already broken: the next read reports the error
-        enable_keepalive(sock)
+    def on_use(self) -> None:
+        self._used_s = trio.current_time()
+        if self._idle_s > TCP_KEEPALIVE_S:
+            self._resumed_s = self._used_s
+            self._probe_after(TCP_KEEPALIVE_S)
+            self._pause.cancel()
+
+    async def wait_for_silence(self) -> None:
+        with suppress(OSError):  # already broken: the next read reports the error
+            enable_keepalive(self._sock)
+        while (acks := read_ack_state(self._sock)) is not None:
+            now_s = trio.current_time()
+            overdue_s = min(acks.since_ack_s - (self._idle_s - TCP_KEEPALIVE_S), now_s - self._resumed_s)
+            if acks.unacked and overdue_s > REMOTE_CLIENT_SILENCE_S:
+                return
+            # A longer interval would also postpone the repetition of an unanswered probe.
+            if not acks.unacked and acks.since_ack_s <= self._idle_s and not self._is_urgent():
+                self._probe_after(
+                    max(TCP_KEEPALIVE_S, min(int(now_s - self._used_s), REMOTE_CLIENT_PROBE_MAX_S))
+                )
+            with trio.move_on_after(
+                max(TCP_KEEPALIVE_S, self._idle_s + 0.5 - acks.since_ack_s)
+            ) as self._pause:
+                await trio.sleep_forever()
+        await trio.sleep_forever()
+
+    def _probe_after(self, idle_s: int) -> None:
+        if idle_s != self._idle_s:
+            self._idle_s = idle_s
+            with suppress(OSError):
+                self._sock.setsockopt(socket.IPPROTO_TCP, KEEP_IDLE, idle_s)
+
+
+@asynccontextmanager
+async def while_acknowledged(
+    sock: trio.socket.SocketType, is_urgent: Callable[[], bool] = lambda: False
+) -> AsyncIterator[AckMonitor]:
+    """Cancel the `async with` block when the remote machine stops acknowledging TCP segments."""
+
+    async def watch() -> None:
+        await monitor.wait_for_silence()
+        nursery.cancel_scope.cancel()
+
+    monitor = AckMonitor(sock, is_urgent)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(watch)
-        yield
+        yield monitor
         nursery.cancel_scope.cancel()
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import trio
 
 from ..limits import RECEIVE_BYTES_MAX
@@ -10,24 +12,29 @@ from .tcp_info import while_acknowledged
 from .tls_stream import TlsStream
 
 
-async def relay(stream: TlsStream, sock: trio.socket.SocketType) -> None:
+async def relay(
+    stream: TlsStream, sock: trio.socket.SocketType, is_urgent: Callable[[], bool] = lambda: False
+) -> None:
     """Copy bytes in both directions until either connection closes or the remote machine stops responding.
 
-    Data that was received before the close is still forwarded.
+    Data that was received before the close is still forwarded. While `is_urgent` returns True, the remote machine is
+    probed as often on an idle connection as on a busy one.
     """
 
     async def forward_to_stream() -> None:
         try:
             while chunk := await sock.recv(RECEIVE_BYTES_MAX):
+                monitor.on_use()
                 await stream.send_all(chunk)
         except (OSError, *STREAM_ERRORS):
             pass  # one of the connections has closed
         nursery.cancel_scope.cancel()
 
-    async with while_acknowledged(stream.socket), trio.open_nursery() as nursery:
+    async with while_acknowledged(stream.socket, is_urgent) as monitor, trio.open_nursery() as nursery:
         nursery.start_soon(forward_to_stream)
         try:
             while chunk := await stream.receive_some():
+                monitor.on_use()
                 while chunk:
                     chunk = chunk[await sock.send(chunk) :]
         except (OSError, *STREAM_ERRORS):

@@ -101,8 +101,10 @@ Notification = (
 N = TypeVar("N", bound=Notification)
 
 AttachRemoteClient = Callable[
-    [socket.socket, tuple[int, ...], ClientIdentity, str, Callable[[], None]], RequestError | None
+    [socket.socket, tuple[int, ...], ClientIdentity, str, Callable[[], None]],
+    RequestError | Callable[[], bool],
 ]
+"""Returns a refusal, or a function that tells whether the connection owns ephemeral keys."""
 
 PLAIN_WRITES = frozenset((WriteKeys, WriteMembers, Increment, SetExpiry, ExpireCollection, WaitUntilDurable))
 """The inputs that set no timer which matters before their commit has ended."""

@@ -154,6 +154,7 @@ METHOD_NEEDS: dict[str, NeedsRule] = {
     "auth.login": _always(),
     "auth.whoami": _always(),
     "members.list": _always(),
+    "members.revocations": _always(),
     "members.roster": _always(),
     "members.reports": _always(READ_STATUS),
     "members.subscribe": _always(),

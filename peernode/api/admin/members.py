@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
+from typing import TypedDict
 
 import msgspec
 
@@ -18,6 +19,7 @@ from peernode.protocol.errors import RequestError
 from peernode.protocol.events.bus import PublishLocal
 from peernode.protocol.events.request_reply import RESERVED_TOPIC_PREFIX
 from peernode.protocol.lifecycle.roster import Attendance
+from peernode.protocol.membership.admission.revocation import digest_of
 from peernode.protocol.membership.record import MemberRecord
 from peernode.protocol.membership.table import GONE_STATES, Member, MemberState
 from peernode.protocol.types import NodeId, node_text
@@ -60,6 +62,22 @@ class MembersSubscribeResponse(SubscribeResponse):
     """Response to `members.subscribe`. `heard` holds the current member states, for use in `resume`."""
 
     heard: list[LastSeenMember]
+
+
+class MembersRevocations(Params, frozen=True):
+    digest: bytes = b""
+
+
+class SignedRevocation(TypedDict):
+    statement: bytes
+    signature: bytes
+
+
+def revocations(api: Api, params: MembersRevocations, respond: Responder[list[SignedRevocation]]) -> None:
+    """Respond with all revocations, or with none if the client's digest shows that it has the same."""
+    known = api.node.revocations
+    missing = [] if params.digest == digest_of(known) else known
+    respond([{"statement": it.statement, "signature": it.signature} for it in missing])
 
 
 def list_all(api: Api, _: NoParams, respond: Responder[list[MemberView]]) -> None:

@@ -11,7 +11,7 @@ from peernode.protocol.errors import ProtocolViolation
 
 from ...limits import NEXT_MEMBER_S, REACH_S
 from ...net.address import STREAM_ERRORS, DialError, connect
-from ...net.tls import credential_of, peer_of
+from ...net.tls import peer_of
 from ...net.tls_stream import TlsStream
 from ..errors import NotAllowed, PeernodeError
 from .client_certificate import Credential
@@ -99,7 +99,7 @@ async def connect_member(
     try:
         stream = TlsStream(sock, credential.context)
         await stream.do_handshake()
-        credential.revocations.check(peer_of(stream, credential.cluster), credential_of(stream))
+        credential.revocations.admit(stream, peer_of(stream, credential.cluster))
         if credential.has_user:
             await confirm_ticket_login(stream)
     except BaseException:

@@ -1,8 +1,11 @@
-"""Keeps a remote client's list of member addresses current, since all original members may be replaced."""
+"""Keeps a remote client's addresses of members and its revocations current, since any member may be replaced."""
 
 from __future__ import annotations
 
 import trio
+
+from peernode.protocol.errors import ProtocolViolation
+from peernode.protocol.membership.admission.revocation import Revoked
 
 from ...limits import MEMBERS_RETRY_S
 from ...net.address import STREAM_ERRORS
@@ -38,18 +41,19 @@ async def follow_members(credential: Credential, password: Password = None) -> N
                         await refresh_addresses(credential, stream)
                     except NotAllowed:
                         return
-                    except (PeernodeError, *STREAM_ERRORS):
+                    except (PeernodeError, ProtocolViolation, *STREAM_ERRORS):
                         pass
         await trio.sleep(MEMBERS_RETRY_S)
 
 
 async def refresh_addresses(credential: Credential, stream: TlsStream) -> None:
-    """Update the credential's addresses now and after each membership change, until `stream` closes."""
+    """Update the credential now and after each membership change, until `stream` closes."""
     rpc, subscribe, list_members = RpcClientState(), requests.members_subscribe(None), requests.members()
     rpc.discard([rpc.queue(subscribe.method, subscribe.params)])
-    has_changed = True
+    has_changed, revocations_msgid = True, 0
     while True:
         if has_changed and rpc.is_idle:
+            revocations_msgid = rpc.queue("members.revocations", {"digest": credential.revocations.digest})
             rpc.queue(list_members.method, list_members.params)
             await stream.send_all(bytes(rpc.unsent))
             rpc.unsent.clear()
@@ -57,6 +61,10 @@ async def refresh_addresses(credential: Credential, stream: TlsStream) -> None:
         if not (chunk := await stream.receive_some()):
             return
         has_changed |= bool(rpc.feed(chunk))
+        if revocations_msgid in rpc.responses:
+            revocations = rpc.pop_response(revocations_msgid)
+            if not isinstance(revocations, PeernodeError):  # members before version 0.5 lack the method
+                credential.revocations.add(Revoked(it["statement"], it["signature"]) for it in revocations)
         for response in map(rpc.pop_response, list(rpc.responses)):
             if isinstance(response, PeernodeError):
                 raise response

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -13,6 +15,8 @@ from peernode.protocol.errors import DECODE_ERRORS, CloseReason, ProtocolViolati
 from peernode.protocol.membership.admission.revocation import Revocations, Revoked, digest_of
 from peernode.protocol.types import Keys, NodeId
 
+from ...net.tls import credential_of
+from ...net.tls_stream import TlsStream
 from .private_files import write_atomically
 
 
@@ -23,7 +27,7 @@ class StoredRevocations:
         self._directory = directory
         self._known = Revocations(Config(name="", address=""), keys, {})
         self._saved: set[bytes] = set()
-        self.rejection_reason = self._known.rejection_reason
+        self._members: WeakKeyDictionary[TlsStream, NodeId] = WeakKeyDictionary()
         for file in directory.glob("[!.]*"):
             with suppress(OSError, ProtocolViolation, *DECODE_ERRORS):  # the next member sends it again
                 self._known.add(revoked := msgspec.msgpack.decode(file.read_bytes(), type=Revoked))
@@ -35,9 +39,15 @@ class StoredRevocations:
         return digest_of(it for it in self._known.all if it.signature in self._saved)
 
     def add(self, revocations: Iterable[Revoked]) -> None:
-        """Apply and save revocations. Raises `ProtocolViolation` if the cluster key has not signed one."""
-        for revoked in revocations:
-            self._known.add(revoked)
+        """Save revocations, and break the connections to the members that they exclude.
+
+        Raises `ProtocolViolation` if the cluster key has not signed one.
+        """
+        if sum(map(self._known.add, revocations)):
+            for stream, member in list(self._members.items()):
+                if self._known.rejection_reason(member, credential_of(stream)):
+                    with suppress(OSError):  # it has been closed already
+                        stream.socket.shutdown(socket.SHUT_RDWR)
         for revoked in (it for it in self._known.all if it.signature not in self._saved):
             with suppress(OSError):  # on a full disk, it holds until the process exits
                 self._directory.mkdir(mode=0o700, exist_ok=True)
@@ -46,7 +56,8 @@ class StoredRevocations:
                 )
                 self._saved.add(revoked.signature)
 
-    def check(self, member: NodeId, credential: tuple[bytes, ...]) -> None:
-        """Raise `ProtocolViolation` if a member has been revoked."""
-        if reason := self.rejection_reason(member, credential):
+    def admit(self, stream: TlsStream, member: NodeId) -> None:
+        """Raise `ProtocolViolation` if the member of a new connection is revoked, and otherwise remember it."""
+        if reason := self._known.rejection_reason(member, credential_of(stream)):
             raise ProtocolViolation(CloseReason.REVOKED, f"this member was {reason}")
+        self._members[stream] = member

@@ -20,6 +20,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from peernode.protocol.errors import RequestError
+from peernode.protocol.inputs import OwnerDisconnected
 from peernode.protocol.limits import CHUNK_BYTES_MAX
 
 from ...api.access.control import ACCESS, LOGIN_FAILED, ClientOrigin, Login
@@ -148,6 +149,9 @@ class SocketConnection:
         self._update_poll_events()
         if login is not None:
             self.log_in(login)
+
+    def owns_ephemeral_keys(self) -> bool:
+        return self._sink.calls_on_close(OwnerDisconnected)
 
     @property
     def ticket_user(self) -> str:

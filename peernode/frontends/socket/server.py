@@ -137,7 +137,7 @@ class SocketServer(PollLoop[SocketConnection]):
                 owner if is_owner else f"the Unix user {uid}", (accepted.fileno(),), is_owner=is_owner
             )
             origin = ClientOrigin("socket", "" if uid is None else f"uid {uid}")
-            if (refusal := self._admit(accepted, slot, origin)) is not None:
+            if isinstance(refusal := self._admit(accepted, slot, origin), RequestError):
                 _refuse(accepted, refusal)
         elif self._group is None:
             self.log.warning("client.refused", why="the client process belongs to another user")
@@ -156,17 +156,18 @@ class SocketServer(PollLoop[SocketConnection]):
         client: ClientIdentity,
         host: str,
         on_close: Callable[[], None],
-    ) -> RequestError | None:
+    ) -> RequestError | Callable[[], bool]:
         """Serve a remote client, as the user of its ticket if it has one. If that fails, close it and return why."""
         origin = ClientOrigin("ticket", host)
         slot = Slot(f"the remote client {node_text(client.id)[:8]}", (relayed.fileno(), *relay_fds))
         login = log_in_client(self.api, client, origin)
-        refusal = (
+        admitted = (
             login if isinstance(login, RequestError) else self._admit(relayed, slot, origin, login, on_close)
         )
-        if refusal is not None:
+        if isinstance(admitted, RequestError):
             relayed.close()
-        return refusal
+            return admitted
+        return admitted.owns_ephemeral_keys
 
     def _admit(
         self,
@@ -175,7 +176,7 @@ class SocketServer(PollLoop[SocketConnection]):
         origin: ClientOrigin,
         login: Login | None = None,
         on_close: Callable[[], None] = lambda: None,
-    ) -> RequestError | None:
+    ) -> RequestError | SocketConnection:
         """Start serving a new connection, or return why there is no room for it."""
         accepted.setblocking(False)
         self._port.admit(slot)
@@ -183,10 +184,9 @@ class SocketServer(PollLoop[SocketConnection]):
         if is_known and (refusal := slot.log_in(user_client(login.user) if login else slot.client)):
             slot.release()
             return refusal
-        self.registry.open.add(
-            SocketConnection(accepted, self.registry, slot.is_owner, origin, login, slot, on_close)
-        )
-        return None
+        connection = SocketConnection(accepted, self.registry, slot.is_owner, origin, login, slot, on_close)
+        self.registry.open.add(connection)
+        return connection
 
 
 def _refuse(accepted: socket.socket, error: RequestError) -> None:

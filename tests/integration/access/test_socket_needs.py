@@ -28,6 +28,7 @@ FREE_METHODS = {
     "auth.login",
     "auth.whoami",
     "members.list",
+    "members.revocations",
     "members.roster",
     "members.subscribe",
     "kv.token",

@@ -41,7 +41,7 @@ def lose_large_packets(sock: trio.socket.SocketType) -> None:
 
 @pytest.mark.skipif(not can_drop_packets(), reason=CANNOT_DROP_PACKETS)
 @pytest.mark.trio
-async def test_handshake_timeout_resets_the_connection(monkeypatch) -> None:
+async def test_handshake_timeout_resets_the_connection() -> None:
     """A dialer that cannot receive the large certificate packet gets a reset when the handshake times out.
 
     Otherwise it would assume that the peer is paused, and would not redial after the path is repaired.
