@@ -149,6 +149,8 @@ class ClusterTime:
         """The sorted votes of all clocks, ours too."""
         self._deciding_rank = self._own_vote.rank
         self._jumped_at_s: float | None = None
+        self.is_following = False
+        """Whether this is a leaf that has adopted the cluster time of a member, whatever its own clock says."""
         self.correction_ms = 0.0
         """The offset that is added to steady time to get cluster time."""
         self.jump_ms = 0
@@ -171,6 +173,8 @@ class ClusterTime:
 
         Returns 0 if too few clocks are known.
         """
+        if self.is_following:
+            return self.time_ms(now)
         offsets_ms, needed = self._offsets_down_to(Rank.BEHIND), member_count // 2 + 1
         if len(offsets_ms) < needed:
             return 0
@@ -235,6 +239,11 @@ class ClusterTime:
         has_changed = self._advertised != self._own_vote
         self._advertised = self._own_vote
         return has_changed or bool(absent)
+
+    def follow(self, time_ms: int | None, now: Instant) -> None:
+        """Adopt a member's cluster time, or with None return to this node's own clock."""
+        self.is_following = time_ms is not None
+        self.correction_ms = 0.0 if time_ms is None else time_ms - self.steady_ms(now)
 
     def add_sample(self, peer: NodeId, round_trip_ms: float, advertised_ms: int, now: Instant) -> None:
         """Update a peer's clock offset from the time that it advertised in a message with a known round trip."""
@@ -304,6 +313,8 @@ class ClusterTime:
         self._own_vote = self._cast_vote(has_lost_peer=has_lost_peer)
         insort(self._votes, self._own_vote)
         self._deciding_rank = self._votes[0].rank
+        if self.is_following:
+            return
         earlier_ms, later_ms = self._middle_ms()
         if not self._is_ranked:
             self.correction_ms = (earlier_ms + later_ms) / 2

@@ -316,6 +316,8 @@ class NodeQueries:
 
     def is_half_synced(self, keyspace: int) -> bool:
         """Return whether an unfinished sync has changed a keyspace, in the root store or in a local shard replica."""
+        if self._components.uplink is not None:
+            return self._components.uplink.is_half_synced(keyspace)
         shards = (it.components for it in self._components.sharding.replicas.replicas.values())
         return any(it.sync_receiver.half_syncs.includes(keyspace) for it in (self._components, *shards))
 

@@ -299,9 +299,10 @@ class StoreComponents(ABC):
         self.purger = TombstonePurger(
             config, replica, store, voted, stranded.without_needed, self.counter_reset.delete_idle_rows
         )
+        orphan_rewriter = OrphanRewriter(replica, store, self.cluster, self.counter_reset.awaits_increments)
         tasks: tuple[GcTask, ...] = (
             self.purger,
-            OrphanRewriter(replica, store, self.cluster, self.counter_reset.awaits_increments),
+            *([] if config.is_leaf else [orphan_rewriter]),
             replica.uncovered_writes.dots,
             self.superseded_versions.counters,
             self.value_eraser,

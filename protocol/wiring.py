@@ -43,6 +43,9 @@ from .keyspaces.index import Keyspaces
 from .keyspaces.voter_identity import VoterId
 from .kv.keyspace_admin import KeyspaceAdmin
 from .kv.write_validation import Write
+from .leaves.gateway import Gateway
+from .leaves.outbox import with_new_lineage
+from .leaves.uplink import Uplink
 from .lifecycle.bans import Bans
 from .lifecycle.client_tickets import ClientTickets
 from .lifecycle.drain import Drain
@@ -118,6 +121,8 @@ class Components(StoreComponents):
     def __init__(
         self, config: Config, keys: Keys, store: Store, rng: Random, identity: RunIdentity, now: Instant
     ) -> None:
+        if config.is_leaf:
+            identity = with_new_lineage(identity, keys.node_id, store, rng)
         self.keys = keys
         self.registry = build_registry()
         self.close_counts: Counter[CloseReason] = Counter()
@@ -166,6 +171,8 @@ class Components(StoreComponents):
         self.sharding = Sharding(self, self.membership, self.keyspace_admin, rng)
         self._build_lifecycle(now)
         self._build_claims()
+        self.gateway = Gateway(self, self.login_gate, self.blobs.lacks_blob_of)
+        self.uplink = Uplink(self) if config.is_leaf else None
 
     def _build_administration(self) -> None:
         self.tags = TagManager(self.config.tags, self.store.get_meta(TAGS_MARK), self.membership)
@@ -334,6 +341,7 @@ class Components(StoreComponents):
             *messaging,
             *self._replication(),
             *requests,
+            self.uplink or self.gateway,
             *self.sharding.in_order(),
             *claims,
             *membership,

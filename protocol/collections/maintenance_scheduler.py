@@ -302,6 +302,8 @@ class RepairQueue(Component, MergeObserver):
         return True
 
     def _visit(self, turn: Turn, full_key: FullKey, finalizable_ms: int, rows_max: int) -> None:
+        if self._replica.is_mirrored(full_key):
+            return
         deadline_ms = self._sweeper.repair(turn, full_key, finalizable_ms)
         if deadline_ms:
             self._remember_deadline(deadline_ms, full_key)

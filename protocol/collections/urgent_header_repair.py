@@ -62,6 +62,8 @@ class SupersededHeaders(MergeObserver):
         full_key = tombstone.keyspace, tombstone.key
         if self._replica.newest(full_key) != tombstone or self._replica.retractions.is_retracted(tombstone):
             return
+        if self._replica.is_mirrored(full_key):
+            return
         if header is not None:  # the header's rows may arrive in a later turn
             self._writer.restore_header(turn, header, tombstone)
         elif self._reader.has_rows(full_key):

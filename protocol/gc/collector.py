@@ -242,7 +242,7 @@ class TombstonePurger:
             tombstone
         ):
             return False
-        if self._voted.is_needed(tombstone):
+        if self._voted.is_needed(tombstone) or replica.must_keep(tombstone):
             return False
         if tombstone.is_counter and not self._delete_counter_rows(turn, tombstone, cutoff_ms):
             return False

@@ -56,8 +56,11 @@ class StrayCounterRowsTask:
                 timestamp_ms(row.hlc) > cutoff_ms
                 or self._replica.is_staged((COUNTERS_KEYSPACE, row.key))
                 or not is_covered
+                or self._replica.must_keep(row)
             ):
                 self._scanned_state = None
+            elif self._replica.is_mirrored((counter.keyspace, counter.key)):
+                self._replica.drop(turn, row)
             else:
                 self._counter_reset.delete_row(turn, row)
         self._after = rows[-1].key if len(rows) == rows_max else None

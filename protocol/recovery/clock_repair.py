@@ -95,7 +95,7 @@ class ClockRepair(Component):
             return
         peer_count = self._cluster.expected_count()
         is_early = turn.now.mono_s < self._started_s + JUMP_HOLD_S and self._time.awaits_clocks(peer_count)
-        if is_early or 2 * self._time.measured_peers <= peer_count:
+        if (is_early or 2 * self._time.measured_peers <= peer_count) and not self._time.is_following:
             return
         cutoff = self._time.time_ms(turn.now) << COUNTER_BITS
         entries = self._written_after(cutoff)

@@ -52,6 +52,8 @@ class ValueEraser:
 
     def schedule(self, full_key: FullKey, policy_tag: int) -> bool:
         """Erase the key's overwritten values as soon as that is safe. Return False if too many keys are waiting."""
+        if self._replica.is_mirrored(full_key):
+            return True
         if has_room := len(self._overwritten) < OVERWRITTEN_KEYS_MAX:
             self._overwritten[full_key] = policy_tag
         return has_room

@@ -86,7 +86,7 @@ class DeadKeyPurger:
 
     def _try_purge(self, turn: Turn, tombstone: Entry, cutoff_ms: int) -> bool:
         replica, full_key = self._replica, (tombstone.keyspace, tombstone.key)
-        if replica.is_staged(full_key) or not replica.is_durable(tombstone):
+        if replica.is_staged(full_key) or not replica.is_durable(tombstone) or replica.must_keep(tombstone):
             return False
         if any(scan.needs(tombstone) for scan in replica.scans.values()):
             return False
@@ -196,6 +196,8 @@ class PlaceholderScan:
 
     def _correct(self, turn: Turn, entry: Entry, cutoff_ms: int) -> None:
         full_key = entry.keyspace, entry.key
+        if self._replica.is_mirrored(full_key):
+            return
         versions = self._repair.reveal_if_live(turn, full_key, entry.expires_ms)
         if versions.live:
             should_erase = entry.node == self._replica.origin[0] and versions.overwritten

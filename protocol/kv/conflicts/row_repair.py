@@ -71,14 +71,18 @@ class SiblingRepair(Component, MergeObserver):
         return versions
 
     def _note_hidden(self, placeholder: Entry) -> None:
-        if len(self._hidden) < HIDDEN_KEYS_MAX:
-            self._hidden[placeholder.keyspace, placeholder.key] = placeholder.expires_ms
+        full_key = placeholder.keyspace, placeholder.key
+        if len(self._hidden) < HIDDEN_KEYS_MAX and not self._replica.is_mirrored(full_key):
+            self._hidden[full_key] = placeholder.expires_ms
 
     def _remove_superseded(self, turn: Turn, prefix: bytes, removed: list[Entry]) -> None:
         replica = self._replica
         rows = {it.key: it for it in newest_rows(replica, self._store, prefix, corrupt=[])}
         gone = {it.key: it for it in removed if it.key not in rows or rows[it.key].value is None}
         before = KeyVersions((rows | gone).values())
+        if any(replica.is_mirrored((it.entry.keyspace, it.entry.key)) for it in before.all):
+            self._report_vanished(turn, prefix, gone, before)  # a member removes the others
+            return
         self._superseded.remember(turn, prefix, gone.values(), before)
         siblings = {it.name for it in before.siblings}
         # A manifest has dropped the row, and will drop the others. A tombstone may be all that a peer ever gets.
@@ -92,10 +96,15 @@ class SiblingRepair(Component, MergeObserver):
                 else:
                     replica.drop(turn, row)
             remaining = KeyVersions(rows.values())
+        self._report_vanished(turn, prefix, gone, before)
+
+    def _report_vanished(
+        self, turn: Turn, prefix: bytes, gone: dict[bytes, Entry], before: KeyVersions
+    ) -> None:
         for version in before.live:
             if prefix + version.name in gone:  # this node has never had the delete
-                replica.commits.of(turn).displaced_entries.append(gone[prefix + version.name])
-                replica.force_watch_resync(turn, version.entry.keyspace)
+                self._replica.commits.of(turn).displaced_entries.append(gone[prefix + version.name])
+                self._replica.force_watch_resync(turn, version.entry.keyspace)
 
 
 def newest_rows(

@@ -225,7 +225,7 @@ class CounterReset(Component, MergeObserver):
 
         If the queue is full, the key is left to the background scan in kv/gc_tasks.py.
         """
-        if self._quota.has_room():
+        if self._quota.has_room() and not self._replica.is_mirrored(full_key):
             self._pending_checks.setdefault(full_key, None)
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:

@@ -1,0 +1,178 @@
+"""Stores the rows that a leaf uploads, as writes of this member that keep the leaf's timestamps.
+
+No timestamp is altered, because rows refer to each other's. A row from the future therefore has to wait.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from ..clock import AHEAD_MAX_MS, COUNTER_BITS
+from ..collections.layout import is_converted, is_header, row_kind
+from ..core.rows import Entry
+from ..core.turn import Turn
+from ..gc.orphan_entry_rewrite import is_closed
+from ..keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
+from ..kv.conflicts import siblings
+from ..kv.conflicts.row_names import RowAuthors
+from ..kv.conflicts.row_repair import newest_rows
+from ..kv.write_validation import record_keyspace_name
+from ..limits import CONTEXT_ROWS_MAX
+from ..replica.entry import outranks
+from ..replica.replica import LIFTED_REFRESH_STEP
+from ..replica.store import CorruptRow
+from ..replica.write_provenance import pack_source, source_of
+from ..store_wiring import StoreComponents
+from ..types import FullKey
+from ..wire.fields import COUNTER_MAX
+from .messages import PUSH_ROWS, Row, Verdict
+from .ranges import Ranges
+from .rows import content, is_later
+from .validation import is_well_formed, latest_timestamp
+
+VERSION_NAMES_MAX = CONTEXT_ROWS_MAX - 64
+"""The most row names in the versions of a key. With more, a member's write could not supersede them all."""
+
+Objection = tuple[Verdict, str]
+
+
+class Intake:
+    """Judges and merges uploaded rows.
+
+    `lacks_blob(keyspace, value)` returns whether a value names a blob that this member does not hold. Such a row
+    waits, and the leaf offers it again.
+    """
+
+    def __init__(self, root: StoreComponents, lacks_blob: Callable[[int, bytes | None], bool]) -> None:
+        self._root, self._replica = root, root.replica
+        self.lacks_blob = lacks_blob
+        self._authors = RowAuthors()
+
+    def timestamp_limit(self, turn: Turn) -> int:
+        """Return the latest timestamp of a push. It advances the clock no further than as many local writes would."""
+        return max(self._root.clock.last, self._root.time.time_ms(turn.now) << COUNTER_BITS) + PUSH_ROWS
+
+    def objection(self, rows: list[Row], ranges: Ranges, limit: int) -> Objection | None:
+        """Return why the rows of one key cannot be stored now, if so."""
+        owner = rows[0].owner
+        if not ranges.may_write(owner) or any(row.owner != owner for row in rows):
+            return Verdict.REFUSED, "the user may not write this key"
+        sibling_tag = ranges.definition(owner[0]).rules.sibling_tag
+        if not all(is_well_formed(row, sibling_tag) for row in rows):
+            return Verdict.REFUSED, "a row is malformed"
+        entries = [row.entry for row in rows]
+        latest = max(map(latest_timestamp, entries))
+        if latest > max(limit, *(entry.hlc for entry in entries)) + (AHEAD_MAX_MS << COUNTER_BITS):
+            return Verdict.REFUSED, "a row refers to a write in the future"
+        if latest > limit:
+            return Verdict.EARLY, "a write has a timestamp that the member's clock has not reached"
+        versions = siblings.KeyVersions(it for it in entries if it.keyspace == SIBLINGS_KEYSPACE).all
+        values = [it.entry.value for it in versions] + [row.value for row in rows if not row.hidden_keyspace]
+        if any(self.lacks_blob(owner[0], value) for value in values):
+            return Verdict.EARLY, "a write names a blob that the member does not have yet"
+        return self._check_contexts(owner, versions) if versions else None
+
+    def store(self, turn: Turn, rows: list[Row], ranges: Ranges) -> list[Row]:
+        """Merge the rows of one key, and return those whose content this member does not hold afterwards."""
+        root, owner = self._root, rows[0].owner
+        keyspace = ranges.definition(owner[0])
+        record_keyspace_name(turn, self._replica, root.keyspaces, keyspace)
+        for row in rows:
+            self._merge(turn, row)
+        # The repairs take these rows for local writes, which need none.
+        if (tag := keyspace.rules.sibling_tag) is not None:
+            with suppress(CorruptRow):  # reads of the key report it
+                if root.sibling_repair.reveal_if_live(turn, owner, tag).overwritten:
+                    root.value_eraser.schedule(owner, tag)
+        elif any(row.hidden_keyspace or row.refreshes or row.value is None for row in rows):
+            root.counter_reset.schedule_check(owner)
+            if root.collection_gate.has_rows:
+                root.repair.add(owner)
+        return [row for row in rows if not _has_content(self._replica.newest(row.full_key), row.entry)]
+
+    def _check_contexts(self, owner: FullKey, versions: list[siblings.KeyVersion]) -> Objection | None:
+        """A context that names a write which a member has yet to make would supersede that write."""
+        replica, named = self._replica, list[siblings.Dot]()
+        for version in versions:
+            named += (version.name, version.counter), *version.seen.items(), *filter(None, [version.original])
+        rows = newest_rows(replica, self._root.store, siblings.version_prefix(owner), corrupt=[])
+        stored = siblings.KeyVersions(rows)
+        known = {*stored.superseded, *(it.name for it in stored.all)}
+        if len(known.union(name for name, _ in named) - stored.deleted.keys()) > max(
+            VERSION_NAMES_MAX, len(known)
+        ):
+            return Verdict.REFUSED, "the key has too many versions"
+        for name, counter in named:
+            for origin in self._authors.of(name, replica.versions.vector):
+                is_unknown = counter > replica.versions.max_seq_of(origin)
+                if is_unknown and origin == replica.origin:
+                    return Verdict.REFUSED, "a write follows one that the member has not made"
+                if is_unknown and not is_closed(origin, replica, self._root.cluster):
+                    return Verdict.EARLY, "a write follows one that the member has not received yet"
+        return None
+
+    def _merge(self, turn: Turn, row: Row) -> None:
+        replica, current = self._replica, self._replica.newest(row.full_key)
+        entry = self._as_own(row, current)
+        if _has_content(current, entry) or (row.continues and _is_gone(entry, current)):
+            return
+        if current is not None and not self._wins(turn, entry, current):
+            for observer in replica.observers.outranked:
+                observer.on_outranked(entry, current)
+            return
+        self._root.clock.observe(latest_timestamp(entry))
+        if not entry.is_live_at(replica.digests.swept_ms) and self._is_purged(entry):
+            return
+        pre_horizon = self._root.sync_receiver.pre_horizon
+        if pre_horizon.resolve(turn, [entry], synced_until=COUNTER_MAX if row.continues else 0):
+            replica.rewrite(turn, entry if current is None else self._ranked_above(entry, current))
+
+    def _as_own(self, row: Row, current: Entry | None) -> Entry:
+        """Give a row this member's next dot. Its source names a dot of the leaf, so it is replaced too."""
+        origin, seq = self._replica.origin, self._replica.versions.next_seq
+        entry = replace(row.entry, node=origin[0], lineage=origin[1], seq=seq, source=b"")
+        if not (row.source and row.refreshes):
+            return entry
+        is_same_write = current is not None and current.write_hlc == entry.write_hlc
+        source = source_of(current) if current is not None and is_same_write else b""
+        return replace(entry, source=source or pack_source(origin, seq))
+
+    def _wins(self, turn: Turn, entry: Entry, current: Entry) -> bool:
+        if self._replaces_old_tombstone(entry, current):
+            self._replica.record_purged(turn, current)
+            return True
+        return is_later(entry, current) or self._replica.retractions.is_retracted(current)
+
+    def _replaces_old_tombstone(self, entry: Entry, current: Entry) -> bool:
+        return self._replica.horizons.counter_supersedes(entry, current, self._replica.digests.swept_ms)
+
+    def _is_purged(self, tombstone: Entry) -> bool:
+        rules = self._replica.horizons.collection_rules
+        return self._replica.is_pre_horizon(tombstone) and not (rules and rules.is_exempt(tombstone))
+
+    def _ranked_above(self, entry: Entry, current: Entry) -> Entry:
+        """Return a form of the winning `entry` that also wins on the other members, which decide by rank."""
+        is_obsolete = self._replica.retractions.is_retracted(current) or self._replaces_old_tombstone(
+            entry, current
+        )
+        if is_obsolete or outranks(entry, current):
+            return entry
+        if current.is_lifted:
+            rank = current.value_hlc + LIFTED_REFRESH_STEP
+            return replace(entry, hlc=entry.write_hlc, refreshes=entry.refreshes_for(rank))
+        return replace(entry, hlc=entry.hlc + 1, refreshes=entry.refreshes_for(entry.value_hlc))
+
+
+def _has_content(current: Entry | None, entry: Entry) -> bool:
+    return current is not None and content(current) == content(entry)
+
+
+def _is_gone(entry: Entry, current: Entry | None) -> bool:
+    """Return whether the write that `entry` continues was deleted. Some rows continue the write of another key."""
+    if entry.keyspace == COUNTERS_KEYSPACE:
+        return current is None or current.value is None
+    is_derived = entry.keyspace == MEMBERS_KEYSPACE and (row_kind(entry.key) is None or is_converted(entry))
+    return current is None and not (is_derived or is_header(entry))

@@ -1,0 +1,195 @@
+"""The payloads of a leaf link. A leaf sends requests, and a member sends only `Update`."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Annotated
+
+import msgspec
+
+from ..access.rights import Level
+from ..core.rows import Entry
+from ..limits import KEY_BYTES_MAX, MEMBER_ROW_BYTES_MAX, ORIGINS_MAX
+from ..replica.entry import ROW_OVERHEAD_BYTES
+from ..replica.write_provenance import SOURCE_BYTES_MAX
+from ..types import FullKey, NodeId
+from ..wire.fields import Counter, Head, Id32, KeyBytes, Timestamp
+
+PUSH_ROWS = 256
+"""The rows at which a leaf ends an upload. A member stores them in one turn."""
+KEY_ROWS_MAX = 2048
+"""The most rows of one key that travel together, such as the resets of a counter that many leaves increment."""
+BATCH_BYTES = 128 * 1024
+"""The size at which an upload or a page ends. It takes a slow link a few seconds."""
+
+Position = tuple[KeyBytes, Counter, KeyBytes]
+"""The place of a row in a range: (user key, hidden keyspace, key of the hidden row), or (user key, 0, b"")."""
+START: Position = (b"", 0, b"")
+
+Progress = dict[int, tuple[int, int]]
+"""For each lineage of a leaf, the sequence number reached, and the one at which its outbox was last empty."""
+
+HeldOrigins = Annotated[list[tuple[Id32, Counter, Counter, Counter]], msgspec.Meta(max_length=ORIGINS_MAX)]
+"""The members' origins that a leaf knows: (node, lineage, adopted head, highest sequence number held)."""
+
+
+class Message(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """Base class of the payloads and their parts. Unknown trailing fields are ignored."""
+
+
+class Row(Message, frozen=True, gc=False):
+    """An entry, with the user key that it belongs to. A `seq` of 0 says that the member has no such entry.
+
+    `continues` marks an uploaded refresh or increment of a write that the members have had.
+    """
+
+    keyspace: Counter
+    key: KeyBytes
+    seq: Counter = 0
+    hlc: Timestamp = 0
+    value: Annotated[bytes, msgspec.Meta(max_length=MEMBER_ROW_BYTES_MAX)] | None = None
+    node: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
+    lineage: Counter = 0
+    expires_ms: Counter = 0
+    refreshes: Timestamp = 0
+    hidden_keyspace: Counter = 0
+    hidden_key: KeyBytes = b""
+    source: Annotated[bytes, msgspec.Meta(max_length=SOURCE_BYTES_MAX)] = b""
+    continues: bool = False
+
+    @classmethod
+    def of(cls, owner: FullKey, entry: Entry) -> Row:
+        hidden = (0, b"") if entry.keyspace == owner[0] else (entry.keyspace, entry.key)
+        version = entry.seq, entry.hlc, entry.value, entry.node, entry.lineage
+        return cls(*owner, *version, entry.expires_ms, entry.refreshes, *hidden, entry.source)
+
+    @classmethod
+    def absent(cls, owner: FullKey, full_key: FullKey) -> Row:
+        keyspace, key = (0, b"") if full_key == owner else full_key
+        return cls(*owner, hidden_keyspace=keyspace, hidden_key=key)
+
+    @property
+    def owner(self) -> FullKey:
+        return self.keyspace, self.key
+
+    @property
+    def full_key(self) -> FullKey:
+        """The key under which the entry is stored."""
+        return (self.hidden_keyspace, self.hidden_key) if self.hidden_keyspace else self.owner
+
+    @property
+    def entry(self) -> Entry:
+        dot = NodeId(self.node), self.lineage, self.seq
+        return Entry(*self.full_key, self.hlc, *dot, self.value, self.expires_ms, self.refreshes, self.source)
+
+    @property
+    def size(self) -> int:
+        return len(self.key) + len(self.hidden_key) + len(self.value or b"") + 2 * ROW_OVERHEAD_BYTES
+
+
+class Range(Message, frozen=True):
+    """A grant on keys, with the id and the policy that its keyspace has on the member."""
+
+    name: str
+    keyspace: int
+    policy: str
+    prefix: Annotated[bytes, msgspec.Meta(max_length=KEY_BYTES_MAX)]
+    level: Level
+
+
+class Open(Message, frozen=True, tag=1):
+    """The first request on a link. `run` differs for each start of the leaf."""
+
+    run: Counter
+    origins: HeldOrigins
+
+
+class Pull(Message, frozen=True, tag=2):
+    """Asks for the page after a position: the rows above the leaf's heads, or all rows if `is_whole`."""
+
+    keyspace: Counter
+    prefix: KeyBytes
+    after: Position
+    is_whole: bool
+    origins: HeldOrigins | None = None
+
+
+class Upload(Message, frozen=True):
+    """The outbox's row with the dot (`lineage`, `seq`), and the waiting rows of its key that must accompany it."""
+
+    lineage: Counter
+    seq: Counter
+    rows: Annotated[list[Row], msgspec.Meta(min_length=1, max_length=KEY_ROWS_MAX)]
+
+
+class Push(Message, frozen=True, tag=3):
+    """The outbox up to the dot (`lineage`, `seq`). `is_last` means that nothing else waits."""
+
+    uploads: Annotated[list[Upload], msgspec.Meta(max_length=PUSH_ROWS)]
+    lineage: Counter
+    seq: Counter
+    is_last: bool
+
+
+class Compared(Message, frozen=True, tag=4):
+    """The leaf has finished a round, and holds the member's rows. It was told `missed` times of missed rows."""
+
+    missed: Counter
+
+
+class Opened(Message, frozen=True):
+    user: str
+    ranges: list[Range]
+    unreplicated: list[str]
+    progress: Progress
+
+
+class Page(Message, frozen=True):
+    """Ends at `until`, or at the end of the range. `digest` covers the rows that are live at `Update.time_ms`."""
+
+    until: Position | None
+    digest: bytes
+    rows: list[Row]
+
+
+class Verdict(IntEnum):
+    """What a member says of an upload."""
+
+    TAKEN = 0
+    EARLY = 1  # it may be taken later
+    REFUSED = 2  # it will never be taken
+
+
+class Pushed(Message, frozen=True):
+    """The first `count` uploads are durable, or have lost. `verdict` and `problem` concern the next one."""
+
+    progress: Progress
+    count: int
+    verdict: Verdict = Verdict.TAKEN
+    problem: str = ""
+
+
+class Update(Message, frozen=True):
+    """The rows and heads that have changed since the last update, and the responses that are due.
+
+    `has_missed` means that rows were left out. `ended` has the heads up to which the writes of lost origins count
+    as seen. The time is 0 without a response. `is_time_stale` means that it is behind the member's timestamps.
+    """
+
+    rows: list[Row]
+    heads: list[Head]
+    half_synced: list[int] = []
+    has_missed: bool = False
+    time_ms: int = 0
+    pushed: Pushed | None = None
+    page: Page | None = None
+    opened: Opened | None = None
+    ended: list[Head] = []
+    is_time_stale: bool = False
+
+
+Request = Open | Pull | Push | Compared
+
+encode = msgspec.msgpack.Encoder().encode
+decode_request = msgspec.msgpack.Decoder(Request).decode
+decode_update = msgspec.msgpack.Decoder(Update).decode
