@@ -236,7 +236,7 @@ class World(Fleet):
     def listing(self, host: Host, keyspace: str) -> dict[Key, frozenset[bytes]]:
         """Return what a scan finds, and what reads of all keys that clients have written find."""
         page = host.node.queries.root_store.scan(keyspace, b"", None, 10_000, self.instant(host))
-        keys = {(keyspace, entry.key) for entry in page.entries}
+        keys = {(keyspace, entry.key) for entry in page.items}
         keys.update(key for key in self.history if key[0] == keyspace and self.read(host, key))
         return {key: self.read(host, key) for key in keys}
 
