@@ -10,7 +10,7 @@ import subprocess
 import sys
 import tarfile
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from os import urandom
 from pathlib import Path
 
@@ -23,6 +23,7 @@ from ...waiting import DEADLINE_S, wait_until
 from ..access.users import PATIENT, add_user, login_outcome, settled_login_outcome
 from ..blob_api.content import files_of, load, store
 from ..harness.daemons import Daemon, Daemons, daemons_in, environment
+from ..harness.leaves import add_leaf, invite_leaf, start_leaf, uplink_events
 from ..harness.ordering import await_first_syncs
 
 
@@ -89,6 +90,72 @@ def test_restored_hub_is_the_same_cluster(daemons: Daemons, monkeypatch: pytest.
         assert load(node, "files", "large") == chunks
         for keyspace in keyspaces:
             node.call("kv.put", key="k", value="new", keyspace=keyspace)
+
+
+def values_at(daemon: Daemon, keyspace: str, prefix: str = "") -> dict[bytes, bytes] | None:
+    """Return the keys of a range with their values, or None while the range is not available."""
+    with suppress(PeernodeError), daemon.connect() as node:
+        return {it.key: it.value for it in node.scan(prefix, keyspace=keyspace)}
+    return None
+
+
+def test_leaves_send_again_what_the_restored_hub_lacks(daemons: Daemons) -> None:
+    """A leaf's later writes and deletes return, prices end equal, and a removed leaf stays removed."""
+    hub, archive = daemons("hub").start("--require-user"), daemons.home / "hub.tar"
+    with hub.connect() as owner:
+        owner.put_many({"tea": "2", "milk": "1"}, keyspace="prices")
+        owner.put("opened", "1", keyspace="sales")
+        shop, stolen = (add_leaf(daemons, hub, it, "read prices", f"write sales {it}/") for it in ("a", "b"))
+        wait_until(lambda: values_at(shop, "sales", "a/") == values_at(stolen, "sales", "b/") == {})
+        owner.call("user.remove", name="b", **PATIENT)
+        with shop.connect() as till:
+            till.put_many({"a/changed": "old", "a/voided": "old"}, keyspace="sales")
+            wait_until(lambda: len(values_at(hub, "sales", "a/")) == 2)
+            run(daemons, "backup", "--identity", archive, "--node", "hub")
+            till.put_many({"a/changed": "new", "a/later": "new"}, keyspace="sales")
+            till.delete("a/voided", keyspace="sales")
+        sales = {b"a/changed": b"new", b"a/later": b"new"}
+        owner.put_many({"tea": "3", "rum": "9"}, keyspace="prices")
+        prices = {b"tea": b"3", b"milk": b"1", b"rum": b"9"}
+        wait_until(lambda: values_at(hub, "sales", "a/") == sales and values_at(shop, "prices") == prices)
+    stolen.kill()
+    assert "leaf" in run(daemons, "backup", "--identity", f"{archive}.leaf", "--node", "a", exit_code=2)
+
+    replace_hub(daemons, hub, archive, "--require-user")
+
+    wait_until(lambda: values_at(hub, "sales", "a/") == sales, what="the sales to be sent again")
+    prices = {b"tea": b"2", b"milk": b"1"}
+    wait_until(lambda: values_at(shop, "prices") == values_at(hub, "prices") == prices, what="equal prices")
+    start_leaf(stolen)
+    assert "uplink.connected" not in wait_until(lambda: uplink_events(stolen))[0]
+
+
+@pytest.mark.rotating
+def test_counters_and_late_leaves_survive_two_restores(daemons: Daemons) -> None:
+    """Increments count once, and a leaf that enrolled after the backup brings its writes with a new ticket."""
+    hub, archive = daemons("hub").start(), daemons.home / "hub.tar"
+    with hub.connect() as owner:
+        owner.put("opened", "1", keyspace="sales")
+    shop = add_leaf(daemons, hub, "a", "write sales a/")
+    wait_until(lambda: values_at(shop, "sales", "a/") == {})
+    with shop.connect() as till:
+        till.call("kv.incr", key="a/count", keyspace="sales")
+        wait_until(lambda: values_at(hub, "sales", "a/") == {b"a/count": b"1"})
+        run(daemons, "backup", "--identity", archive, "--node", "hub")
+        till.call("kv.incr", key="a/count", keyspace="sales")
+    late = add_leaf(daemons, hub, "b", "write sales b/")
+    wait_until(lambda: values_at(late, "sales", "b/") == {})
+    with late.connect() as till:
+        till.put("b/sale", "v", keyspace="sales")
+    sales = {b"opened": b"1", b"a/count": b"2", b"b/sale": b"v"}
+    wait_until(lambda: values_at(hub, "sales") == sales)
+
+    for _ in range(2):
+        late.kill()
+        replace_hub(daemons, hub, archive)
+        start_leaf(late, "--ticket", invite_leaf(hub, "b", "write sales b/"))
+        wait_until(lambda: values_at(hub, "sales") == sales, what="the sales to be sent again")
+    assert values_at(shop, "sales", "a/") == {b"a/count": b"2"}
 
 
 @pytest.mark.rotating
