@@ -13,7 +13,7 @@ import trio
 
 from peernode.protocol.errors import CloseReason, ProtocolViolation, RequestError
 from peernode.protocol.leaves.link import LeafCloseReason
-from peernode.protocol.network_profile import HUB_REDIAL_S, LEAF_CONNECT_S
+from peernode.protocol.network_profile import HUB_REDIAL_S, LEAF_CONNECT_S, REJECTED_REDIAL_S
 from peernode.protocol.types import node_text
 
 from ..api.api import Api, FeatureState
@@ -167,9 +167,12 @@ class LeafDialer:
                 link.close(None, "the leaf changes its member once a day")
 
     def _on_failure(self, address: str, end: LinkEnd, pause_s: float = LEAF_REDIAL_S) -> None:
+        earlier_s, _ = self._refusals.pop(address, (0.0, 0.0))
         if end.reason is not None:
-            earlier_s, _ = self._refusals.pop(address, (0.0, 0.0))
-            pause_s = min(max(pause_s, 2 * earlier_s), LEAF_REFUSED_PAUSE_MAX_S)
+            is_temporary = end.reason is LeafCloseReason.UNAVAILABLE
+            pause_s = min(
+                max(pause_s, 2 * earlier_s), REJECTED_REDIAL_S if is_temporary else LEAF_REFUSED_PAUSE_MAX_S
+            )
             self._refusals[address] = pause_s, trio.current_time() + pause_s * self._random.uniform(0.5, 1)
         if self._failures.pop(address, None) != end:
             self._log.warning("uplink.down", address=address, why=end.detail)

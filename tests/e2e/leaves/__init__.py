@@ -1,0 +1,1 @@
+"""Tests of leaves, with real daemons."""

@@ -1,0 +1,88 @@
+"""Tests of how a leaf stays connected."""
+
+from __future__ import annotations
+
+import os
+import signal
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from peernode.client import Client, PeernodeError
+
+from ...waiting import wait_until
+from ..harness.clusters import value
+from ..harness.daemons import Daemon, Daemons
+from ..harness.leaves import add_leaf, add_leaf_behind_nat, await_uplink, start_leaf, uplink_events
+from ..harness.nat import internet_in
+from ..harness.patched_daemon import patched
+from ..harness.suspend import Machine
+
+FAST_PINGS = patched(
+    "from peernode.protocol import network_profile\n"
+    "network_profile.LEAF_PING_S.update(dict.fromkeys(network_profile.LEAF_PING_S, 2.0))"
+)
+
+
+def await_price(hub: Daemon, leaf: Daemon, price: bytes) -> None:
+    with hub.connect() as owner, leaf.connect() as shop:
+        owner.put("price", price)
+        wait_until(lambda: is_stored(shop, price))
+
+
+def is_stored(shop: Client, price: bytes) -> bool:
+    with suppress(PeernodeError):  # the range is not filled yet
+        return value(shop, "price") == price
+    return False
+
+
+@pytest.mark.rotating
+def test_a_leaf_moves_to_a_member_that_joined_later(daemons: Daemons) -> None:
+    """It remembers that member's address over a restart."""
+    first = daemons("first").start()
+    leaf = add_leaf(daemons, first, "shop", "read default", options=("--network", "wan"))
+    second = daemons("second").start("--seed", first.address)
+    wait_until(lambda: second.address in next(leaf.directory.glob("uplink/*/members")).read_text())
+    leaf.kill()
+    first.terminate()
+    await_uplink(start_leaf(leaf, "--network", "wan"))
+    await_price(second, leaf, os.urandom(100_000).hex().encode())
+
+
+@pytest.mark.rotating
+def test_both_ends_notice_a_lost_nat_mapping(tmp_path: Path) -> None:
+    """The router drops the packets of the old connection silently, and the leaf opens a new one."""
+    with internet_in(tmp_path) as internet:
+        internet.spawn("hub", prefix=FAST_PINGS)
+        hub = internet["hub"].await_ready()
+        leaf = add_leaf_behind_nat(
+            internet, "a", "read default", options=("--network", "metered"), prefix=FAST_PINGS
+        )
+        await_price(hub, leaf, b"1")
+        internet.routers["a"].reconnect()
+        wait_until(lambda: "nothing was received" in hub.log.read_text())
+        await_uplink(leaf, 2)
+        await_price(hub, leaf, b"2")
+
+
+@pytest.mark.rotating
+def test_a_leaf_gives_up_a_paused_member(daemons: Daemons) -> None:
+    """The member's kernel still acknowledges all packets."""
+    hub = daemons("hub").start(prefix=FAST_PINGS)
+    leaf = add_leaf(daemons, hub, "shop", "read default", prefix=FAST_PINGS)
+    os.kill(hub.pid, signal.SIGSTOP)
+    wait_until(lambda: "nothing was received" in "".join(uplink_events(leaf)))
+    os.kill(hub.pid, signal.SIGCONT)
+    await_uplink(leaf, 2)
+
+
+@pytest.mark.rotating
+def test_a_leaf_replaces_its_link_after_a_long_suspend(daemons: Daemons) -> None:
+    """The time of the suspend counts as silence."""
+    hub, machine = daemons("hub").start(), Machine(daemons.home, "shop")
+    leaf = add_leaf(daemons, hub, "shop", "read default", prefix=machine.prefix)
+    await_price(hub, leaf, b"1")
+    machine.skip(3600)
+    await_uplink(leaf, 2)
+    await_price(hub, leaf, b"2")
