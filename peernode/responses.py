@@ -64,6 +64,15 @@ class RosterMember(TypedDict):
     """How long the member is known to have been away. Time in which this node was down or cut off does not count."""
 
 
+class LeafStatus(TypedDict):
+    """What a leaf adds to its `Status`. `member` is None while it is cut off."""
+
+    user: str
+    member: str | None
+    grants: list[str]
+    waiting_rows: int
+
+
 class ServiceInstance(TypedDict):
     """A registered instance of a service. It should receive requests only while its state is `passing`."""
 
@@ -108,6 +117,7 @@ class Status(TypedDict):
     slow_python: bool
     """Whether the daemon's Python interpreter was built without optimizations."""
     state: Literal["alive", "isolated", "leaving"]
+    leaf: NotRequired[LeafStatus]
     leave_waits_for: list[str]
     """What the handoff of this node's shard replicas is waiting for, while it runs."""
     address: str
@@ -233,6 +243,8 @@ class CaughtUp(TypedDict):
     unreachable: list[str]
     missing: list[MissingData]
     has_progress: bool
+    leaf_of: NotRequired[str]
+    """On a leaf, the user to whose grants all reads are limited."""
 
 
 class Info(TypedDict):

@@ -22,6 +22,8 @@ from .keyspaces.definitions import (
 )
 from .keyspaces.epochs import NextVoters
 from .keyspaces.voter_identity import VoterCandidate, VoterId
+from .leaves.link import KnownLeaf
+from .leaves.uplink import Uplink
 from .lifecycle.removal import PreparedRevocation
 from .membership.admission.revocation import REVOCATION_RECORD, Revoked
 from .membership.aliases import dialed_alias
@@ -313,6 +315,14 @@ class NodeQueries:
     def canonical_keyspace_name(self, text: str) -> str:
         """Return the name of the keyspace that a request for `text`, a name or an id, would access."""
         return self._components.keyspaces.canonical_name(text)
+
+    @property
+    def uplink(self) -> Uplink | None:
+        """The queries of a leaf, or None on a member."""
+        return self._components.uplink
+
+    def known_leaves(self, now: Instant) -> list[KnownLeaf]:
+        return self._components.gateway.known_leaves(now)
 
     def is_half_synced(self, keyspace: int) -> bool:
         """Return whether an unfinished sync has changed a keyspace, in the root store or in a local shard replica."""

@@ -16,6 +16,14 @@ groups:
         annotations:
           summary: "{{ $labels.member }} has been away for {{ $value | humanizeDuration }}"
           description: "Run 'peernode members --away 10m' to see when it was last heard. If it is permanently gone, run 'peernode forget NAME'."
+      - alert: PeernodeLeafAway
+        # One alert for each leaf. The wait gives the leaves time to reconnect to a member that was down.
+        expr: min by (job, user, id) (peernode_leaf_away_seconds) > 600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The leaf of {{ $labels.user }} has been away for {{ $value | humanizeDuration }}"
+          description: "Run 'peernode leaf list --away 10m' to see its last contact. If it is permanently gone, run 'peernode user remove NAME'."
       - alert: PeernodeIsolated
         expr: peernode_isolated == 1
         for: 1m

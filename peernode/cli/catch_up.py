@@ -59,6 +59,9 @@ def report_gaps(result: CaughtUp, report: TransferSummary) -> None:
         report.notes.append(
             f"could not reach {', '.join(names)}: writes that no other member has are not included"
         )
+    if "leaf_of" in result:
+        report.extra_fields["leaf_of"] = user = result["leaf_of"]
+        report.notes.append(f"this node is a leaf: it holds only its local keys, and those granted to {user}")
     if result["missing"]:
         report.extra_fields["missing"] = result["missing"]
     for it in result["missing"]:

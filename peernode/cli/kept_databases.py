@@ -11,7 +11,7 @@ from ..bridges.sql_keep.backups import ConsistentCopy, is_file_key, prepare_rest
 from ..bridges.sql_keep.page_store import BASE_KEY, HEAD_KEY, PageStore, unpack_head
 from ..bridges.sql_keep.sent_format import IMAGE_PREFIX, unpack_image
 from ..bridges.sql_keep.sent_store import SentStore
-from ..client import Client, Item, NewItem, PeernodeError
+from ..client import Client, Item, NewItem, NotAllowed, PeernodeError
 from .blob_transfer import KeyspaceSaver
 from .formats.directory import Skipped
 from .formats.jsonl import BlobKey, ParsedLine
@@ -60,7 +60,10 @@ def save_sent_database(node: Client, keyspace: str, saver: KeyspaceSaver, report
     The caller must have pinned all blobs. The sender may delete the epoch while its log is being read, and the next
     one is then saved too.
     """
-    first = next(iter(node.scan(IMAGE_PREFIX, keyspace=keyspace, page=1, damaged=[])), None)
+    try:
+        first = next(iter(node.scan(IMAGE_PREFIX, keyspace=keyspace, page=1, damaged=[])), None)
+    except NotAllowed:  # a leaf holds only other prefixes of the keyspace
+        return False
     if first is None or not isinstance(first.value, bytes) or unpack_image(first.value) is None:
         return False
     store, saved_ids = SentStore(node, keyspace), set[bytes]()

@@ -49,6 +49,7 @@ HELP_SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
     },
     "Membership": {
         "members": ("members", "List or watch members and their states"),
+        "leaf": ("leaf", "List the leaves: sites that hold only their own data"),
         "tags": ("members", "Show or change this node's tags"),
         "invite": ("ticket", "Print the command that lets another machine join"),
         "ticket": ("ticket", "Create, list or revoke join tickets"),

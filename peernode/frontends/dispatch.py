@@ -18,6 +18,7 @@ from ..api.access.user_requests import responder_for, with_private_request_id
 from ..api.api import Api
 from ..api.data.kv import KvPut
 from ..api.data.put_buffer import PutBuffer
+from ..api.leaves.rules import LEAF_RULES
 from ..api.rpc_types import Params, Responder
 from ..api.session_tokens import with_session
 from ..api.sharding.methods import with_shards
@@ -77,7 +78,7 @@ METHODS = {name: method for name, method in METHODS_WITH_FAULTS.items() if name 
 ANONYMOUS_METHODS = frozenset(name for name, spec in METHOD_TABLE.items() if spec.is_anonymous)
 
 DATA_METHODS = frozenset(name for name, spec in METHOD_TABLE.items() if spec.is_shared and spec.needs_keys)
-"""The methods that use keys. None needs `admin`, so their needs are computed only for users."""
+"""The methods that use keys. None needs `admin`, so their needs are computed only for users and on leaves."""
 
 WITNESS_ERROR = RequestError(
     "unavailable",
@@ -139,7 +140,8 @@ def call(
     if size > UNNORMALIZED_CHARS_MAX and (refusal := check_sizes(checked)) is not None:
         respond(refusal)
         return
-    needs = None if login is None and name in DATA_METHODS else needs_of(api, name, checked)
+    leaf = LEAF_RULES.get(api) if api.node.config.is_leaf else None
+    needs = None if login is None and leaf is None and name in DATA_METHODS else needs_of(api, name, checked)
     if login is not None:
         if (refusal := ACCESS.get(api).check(login, name, needs)) is not None:
             respond(refusal)
@@ -148,6 +150,9 @@ def call(
             with_private_request_id(login, checked),
             responder_for(login, name, checked, respond),
         )
+    if leaf is not None and (refusal := leaf.check_call(name, checked, needs)) is not None:
+        respond(refusal)
+        return
     if name not in DATA_METHODS and is_administrative(name, needs):
         respond = audited(api, name, checked, sink, respond, is_owner=is_owner)
     if api.node.disk.state.refuses_values:

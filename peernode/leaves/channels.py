@@ -8,6 +8,7 @@ from typing import NamedTuple
 from ..api.api import Api
 from .core_channel import CoreChannel
 from .member_news import NewsReceiver, NewsSender
+from .summary_channel import SummaryReceiver, SummarySender
 from .switchboard import SWITCHBOARD, ChannelHandler
 
 
@@ -21,6 +22,7 @@ class Channel(NamedTuple):
 CHANNELS = {
     0: Channel(CoreChannel, CoreChannel),
     1: Channel(NewsSender, NewsReceiver),
+    2: Channel(SummaryReceiver, SummarySender),
 }
 
 

@@ -20,7 +20,7 @@ from ..limits import INJECTED_DELAY_MS_MAX
 from ..system import daemon_registry
 from . import launch, network_faults
 from .errors import ClusterError
-from .node import FRONTENDS, TOTAL_LOSS, NodeView, RouteFaults, SandboxNode
+from .node import FRONTENDS, LEAF_PREFIX, TOTAL_LOSS, NodeView, RouteFaults, SandboxNode
 from .process import POLL_S, DetachedProcess, await_exit, terminate
 from .state import NodePair, SandboxState, locked
 
@@ -72,22 +72,26 @@ class LocalCluster:
         redis_cluster: bool = False,
         http: bool = False,
         behind_nat: int | None = None,
+        leaves: int = 0,
     ) -> None:
         """Start or resume the nodes n1 to n`count`, and wait until they see each other.
 
         `count` defaults to the number of existing nodes, or to three for a new cluster. The other arguments
         permanently enable those frontends, on a fixed port per node. Running nodes that lack a requested frontend
         are restarted. With `behind_nat`, that many nodes at the end can dial the others, but cannot be dialed.
+        `leaves` adds the leaves leaf1 to leaf`leaves`. All leaves that exist are started.
         """
         with self._locked_state() as state, _rollback_on_failure(state):
-            wanted = count or len(state.nodes) or max(NODES_DEFAULT, 1 + (behind_nat or 0))
+            wanted = count or len(state.members) or max(NODES_DEFAULT, 1 + (behind_nat or 0))
             if not 1 <= wanted <= NODES_MAX:
                 raise ClusterError(
                     f"a local cluster must have 1 to {NODES_MAX} nodes, not {wanted}", code="invalid"
                 )
             self._add_nodes(state, wanted, behind_nat)
+            for name in (f"{LEAF_PREFIX}{it + 1}" for it in range(leaves)):
+                state.nodes.setdefault(name, SandboxNode(name, self.directory / name))
             state.adopt()
-            nodes = list(state.nodes.values())[:wanted]
+            nodes = state.members[:wanted] + [node for node in state.nodes.values() if node.is_leaf]
             _resume(state, [node for node in nodes if node.state == "paused"])
             for frontend in compress(FRONTENDS, (redis, redis_cluster, http)):
                 new = [node for node in nodes if frontend not in node.ports]
@@ -96,7 +100,7 @@ class LocalCluster:
                     reserved = [port for it in state.nodes.values() for port in it.ports.values()]
                     node.ports[frontend] = launch.free_port(reserved)
             self._start(state, [node for node in nodes if node.state != "running"])
-            launch.await_connected(state, [node for node in state.nodes.values() if node.state == "running"])
+            launch.await_connected(state, [node for node in state.members if node.state == "running"])
 
     def down(self, *, purge: bool = False) -> None:
         """Stop all nodes and clear all network faults. With `purge`, also delete the data directories."""
@@ -154,9 +158,13 @@ class LocalCluster:
     def partition(self, groups: Sequence[Sequence[str]]) -> None:
         """Partition the network into `groups`, and clear all other faults. Unlisted nodes form one more group."""
         with self._locked_state() as state:
-            _check_not_paused(state, [name for group in groups for name in group])
+            _check_injects_faults(state, [name for group in groups for name in group])
             network_faults.replace_faults(
-                state, dict.fromkeys(network_faults.partition(groups, state.nodes), RouteFaults(TOTAL_LOSS))
+                state,
+                dict.fromkeys(
+                    network_faults.partition(groups, [it.name for it in state.members]),
+                    RouteFaults(TOTAL_LOSS),
+                ),
             )
 
     def heal(self, names: Sequence[str] = ()) -> None:
@@ -176,7 +184,7 @@ class LocalCluster:
         ClusterError is raised if one of them is paused.
         """
         with self._locked_state() as state:
-            _check_not_paused(state, immediate)
+            _check_injects_faults(state, immediate)
             if immediate and all(it.is_behind_nat for it in _find(state, immediate)):
                 raise ClusterError(
                     f"no packets travel between {' and '.join(immediate)}, because both are behind NAT",
@@ -283,13 +291,18 @@ def _find_alive(state: SandboxState, names: Sequence[str]) -> list[SandboxNode]:
     return nodes
 
 
-def _check_not_paused(state: SandboxState, names: Sequence[str]) -> None:
-    """Raise ClusterError if one of the named nodes is paused.
+def _check_injects_faults(state: SandboxState, names: Sequence[str]) -> None:
+    """Raise ClusterError if one of the named nodes is paused, or is a leaf.
 
     Each daemon injects its own network faults. A paused daemon cannot, so the kernel would keep acknowledging
     packets. A stopped node is acceptable, because it loads its faults when it starts.
     """
     for node in _find(state, names):
+        if node.is_leaf:
+            hint = f"to take the leaves offline, stop the members: {state.command('kill n1')}"
+            raise ClusterError(
+                f"{node.name} is a leaf, whose link has no simulated faults", code="invalid", hint=hint
+            )
         if node.state == "paused":
             hint = f"resume the node first: {state.command(f'resume {node.name}')}"
             raise ClusterError(

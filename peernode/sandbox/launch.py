@@ -19,6 +19,7 @@ from ..client import Client, PeernodeError
 from ..system import daemon_registry
 from ..text import legacy
 from .errors import ClusterError
+from .leaves import add_user, await_filled
 from .network_faults import write_faults
 from .node import SandboxNode
 from .process import POLL_S, defer_signals, spawn
@@ -56,14 +57,20 @@ def start(state: SandboxState, nodes: Sequence[SandboxNode], progress: ProgressC
 
     On ClusterError, the caller must stop any daemons that were started.
     """
-    members = [node for node in nodes if node.has_joined]
-    new = [node for node in nodes if not node.has_joined]
+    members = [node for node in nodes if node.has_joined and not node.is_leaf]
+    new = [node for node in nodes if not (node.has_joined or node.is_leaf)]
     moved = _start_all(state, members, progress)
-    if new and not any(node.has_joined for node in state.nodes.values()):
+    if new and not any(node.has_joined for node in state.members):
         moved += _start_all(state, [new.pop(0)], progress)
     if new:
         seed, ticket = _create_ticket(state, len(new))
-        moved += _start_all(state, new, progress, ("--seed", seed.address), {"PEERNODE_TICKET": ticket})
+        moved += _start_all(state, new, progress, ("--seed", seed.address), {it.name: ticket for it in new})
+    leaves = [node for node in nodes if node.is_leaf]
+    if leaves:
+        await_connected(state, [node for node in state.members if node.state == "running"])
+    tickets = {it.name: _create_ticket(state, 1, user=it.name)[1] for it in leaves if not it.has_joined}
+    _start_all(state, leaves, progress, ("--leaf",), tickets)
+    await_filled(state, [state.nodes[name] for name in tickets], READY_TIMEOUT_S)
     return moved
 
 
@@ -119,15 +126,20 @@ def _unreached(client: Client, node: SandboxNode, others: list[SandboxNode]) -> 
     return {it.name for it in others if not (it.name in alive and is_reached(it))}
 
 
-def _create_ticket(state: SandboxState, uses: int) -> tuple[SandboxNode, str]:
-    """Return a running member, and a ticket from it that is valid for `uses` joins."""
-    dialable = [node for node in state.nodes.values() if not node.is_behind_nat]
+def _create_ticket(state: SandboxState, uses: int, user: str | None = None) -> tuple[SandboxNode, str]:
+    """Return a running member, and a ticket from it that is valid for `uses` joins, or for the leaf of `user`."""
+    dialable = [node for node in state.members if not node.is_behind_nat]
     members = [node for node in dialable if node.has_joined and node.state == "running"]
-    reason = "no member is running" + " that is not behind NAT" * (len(dialable) < len(state.nodes))
+    reason = "no member is running" + " that is not behind NAT" * (len(dialable) < len(state.members))
     for node in members:
         try:
             with node.connect() as client:
-                response = client.call("ticket.create", ttl_ms=TICKET_TTL_MS, uses=uses, seeds=[node.address])
+                if user is not None:
+                    add_user(client, user)
+                seeds = None if user else [node.address]
+                response = client.call(
+                    "ticket.create", ttl_ms=TICKET_TTL_MS, uses=uses, seeds=seeds, user=user
+                )
             return node, str(response["ticket"])
         except PeernodeError as error:
             reason = f"{node.name}: {error.message}"
@@ -141,17 +153,20 @@ def _start_all(
     nodes: Sequence[SandboxNode],
     progress: ProgressCallback,
     options: tuple[str, ...] = (),
-    environment: dict[str, str] | None = None,
+    tickets: dict[str, str] | None = None,
 ) -> list[str]:
     began_s = last_progress_s = time.monotonic()
     progress_counts: dict[str, int] = {}
-    waiting = {node.name: _launch(state, node, options, environment or {}) for node in nodes}
+    waiting = {node.name: _launch(state, node, options, (tickets or {}).get(node.name)) for node in nodes}
     moved: list[str] = []
     while waiting:
         for name, log_offset in list(waiting.items()):
             node = state.nodes[name]
             address = _ready_address(state, node, log_offset)
-            if address is not None:
+            if address is not None and node.is_leaf:  # it has no port
+                del waiting[name]
+                progress(f"{name} is ready ({time.monotonic() - began_s:.1f} s)")
+            elif address is not None:
                 del waiting[name]
                 if address != node.address:
                     moved.append(name)
@@ -171,9 +186,7 @@ def _start_all(
     return moved
 
 
-def _launch(
-    state: SandboxState, node: SandboxNode, options: tuple[str, ...], environment: dict[str, str]
-) -> int:
+def _launch(state: SandboxState, node: SandboxNode, options: tuple[str, ...], ticket: str | None) -> int:
     """Start a daemon. Return the offset in its log file at which the new output begins."""
     daemon_registry.make_private(node.data_dir)
     write_faults(state, node)
@@ -182,6 +195,8 @@ def _launch(
     log_offset = node.log.stat().st_size if node.log.exists() else 0
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("PEERNODE_")}
     overrides = {"PEERNODE_HOME": str(daemon_registry.home()), "PEERNODE_FAULTS": str(node.faults_file)}
+    if ticket is not None:
+        overrides["PEERNODE_TICKET"] = ticket
     command = [sys.executable, "-P", "-m", "peernode", "run", "--cluster", state.cluster]
     command += ["--name", node.name, "--listen", "127.0.0.1:0", *options]
     if node.is_behind_nat:
@@ -189,7 +204,7 @@ def _launch(
     for frontend in node.ports:
         command += [f"--{frontend.replace('_', '-')}", str(node.address_of(frontend))]
     with defer_signals():
-        node.process = spawn(command, {**inherited, **overrides, **environment}, node.log)
+        node.process = spawn(command, {**inherited, **overrides}, node.log)
         state.save()
     return log_offset
 

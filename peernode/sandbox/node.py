@@ -13,6 +13,8 @@ from .process import DetachedProcess
 TOTAL_LOSS = 100
 """The packet loss, in percent, of a link that is completely cut."""
 
+LEAF_PREFIX = "leaf"
+"""Leaves are named leaf1, leaf2 and so on, and members n1, n2 and so on."""
 
 FRONTENDS = ("redis", "redis_cluster", "http")
 """The optional client protocols that a node can serve, each on its own port. Each is an option of `peernode run`."""
@@ -61,6 +63,10 @@ class SandboxNode:
     ports: dict[str, int] = field(default_factory=dict)
     """The port of each enabled frontend, keyed by its name in `FRONTENDS`."""
     is_behind_nat: bool = False
+
+    @property
+    def is_leaf(self) -> bool:
+        return self.name.startswith(LEAF_PREFIX)
 
     @property
     def private_host(self) -> str:

@@ -96,6 +96,10 @@ class SandboxState:
         return self.directory.name
 
     @property
+    def members(self) -> list[SandboxNode]:
+        return [it for it in self.nodes.values() if not it.is_leaf]
+
+    @property
     def file(self) -> Path:
         return self.directory / "cluster.json"
 

@@ -125,3 +125,4 @@ class KnownLeaf(msgspec.Struct, frozen=True):
     is_current: bool  # whether it is connected, has compared all ranges, and has been sent every change since
     is_cloned: bool  # whether two machines have lately used this identity
     summary: bytes
+    is_orphaned: bool = False  # whether its member has stopped without recording the end of the link

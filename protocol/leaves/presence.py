@@ -74,10 +74,10 @@ class Presences:
         root.replica.put(turn, (SYSTEM_KEYSPACE, PRESENCE_PREFIX + client + self._me), encode(stamped), 0)
 
     def known_leaves(self, now: Instant) -> list[KnownLeaf]:
-        """Return the leaves of all existing users, in the order of those."""
+        """Return the leaves whose credentials are valid, in the order of their users."""
         time_ms, by_client = self._root.time.time_ms(now), defaultdict(list)
         for entry in self._root.store.scan(SYSTEM_KEYSPACE, PRESENCE_PREFIX, None, corrupt=[]):
-            if (presence := decode_presence(entry)) and self._root.keyspaces.users.user(presence.user):
+            if (presence := decode_presence(entry)) and self._root.keyspaces.users.owner_of(client_of(entry)):
                 by_client[client_of(entry)].append((presence, NodeId(entry.key[-32:])))
         leaves = [self._describe(client, links, time_ms) for client, links in by_client.items()]
         return sorted(leaves, key=lambda it: (it.user, it.client))
@@ -99,6 +99,7 @@ class Presences:
             is_current=is_connected and presence.is_current,
             is_cloned=presence.is_cloned(time_ms),
             summary=presence.summary,
+            is_orphaned=presence.is_connected and not is_connected,
         )
 
 

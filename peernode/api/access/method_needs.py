@@ -158,6 +158,7 @@ METHOD_NEEDS: dict[str, NeedsRule] = {
     "members.roster": _always(),
     "members.reports": _always(READ_STATUS),
     "members.subscribe": _always(),
+    "leaf.list": _always(READ_STATUS),
     "node.status": _always(READ_STATUS),
     "node.health": _always(READ_STATUS),
     "node.ok_to_stop": _always(READ_STATUS),

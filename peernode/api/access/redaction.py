@@ -16,6 +16,7 @@ from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.errors import DECODE_ERRORS
 
 from ...responses import LogPage, Member, NodeFinding, TransactionStatus
+from ...text.leaves import Leaf, LeafPage
 from ..data.requests import EventRequestResponse, ReplyView
 from ..diagnostics.reported_findings import reported_findings, with_kind
 from .control import Login
@@ -40,6 +41,17 @@ def visible_reports(login: Login, response: EventRequestResponse) -> EventReques
     return (
         response if _may_see_keys(login) else {"replies": [_report(login, it) for it in response["replies"]]}
     )
+
+
+def visible_leaf(login: Login | None, leaf: Leaf) -> Leaf:
+    """Return a row of `leaf.list` as `login` may see it. A leaf's problems can name its files and rows."""
+    if _may_see_keys(login) or not leaf["problems"]:
+        return leaf
+    return {**leaf, "problems": [f"the leaf has a problem; {DETAILS_HINT}"]}
+
+
+def _leaves(login: Login, page: LeafPage) -> LeafPage:
+    return {**page, "items": [visible_leaf(login, it) for it in page["items"]]}
 
 
 def _may_see_keys(login: Login | None) -> bool:
@@ -92,6 +104,7 @@ REDACTIONS: dict[str, Redaction] = {
     "members.list": _members,
     "members.roster": _members,
     "members.reports": visible_reports,
+    "leaf.list": _leaves,
     "node.log": _log,
     "txn.status": _transaction,
     "txn.list": lambda login, statuses: [_transaction(login, it) for it in statuses],

@@ -21,6 +21,7 @@ from ...limits import CLAIM_POLL_S, STOP_CHECK_S, SYNC_WAIT_MS_MAX
 from ...responses import CaughtUp, MissingData, OkToStop
 from ..api import Api
 from ..callbacks import result_of
+from ..leaves import claims as leaves
 from ..rpc_types import NoParams, Params, Responder
 from ..session_tokens import encode_token
 from ..sharding.sync_wait import wait_for_shards
@@ -59,6 +60,7 @@ def ok_to_stop(api: Api, _: NoParams, respond: Responder[OkToStop]) -> None:
             api, own, lambda *evidence: check.verdict(*evidence).reasons, checks_links=True
         )
         reasons, warnings = check.verdict(own, survey)
+        reasons += leaves.upload_reasons(api)
         if (
             not reasons
             and api.runtime.blobs.is_in_use
@@ -78,13 +80,17 @@ def wait(api: Api, params: SyncWait, respond: Responder[CaughtUp]) -> None:
         deadline_s = trio.current_time() + params.timeout_ms / 1000
         stored = api.runtime.write_trace.stored_count
         survey: Survey = await result_of(partial(survey_stores, api))
-        while (ahead := api.node.claims.members_ahead(survey)) and trio.current_time() < deadline_s:  # noqa: ASYNC110
+
+        def is_behind() -> bool:
+            return bool(api.node.claims.members_ahead(survey)) or leaves.is_comparing(api)
+
+        while is_behind() and trio.current_time() < deadline_s:  # noqa: ASYNC110
             await trio.sleep(CLAIM_POLL_S)
         missing: list[MissingData] = [
             {"state": "rolled_back" if it.is_rollback else "lost", "reason": it.line}
             for it in api.runtime.losses.incidents
         ]
-        if ahead:
+        if ahead := api.node.claims.members_ahead(survey):
             names = short_list(sorted(api.node.label_of(it) for it in ahead))
             cause = (
                 f", because {problem}" if (problem := api.runtime.disk.measure().unwritable_reason) else ""
@@ -94,14 +100,13 @@ def wait(api: Api, params: SyncWait, respond: Responder[CaughtUp]) -> None:
             )
         heads, missing_shards = await wait_for_shards(api, params.keyspaces, survey)
         missing += missing_shards
-        respond(
-            {
-                "token": encode_token(api, heads),
-                "unreachable": unreachable_names(api, survey),
-                "missing": sorted(missing, key=lambda it: (it.get("keyspace", ""), it.get("shard", 0))),
-                "has_progress": bool(ahead) and api.runtime.write_trace.stored_count > stored,
-            }
-        )
+        response: CaughtUp = {
+            "token": encode_token(api, heads),
+            "unreachable": unreachable_names(api, survey),
+            "missing": sorted(missing, key=lambda it: (it.get("keyspace", ""), it.get("shard", 0))),
+            "has_progress": is_behind() and api.runtime.write_trace.stored_count > stored,
+        }
+        respond(leaves.amend_catch_up(api, response))
         api.runtime.flush_clients()
 
     if error := api.store.queries.filling_error:

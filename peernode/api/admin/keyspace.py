@@ -45,6 +45,7 @@ from ...responses import Voter as VoterView
 from ..api import Api
 from ..data.txn import to_client_error
 from ..display_names import name_of
+from ..leaves.rules import LEAF_RULES
 from ..rpc_types import NoParams, Params, Responder, T
 from ..sharding.placement_view import placement_view
 from ..staleness import defer_until_measured
@@ -180,6 +181,8 @@ def list_all(api: Api, _: KeyspaceList, respond: Responder[list[Keyspace]]) -> N
 
     def read() -> None:
         definitions = [*api.node.keyspaces(), *api.store.queries.implicit_keyspaces(api.now())]
+        if (leaf := LEAF_RULES.get(api)) is not None:
+            definitions = [it for it in definitions if leaf.holds_part_of(it.name)]
         respond(
             [keyspace_view(api, definition) for definition in sorted(definitions, key=lambda one: one.name)]
         )

@@ -29,6 +29,7 @@ from ...responses import Member as MemberView
 from ...responses import RosterMember
 from ..api import Api, FeatureState
 from ..display_names import name_of
+from ..leaves.claims import amend_attendance, describe_self
 from ..rpc_types import NoParams, Params, Responder, SubscribeResponse
 from ..subscriptions import NotificationSink, Subscription
 
@@ -104,7 +105,7 @@ def own_view(api: Api) -> MemberView:
         "id": node_text(api.node.node_id),
         "address": api.node.record.address,
         "state": MemberState.ALIVE.value,
-        "why": "this node",
+        "why": describe_self(api),
         "run": api.node.identity.run,
         "since_ms": api.now().wall_ms - api.uptime_ms,
         "rtt_ms": 0.0,
@@ -152,7 +153,7 @@ def roster(api: Api, _: NoParams, respond: Responder[list[RosterMember]]) -> Non
 def roster_view(api: Api) -> list[RosterMember]:
     """Describe the members that are present or expected back: this node first, then the others sorted by name."""
     own, *others = (roster_member(api, node, it) for node, it in api.node.attendance(api.now()).items())
-    return [own, *sorted(others, key=lambda member: (member["name"], member["id"]))]
+    return [amend_attendance(api, own), *sorted(others, key=lambda member: (member["name"], member["id"]))]
 
 
 def roster_member(api: Api, node: NodeId, attendance: Attendance) -> RosterMember:

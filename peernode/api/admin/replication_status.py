@@ -31,6 +31,8 @@ from ..api import Api
 from ..diagnostics.member_reports import metered_names
 from ..diagnostics.transfers import NamedBlob, TransferReport, own_transfers, survey_peers
 from ..display_names import version_of
+from ..leaves import claims as leaves
+from ..leaves.rules import stays_at_site
 from ..rpc_types import EmptyResponse, NoParams, Params, Responder
 from ..sharding.local_shards import LagTotals
 from ..surveys import survey_stores, with_indirect_peers
@@ -108,16 +110,15 @@ def report_lag(
             if has_blobs and not member.record.witness and member.node not in uncompared:
                 add_transfers(views[member.node], reports.get(member.node))
         lacks_blobs = own.is_receiving or any(it.get("pending_blobs", 0) != 0 for it in views.values())
-        respond(
-            {
-                "in_sync": not (reasons or lacks_blobs),
-                "peers": sorted(views.values(), key=lambda peer: peer["name"]),
-                "reasons": reasons,
-                "pending_blobs": own.pending_blobs,
-                "bytes_done": own.bytes_done,
-                "bytes_remaining": own.bytes_remaining,
-            }
-        )
+        response: SyncStatus = {
+            "in_sync": not (reasons or lacks_blobs),
+            "peers": sorted(views.values(), key=lambda peer: peer["name"]),
+            "reasons": reasons,
+            "pending_blobs": own.pending_blobs,
+            "bytes_done": own.bytes_done,
+            "bytes_remaining": own.bytes_remaining,
+        }
+        respond(leaves.amend_sync_status(api, response))
 
     if has_blobs:
         survey_peers(api, (), respond_with, skipped={*uncompared, *unasked})
@@ -185,12 +186,25 @@ def keys(api: Api, params: SyncKeys, respond: Responder[SyncKeysResponse]) -> No
         records = [
             key_sync_view(api, entry, others, held, SCAN_ROWS_MAX // len(page.items)) for entry in page.items
         ]
+        if api.node.config.is_leaf:
+            records = [with_upload_state(api, params.keyspace, it) for it in records]
         return {"items": records, "next": page.next}
 
     if unconfirmed_peers(api):
         survey_stores(api, lambda _: api.when_durable(find_holders))
     else:
         with_indirect_peers(api, partial(api.when_durable, find_holders))
+
+
+def with_upload_state(api: Api, keyspace: str, record: KeySyncState) -> KeySyncState:
+    """On a leaf, a key is synced if a member holds it. One that stays at the site never is."""
+    assert api.node.uplink is not None
+    keyspace, uplink = api.node.canonical_keyspace_name(keyspace), api.node.uplink
+    is_local, member = stays_at_site(keyspace, record["key"]), leaves.member_name(api)
+    if not is_local and uplink.is_uploaded(keyspace, [record["key"]]):
+        return {**record, "holders": [member]}
+    state: Literal["syncing", "not synced"] = "not synced" if is_local or uplink.member is None else "syncing"
+    return {**record, "state": state, "missing": [*record["missing"], member]}
 
 
 def blobs_of(entry: Entry) -> set[NamedBlob]:

@@ -18,6 +18,7 @@ from ..data.lock_defaults import tolerated_outage_ms
 from ..diagnostics.health import health_findings
 from ..diagnostics.witness_fault_tolerance import describe_fault_tolerance
 from ..display_names import name_of
+from ..leaves.claims import amend_status
 from ..rpc_types import NoParams, Responder
 from ..sharding.local_shards import complete_replicas, key_count
 from ..subscriptions import NotificationSink
@@ -44,57 +45,54 @@ def status(api: Api, _: NoParams, respond: Responder[Status]) -> None:
     replicas = complete_replicas(api)
     states = Counter(member.state.value for member in node.members.values())
     states[MemberState.ALIVE.value] += 1
-    respond(
-        {
-            "name": node.config.name,
-            "id": node_text(node.node_id),
-            "cluster_id": api.runtime.keys.cluster_id.hex(),
-            "version": VERSION,
-            "protocol": node.config.protocol_max,
-            "python": python_build.version(),
-            "slow_python": python_build.is_slow(),
-            "state": "leaving"
-            if node.is_leaving or node.is_handing_off
-            else "isolated"
-            if node.is_isolated
-            else "alive",
-            "leave_waits_for": node.leave_waits_for(),
-            "address": node.record.address,
-            "network": node.config.network.value,
-            "dead_after_ms": node.record.dead_after_ms,
-            "members": dict(states),
-            "keys": api.store.queries.content.keys,
-            "user_keys": user_key_count(api),
-            "digest": f"{api.store.queries.content.content_digest:032x}",
-            "shard_replicas": len(replicas),
-            "shard_keys": sum(key_count(api, it) for it in replicas),
-            "markers": api.store.queries.tombstones,
-            "rolls": api.store.queries.manifests_sent,
-            "written_anew": api.store.queries.resurrected_count,
-            "collection_rows": api.store.queries.collections.has_rows,
-            "loop_lag_ms": round(api.runtime.lag_ms, 3),
-            "run": node.identity.run,
-            "uptime_ms": api.uptime_ms,
-            "socket": api.shared.socket,
-            "data_dir": api.shared.data_dir,
-            "links": len(api.runtime.links.by_id),
-            "received_bytes": api.runtime.links.traffic.received,
-            "sent_bytes": api.runtime.links.traffic.sent,
-            "clock": clock_view(api),
-            "store": "full" if api.runtime.disk.measure().full_reason else "ok",
-            "sync_ms": round(api.runtime.disk.health.sync_s * 1000, 3),
-            "disk_bytes": disk_bytes,
-            "used_bytes": used_bytes,
-            "memory_bytes": resident_bytes(),
-            "memory_target_bytes": api.runtime.memory.target_bytes,
-            "refused": {fault.value: count for fault, count in node.close_counts.items()},
-            "refusing_seeds": {
-                seed: it.detail for seed, it in api.runtime.links.dialer.refusing_seeds.items()
-            },
-            "completeness": api.store.queries.completeness.name.lower(),
-            "first_sync": waiting.message if (waiting := api.node.claims.first_sync_error) else "",
-        }
-    )
+    response: Status = {
+        "name": node.config.name,
+        "id": node_text(node.node_id),
+        "cluster_id": api.runtime.keys.cluster_id.hex(),
+        "version": VERSION,
+        "protocol": node.config.protocol_max,
+        "python": python_build.version(),
+        "slow_python": python_build.is_slow(),
+        "state": "leaving"
+        if node.is_leaving or node.is_handing_off
+        else "isolated"
+        if node.is_isolated
+        else "alive",
+        "leave_waits_for": node.leave_waits_for(),
+        "address": node.record.address,
+        "network": node.config.network.value,
+        "dead_after_ms": node.record.dead_after_ms,
+        "members": dict(states),
+        "keys": api.store.queries.content.keys,
+        "user_keys": user_key_count(api),
+        "digest": f"{api.store.queries.content.content_digest:032x}",
+        "shard_replicas": len(replicas),
+        "shard_keys": sum(key_count(api, it) for it in replicas),
+        "markers": api.store.queries.tombstones,
+        "rolls": api.store.queries.manifests_sent,
+        "written_anew": api.store.queries.resurrected_count,
+        "collection_rows": api.store.queries.collections.has_rows,
+        "loop_lag_ms": round(api.runtime.lag_ms, 3),
+        "run": node.identity.run,
+        "uptime_ms": api.uptime_ms,
+        "socket": api.shared.socket,
+        "data_dir": api.shared.data_dir,
+        "links": len(api.runtime.links.by_id),
+        "received_bytes": api.runtime.links.traffic.received,
+        "sent_bytes": api.runtime.links.traffic.sent,
+        "clock": clock_view(api),
+        "store": "full" if api.runtime.disk.measure().full_reason else "ok",
+        "sync_ms": round(api.runtime.disk.health.sync_s * 1000, 3),
+        "disk_bytes": disk_bytes,
+        "used_bytes": used_bytes,
+        "memory_bytes": resident_bytes(),
+        "memory_target_bytes": api.runtime.memory.target_bytes,
+        "refused": {fault.value: count for fault, count in node.close_counts.items()},
+        "refusing_seeds": {seed: it.detail for seed, it in api.runtime.links.dialer.refusing_seeds.items()},
+        "completeness": api.store.queries.completeness.name.lower(),
+        "first_sync": waiting.message if (waiting := api.node.claims.first_sync_error) else "",
+    }
+    respond(amend_status(api, response))
 
 
 def store_info(api: Api, _: NoParams, respond: Responder[StoreInfo]) -> None:

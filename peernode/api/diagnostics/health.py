@@ -25,6 +25,7 @@ from ..admin.members import live_names
 from ..admin.store_check import store_problems
 from ..api import Api, escape_non_utf8
 from ..blobs import health as blobs
+from ..leaves import claims as leaves
 from ..sharding import health as sharding
 from ..sharding.local_shards import divergent_peers
 from .findings import CORRUPT_ENTRIES, problem
@@ -333,6 +334,7 @@ def skew_text(api: Api, skew: ClockSkew) -> str:
 
 CHECKS = (
     check_isolation,
+    leaves.check_health,
     check_members,
     check_clones,
     check_broken_links,

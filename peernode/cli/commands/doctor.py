@@ -38,6 +38,16 @@ CHECKS = {
 }
 """For each check, the message that is printed if the check passes."""
 PORTS_WITH_NAT = "the members that responded and are not behind NAT accept connections"
+LEAF_CHECKS = {
+    "members": "this leaf is connected to a member; run `doctor` there to test the cluster",
+    "key files": "this leaf's key files exist and are private",
+    "disk": "this leaf's disk is fast enough and has free space",
+    "sync": "this leaf has received its grants' keys, and no upload was refused",
+    "keyspaces": "all grants are replicated",
+    "clients": "this leaf can accept more clients",
+    "bridges": CHECKS["bridges"],
+}
+"""Replaces `CHECKS` on a leaf, which can test only itself."""
 
 
 class Finding(TypedDict):
@@ -70,7 +80,7 @@ def doctor(context: Context) -> int:
     peernode doctor --json
     """
     with context.connect() as node:
-        reports = probe_members(node)
+        reports, is_leaf = probe_members(node), "leaf" in node.status()
     findings, topology = merge_findings(reports), Topology(reports).view()
     is_healthy = all(it["level"] == "warning" for it in findings)
     names = [member["name"] for member, report in reports if report is not None]
@@ -79,8 +89,11 @@ def doctor(context: Context) -> int:
             {"healthy": is_healthy, "examined": names, "findings": findings, "topology": topology}
         )
     else:
-        hint = private_address_hint(reports[0][0]["address"]) if len(reports) == 1 else ""
-        print(*map(one_line, format_findings(findings, names, len(reports), topology, hint)), sep="\n")
+        hint = private_address_hint(reports[0][0]["address"]) if len(reports) == 1 and not is_leaf else ""
+        lines = format_findings(
+            findings, names, len(reports), topology, hint, LEAF_CHECKS if is_leaf else CHECKS
+        )
+        print(*map(one_line, lines), sep="\n")
     return 0 if is_healthy else EXIT_DEGRADED
 
 
@@ -318,10 +331,11 @@ def format_findings(
     member_count: int,
     topology: TopologyView,
     address_hint: str = "",
+    checks: dict[str, str] = CHECKS,
 ) -> Iterator[str]:
     width = max(map(len, CHECKS))
-    passed = CHECKS | {"ports": PORTS_WITH_NAT} if topology["behind_nat"] else CHECKS
-    for check in dict.fromkeys((*CHECKS, *(finding["check"] for finding in findings))):
+    passed = checks | {"ports": PORTS_WITH_NAT} if topology["behind_nat"] else checks
+    for check in dict.fromkeys((*checks, *(finding["check"] for finding in findings))):
         matching = [finding for finding in findings if finding["check"] == check]
         if not matching:
             yield f"ok       {check:<{width}}  {passed[check]}"

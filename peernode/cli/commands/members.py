@@ -15,6 +15,7 @@ import click
 from ...client.answers import Member, RosterMember
 from ...client.errors import NoDaemon, NotAllowed, PeernodeError, TimedOut
 from ...system import daemon_registry
+from ...text.leaves import Leaf
 from ...text.pasted_input import as_utf8
 from ...text.point_in_time import format_time
 from .. import argument_parsers
@@ -332,7 +333,7 @@ def away_row(member: RosterMember) -> tuple[object, ...]:
     return (member["name"], member["state"], away, seen, member["id"][:8], tags_text(member), member["why"])
 
 
-def tags_text(member: Member | RosterMember) -> str:
+def tags_text(member: Member | RosterMember | Leaf) -> str:
     return ",".join(f"{key}={value}" for key, value in sorted(member["tags"].items())) or "-"
 
 

@@ -63,8 +63,21 @@ def cluster() -> None:
     metavar="N",
     help="Simulate NAT for the last N nodes: they can connect to the others, but accept no connections.",
 )
+@click.option(
+    "--leaves",
+    type=click.IntRange(0, NODES_MAX),
+    default=0,
+    metavar="N",
+    help="Also start the leaves leaf1 to leafN. Each reads the keyspace prices, and writes NAME/ in sales.",
+)
 def up(
-    context: Context, count: int | None, redis: bool, redis_cluster: bool, http: bool, behind_nat: int | None
+    context: Context,
+    count: int | None,
+    redis: bool,
+    redis_cluster: bool,
+    http: bool,
+    behind_nat: int | None,
+    leaves: int,
 ) -> None:
     """Start nodes n1 to nN and wait until they are connected.
 
@@ -76,15 +89,17 @@ def up(
     peernode cluster up -n 5 --json
     peernode cluster up --redis
     peernode cluster up -n 4 --behind-nat 3
+    peernode cluster up -n 1 --leaves 2
     """
     local = cluster_of(context)
     with interrupt_once():
-        local.up(count, redis=redis, redis_cluster=redis_cluster, http=http, behind_nat=behind_nat)
+        local.up(
+            count, redis=redis, redis_cluster=redis_cluster, http=http, behind_nat=behind_nat, leaves=leaves
+        )
     show(context, local)
     option = "" if local.name == "dev" else f" --cluster {local.name}"
-    context.note(
-        f"try: peernode set greeting hello --node n1{option}; to stop: peernode cluster down{option}"
-    )
+    example = "set leaf1/1001 tea --keyspace sales --node leaf1" if leaves else "set greeting hello --node n1"
+    context.note(f"try: peernode {example}{option}; to stop: peernode cluster down{option}")
 
 
 @client_command("status")

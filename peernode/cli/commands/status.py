@@ -8,7 +8,7 @@ import click
 
 from ...client.answers import Clock
 from ...client.errors import NoDaemon, PeernodeError, TimedOut
-from ...responses import OkToStop
+from ...responses import LeafStatus, OkToStop
 from ...system.python_build import ADVICE
 from ..global_options import Context, Duration, client_command
 from ..output import format_age, one_line, profile_text
@@ -51,6 +51,7 @@ def status(context: Context, of_all: bool) -> None:
         "name": info["name"],
         "id": info["id"],
         "state": info["state"],
+        **leaf_fields(info.get("leaf")),
         "not ready": info.get("first_sync", ""),
         "data": "" if (data := info.get("completeness", "current")) == "current" else data,
         "address": info["address"],
@@ -79,6 +80,17 @@ def status(context: Context, of_all: bool) -> None:
         "folder": info["data_dir"],
     }
     context.output.fields({name: value for name, value in fields.items() if value != ""})
+
+
+def leaf_fields(leaf: LeafStatus | None) -> dict[str, str]:
+    if leaf is None:
+        return {}
+    return {
+        "leaf of": leaf["user"],
+        "member": leaf["member"] or "none is connected",
+        "grants": "; ".join(leaf["grants"]) or "none",
+        "to upload": f"{leaf['waiting_rows']} rows",
+    }
 
 
 def memory_text(used_bytes: int | None, target_bytes: int | None) -> str:

@@ -22,10 +22,12 @@ from ...api.access.control import ACCESS
 from ...api.api import Api
 from ...api.diagnostics.metrics import BUCKET_BOUNDS_S, DurationHistogram
 from ...api.diagnostics.voter_availability import count_available_voters
+from ...api.leaves.listing import leaf_views
 from ...api.sharding.local_shards import LagTotals, complete_replicas, key_count, local_replicas
 from ...api.sharding.placement_view import STATES
 from ...limits import METRICS_MEMBERS_MAX
 from ...responses import Status
+from ...text.leaves import LEAF_STATES, leaf_state, needs_attention
 from .api_adapter import call_for
 from .messages import HttpRequest, HttpResponse
 
@@ -44,6 +46,7 @@ async def metrics(api: Api, request: HttpRequest) -> HttpResponse:
         node_metrics(api, status, is_healthy=health["healthy"]),
         member_metrics(api, status),
         roster_metrics(api),
+        leaf_metrics(api, status),
         store_metrics(api, status),
         transfer_metrics(api),
         shard_metrics(api),
@@ -165,6 +168,35 @@ def roster_metrics(api: Api) -> Iterator[Metric]:
     yield gauge(
         "member_away_seconds", "How long a member is known to have been away.", away_s, "member", "id"
     )
+
+
+def leaf_metrics(api: Api, status: Status) -> Iterator[Metric]:
+    """Of many leaves, only those that need attention have their own series. No label is a leaf's own text."""
+    own = status.get("leaf")
+    yield gauge(
+        "leaf_connected", "Whether this leaf is connected to a member.", bool(own["member"]) if own else {}
+    )
+    yield gauge(
+        "leaf_waiting_rows", "Rows that this leaf has yet to upload.", own["waiting_rows"] if own else {}
+    )
+    leaves = list(leaf_views(api, api.node.known_leaves(api.now())))
+    states = Counter(map(leaf_state, leaves))
+    yield gauge(
+        "leaves", "Number of leaves in each state.", {(it,): states[it] for it in LEAF_STATES}, "state"
+    )
+    listed = {
+        (it["user"], it["id"][:8]): it
+        for it in leaves
+        if len(leaves) <= METRICS_MEMBERS_MAX or needs_attention(it)
+    }
+    away_s = {labels: it["away_ms"] / 1000 for labels, it in listed.items()}
+    current = {labels: it["current"] for labels, it in listed.items()}
+    cloned = {labels: it["cloned"] for labels, it in listed.items()}
+    healthy = {labels: it["healthy"] for labels, it in listed.items() if it["healthy"] is not None}
+    yield gauge("leaf_away_seconds", "Time since a leaf's last contact.", away_s, "user", "id")
+    yield gauge("leaf_current", "Whether a leaf has been sent every change.", current, "user", "id")
+    yield gauge("leaf_cloned", "Whether two machines use a leaf's identity.", cloned, "user", "id")
+    yield gauge("leaf_healthy", "Whether a leaf has last reported no problem.", healthy, "user", "id")
 
 
 def store_metrics(api: Api, status: Status) -> Iterator[Metric]:

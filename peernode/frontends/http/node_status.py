@@ -9,6 +9,7 @@ from peernode.protocol.types import node_text
 
 from ...api.admin.members import members_view
 from ...api.api import Api
+from ...api.leaves import claims as leaves
 from ...api.reachability import is_reachable_here
 from ...net.address import is_own_machine, join_address, split_address
 from ..dispatch import WITNESS_ERROR
@@ -43,6 +44,9 @@ async def readyz(api: Api, request: HttpRequest) -> HttpResponse:
     errors = [WITNESS_ERROR] if node.config.is_witness else []
     errors += filter(None, [api.store.queries.new_origin_error])
     reasons = [f"{error.message}; {error.hint}" for error in errors] + api.node.claims.unready_reasons()
+    reasons += (
+        ["this leaf has not yet received all keys of its grants"] if leaves.unready_reasons(api) else []
+    )
     if "reads" in request.query:
         reasons += node.claims.unreadable_reasons(has_started=api.runtime.disk.committer is not None)
     elif full_reason := api.runtime.disk.measure().full_reason:

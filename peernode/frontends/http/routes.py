@@ -19,7 +19,7 @@ from ...version import VERSION
 from ..dispatch import METHODS
 from ..params import scalar_fields
 from . import catalog_routes, kv_routes, lock_routes, metrics, node_status, rpc_routes, streams
-from .dashboard import assets, clients, cluster, keys
+from .dashboard import assets, clients, cluster, keys, leaves
 from .dashboard.grants import page_needs
 from .json_forms import SCHEMA_REFERENCE, params_schemas
 from .messages import BYTES, EVENTS, JSON, PROBLEM, TEXT, HttpRequest, HttpResponse, encode_json
@@ -77,6 +77,7 @@ ROUTES = (
     HttpRoute("GET", "/modules/{name}", assets.script_module, assets.SCRIPT, needs=page_needs),
     HttpRoute("GET", "/v1/overview", cluster.overview, needs=STATUS),
     HttpRoute("GET", "/v1/overview/others", cluster.others, query=("ask",), needs=STATUS),
+    HttpRoute("GET", "/v1/overview/leaves", leaves.leaves, JSON, "kv.scan", ("prefix",), needs=STATUS),
     HttpRoute("GET", "/v1/overview/clients", clients.clients, needs=page_needs),
     HttpRoute(
         "GET",

@@ -16,6 +16,7 @@ from ...api.access.control import ACCESS, Login
 from ...api.api import Api
 from ...api.client_memory import Account
 from ...api.connection_limit import Permits, Slot, host_client, user_client
+from ...api.leaves.rules import LEAF_RULES
 from ...limits import (
     HTTP_HEARTBEAT_S,
     HTTP_JSON_BYTES_MAX,
@@ -199,11 +200,18 @@ class HttpSession:
 
 
 def check_needs(api: Api, route: HttpRoute, request: HttpRequest) -> None:
-    """Raise `HttpError` (403) if a user lacks a grant that the route needs, or the route declares no needs."""
-    if request.login is not None:
-        needs = route.needs(api, request) if callable(route.needs) else route.needs
-        if (refusal := ACCESS.get(api).check(request.login, route.method or route.name, needs)) is not None:
-            raise HttpError(refusal)
+    """Raise `HttpError` (403) if a user lacks a grant that the route needs, or the route declares no needs.
+
+    On a leaf, the needs must also lie within its ranges.
+    """
+    login, leaf, name = request.login, LEAF_RULES.get(api), route.method or route.name
+    if login is None and leaf is None:
+        return
+    needs = route.needs(api, request) if callable(route.needs) else route.needs
+    if login is not None and (refusal := ACCESS.get(api).check(login, name, needs)) is not None:
+        raise HttpError(refusal)
+    if leaf is not None and (refusal := leaf.check(name, needs or ())) is not None:
+        raise HttpError(refusal)
 
 
 def headers_of(head: h11.Request) -> dict[str, str]:

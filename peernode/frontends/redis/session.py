@@ -16,6 +16,7 @@ from peernode.protocol.access.rows import DEFAULT_USER
 
 from ...api.access.control import Login
 from ...api.connection_limit import Slot
+from ...api.leaves.rules import LEAF_RULES
 from ...limits import TRANSACTION_BYTES_MAX
 from .database import RedisDatabase
 from .interfaces import ClientConnection, DeferredReply, IncrementalWork
@@ -59,7 +60,8 @@ class RedisSession:
         """Whether the client has connected to the Redis Cluster port."""
         self.is_authenticated = frontend.is_open
         self.login: Login | None = None
-        """The user's login, or None for `default`, whose commands are not checked."""
+        """The user's login, or None for `default`, which needs no grants."""
+        self.leaf = LEAF_RULES.get(self.context.api)
         self.subscriptions: set[tuple[str, bytes]] = set()
         """The client's subscriptions as (kind, name), where the kind is `channel`, `pattern` or `shard`."""
         self.shard_subscriptions = 0
@@ -110,14 +112,28 @@ class RedisSession:
         return DEFAULT_USER if self.login is None else self.login.user
 
     @property
+    def is_restricted(self) -> bool:
+        """Whether each command must pass `require`."""
+        return self.login is not None or self.leaf is not None
+
+    @property
     def has_login_ended(self) -> bool:
         return self.login is not None and bool(self.login.end_reason)
 
     def require(self, command_name: str, needs: Iterable[Permission] | None) -> None:
-        """Raise NOPERM, and write it to the audit log, if the user lacks one of `needs` or if that is None."""
+        """Raise NOPERM, and write it to the audit log, if the user lacks one of `needs` or if that is None.
+
+        A leaf also refuses the keys that it does not hold, with NOPERM, or with LOADING if they are on their way.
+        """
+        if self.leaf is not None and needs is not None:
+            needs = list(needs)
         if self.login and (refusal := self.frontend.access.check(self.login, command_name, needs)):
             raise CommandError(
                 LOGIN_ENDED if self.has_login_ended else f"NOPERM {refusal.message} ({refusal.hint})"
+            )
+        if self.leaf is not None and (refusal := self.leaf.check(command_name, needs or ())):
+            raise CommandError(
+                f"{'LOADING' if refusal.retryable else 'NOPERM'} {refusal.message} ({refusal.hint})"
             )
 
     def may_read(self, database: RedisDatabase, prefix: bytes) -> bool:

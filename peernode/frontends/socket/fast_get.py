@@ -21,6 +21,7 @@ from ...api.api import Api
 from ...api.data.kv import read_local
 from ...api.data.put_buffer import PutBuffer
 from ...api.diagnostics.metrics import OK
+from ...api.leaves.rules import LEAF_RULES
 from ...api.response_cache import ResponseCache
 from ...api.rpc_types import GetResponse
 from ...api.session_tokens import with_token
@@ -32,7 +33,7 @@ class FastGetHandler:
     """Caches encoded `kv.get` responses, and serves simple `kv.get` requests without the dispatcher."""
 
     def __init__(self, api: Api, puts: PutBuffer) -> None:
-        self._puts = puts
+        self._puts, self._leaf = puts, LEAF_RULES.get(api)
         self._cache: ResponseCache[msgspec.Raw] = ResponseCache(api)
         self._api, self._shared, self._is_staged = api, api.shared, api.store.queries.is_staged
         api.shared.on_read = self._cache_response
@@ -57,6 +58,10 @@ class FastGetHandler:
         if type(key) is not bytes or type(keyspace) is not str:
             return None
         if login is not None and not login.rights.allows(key_need(self._api, Level.READ, keyspace, key)):
+            return None
+        if self._leaf is not None and self._leaf.check(
+            method, [key_need(self._api, Level.READ, keyspace, key)]
+        ):
             return None
         if has_pending:
             self._puts.submit()

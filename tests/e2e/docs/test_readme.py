@@ -37,7 +37,7 @@ from ..redis.servers import require_program
 ROOT = Path(__file__).parents[3]
 NPM_S = 100.0
 READS = re.compile(
-    r"peernode (get|members|health|status|doctor|trace|top|ls|keyspace show|watch \S+ --timeout)\b"
+    r"peernode (get|members|leaf list|health|status|doctor|trace|top|ls|keyspace show|watch \S+ --timeout)\b"
 )
 PLACEHOLDER = re.compile(r"(<[a-z-]+>|\.\.\.)")
 FILE_NAME = re.compile(r"(?:#|//) (\S+\.(?:py|mjs|sh))$")

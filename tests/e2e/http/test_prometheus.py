@@ -16,6 +16,7 @@ import pytest
 from ...waiting import wait_until
 from ..harness.daemons import Daemons, cut
 from ..harness.full_disk import fill, small_disk
+from ..harness.leaves import await_uplink, invite_leaf, start_leaf
 from ..harness.wrong_clock import Clock
 from ..redis.servers import require_program
 from .http_client import HttpClient
@@ -95,6 +96,12 @@ def test_each_alert_fires_for_its_fault(daemons: Daemons, tmp_path: Path) -> Non
             assert (a.get("/livez").status, a.get("/readyz").status) == (200, 200)
             cut(a.daemon)
             wait_until(lambda: not query("ALERTS"), what="no alert again")
+
+            leaf = start_leaf(daemons("shop"), "--ticket", invite_leaf(a.daemon, "shop"))
+            await_uplink(leaf)
+            wait_until(lambda: query("peernode_leaf_current == 1"), what="the leaf")
+            leaf.kill()
+            fires("PeernodeLeafAway", "shop", "user")
 
             clock.set(600)
             fires("PeernodeClockSuspect", "b")

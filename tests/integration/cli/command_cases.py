@@ -119,6 +119,7 @@ CASES: dict[str, CommandCase] = {
     "invite": CommandCase("", None, "--uses 0"),
     "join": CommandCase("127.0.0.1:1", None, ""),
     "members": CommandCase("", None, "--state daed"),
+    "leaf list": CommandCase("", None, "--away soon"),
     "members watch": CommandCase(None, None, "--timeout 50ms"),
     "tags": CommandCase("", None, BAD_DURATION),
     "tags set": CommandCase("zone=a", None, "zone"),

@@ -32,6 +32,7 @@ MODULES = tuple(
         "format",
         "json",
         "keys",
+        "leaves",
         "members",
         "sections",
         "undo",

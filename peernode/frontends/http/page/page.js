@@ -8,6 +8,7 @@ import { byId, html, setText, setVisible, show } from "./modules/dom.js";
 import { closeStreams, followEvents } from "./modules/events.js";
 import { clock, duration, escapeInvisible, toBytes } from "./modules/format.js";
 import { initKeys, refreshKeys } from "./modules/keys.js";
+import { dropLeaves, refreshLeaves } from "./modules/leaves.js";
 import { toggleAllMembers } from "./modules/members.js";
 import { initSections } from "./modules/sections.js";
 
@@ -41,6 +42,7 @@ async function refresh() {
   pollKeys();
   pollClients();
   if (overview) pollOthers();
+  if (overview) pollLeaves();
 }
 
 // Changes of members come in bursts.
@@ -88,6 +90,8 @@ const pollOthers = throttled(SLOW_POLL_MS, async () => {
   showKeyCount();
 });
 
+const pollLeaves = throttled(SLOW_POLL_MS, refreshLeaves);
+
 const pollClients = throttled(SLOW_POLL_MS, async () => {
   const result = await read("v1/overview/clients"), failed = { items: [], error: result.detail };
   clients = result.detail ? Object.fromEntries(Object.entries(clients).map(([name, it]) => [name, it?.items ? failed : it])) : result;
@@ -100,6 +104,7 @@ const pollClients = throttled(SLOW_POLL_MS, async () => {
 function dropVerdicts() {
   others = NO_REPORTS;
   clients = withoutVerdicts(clients);
+  dropLeaves("Waiting for the daemon.");
   showClients(clients, others.reports);
 }
 
@@ -138,6 +143,7 @@ initKeys();
 initSections();
 byId("members").onclick = askMember;
 byId("members-all").onclick = toggleAllMembers;
+byId("leaves-prefix").oninput = refreshLeaves;
 byId("keys-reload").onclick = reloadKeys;
 document.onvisibilitychange = refresh;
 refresh();

@@ -56,7 +56,7 @@ class CommandRequest(NamedTuple):
 
 def authorize(session: RedisSession, command: Command, arguments: list[bytes]) -> None:
     """Raise `CommandError` unless the session's user may run a command, whose arity must be valid."""
-    if session.login is None:
+    if not session.is_restricted:
         return
     is_queued = session.queue is not None and not command.bypasses_multi
     database = (is_queued and session.queued_database) or session.database
@@ -70,10 +70,13 @@ def authorize(session: RedisSession, command: Command, arguments: list[bytes]) -
 
 def is_allowed(session: RedisSession, command: Command, arguments: list[bytes]) -> bool:
     """Return whether `authorize` would accept a command outside a transaction, without auditing a refusal."""
-    if session.login is None:
+    if not session.is_restricted:
         return True
-    needs = needs_of(CommandRequest(session, command, arguments, session.database))
-    return needs is not None and session.login.rights.first_missing(needs) is None
+    request = CommandRequest(session, command, arguments, session.database)
+    if session.leaf is not None and session.leaf.check(command.name, needs_of(request) or ()):
+        return False
+    needs = needs_of(request)
+    return session.login is None or (needs is not None and session.login.rights.first_missing(needs) is None)
 
 
 def needs_of(request: CommandRequest) -> Needs | None:

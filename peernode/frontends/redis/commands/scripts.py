@@ -75,7 +75,7 @@ def run_with_budget(
     A script that fails keeps its earlier writes, as in Redis. A script that exceeds a limit or fails with NOPERM
     is rolled back, and `CommandError` is raised.
     """
-    execute = execute_script if session.login is None else execute_as_user
+    execute = execute_as_user if session.is_restricted else execute_script
     try:
         return session.context.budget.run_limited(partial(execute, session, invocation, call), writes=writes)
     except ScriptRefused as refused:
@@ -122,7 +122,7 @@ def call_or_check(
     """Run a command for a script, or only check the user's grants for `redis.acl_check_cmd`."""
     if protocol != CHECK_ONLY:
         return call(arguments, protocol)
-    if session.login is None:
+    if not session.is_restricted:
         return ONE
     command = session.commands.get(arguments[0].lower())
     if command is not None and command.subcommands and len(arguments) > 1:

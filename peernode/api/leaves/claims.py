@@ -1,0 +1,170 @@
+"""What a leaf adds to each claim of a node.
+
+A leaf is a cluster of one, so its core finds itself healthy, in sync and safe to stop at all times. Each function
+here returns what speaks against such a claim, and returns nothing on a member.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from peernode.protocol.kv.reads import ScanPage
+from peernode.protocol.leaves.link import REFUSED_KEYSPACE, UplinkStatus
+
+from ...responses import CaughtUp, NodeFinding, RosterMember, Status, SyncStatus
+from ..api import Api, FeatureState
+from ..diagnostics.findings import problem
+from .rules import NOT_OPENED, grant_text
+
+ANY_MEMBER = "any member"
+NOT_SERVED = "no member serves this leaf yet"
+NOT_COMPARED = "this leaf has not yet compared all its ranges with a member"
+
+
+@dataclass
+class UplinkNotes:
+    """What the I/O layer knows of a leaf's link: the member's name, and the monotonic time of the last loss."""
+
+    member_name: str
+    cut_off_s: float
+
+
+UPLINK_NOTES = FeatureState(lambda api: UplinkNotes("", api.shared.started_s))
+
+
+def unready_reasons(api: Api) -> list[str]:
+    """Return why some keys of the leaf's grants cannot be read yet."""
+    if (uplink := api.node.uplink) is None:
+        return []
+    if not uplink.user:
+        return [NOT_OPENED.message]
+    return [
+        f"this leaf has not yet received all keys of the grant: {grant_text(it)}"
+        for it in uplink.ranges
+        if not it.is_filled
+    ]
+
+
+def upload_reasons(api: Api) -> list[str]:
+    """Return why some acknowledged writes may exist only on this leaf."""
+    if api.node.uplink is None or not (status := api.node.uplink.status()).waiting_rows:
+        return []
+    cause = status.upload_problem if status.member else cut_off_reason(api)
+    return [f"rows that wait for upload: {status.waiting_rows}" + f", because {cause}" * bool(cause)]
+
+
+def cut_off_reason(api: Api) -> str:
+    return api.shared.uplink_error.message if api.shared.uplink_error else NOT_SERVED
+
+
+def check_health(api: Api) -> Iterator[NodeFinding]:
+    if api.node.uplink is None:
+        return
+    status = api.node.uplink.status()
+    if status.member is None:
+        remedy = api.shared.uplink_error.hint if api.shared.uplink_error else "see: peernode logs"
+        yield problem("members", "uplink", cut_off_reason(api), remedy, is_public=True)
+    for text in unready_reasons(api):
+        yield problem("sync", text, text, "wait, and see: peernode sync status")
+    if status.upload_problem:
+        text = f"the member accepts no uploads for now: {status.upload_problem}"
+        yield problem("sync", "uploads", text, f"on {member_name(api)}: peernode health")
+    for grant in status.unreplicated:
+        text = f"a leaf holds only named keyspaces without shards or voters, so this grant has no effect: {grant}"
+        yield problem("keyspaces", grant, text, f"on a member: peernode user ungrant {status.user} {grant}")
+    refused = api.store.queries.scan(REFUSED_KEYSPACE, b"", None, 1, api.now())
+    if isinstance(refused, ScanPage) and refused.items:
+        text = f"writes that the members have refused are kept in the keyspace {REFUSED_KEYSPACE}"
+        remedy = (
+            f"list them with `peernode ls --keyspace {REFUSED_KEYSPACE}`, write again what you need, "
+            "and then delete them"
+        )
+        yield problem("sync", REFUSED_KEYSPACE, text, remedy, is_public=True)
+
+
+def member_name(api: Api) -> str:
+    return UPLINK_NOTES.get(api).member_name or ANY_MEMBER
+
+
+def describe_self(api: Api) -> str:
+    """Return the `why` of this node's own row in the member list, which on a leaf is the only row."""
+    if api.node.uplink is None:
+        return "this node"
+    link = f"connected to {member_name(api)}" if api.node.uplink.member else "cut off"
+    return f"this node is a leaf, outside the membership; {link}"
+
+
+def amend_attendance(api: Api, own: RosterMember) -> RosterMember:
+    """Like a member, a leaf that is cut off lists itself as away."""
+    if api.node.uplink is None or api.node.uplink.member is not None:
+        return own
+    away_ms = round((api.now().mono_s - UPLINK_NOTES.get(api).cut_off_s) * 1000)
+    return {**own, "why": describe_self(api), "present": False, "away_ms": away_ms, "last_seen_ms": None}
+
+
+def amend_status(api: Api, response: Status) -> Status:
+    if api.node.uplink is None:
+        return response
+    status = api.node.uplink.status()
+    response["leaf"] = {
+        "user": status.user,
+        "member": None if status.member is None else member_name(api),
+        "grants": [grant_text(it) for it in status.ranges],
+        "waiting_rows": status.waiting_rows,
+    }
+    if status.member is None and response["state"] == "alive":
+        response["state"] = "isolated"
+    if reasons := unready_reasons(api):
+        response["completeness"], response["first_sync"] = "filling", reasons[0]
+    elif status.member is not None and not status.is_compared and response["completeness"] == "current":
+        response["completeness"] = "behind"
+    return response
+
+
+def amend_sync_status(api: Api, response: SyncStatus) -> SyncStatus:
+    """List the leaf's member as its peer. Bridges rely on that row to learn whether they may lack changes."""
+    if api.node.uplink is None:
+        return response
+    status = api.node.uplink.status()
+    reasons = _download_reasons(api, status) + upload_reasons(api)
+    response["in_sync"] = response["in_sync"] and not reasons
+    response["reasons"] += reasons
+    response["peers"].append(
+        {
+            "name": "(none)" if status.member is None else member_name(api),
+            "state": "dead" if status.member is None else "alive",
+            "behind": 0,
+            "ahead": status.waiting_rows,
+            "last_sync_ms": None,
+            "percent": None,
+            "compared": status.is_compared,
+        }
+    )
+    return response
+
+
+def amend_catch_up(api: Api, response: CaughtUp) -> CaughtUp:
+    """Like a member that is cut off, a leaf without a connection can still save all that it has."""
+    if api.node.uplink is None:
+        return response
+    status = api.node.uplink.status()
+    response["leaf_of"] = status.user
+    if status.member is None:
+        response["unreachable"].append(ANY_MEMBER)
+    reasons = unready_reasons(api) if status.member is None else _download_reasons(api, status)
+    for reason in reasons:
+        response["missing"].append({"state": "behind", "reason": reason})
+    return response
+
+
+def is_comparing(api: Api) -> bool:
+    """Whether this node is a connected leaf that has yet to compare its ranges."""
+    uplink = api.node.uplink
+    return uplink is not None and uplink.member is not None and not uplink.status().is_compared
+
+
+def _download_reasons(api: Api, status: UplinkStatus) -> list[str]:
+    if status.member is None:
+        return [cut_off_reason(api)]
+    return unready_reasons(api) or [NOT_COMPARED] * (not status.is_compared)

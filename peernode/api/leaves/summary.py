@@ -1,0 +1,131 @@
+"""The summary that a leaf sends about itself: its version, tags, problems and the state of its bridges.
+
+Each summary costs the leaf traffic, and the members a replicated write. It therefore has no counts or times, and is
+sent only when it has changed. A member treats it as untrusted text, of which it stores a bounded amount.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any, Literal
+
+import msgspec
+
+from peernode.protocol.errors import DECODE_ERRORS
+from peernode.protocol.leaves.link import SUMMARY_BYTES_MAX
+
+from ...bridge_reports import COMMANDS, OUT_OF_SYNC_FIELDS, SENDS, Report, decode_report
+from ..access.method_needs import BRIDGES_KEYSPACE
+from ..api import Api
+from ..diagnostics.health import health_findings
+
+TEXT_CHARS_MAX = 200
+"""The length of each text in a summary. The leaf's own `health` has the whole text."""
+ITEMS_MAX = 32
+"""The length to which a list is cut first, if a summary is too large."""
+SUMMARY_BURST = 5
+"""The summaries that may follow each other without a pause, as when a leaf and its bridges start."""
+SUMMARY_INTERVAL_S, METERED_SUMMARY_INTERVAL_S = 60.0, 600.0
+"""The least average time between the summaries of a leaf that keeps changing."""
+
+
+class BridgeSummary(msgspec.Struct, frozen=True, array_like=True):
+    """One bridge. `total` is the checksum of a directory's versions, or of a copy of a database."""
+
+    command: str
+    place: str
+    keyspace: str
+    state: Literal["idle", "busy", "stuck"]
+    total: str = ""
+
+
+class Summary(msgspec.Struct, frozen=True, array_like=True):
+    """A leaf's own word about itself. `is_cut` means that tags, problems or bridges were left out."""
+
+    name: str
+    version: str
+    is_healthy: bool
+    tags: dict[str, str]
+    problems: list[str]
+    bridges: list[BridgeSummary]
+    is_cut: bool = False
+
+
+class SummaryRate:
+    """A token bucket that limits the summaries of one leaf."""
+
+    def __init__(self, interval_s: float) -> None:
+        self._interval_s = interval_s
+        self._full_at_s = 0.0
+
+    def take(self, now_s: float) -> bool:
+        """Return whether another summary is allowed now, and count it if so."""
+        full_at_s = max(self._full_at_s, now_s) + self._interval_s
+        if full_at_s > now_s + SUMMARY_BURST * self._interval_s:
+            return False
+        self._full_at_s = full_at_s
+        return True
+
+
+def summarize(api: Api) -> Summary:
+    """Describe this leaf. The numbers in its problems become `#`, because most of them change all the time."""
+    findings = list(health_findings(api))
+    troubled = {it["bridge"] for it in findings if "bridge" in it}
+    problems = [_short(re.sub(r"(?<![\w./-])\d[\d.]*(?![\w/-])", "#", it["text"])) for it in findings]
+    bridges = [_bridge_summary(kind, report, troubled) for kind, report in bridge_reports(api)]
+    bridges.sort(key=lambda it: (it.state != "stuck", it.command, it.place))
+    config = api.node.config
+    return Summary(config.name, config.software, not findings, dict(api.node.record.tags), problems, bridges)
+
+
+def encode_summary(summary: Summary) -> bytes:
+    """Encode a summary, leaving out the end of its longest list until it fits."""
+    tags, problems, bridges = sorted(summary.tags.items()), [*summary.problems], [*summary.bridges]
+    lists: tuple[list[Any], ...] = tags, problems, bridges
+    while True:
+        encoded = msgspec.msgpack.encode(summary)
+        if len(encoded) <= SUMMARY_BYTES_MAX:
+            return encoded
+        longest = max(lists, key=lambda it: len(msgspec.msgpack.encode(it)))
+        del longest[min(len(longest) - 1, ITEMS_MAX) :]
+        summary = msgspec.structs.replace(
+            summary, tags=dict(tags), problems=problems, bridges=bridges, is_cut=True
+        )
+
+
+def decode_summary(encoded: bytes) -> Summary | None:
+    """Decode what a leaf has sent, or return None if it is no summary."""
+    try:
+        return msgspec.msgpack.decode(encoded, type=Summary)
+    except DECODE_ERRORS:
+        return None
+
+
+def bridge_reports(api: Api) -> Iterator[tuple[str, Report]]:
+    """Yield the kind and the report of each bridge that runs in this node's cluster."""
+    for keyspace, entry in api.store.queries.ephemeral_entries():
+        if keyspace == BRIDGES_KEYSPACE and (report := decode_report(entry.key, entry.value)):
+            yield entry.key.partition(b"/")[0].decode(), report
+
+
+def total_of(report: Report) -> str:
+    """Return the checksum that equal copies share. A sender has none here, because each commit changes it."""
+    return "" if report.get("total") is None or report.get("role") == SENDS else _short(str(report["total"]))
+
+
+def _bridge_summary(kind: str, report: Report, troubled: set[str]) -> BridgeSummary:
+    is_stuck = (
+        any(report.get(it) for it in ("problems", "paused", "held"))
+        or f"{COMMANDS[kind]} {report['place']}" in troubled
+    )
+    is_busy = any(report.get(it) for it in (*OUT_OF_SYNC_FIELDS, "transfer"))
+    state: Literal["idle", "busy", "stuck"] = "stuck" if is_stuck else "busy" if is_busy else "idle"
+    return BridgeSummary(
+        COMMANDS[kind], _short(report["place"]), _short(report["keyspace"]), state, total_of(report)
+    )
+
+
+def _short(text: str) -> str:
+    """Cut a text to its limit, and escape the bytes of a path that are not UTF-8."""
+    return text.encode(errors="backslashreplace").decode()[:TEXT_CHARS_MAX]

@@ -1,0 +1,92 @@
+"""The `leaf` commands, which show the leaves of a cluster from any member."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import click
+
+from ...client import Client
+from ...text.leaves import Leaf, leaf_remarks, leaf_state
+from ...text.terminal import one_line, truncate
+from ..global_options import Context, Duration, client_command, plain_group
+from ..output import EXIT_DEGRADED, format_age
+from .members import tags_text
+
+VERSION_COLUMNS_MAX, TAGS_COLUMNS_MAX, DETAILS_COLUMNS_MAX = 16, 48, 400
+"""The widths of the texts that a leaf chooses itself, so that one leaf cannot spoil the whole table."""
+
+
+@plain_group
+def leaf() -> None:
+    """List the leaves: sites that hold only what their user is granted."""
+
+
+@client_command("list")
+@click.option(
+    "--away",
+    "away_ms",
+    type=Duration(),
+    metavar="10m",
+    help="List only leaves that have been away for longer, and exit with 8 if there are any.",
+)
+def list_leaves(context: Context, away_ms: int | None) -> int:
+    """List the leaves that have contacted any member.
+
+    A leaf is "current" if it is connected and has been sent every change to its keys, "behind" while it is catching
+    up, and otherwise "away". It is listed until `peernode user revoke` or `peernode user remove` ends its access.
+
+    VERSION, TAGS and DETAILS are what the leaf has last said about itself. DETAILS has its problems and its bridges,
+    each of which is idle, busy or stuck. An idle directory or database copy is shown as "equal" or "differs" if a
+    member has a bridge on the same keyspace. Use --json for the full text.
+
+    \b
+    peernode leaf list
+    peernode leaf list --away 10m --json
+    """
+    with context.connect() as node:
+        leaves = [it for it in all_leaves(node) if away_ms is None or it["away_ms"] > away_ms]
+        time_ms = node.info()["time_ms"]
+    output = context.output
+    if output.form == "json":
+        output.document(leaves)
+    elif output.form == "jsonl":
+        output.lines(leaves)
+    elif leaves:
+        header = ("USER", "STATE", "MEMBER", "CONTACT", "UPLOAD", "ID", "VERSION", "TAGS", "DETAILS")
+        output.table(header, [leaf_row(it, time_ms) for it in leaves])
+    else:
+        output.notice(
+            "no leaf has connected yet" if away_ms is None else "no leaf has been away for that long"
+        )
+    return EXIT_DEGRADED if leaves and away_ms is not None else 0
+
+
+def all_leaves(node: Client) -> Iterator[Leaf]:
+    after: str | None = ""
+    while after is not None:
+        page = node.call("leaf.list", after=after)
+        yield from page["items"]
+        after = page["next"]
+
+
+def leaf_row(row: Leaf, time_ms: int) -> tuple[str, ...]:
+    def ago(at_ms: int | None) -> str:
+        return "-" if at_ms is None else f"{format_age(max(0, time_ms - at_ms))} ago"
+
+    return (
+        row["user"],
+        leaf_state(row),
+        row["member"],
+        "now" if row["connected"] else ago(row["last_contact_ms"]),
+        ago(row["last_upload_ms"]),
+        row["id"][:8],
+        truncate(one_line(row["version"]), VERSION_COLUMNS_MAX) or "-",
+        truncate(one_line(tags_text(row)), TAGS_COLUMNS_MAX),
+        truncate(one_line("; ".join(leaf_remarks(row))), DETAILS_COLUMNS_MAX) or "-",
+    )
+
+
+leaf.add_command(list_leaves)
+
+COMMANDS = {"leaf": leaf}

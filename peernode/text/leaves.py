@@ -1,0 +1,69 @@
+"""The rows of `leaf.list`, and their description in words for the command, the metrics and the dashboard."""
+
+from __future__ import annotations
+
+from typing import Literal, TypedDict
+
+LEAF_STATES = ("current", "behind", "away")
+CLONED = "two machines use this identity"
+EQUALITY = {True: "equal", False: "differs"}
+
+
+class LeafBridge(TypedDict):
+    """A `files` or `sql` command on a leaf, as the leaf has last described it."""
+
+    command: str
+    place: str
+    keyspace: str
+    state: Literal["idle", "busy", "stuck"]
+    equal: bool | None
+    """Whether it had what the members' bridges on that keyspace have now, or None if they cannot be compared."""
+
+
+class Leaf(TypedDict):
+    """A leaf as the members know it. The fields from `name` on are its own word, and may be old or false."""
+
+    user: str
+    id: str
+    member: str
+    """The member that the leaf has contacted last."""
+    connected: bool
+    current: bool
+    """Whether the leaf is connected, and has been sent every change to its keys."""
+    cloned: bool
+    last_contact_ms: int | None
+    last_upload_ms: int | None
+    away_ms: int
+    name: str
+    version: str
+    tags: dict[str, str]
+    healthy: bool | None
+    problems: list[str]
+    bridges: list[LeafBridge]
+    truncated: bool
+
+
+class LeafPage(TypedDict):
+    """Response to `leaf.list`."""
+
+    items: list[Leaf]
+    next: str | None
+
+
+def leaf_state(leaf: Leaf) -> str:
+    return "current" if leaf["current"] else "behind" if leaf["connected"] else "away"
+
+
+def leaf_remarks(leaf: Leaf) -> list[str]:
+    """Return a leaf's problems, and then the state of its bridges. All but the first may be the leaf's own text."""
+    bridges = [
+        f"{it['command']} {it['place']}: {it['state'] if it['equal'] is None else EQUALITY[it['equal']]}"
+        for it in leaf["bridges"]
+    ]
+    more = ["and more"] * leaf["truncated"]
+    return [CLONED] * leaf["cloned"] + leaf["problems"] + bridges + more
+
+
+def needs_attention(leaf: Leaf) -> bool:
+    has_bad_bridge = any(it["state"] == "stuck" or it["equal"] is False for it in leaf["bridges"])
+    return not leaf["current"] or leaf["cloned"] or leaf["healthy"] is False or has_bad_bridge

@@ -1,0 +1,113 @@
+"""What the members show of their leaves: `leaf list`, the metrics and the dashboard."""
+
+from __future__ import annotations
+
+import json
+import signal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ...waiting import wait_until
+from ..access.users import add_user, grant_params
+from ..bridges.test_health import bridge_process
+from ..harness.daemons import Daemon, Daemons
+from ..harness.leaves import invite_leaf, start_leaf
+from ..http.browser import MARKUP, browser_at, check_layout
+from ..http.http_client import HttpClient
+from ..redis.packages.installed import INSTALL_S_MAX
+
+
+def listed(member: Daemon, *fields: str) -> list[tuple[Any, ...]]:
+    with member.connect() as node:
+        return [tuple(it[name] for name in fields) for it in node.call("leaf.list")["items"]]
+
+
+def test_every_member_lists_a_leaf_and_its_absence(daemons: Daemons) -> None:
+    """The leaf is away once its member has died, although that member could not record it."""
+    members = {it.name: it for it in daemons.start("abc")}
+    leaf = start_leaf(daemons("shop"), "--ticket", invite_leaf(members["a"], "shop"), "--tag", "city=bath")
+    for member in members.values():
+        expected = [("shop", True, {"city": "bath"}, True)]
+        wait_until(lambda it=member: listed(it, "user", "current", "tags", "healthy") == expected)  # noqa: B023
+    assert daemons.command("leaf", "list", "--away", "1ms", "--node", "a").returncode == 0
+
+    ((name,),) = listed(members["a"], "member")
+    leaf.process.send_signal(signal.SIGSTOP)  # so that the leaf neither closes its link nor moves
+    members.pop(name).kill()
+    for member in members.values():
+        wait_until(lambda it=member: listed(it, "connected", "current") == [(False, False)])
+        wait_until(lambda it=member: listed(it, "away_ms")[0][0] > 1)
+    away = daemons.command("leaf", "list", "--away", "1ms", "--node", member.name)
+    assert (away.returncode, away.stdout.splitlines()[1].split()[:3]) == (8, ["shop", "away", name])
+    assert daemons.command("leaf", "list", "--away", "1h", "--json", "--node", member.name).stdout == "[]\n"
+    with member.connect() as node:
+        node.call("user.remove", name="shop", wait_ms=0)
+    assert listed(member, "user") == []
+
+
+def test_a_leafs_text_is_escaped_and_needs_a_grant(daemons: Daemons) -> None:
+    """A problem can name a file, so `read --status` shows only that there is one."""
+    hub = HttpClient(daemons("hub")).start()
+    leaf = start_leaf(daemons("shop"), "--ticket", invite_leaf(hub.daemon, "shop"))
+    with leaf.connect() as node, hub.daemon.connect() as owner:
+        node.call("bridge.heartbeat", name="files /srv", pid=1, problems=["\x1b[2J\nsalary.txt"])
+        wait_until(lambda: listed(hub.daemon, "healthy") == [(False,)])
+        table = daemons.command("leaf", "list", "--node", "hub").stdout
+        assert (table.count("\n"), "\\x1b[2J\\nsalary.txt" in table) == (2, True)
+        login = {"authorization": f"Bearer {add_user(owner, 'monitor', 'read --status')}"}
+        for response in (
+            hub.ask("POST", "/v1/rpc/leaf.list", "{}", **login),
+            hub.get("/v1/overview/leaves", **login),
+        ):
+            assert (response.json["items"][0]["healthy"], b"salary" in response.body) == (False, False)
+        metrics = hub.get("/metrics").body.decode()
+        assert ('peernode_leaves{state="current"} 1.0' in metrics, "salary" in metrics) == (True, False)
+
+
+@pytest.mark.rotating
+@pytest.mark.timeout(INSTALL_S_MAX + 120)
+def test_the_dashboard_tells_whether_a_directory_has_the_prices(daemons: Daemons, tmp_path: Path) -> None:
+    """The leaf's directory is equal to the hub's, until that changes while the leaf is away."""
+    hub, prices = HttpClient(daemons("hub")).start(), tmp_path / "prices"
+    prices.mkdir()
+    (prices / "tea").write_text("3")
+    ticket = invite_leaf(hub.daemon, "shop")
+    with bridge_process(daemons, "--node", "hub", "files", str(prices)), hub.daemon.connect() as owner:
+        wait_until(lambda: any(it["name"] == "files" for it in owner.keyspaces()))
+        owner.call("user.grant", name="shop", **grant_params("read --keyspace files"))
+        leaf = start_leaf(daemons("shop"), "--ticket", ticket, "--tag", f"note={MARKUP}")
+        with (
+            bridge_process(daemons, "--node", "shop", "files", str(tmp_path / "copy"), "--receive-only"),
+            browser_at(hub.port) as browser,
+        ):
+            browser.wait_for_text("#leaves", "copy: equal")
+            browser.wait_for_text("#leaves", MARKUP)
+            check_layout(browser)
+            leaf.kill()
+            (prices / "tea").write_text("4")
+            browser.wait_for_text("#leaves", "copy: differs")
+            browser.wait_for_text("#leaves-summary", "1 away · 1 to check")
+            browser("page.fill('#leaves-prefix', 'x')")
+            browser.wait_for_text("#leaves", "No leaf has such a user.")
+
+
+@pytest.mark.rotating
+def test_a_local_cluster_keeps_its_leaves(daemons: Daemons) -> None:
+    """They work as soon as `cluster up` returns, and start again without a ticket."""
+    try:
+        assert daemons.command("cluster", "up", "-n", "2", "--leaves", "1").returncode == 0
+        assert (
+            daemons.command("set", "leaf1/a", "v", "--keyspace", "sales", "--node", "leaf1").returncode == 0
+        )
+        daemons.command("cluster", "down")
+        nodes = json.loads(daemons.command("cluster", "up", "--leaves", "2", "--json").stdout)["nodes"]
+        assert [(it["name"], it["state"]) for it in nodes] == [
+            (it, "running") for it in ("n1", "n2", "leaf1", "leaf2")
+        ]
+        assert (
+            daemons.command("get", "leaf1/a", "--keyspace", "sales", "--node", "leaf1").stdout.strip() == "v"
+        )
+    finally:
+        daemons.command("cluster", "down", "--purge")

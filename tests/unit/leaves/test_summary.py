@@ -1,0 +1,40 @@
+"""The summary of a leaf is bounded in size and in rate, and a member survives any bytes in its place."""
+
+from __future__ import annotations
+
+import pytest
+
+from peernode.api.leaves.summary import (
+    SUMMARY_BURST,
+    BridgeSummary,
+    Summary,
+    SummaryRate,
+    decode_summary,
+    encode_summary,
+)
+from peernode.protocol.leaves.link import SUMMARY_BYTES_MAX
+
+
+def test_a_large_summary_keeps_the_beginning_of_each_list() -> None:
+    """Many long tags do not crowd out a stuck bridge or the first problem."""
+    text = "\U0001f600" * 100
+    bridges = [BridgeSummary("files", f"{it}{text}", "files", "stuck") for it in range(500)]
+    tags = {f"{it}{text}": text for it in range(32)}
+    encoded = encode_summary(Summary("shop", "0.5.0", False, tags, [text] * 50, bridges))
+    summary = decode_summary(encoded)
+    assert summary is not None and len(encoded) <= SUMMARY_BYTES_MAX
+    assert (summary.is_cut, summary.problems[0], summary.bridges[0]) == (True, text, bridges[0])
+
+
+@pytest.mark.parametrize(
+    "sent", [b"", b"\x91" * 4096, b"\x96\xa1\xff\xa0\xc2\x80\x90\x90", b"\xdd\xff\xff\xff\xff"]
+)
+def test_garbage_is_no_summary(sent: bytes) -> None:
+    """That includes deep nesting, invalid UTF-8 and a false length."""
+    assert decode_summary(sent) is None
+
+
+def test_a_leaf_that_keeps_changing_sends_one_summary_in_each_interval() -> None:
+    """A long silence earns no more than one burst."""
+    rate = SummaryRate(60)
+    assert sum(rate.take(1_000_000 + second) for second in range(3600)) == SUMMARY_BURST + 59
