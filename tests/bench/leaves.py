@@ -1,6 +1,6 @@
 """Holds many leaves on one real member: `python -m tests.bench.leaves --leaves 1000`.
 
-One leaf is a real daemon. The others are light clients in this process, each with its own user and certificate.
+One leaf is a real daemon. The others are light clients in this process, each with its own certificate.
 They use the real dialer and link over real TLS, but store nothing: on each connection they repeat the requests that
 the real leaf has made to compare its full copy of the price list, one at a time.
 """
@@ -47,6 +47,7 @@ CoreChannel._send = lambda self, effect: (print(effect.payload.hex(), file=file)
 """Code that writes each request of a leaf to a file, as a line."""
 HEADER_BYTES = 52
 """The headers of IPv4 and of TCP with timestamps."""
+LEAVES_OF_USER = 50
 IDLE_S = 20.0
 """Two ping intervals of the profile `lan`."""
 
@@ -119,7 +120,7 @@ class Fleet:
 
     async def measure(self) -> None:
         started_s, started_bytes = time.monotonic(), link_bytes(self.real)
-        credentials = [await self._enroll(f"shop{number}") for number in range(len(self.lights))]
+        credentials = await self._enroll()
         print(f"Enrolled in {time.monotonic() - started_s:.0f} s", flush=True)
         self.observer.start("--seed", self.hub.address, "--witness")
         before_mib = resident_mib(self.hub.pid)
@@ -150,13 +151,18 @@ class Fleet:
             await self._restart()
             nursery.cancel_scope.cancel()
 
-    async def _enroll(self, user: str) -> Credential:
-        with self.hub.connect() as owner:
-            owner.call("user.add", name=user)
-            owner.call("user.grant", name=user, level="read", scope="keys", keyspace="prices")
-            ticket = read_ticket(owner.call("ticket.create", user=user)["ticket"])
-        await redeem_once(ticket, directory := self._home / "light" / user, ticket.addresses)
-        return Credential(directory, (self.hub.address,))
+    async def _enroll(self) -> list[Credential]:
+        """Enroll the light clients in groups, each of which redeems one user's ticket at the same time."""
+        directories = [self._home / "light" / str(number) for number in range(len(self.lights))]
+        for start in range(0, len(directories), LEAVES_OF_USER):
+            with self.hub.connect() as owner:
+                owner.call("user.add", name=(user := f"shops{start}"))
+                owner.call("user.grant", name=user, level="read", scope="keys", keyspace="prices")
+                ticket = read_ticket(owner.call("ticket.create", user=user, uses=LEAVES_OF_USER)["ticket"])
+            async with trio.open_nursery() as nursery:
+                for directory in directories[start : start + LEAVES_OF_USER]:
+                    nursery.start_soon(redeem_once, ticket, directory, ticket.addresses)
+        return [Credential(directory, (self.hub.address,)) for directory in directories]
 
     async def _change_price(self) -> None:
         with self.hub.connect() as owner:
