@@ -241,9 +241,10 @@ class ClusterTime:
         return has_changed or bool(absent)
 
     def follow(self, time_ms: int | None, now: Instant) -> None:
-        """Adopt a member's cluster time, or with None return to this node's own clock."""
+        """Adopt a member's cluster time, or with None stop trusting the one that was adopted."""
         self.is_following = time_ms is not None
-        self.correction_ms = 0.0 if time_ms is None else time_ms - self.steady_ms(now)
+        if time_ms is not None:
+            self.correction_ms = time_ms - self.steady_ms(now)
 
     def add_sample(self, peer: NodeId, round_trip_ms: float, advertised_ms: int, now: Instant) -> None:
         """Update a peer's clock offset from the time that it advertised in a message with a known round trip."""

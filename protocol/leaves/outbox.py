@@ -68,7 +68,7 @@ class Outbox:
     def is_seen(self, entry: Entry) -> bool:
         """Return whether the member has had an entry, so that its own state of that key is the later one."""
         if entry.node == self._me:
-            return (entry.lineage, entry.seq) <= self.reached
+            return (entry.lineage, entry.seq) <= self._skipped
         return entry.seq <= self.member_heads.get(entry.origin, 0)
 
     def is_waiting(self, entry: Entry) -> bool:

@@ -12,16 +12,18 @@ from math import inf
 
 import msgspec
 
+from ..clock import timestamp_ms
 from ..core.component import Component, InputHandler
 from ..core.durability_queue import AwaitedCommit
 from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import DECODE_ERRORS, RequestError
 from ..limits import ORIGINS_MAX
+from ..recovery.write_gate import PLAUSIBLE_CLOCK_MIN_MS
 from ..replica.messages import as_vector
 from ..replica.store import Origin
 from ..store_wiring import StoreComponents
-from ..types import CommitNumber, FullKey, LinkId, NodeId
+from ..types import CommitNumber, FullKey, Instant, LinkId, NodeId
 from . import link as links
 from .link import CloseLeafLink, LeafCloseReason, LeafRange, SendLeafPayload, UplinkStatus
 from .messages import (
@@ -95,7 +97,7 @@ class Connection(msgspec.Struct):
 class Uplink(Component):
     """Keeps a leaf's ranges equal to those of whichever member it is connected to."""
 
-    def __init__(self, root: StoreComponents) -> None:
+    def __init__(self, root: StoreComponents, now: Instant) -> None:
         self._root, self._replica = root, root.replica
         self.mirror = Mirror(root)
         self._outbox, self._state = self.mirror.outbox, self.mirror.state
@@ -103,6 +105,9 @@ class Uplink(Component):
         self._awaited = AwaitedCommit()
         """The last commit with rows of the mirror."""
         self._erase_at_s = 0.0
+        self._is_clock_unset = now.wall_ms < PLAUSIBLE_CLOCK_MIN_MS < timestamp_ms(root.clock.last)
+        if self._is_clock_unset:  # otherwise every TTL that is set before the next link would end in 1970
+            root.time.follow(timestamp_ms(root.clock.last), now)
         root.replica.is_mirrored, root.replica.must_keep = self.mirror.is_mirrored, self.mirror.must_keep
         # A member's later write is no conflict, and members never offer a deleted write again.
         root.replica.observers.discard(root.conflict_log)
@@ -182,6 +187,9 @@ class Uplink(Component):
         return due_s
 
     def tick(self, turn: Turn) -> None:
+        if self._is_clock_unset and turn.now.wall_ms >= PLAUSIBLE_CLOCK_MIN_MS:
+            self._is_clock_unset = False
+            self._root.time.follow(max(turn.now.wall_ms, self._root.time.time_ms(turn.now)), turn.now)
         self._proceed(turn)
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
@@ -333,7 +341,7 @@ class Uplink(Component):
             return
         time, kind = self._root.time, Open if update.opened else Push if update.pushed else Pull
         delay_ms = 1000 * (turn.now.mono_s - connection.asked_s.get(kind, turn.now.mono_s))
-        own_ms = time.time_ms(turn.now)
+        own_ms, self._is_clock_unset = time.time_ms(turn.now), False
         is_plausible = update.time_ms <= own_ms <= update.time_ms + delay_ms
         time.follow(None if update.is_time_stale else own_ms if is_plausible else update.time_ms, turn.now)
         self._root.clock_repair.tick(turn)

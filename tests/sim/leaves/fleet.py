@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count
 
@@ -98,6 +99,8 @@ class Fleet(Swarm):
     def enroll(self) -> None:
         """Start all nodes, create the keyspaces and users, and let the leaves fill from the first member."""
         start_cluster(self)
+        completeness = self.members[0].node.components.replica.completeness
+        self.until(lambda: completeness.outdated_error is None, 5, "the first member is not ready")
         for name, policy in KEYSPACES.items():
             if policy != "lww":
                 self.ask(self.members[0], CreateKeyspace, name, policy)
@@ -136,6 +139,12 @@ class Fleet(Swarm):
     def is_settled(self, leaf: Host) -> bool:
         status = leaf.node.components.uplink.status()
         return status.is_compared and not status.waiting_rows
+
+    def step_until(self, condition: Callable[[], bool]) -> None:
+        until_s = self.now + 10
+        while not condition():
+            require(self.now < until_s, "it never happens")
+            self._run_until(self._heap[0][0])
 
     # Machines
 

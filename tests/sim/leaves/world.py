@@ -15,6 +15,8 @@ from collections import defaultdict
 from dataclasses import dataclass
 from itertools import count
 
+from msgspec.structs import replace
+
 from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.clock import timestamp_ms
 from peernode.protocol.collections import packed
@@ -34,7 +36,8 @@ from ..cluster.hosts import Host
 from .fleet import KEYSPACES, Fleet, Link
 
 NAMES = {define(name, policy).id: name for name, policy in KEYSPACES.items()}
-LONG_MS = 1_000_000
+LONG_MS = 100_000_000
+"""A TTL that outlasts a run, even by a clock that is an hour ahead."""
 CLOCK_SLACK_MS = 500
 FORBIDDEN = b"forbidden"
 """The value that the lying leaf writes outside its grants."""
@@ -217,7 +220,8 @@ class World(Fleet):
 
     def _difference(self) -> str:
         if unsettled := [leaf for leaf in self.leaves if not self.is_settled(leaf)]:
-            return f"{unsettled[0].name} says {unsettled[0].node.components.uplink.status()}"
+            status = unsettled[0].node.components.uplink.status()
+            return f"{unsettled[0].name} says {replace(status, member=None, ranges=())}"
         if any(member.node.queries.root_store.filling_error for member in self.members):
             return "a member is filling"
         for keyspace in KEYSPACES:

@@ -1,0 +1,98 @@
+"""What one leaf can cost a member, and what the two ends claim about a leaf."""
+
+from peernode.protocol.inputs import PutMany
+from peernode.protocol.leaves.session import QUEUED_BYTES_MAX, WINDOW_BYTES
+from peernode.protocol.leaves.shares import LEAF_BURST_S, LEAF_ROWS_PER_S, UPLOADED_ROW_COST
+
+from ..cluster.hosts import Host
+from .scripts import DATA, PRICE, SALE
+from .world import World
+
+
+def fill(world, host, prefix, count, size=10):
+    world.ask(host, PutMany, "data", tuple((prefix + b"%d" % it, bytes(size), None) for it in range(count)))
+
+
+def known(world, leaf):
+    hub = world.members[0]
+    leaves = hub.node.components.gateway.known_leaves(world.instant(hub))
+    return next(it for it in leaves if it.client == leaf.keys.node_id)
+
+
+def test_an_idle_leaf_is_sent_nothing_whatever_others_write():
+    """Neither rows nor heads travel to a leaf whose ranges have not changed."""
+    world = World(members=1)
+    world.advance(1)
+    before = world.uplinks[world.b].bytes_down
+    world.put(world.a, SALE)
+    fill(world, world.members[0], b"other/", 10)
+    world.advance(60)
+    assert world.uplinks[world.b].bytes_down == before
+
+
+def test_a_slow_leaf_has_a_bounded_queue_and_catches_up():
+    """It is listed as not current meanwhile, and the other leaf is served."""
+    world = World(members=1)
+    link = world.uplinks[world.a]
+    link.holds_down = True
+    for batch in range(30):
+        fill(world, world.members[0], b"prices/%d/" % batch, 5, 10_000)
+    world.advance(2)
+    assert sum(len(it.payload) for it in link.down) < 2 * WINDOW_BYTES
+    assert world.members[0].node.components.gateway.sessions[link.id]._queued_bytes <= QUEUED_BYTES_MAX
+    assert (known(world, world.a).is_current, known(world, world.b).is_current) == (False, True)
+    world.finish()
+
+
+def test_uploads_are_limited_in_rate():
+    """A backlog beyond the burst takes its time, and another leaf's write does not wait for it."""
+    world, rate = World(members=1), LEAF_ROWS_PER_S // UPLOADED_ROW_COST
+    fill(world, world.a, b"a/", int(rate * (LEAF_BURST_S + 2.5)))
+    world.advance(1.5)
+    value = world.put(world.b, ("data", b"b/1"))
+    world.advance(0.2)
+    assert world.read(world.members[0], ("data", b"b/1")) == {value}
+    assert world.a.node.components.uplink.status().waiting_rows > 0
+    world.until(lambda: world.is_settled(world.a), 10, "the upload does not end")
+
+
+def test_a_broken_round_leaves_its_keyspace_half_synced():
+    """The mark survives a restart, and ends with the next whole round."""
+    world = World(members=1)
+    world.disconnect(world.a)
+    fill(world, world.members[0], b"prices/", 600)
+    world.connect(world.a, world.members[0])
+    world.step_until(lambda: world.a.disk.get(DATA, PRICE[1]) is not None)
+    world.restart(world.a)
+    assert world.a.node.queries.is_half_synced(DATA)
+    world.finish()
+    assert not world.a.node.queries.is_half_synced(DATA)
+
+
+def test_two_machines_with_one_identity_both_work_and_are_reported():
+    """A restart of a single machine is not reported."""
+    world = World(members=2)
+    world.redials = True
+    world.restart(world.a)
+    world.advance(3)
+    assert not known(world, world.a).is_cloned
+    clone = Host("a2", world.a.keys, 0)
+    clone.disk = world.a.disk.copy()
+    world.leaves.append(clone)
+    world.boot(clone)
+    world.redial(clone)
+    for leaf in (world.a, clone):
+        world.increment(leaf, ("data", b"a/c"))
+    world.advance(3)
+    assert known(world, world.a).is_cloned
+    world.finish()
+
+
+def test_a_ttl_that_is_set_after_a_boot_in_1970_lasts():
+    """The leaf continues from its last timestamp until it has a better clock."""
+    world = World(members=1)
+    world.a.skew_ms = -world._true_ms
+    world.restart(world.a)
+    value = world.put(world.a, SALE, ttl_ms=600_000)
+    world.finish()
+    assert world.read(world.members[0], SALE) == {value}

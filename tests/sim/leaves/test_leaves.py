@@ -1,0 +1,231 @@
+"""The invariants of leaves hold in scripted and random schedules, and catch each wrong rule."""
+
+from unittest.mock import ANY
+
+import pytest
+from msgspec.structs import replace
+
+from peernode.protocol import wiring
+from peernode.protocol.antientropy.pre_horizon import PreHorizonEntries
+from peernode.protocol.leaves import mirror, receipts, uplink
+from peernode.protocol.leaves.gateway import Gateway
+from peernode.protocol.leaves.intake import Intake
+from peernode.protocol.leaves.mirror import Mirror
+from peernode.protocol.leaves.outbox import Outbox
+from peernode.protocol.leaves.ranges import Ranges
+from peernode.protocol.leaves.receipts import Receipts
+from peernode.protocol.leaves.subscriptions import Subscriptions
+from peernode.protocol.leaves.uplink import Uplink
+from peernode.protocol.recovery.clock_repair import ClockRepair
+
+from ..mutation import caught_by, during, mutants_of, noop, wrap
+from . import scripts
+from .runs import play
+
+
+@pytest.mark.seeds(200, sample=4)
+def test_random_schedule(seed):
+    """All invariants hold under random clients and faults."""
+    play(seed)
+
+
+@pytest.mark.parametrize("script", scripts.SCRIPTS, ids=lambda it: it.__name__)
+def test_script(script):
+    """All invariants hold in the schedules that chance seldom finds."""
+    script()
+
+
+@caught_by(scripts.arbitrary_rows, "writes")
+def no_write_check(patch):
+    "A member trusts the leaf to respect its grants."
+    patch.setattr(Ranges, "may_write", lambda *_: True)
+
+
+@caught_by(scripts.writes_of_all_kinds, "reads")
+def no_read_filter(patch):
+    "A member forwards every change."
+    patch.setattr(Subscriptions, "_matching", lambda self, _: list(self.by_span.values()))
+
+
+@caught_by(scripts.lost_grant, "reads")
+def stays_connected(patch):
+    "A change of grants does not close the link."
+    patch.setattr(Gateway, "_check_grants", noop)
+
+
+@caught_by(scripts.arbitrary_rows, "writes")
+def future_accepted(patch):
+    "A member takes timestamps from the future."
+    patch.setattr(Intake, "timestamp_limit", lambda *_: 1 << 62)
+
+
+@caught_by(scripts.offline_write_is_older, "last write|no rollback")
+def stamped_on_arrival(patch):
+    "An upload gets the member's timestamp."
+    wrap(
+        patch,
+        Intake,
+        "_merge",
+        lambda merge, it, turn, row: merge(it, turn, replace(row, hlc=it._root.clock.tick(turn.now))),
+    )
+
+
+@caught_by(scripts.unanswered_upload_is_purged, "once")
+def no_receipt(patch):
+    "Only the leaf remembers what was acknowledged."
+    patch.setattr(Receipts, "progress_of", lambda *_: {})
+
+
+@caught_by(scripts.receipt_ahead_of_its_rows, "no rollback")
+def receipt_without_vector(patch):
+    "A receipt counts on a member that lacks the rows behind it."
+    patch.setattr(receipts, "_missing", lambda *_: [])
+
+
+@caught_by(scripts.receipt_ahead_of_its_rows, "once")
+def receipt_not_awaited(patch):
+    "A member ignores a receipt whose rows are still on their way."
+    during(patch, Receipts, "progress_of", Receipts, "has_ended", lambda *_: True)
+
+
+@caught_by(scripts.receipt_outlives_its_rows, "last write|no rollback")
+def ended_covers_receipt(patch):
+    "A receipt counts although the rows behind it were lost."
+
+    def progress_of(original, self, client):
+        stored = [receipts._decode(it).progress for it in self._stored(client)]
+        return None if original(self, client) is None else next(iter(stored), {})
+
+    wrap(patch, Receipts, "progress_of", progress_of)
+
+
+@caught_by(scripts.two_members_write_receipts, "once")
+def shared_receipt(patch):
+    "All members overwrite one receipt."
+    patch.setattr(Receipts, "_own_key", lambda _, client: (0, receipts.RECEIPT_PREFIX + client))
+
+
+@caught_by(scripts.restored_leaf, "last write|no rollback")
+def one_position(patch):
+    "A receipt is one position, and lineages are assumed to rise."
+
+    def set_progress(self, progress):
+        self.resume_at(max(((lineage, seq) for lineage, (seq, _) in progress.items()), default=(0, 0)))
+
+    patch.setattr(Outbox, "set_progress", set_progress)
+
+
+@caught_by(scripts.clock_slightly_ahead, "last write|no rollback")
+def receipt_skips(patch):
+    "A receipt passes over rows that have to wait."
+    patch.setattr(Intake, "objection", noop)
+    wrap(
+        patch,
+        Intake,
+        "_merge",
+        lambda merge, it, turn, row: row.hlc > it.timestamp_limit(turn) or merge(it, turn, row),
+    )
+
+
+@caught_by(scripts.restored_leaf, "last write|no rollback")
+def same_lineage(patch):
+    "A leaf keeps its lineage at a start."
+    patch.setattr(wiring, "with_new_lineage", lambda identity, *_: identity)
+
+
+@caught_by(scripts.member_is_behind, "no rollback")
+def member_always_wins(patch):
+    "A member's row or its absence replaces rows that the member has not seen."
+    patch.setattr(Mirror, "_yields", lambda *_: True)
+
+
+@caught_by(scripts.only_a_leaf_has_the_write, "converges")
+def later_only(patch):
+    "A member's row replaces one that it has seen only if it is later."
+    wrap(
+        patch,
+        Mirror,
+        "_yields",
+        lambda yields, it, local, row: mirror.is_later(row, local) if row else yields(it, local, row),
+    )
+
+
+@caught_by(scripts.delete_is_purged_meanwhile, "converges")
+def no_digest(patch):
+    "A round relies on the heads alone."
+    patch.setattr(uplink, "digest_of", lambda *_: ANY)
+
+
+@caught_by(scripts.only_a_leaf_has_the_write, "converges")
+def no_second_pull(patch):
+    "A leaf that has kept a row against the member does not compare again."
+    patch.setattr(Uplink, "_is_current", lambda _, connection: connection.is_complete)
+
+
+@caught_by(scripts.only_a_leaf_has_the_write, "converges")
+def never_ended(patch):
+    "The lost writes of a member stay unseen for ever."
+    patch.setattr(Receipts, "has_ended", lambda *_: False)
+
+
+@caught_by(scripts.loser_of_an_upload, "converges")
+def no_loser_reply(patch):
+    "A member does not say against what an upload has lost."
+    wrap(patch, Intake, "store", lambda store, *arguments: store(*arguments)[:0])
+
+
+@caught_by(scripts.write_from_before_the_horizon, "C1")
+def no_lift(patch):
+    "An upload from before the GC horizon keeps its rank."
+    during(
+        patch, Intake, "_merge", PreHorizonEntries, "resolve", lambda _, turn, entries, synced_until: entries
+    )
+
+
+@caught_by(scripts.refresh_of_a_purged_value, "once")
+def refresh_is_write(patch):
+    "A TTL refresh of a deleted value is stored."
+    patch.setattr(Outbox, "_continues", lambda *_: False)
+
+
+@caught_by(scripts.refresh_of_an_unsent_value, "last write|no rollback")
+def refresh_is_seen(patch):
+    "A TTL refresh of an absent key is always discarded."
+    patch.setattr(Outbox, "_has_had", lambda *_: True)
+
+
+@caught_by(scripts.refresh_of_an_unsent_value, "last write|no rollback")
+def source_by_position(patch):
+    "A refreshed write counts as uploaded once the receipt has passed its number."
+    patch.setattr(Outbox, "_has_had", lambda self, origin, seq: (origin[1], seq) <= self.reached)
+
+
+@caught_by(scripts.offline_delete_gets_old, "once")
+def purges_pending(patch):
+    "A leaf purges a tombstone that it has not uploaded."
+    patch.setattr(Mirror, "must_keep", lambda *_: False)
+
+
+@caught_by(scripts.lost_grant, "reads")
+def keeps_ungranted(patch):
+    "A leaf keeps a range whose grant is gone."
+    patch.setattr(Mirror, "erase_step", lambda self, _: setattr(self.state, "is_erasing", False))
+
+
+@caught_by(scripts.write_after_a_lost_grant, "last write|no rollback")
+def silent_refusal(patch):
+    "A leaf discards the writes that it may no longer upload."
+    patch.setattr(Mirror, "_set_aside", noop)
+
+
+@caught_by(scripts.clock_far_ahead, "converges")
+def no_clock_repair(patch):
+    "A leaf does not rewrite its future timestamps."
+    patch.setattr(ClockRepair, "tick", noop)
+
+
+@pytest.mark.sampled(9)
+@pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
+def test_mutant(mutant):
+    """Each wrong rule violates the invariant that it should."""
+    mutant.assert_caught()
