@@ -59,9 +59,21 @@ class Row(Message, frozen=True, gc=False):
 
     @classmethod
     def of(cls, owner: FullKey, entry: Entry) -> Row:
-        hidden = (0, b"") if entry.keyspace == owner[0] else (entry.keyspace, entry.key)
-        version = entry.seq, entry.hlc, entry.value, entry.node, entry.lineage
-        return cls(*owner, *version, entry.expires_ms, entry.refreshes, *hidden, entry.source)
+        (keyspace, key), is_hidden = owner, entry.keyspace != owner[0]
+        return cls(
+            keyspace,
+            key,
+            entry.seq,
+            entry.hlc,
+            entry.value,
+            entry.node,
+            entry.lineage,
+            entry.expires_ms,
+            entry.refreshes,
+            entry.keyspace if is_hidden else 0,
+            entry.key if is_hidden else b"",
+            entry.source,
+        )
 
     @classmethod
     def absent(cls, owner: FullKey, full_key: FullKey) -> Row:
@@ -79,8 +91,8 @@ class Row(Message, frozen=True, gc=False):
 
     @property
     def entry(self) -> Entry:
-        dot = NodeId(self.node), self.lineage, self.seq
-        return Entry(*self.full_key, self.hlc, *dot, self.value, self.expires_ms, self.refreshes, self.source)
+        (keyspace, key), dot = self.full_key, (NodeId(self.node), self.lineage, self.seq)
+        return Entry(keyspace, key, self.hlc, *dot, self.value, self.expires_ms, self.refreshes, self.source)
 
     @property
     def size(self) -> int:
