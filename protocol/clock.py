@@ -173,8 +173,6 @@ class ClusterTime:
 
         Returns 0 if too few clocks are known.
         """
-        if self.is_following:
-            return self.time_ms(now)
         offsets_ms, needed = self._offsets_down_to(Rank.BEHIND), member_count // 2 + 1
         if len(offsets_ms) < needed:
             return 0

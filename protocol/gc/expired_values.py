@@ -92,6 +92,8 @@ class ExpiredValuePurger(Component):
 
     def confirmed_ms(self, now: Instant) -> int:
         """Return the time that the clocks of a majority of members have reached, or 0 if unknown."""
+        if self._time.is_following:
+            return self._time.time_ms(now)
         peer_count = self._cluster.expected_count()
         is_clock_unproven = now.mono_s < self._started_s + JUMP_HOLD_S or self._time.jump_ms != 0
         return 0 if peer_count == 0 and is_clock_unproven else self._time.confirmed_ms(now, peer_count + 1)
