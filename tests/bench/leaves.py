@@ -21,7 +21,6 @@ from threading import Event
 from types import SimpleNamespace
 
 import trio
-from peernode.protocol.leaves.messages import Compared, decode_request, decode_update
 
 from peernode.client.tunnel.client_certificate import Credential, read_ticket, redeem_once
 from peernode.leaves.dialer import LeafDialer
@@ -29,6 +28,7 @@ from peernode.leaves.link import LeafLink
 from peernode.leaves.switchboard import SWITCHBOARD
 from peernode.log import Log
 from peernode.protocol.config import Config
+from peernode.protocol.leaves.messages import Compared, decode_request, decode_update
 from peernode.protocol.network_profile import Network
 from peernode.runtime.time_and_random import RealEnvironment
 from peernode.system.resource_limits import raise_file_limit
