@@ -339,11 +339,12 @@ class Uplink(Component):
         """Adopt the member's time, unless the delay of the response can explain the difference."""
         if not update.time_ms:
             return
-        time, kind = self._root.time, Open if update.opened else Push if update.pushed else Pull
+        kind = Open if update.opened else Push if update.pushed else Pull
         delay_ms = 1000 * (turn.now.mono_s - connection.asked_s.get(kind, turn.now.mono_s))
-        own_ms, self._is_clock_unset = time.time_ms(turn.now), False
+        own_ms, self._is_clock_unset = self._root.time.time_ms(turn.now), False
         is_plausible = update.time_ms <= own_ms <= update.time_ms + delay_ms
-        time.follow(None if update.is_time_stale else own_ms if is_plausible else update.time_ms, turn.now)
+        time_ms = own_ms if is_plausible else update.time_ms
+        self._root.time.follow(None if update.is_time_stale else time_ms, turn.now)
         self._root.clock_repair.tick(turn)
 
     def _set_progress(self, turn: Turn, progress: Progress) -> None:
