@@ -10,7 +10,7 @@ from itertools import count
 from msgspec.structs import replace
 
 from peernode.protocol.access.rights import Level, Permission, Scope
-from peernode.protocol.access.rows import AccessRow
+from peernode.protocol.access.rows import AccessRow, CredentialKind, UserCredential
 from peernode.protocol.core.effects import Effect, Stage
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
@@ -104,9 +104,11 @@ class Fleet(Swarm):
         for name, policy in KEYSPACES.items():
             if policy != "lww":
                 self.ask(self.members[0], CreateKeyspace, name, policy)
-        for name in "abx":
-            self.change_access(AccessRow(name))
-            self.set_grants(name, usual_grants(name))
+        for leaf in (*self.leaves, self.x):
+            self.change_access(AccessRow(leaf.name))
+            credential = UserCredential(CredentialKind.CLIENT, leaf.keys.node_id)
+            self.change_access(AccessRow(leaf.name, credential=credential))
+            self.set_grants(leaf.name, usual_grants(leaf.name))
         self.advance(0.3)
         for leaf in self.leaves:
             self.boot(leaf)
