@@ -287,6 +287,8 @@ LEAF_QUEUE_BYTES_MAX = 32 << 20
 """Unsent payloads of one leaf link. Each channel limits its own, so only a faulty peer is disconnected by this."""
 LEAF_BUFFERS_BYTES_MAX = 256 << 20
 """Unsent and partly received payloads of all leaf links together. Beyond it, the links with the most are closed."""
+LEAF_ANSWER_BYTES_PER_S, LEAF_ANSWER_BURST_BYTES = 64 << 10, 1 << 20
+"""What a member forwards from one leaf link to requesters, besides an answer to each request that it has offered."""
 LEAF_REDIAL_S = 1.0
 """A leaf's first pause between dials, which doubles."""
 LEAF_STABLE_S = 60.0

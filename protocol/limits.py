@@ -187,8 +187,10 @@ A request whose next reply exceeds this fails with `overloaded`.
 """
 REQUEST_REPLIES_BYTES_MAX = 4 << 20
 """The total size of the replies to one request event. The request ends when it is exceeded."""
-SELECTED_MEMBERS_MAX = 1000
-"""The members that one request may select. Each has an equal share of `REQUEST_REPLIES_BYTES_MAX`, at least 4 KiB."""
+SELECTED_MEMBERS_MAX = 2048
+"""The members and leaves that one request may select. Each has an equal share of `REQUEST_REPLIES_BYTES_MAX`."""
+LEAF_RESPONDERS_MAX = 16
+"""The responders of one leaf that match a request. A leaf that claims more gets no permit, and cannot answer."""
 ERROR_OUTPUT_CHARS_MAX = 1000
 """The end of a failed command's error output that the requester gets. It fills a dozen lines."""
 PERMIT_MS_MAX = 5000

@@ -44,7 +44,9 @@ from .keyspaces.voter_identity import VoterId
 from .kv.keyspace_admin import KeyspaceAdmin
 from .kv.write_validation import Write
 from .leaves.gateway import Gateway
+from .leaves.locator import LeafLocator
 from .leaves.outbox import with_new_lineage
+from .leaves.requests import LeafRequests, UplinkCourier
 from .leaves.uplink import Uplink
 from .lifecycle.bans import Bans
 from .lifecycle.client_tickets import ClientTickets
@@ -202,10 +204,15 @@ class Components(StoreComponents):
     def _build_messaging(self) -> None:
         config, me, cluster = self.config, self._me, self.cluster
         self.gossip = Gossip(config, me, cluster.needs_relay, cluster.is_known_run, self.membership.routes)
-        self.courier, replay_buffer = Courier(me[0], cluster), ReplayBuffer()
+        self.courier = (UplinkCourier if config.is_leaf else Courier)(me[0], cluster)
+        self.leaf_locator, replay_buffer = LeafLocator(self), ReplayBuffer()
         issuer = PermitIssuer(me[1], self.courier)
-        self.selected_requests = SelectedRequests(me[1], cluster, self.courier, issuer)
-        self.deliveries = Deliveries(me, cluster, self.courier, replay_buffer)
+        self.selected_requests = SelectedRequests(
+            me[1], cluster, self.courier, issuer, self.leaf_locator.locate
+        )
+        first_delivery = self._rng.getrandbits(60) if config.is_leaf else 1
+        self.deliveries = Deliveries(me, cluster, self.courier, replay_buffer, first_delivery)
+        self.leaf_requests = LeafRequests(cluster, self.courier, issuer, self.deliveries)
         requests = RequestTracker(me, cluster, issuer)
         self.events = EventBus(
             config, me, cluster, replay_buffer, requests, self.selected_requests, self.deliveries
@@ -317,6 +324,8 @@ class Components(StoreComponents):
             self.courier,
             self.selected_requests,
             self.deliveries,
+            self.leaf_requests,
+            self.leaf_locator,
             self.events,
         )
         membership = (

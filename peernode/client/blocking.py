@@ -325,7 +325,7 @@ class Client(DataCalls, ClusterCalls, BlockingCaller):
 
         Returns a result for each, even if it is stopped or dead. With `batch`, that many run at a time, until a batch
         has one that does not succeed. `timeout_s` applies to each batch, and `on_result` gets each result as soon
-        as it is known.
+        as it is known. Leaves count as members if their users may read the topic.
         """
         state = SelectionState(topic, data, to, tags, all, batch, self.timeout_s)
         notices: list[Notice] = []

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from ..api.api import Api
 from .core_channel import CoreChannel
 from .member_news import NewsReceiver, NewsSender
+from .request_channel import RequestForwarder, RequestReceiver
 from .summary_channel import SummaryReceiver, SummarySender
 from .switchboard import SWITCHBOARD, ChannelHandler
 
@@ -23,6 +24,7 @@ CHANNELS = {
     0: Channel(CoreChannel, CoreChannel),
     1: Channel(NewsSender, NewsReceiver),
     2: Channel(SummaryReceiver, SummarySender),
+    4: Channel(RequestForwarder, RequestReceiver),
 }
 
 

@@ -57,6 +57,7 @@ from peernode.protocol.inputs import (
     WriteMembers,
 )
 from peernode.protocol.leaves.link import CloseLeafLink, SendLeafPayload
+from peernode.protocol.leaves.requests import ForwardToLeaves, SendToRequester
 from peernode.protocol.links.bulk_dial import DialBulk
 from peernode.protocol.membership.admission.cert_renewal import CertificatesInstalled, InstallCertificates
 from peernode.protocol.membership.relays.messages import DialRelayEnd, JoinRelay, OpenRelay
@@ -96,6 +97,8 @@ Notification = (
     | ShardRolesChanged
     | SendLeafPayload
     | CloseLeafLink
+    | ForwardToLeaves
+    | SendToRequester
 )
 """The effects that `Runtime.subscribe` can deliver."""
 N = TypeVar("N", bound=Notification)
@@ -383,6 +386,8 @@ class Runtime:
             ShardRolesChanged: self._notify,
             SendLeafPayload: self._notify,
             CloseLeafLink: self._notify,
+            ForwardToLeaves: self._notify,
+            SendToRequester: self._notify,
             EmitLog: lambda line: log.event(line.event, **dict(line.fields)),
             InstallCertificates: lambda effect: nursery.start_soon(self._install_certificates, effect),
             Shutdown: lambda _: self.stopped.set(),

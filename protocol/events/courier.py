@@ -14,7 +14,17 @@ from ..core.component import Component, MessageHandler, by_peer
 from ..core.turn import Turn
 from ..membership.cluster_view import ClusterView
 from ..types import LinkId, NodeId, Payload
-from .messages import Answer, OfferStatus, Permit, PermitRequest, RelayedClaim, RequestOffer
+from .messages import (
+    Answer,
+    LeafOffer,
+    LeafPermit,
+    LeafResponse,
+    OfferStatus,
+    Permit,
+    PermitRequest,
+    RelayedClaim,
+    RequestOffer,
+)
 
 if TYPE_CHECKING:
     from ..links.peer import PeerLink
@@ -44,7 +54,8 @@ class Courier(Component):
 
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
         on_links: tuple[type[Payload], ...] = (RequestOffer, OfferStatus, PermitRequest, Permit, Answer)
-        return {**dict.fromkeys(on_links, by_peer(self._receive)), RelayedClaim: self._on_relayed}
+        on_links += (LeafOffer, LeafPermit, LeafResponse)
+        return {**dict.fromkeys(on_links, by_peer(self.receive)), RelayedClaim: self._on_relayed}
 
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
         self._links[link.peer] = link.id
@@ -56,10 +67,13 @@ class Courier(Component):
     def is_linked(self, node: NodeId) -> bool:
         return node == self._me or node in self._links
 
+    def link_to(self, node: NodeId) -> LinkId | None:
+        return self._links.get(node)
+
     def send(self, turn: Turn, node: NodeId, message: Payload) -> bool:
         """Send a message on the link to a member. Return False if there is none, and have it opened."""
         if node == self._me:
-            self._receive(turn, node, message)
+            self.receive(turn, node, message)
             return True
         self._cluster.demand_link(node, turn.now.mono_s)
         if node in self._links:
@@ -78,7 +92,8 @@ class Courier(Component):
             turn.send(self._cluster.links(), RelayedClaim.of(node, message))
         return True
 
-    def _receive(self, turn: Turn, node: NodeId, message: Payload) -> None:
+    def receive(self, turn: Turn, node: NodeId, message: Payload) -> None:
+        """Pass a message from `node` to its receiver."""
         self.receivers[type(message)](turn, node, message)
 
     def _on_relayed(
@@ -86,4 +101,4 @@ class Courier(Component):
     ) -> None:
         message = relayed.permit_request or relayed.permit or relayed.answer
         if relayed.recipient == self._me and message is not None:
-            self._receive(turn, envelope.author, message)
+            self.receive(turn, envelope.author, message)

@@ -77,16 +77,24 @@ class Unconfirmed(msgspec.Struct):
 
 
 class Deliveries(Component):
-    """The requests that local responders with permits have been given. `me` is this node's id and run."""
+    """The requests that local responders with permits have been given. `me` is this node's id and run.
+
+    Deliveries are numbered from `first_number`, which must be random if another machine may have the same id and run.
+    """
 
     def __init__(
-        self, me: StreamId, cluster: ClusterView, courier: Courier, replay_buffer: ReplayBuffer
+        self,
+        me: StreamId,
+        cluster: ClusterView,
+        courier: Courier,
+        replay_buffer: ReplayBuffer,
+        first_number: int,
     ) -> None:
         self._me, self._cluster, self._courier, self._replay_buffer = me, cluster, courier, replay_buffer
         self.old_requesters = OldRequesters(cluster)
         self._started_s = inf
         """When this node got its first link."""
-        self._numbers = count(1)
+        self._numbers = count(first_number)
         self._claims: dict[RequestId, dict[object, Claim]] = {}
         """For each request, the responders that have not answered."""
         self._outbox: dict[tuple[NodeId, Claim], Unconfirmed] = {}
@@ -113,6 +121,12 @@ class Deliveries(Component):
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
         self._started_s = min(self._started_s, turn.now.mono_s)
         self._resend_soon(turn, link.peer, 0.0)
+
+    def on_uplink_up(self, turn: Turn) -> None:
+        """Called on a leaf, whose one link leads to all requesters."""
+        self._started_s = min(self._started_s, turn.now.mono_s)
+        for requester in {requester for requester, _ in self._outbox}:
+            self._resend_soon(turn, requester, 0.0)
 
     def on_peer_lost(self, turn: Turn, node: NodeId) -> None:
         self._resend_soon(turn, node, REDIAL_S)

@@ -12,10 +12,11 @@ from ..limits import (
     ERROR_OUTPUT_CHARS_MAX,
     EVENT_OVERHEAD_BYTES,
     GOSSIP_STREAMS_MAX,
+    SELECTED_MEMBERS_MAX,
     TOPIC_CHARS_MAX,
 )
 from ..types import Payload
-from ..versions import EVENT_HEADS_SINCE, EVENTS_SINCE, PERMITS_SINCE
+from ..versions import EVENT_HEADS_SINCE, EVENTS_SINCE, LEAVES_SINCE, PERMITS_SINCE
 from ..wire.fields import Counter, Head, Id32, ValueBytes
 from ..wire.registry import MessageRoute, MessageStream
 
@@ -200,6 +201,50 @@ class RelayedClaim(Payload, frozen=True):
         )
 
 
+class LeafOffer(Payload, frozen=True):
+    """Asks the receiver to pass an offer on to its leaves. The sender keeps `share_bytes` of each answer."""
+
+    offer: RequestOffer
+    leaves: Annotated[list[Id32], msgspec.Meta(max_length=SELECTED_MEMBERS_MAX)]
+    share_bytes: Counter
+
+
+class LeafPermit(Payload, frozen=True):
+    """Asks the receiver to pass a permit on to one of its leaves."""
+
+    leaf: Id32
+    permit: Permit
+
+
+class FromLeaf(Payload, frozen=True):
+    """One message of a leaf about a request of `requester`. It does not say which leaf has sent it."""
+
+    requester: Id32
+    status: OfferStatus | None
+    permit_request: PermitRequest | None
+    answer: Answer | None
+
+    @classmethod
+    def of(cls, requester: bytes, message: Payload) -> FromLeaf:
+        return cls(
+            requester,
+            message if isinstance(message, OfferStatus) else None,
+            message if isinstance(message, PermitRequest) else None,
+            message if isinstance(message, Answer) else None,
+        )
+
+    @property
+    def content(self) -> OfferStatus | PermitRequest | Answer | None:
+        return self.status or self.permit_request or self.answer
+
+
+class LeafResponse(Payload, frozen=True):
+    """A message that the sender has received from the leaf whose certificate has the id `leaf`."""
+
+    leaf: Id32
+    message: FromLeaf
+
+
 ROUTES = (
     MessageRoute(60, EventAck, MessageStream.LINK, since=EVENTS_SINCE),
     MessageRoute(61, ReplayRequest, MessageStream.LINK, since=EVENTS_SINCE),
@@ -211,6 +256,9 @@ ROUTES = (
     MessageRoute(67, PermitRequest, MessageStream.LINK, since=PERMITS_SINCE),
     MessageRoute(68, Permit, MessageStream.LINK, since=PERMITS_SINCE),
     MessageRoute(69, Answer, MessageStream.LINK, since=PERMITS_SINCE, bulk=True),
+    MessageRoute(120, LeafOffer, MessageStream.LINK, since=LEAVES_SINCE, bulk=True),
+    MessageRoute(121, LeafPermit, MessageStream.LINK, since=LEAVES_SINCE),
+    MessageRoute(122, LeafResponse, MessageStream.LINK, since=LEAVES_SINCE, bulk=True),
     MessageRoute(1000, EventBatch, MessageStream.GOSSIP, since=EVENTS_SINCE, bulk=True),
     MessageRoute(1001, RelayedEventReply, MessageStream.GOSSIP, since=EVENTS_SINCE, bulk=True),
     MessageRoute(1002, RelayedClaim, MessageStream.GOSSIP, since=PERMITS_SINCE, bulk=True),

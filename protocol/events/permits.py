@@ -56,25 +56,33 @@ class PermitIssuer:
         """The open plain requests by their event's number, oldest first. Removing one ends its permits."""
         self.selected: dict[int, OpenRequest] = {}
         """The same for requests to selected members, which have their own numbers."""
-        courier.receivers |= {PermitRequest: self._on_permit_request, Answer: self._on_answer}
+        courier.receivers |= {PermitRequest: self._respond, Answer: self._respond}
 
-    def _on_permit_request(self, turn: Turn, node: NodeId, asked: PermitRequest) -> None:
+    def decide(self, turn: Turn, node: NodeId, message: PermitRequest | Answer) -> Permit:
+        """Handle a message from a member or a leaf, and return the response."""
+        if isinstance(message, Answer):
+            return self._on_answer(turn, node, message)
+        return self._on_permit_request(turn, node, message)
+
+    def _respond(self, turn: Turn, node: NodeId, message: PermitRequest | Answer) -> None:
+        self._courier.send_claim(turn, node, self.decide(turn, node, message))
+
+    def _on_permit_request(self, turn: Turn, node: NodeId, asked: PermitRequest) -> Permit:
         request, valid_ms = self._find(node, asked.claim), 0
         if request is not None and (valid_ms := self._valid_ms(turn, request)):
             request.holders.setdefault(node, asked.claim)
         open_from = next(iter(self.plain), asked.claim.seq + 1) if asked.claim.run == self._run else 0
-        permit = Permit(asked.claim, asked.attempt, valid_ms, 0 if asked.claim.is_selected else open_from)
-        self._courier.send_claim(turn, node, permit)
+        return Permit(asked.claim, asked.attempt, valid_ms, 0 if asked.claim.is_selected else open_from)
 
     def _valid_ms(self, turn: Turn, request: OpenRequest) -> int:
         return max(0, min(PERMIT_MS_MAX, int(1000 * (request.ends_s - turn.now.mono_s))))
 
-    def _on_answer(self, turn: Turn, node: NodeId, answer: Answer) -> None:
+    def _on_answer(self, turn: Turn, node: NodeId, answer: Answer) -> Permit:
         if (request := self._find(node, answer.claim)) is not None:
             request.holders.setdefault(node, answer.claim)
             request.answered.add((node, answer.claim.index))
             request.on_answer(turn, node, answer)
-        self._courier.send_claim(turn, node, Permit(answer.claim, 0, 0, 0))
+        return Permit(answer.claim, 0, 0, 0)
 
     def _find(self, node: NodeId, claim: Claim) -> OpenRequest | None:
         request = (self.selected if claim.is_selected else self.plain).get(claim.seq)

@@ -3,15 +3,17 @@
 Such a request is not an event. It is offered to each member on a link, so that other members, and released versions,
 never see it. The offer is repeated on every new link until the member holds a permit (permits.py). A verdict that
 says that the request did not run is given only to a member without a permit, and that member gets none afterwards.
+
+A leaf counts as a member here, except that its member forwards its messages (leaves/requests.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import count
 from math import inf
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -27,10 +29,10 @@ from ..limits import (
 )
 from ..membership.cluster_view import ClusterView
 from ..outcomes import MemberResult, MemberResults, Verdict
-from ..types import NodeId
+from ..types import LinkId, NodeId
 from ..versions import PERMITS_SINCE
 from .courier import REDIAL_S, Courier, resend_delay_s
-from .messages import Answer, EventBody, OfferOutcome, OfferStatus, RequestOffer
+from .messages import Answer, EventBody, LeafOffer, OfferOutcome, OfferStatus, RequestOffer
 from .permits import OpenRequest, PermitIssuer
 from .request_reply import TOO_MANY_REQUESTS, check_event
 
@@ -40,6 +42,7 @@ if TYPE_CHECKING:
 DIALS_MAX = NEEDED_LINKS_MAX // 2
 """The links that one request demands at a time. More would displace each other in a large cluster."""
 REFUSALS = {OfferOutcome.NO_RESPONDER: Verdict.NO_RESPONDER, OfferOutcome.TOO_OLD: Verdict.TOO_OLD}
+AWAY = "the leaf is away"
 
 
 class RequestMembers(Input, frozen=True):
@@ -47,6 +50,7 @@ class RequestMembers(Input, frozen=True):
 
     `total` is the number of members in all batches, which share the limit on the size of the results.
     `progress_ref` also gets `MemberResults` with each result that is final before the end of the batch.
+    Those of the `members` that are in `leaves` are leaves.
     """
 
     ref: object
@@ -56,6 +60,14 @@ class RequestMembers(Input, frozen=True):
     timeout_ms: int
     total: int = 1
     progress_ref: object = None
+    leaves: frozenset[NodeId] = frozenset()
+
+
+class LeafPlace(NamedTuple):
+    """A link of a leaf: its member, and the timestamp at which it was opened."""
+
+    member: NodeId
+    opened: int
 
 
 class Target(msgspec.Struct):
@@ -65,6 +77,8 @@ class Target(msgspec.Struct):
     sent_count: int = 0
     refusal: Verdict | None = None
     result: MemberResult | None = None
+    path: tuple[LeafPlace, LinkId | None] | None = None
+    """For a leaf that is connected: its link, and the one to its member. If either changes, an offer is due."""
 
 
 class Batch(msgspec.Struct):
@@ -80,7 +94,15 @@ class Batch(msgspec.Struct):
 class SelectedRequests(Component):
     """The open requests of this node to selected members. `run` is this node's run."""
 
-    def __init__(self, run: int, cluster: ClusterView, courier: Courier, issuer: PermitIssuer) -> None:
+    def __init__(
+        self,
+        run: int,
+        cluster: ClusterView,
+        courier: Courier,
+        issuer: PermitIssuer,
+        locate_leaf: Callable[[NodeId, float], LeafPlace | None],
+    ) -> None:
+        self._locate_leaf = locate_leaf
         self._run, self._cluster, self._courier, self._issuer = run, cluster, courier, issuer
         self._numbers = count(1)
         self._batches: dict[int, Batch] = {}
@@ -134,21 +156,39 @@ class SelectedRequests(Component):
             self._finish(turn, batch)
 
     def _send_offers(self, turn: Turn, batch: Batch) -> None:
-        unlinked = []
+        unlinked: dict[NodeId, int] = {}
+        leaves_by_member: dict[NodeId, list[bytes]] = {}
         for node, target in batch.targets.items():
             if node not in batch.pending or node in batch.permits.holders:
                 continue
+            is_leaf = node in batch.request.leaves
+            if (member := self._follow_leaf(turn, node, target) if is_leaf else node) is None:
+                continue
             if self._cluster.is_alive(node) and self._cluster.is_below(node, PERMITS_SINCE):
                 self._conclude(turn, batch, node)
-            elif not self._courier.is_linked(node):
-                unlinked.append(node)
+            elif not self._courier.is_linked(member):
+                unlinked[member] = target.sent_count
             elif turn.now.mono_s >= target.due_s:
                 target.due_s = turn.now.mono_s + resend_delay_s(len(batch.request.data), target.sent_count)
                 target.sent_count += 1
-                self._courier.send(turn, node, batch.offer)
-        unlinked.sort(key=lambda node: (not self._cluster.is_alive(node), batch.targets[node].sent_count))
-        for node in unlinked[:DIALS_MAX]:
+                if is_leaf:
+                    leaves_by_member.setdefault(member, []).append(node)
+                else:
+                    self._courier.send(turn, node, batch.offer)
+        for member, leaves in leaves_by_member.items():
+            self._courier.send(turn, member, LeafOffer(batch.offer, leaves, _share_bytes(batch.request)))
+        for node in sorted(unlinked, key=lambda it: (not self._cluster.is_alive(it), unlinked[it]))[
+            :DIALS_MAX
+        ]:
             self._cluster.demand_link(node, turn.now.mono_s)
+
+    def _follow_leaf(self, turn: Turn, leaf: NodeId, target: Target) -> NodeId | None:
+        """Update a leaf's path, and return its member, or None if it is away."""
+        place = self._locate_leaf(leaf, turn.now.mono_s)
+        path = None if place is None else (place, self._courier.link_to(place.member))
+        if path != target.path:
+            target.path, target.due_s = path, 0.0
+        return None if place is None else place.member
 
     def _on_status(self, turn: Turn, node: NodeId, status: OfferStatus) -> None:
         batch = self._batches.get(status.seq) if status.run == self._run else None
@@ -193,6 +233,8 @@ class SelectedRequests(Component):
             return target.result
         if node in batch.permits.holders:
             return MemberResult(node, Verdict.NO_ANSWER)
+        if node in batch.request.leaves and target.path is None:
+            return MemberResult(node, Verdict.NOT_DELIVERED, error=AWAY)
         if self._cluster.is_below(node, PERMITS_SINCE):
             return MemberResult(node, Verdict.TOO_OLD)
         return MemberResult(node, target.refusal or Verdict.NOT_DELIVERED)

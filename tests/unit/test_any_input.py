@@ -81,6 +81,7 @@ from peernode.protocol.invalidation import Invalidate
 from peernode.protocol.keyspaces.definitions import define
 from peernode.protocol.keyspaces.placement import Placement
 from peernode.protocol.keyspaces.policies import FWW, MANUAL, POLICIES
+from peernode.protocol.leaves.requests import ForwardFromLeaf, ReceiveFromRequester, ResendClaims, ToLeaf
 from peernode.protocol.lifecycle.drain import Leave
 from peernode.protocol.lifecycle.known_peers import Join, SeedsResolved
 from peernode.protocol.lifecycle.removal import ForgetMember, Revoke
@@ -106,7 +107,7 @@ from peernode.protocol.types import LinkId, Payload
 from ..sim.cluster.fakes import Authority
 from .fixtures.messages import payloads, texts
 from .fixtures.node import EPOCH_MS, Peer, Rig, effects_of, revocation, sent_messages
-from .fixtures.request_messages import claims
+from .fixtures.request_messages import claims, from_leaves
 
 
 def new_peers() -> list[Peer]:
@@ -290,6 +291,9 @@ INPUTS: dict[type[Input], st.SearchStrategy[Input]] = {
         node_ids,
         st.builds(PermitRequest, claims, st.just(1)) | st.builds(Answer, claims, st.none()),
     ),
+    ForwardFromLeaf: st.builds(ForwardFromLeaf, node_ids, from_leaves(node_ids)),
+    ReceiveFromRequester: st.builds(ReceiveFromRequester, st.builds(ToLeaf, node_ids, st.none(), st.none())),
+    ResendClaims: st.builds(ResendClaims),
     Unsubscribe: st.builds(Unsubscribe, ref),
     PublishLocal: st.builds(PublishLocal, st.just("peernode.a"), st.binary(max_size=2)),
     Join: st.builds(Join, seeds),

@@ -39,12 +39,18 @@ from ..access.admin_calls import log_request
 from ..access.reserved_topics import BRIDGE_TOPICS, DAEMON_TOPIC_ERROR, DAEMON_TOPICS
 from ..api import Api
 from ..display_names import name_of
+from ..leaves.selection import enrolled_leaves, may_receive, receiving_grant
 from ..rpc_types import EmptyResponse, Responder
 from ..subscriptions import NotificationSink
 from .event import ClaimParams, EventRequest, decode_topic, parse_claim
 
 ID_PREFIX_CHARS_MIN = 8
 NOT_REACHED = "an earlier batch did not succeed"
+NO_MATCH = RequestError(
+    "not_found",
+    "the selection matches no member, and no leaf that may read the topic",
+    "to list them, run `peernode members` and `peernode leaf list`",
+)
 INVALID_CLAIM = RequestError("invalid", "`request` is not the id of a request that needs a permit")
 
 
@@ -92,11 +98,12 @@ class EventRequestResponse(TypedDict, total=False):
 
 
 class Candidate(NamedTuple):
-    """A member that a request can select."""
+    """A member or a leaf that a request can select."""
 
     name: str
     node: NodeId
     tags: Mapping[str, str]
+    is_leaf: bool = False
 
 
 def request(
@@ -196,6 +203,7 @@ class StagedRequest:
     ) -> None:
         self._api, self._params, self._sink, self._report = api, params, sink, report
         self._remaining, self._total = {member.node: member.name for member in members}, len(members)
+        self._leaves = frozenset(member.node for member in members if member.is_leaf)
         self._is_abandoned = False
 
     def start(self) -> None:
@@ -224,7 +232,16 @@ class StagedRequest:
         params, batch = self._params, tuple(self._remaining)[: self._params.batch]
         topic = decode_topic(params.topic)
         self._api.dispatch(
-            RequestMembers(self, topic, params.data, batch, params.timeout_ms, self._total, self._report_new)
+            RequestMembers(
+                self,
+                topic,
+                params.data,
+                batch,
+                params.timeout_ms,
+                self._total,
+                self._report_new,
+                self._leaves,
+            )
         )
 
     def _abandon(self) -> None:
@@ -260,43 +277,71 @@ def candidates(api: Api) -> list[Candidate]:
     return [*sorted(members.values()), own]
 
 
+def leaf_candidates(api: Api, members: list[Candidate]) -> list[Candidate]:
+    """Return the leaves by name. One whose user is named like a member is marked, so that it cannot pass for that."""
+    names, ids = {member.name for member in members}, {member.node for member in members}
+    return sorted(
+        Candidate(f"leaf:{user}" if user in names else user, leaf, tags, is_leaf=True)
+        for user, leaf, tags in enrolled_leaves(api)
+        if leaf not in ids
+    )
+
+
 def select_members(api: Api, params: EventRequest) -> list[Candidate] | RequestError:
     """Return the members that a request selects, in the order in which batches take them."""
     if sum((params.to is not None, params.tags is not None, params.all, params.want is not None)) > 1:
         return RequestError("invalid", "a request takes only one of `to`, `tags`, `all` and `want`")
     if params.tags == {} or len(params.to or ()) > SELECTED_MEMBERS_MAX:
         return RequestError("invalid", f"a selection needs a tag, or 1 to {SELECTED_MEMBERS_MAX} names")
-    members = candidates(api)
+    members, topic = candidates(api), decode_topic(params.topic)
+    leaves = leaf_candidates(api, members)
     if params.to is not None:
-        named: dict[NodeId, Candidate] = {}
-        by_text: dict[str, list[Candidate]] = {}
-        for member in members:
-            node_id = node_text(member.node)
-            for text in {member.name, node_id, node_id[:ID_PREFIX_CHARS_MIN]}:
-                by_text.setdefault(text, []).append(member)
-        for text in params.to:
-            if len(found := by_text.get(text, [])) != 1:
-                return name_error(text[:ECHOED_CHARS_MAX], found)
-            named[found[0].node] = found[0]
-        members = list(named.values())
-    elif params.tags is not None:
+        return select_by_name(api, params.to, topic, members, leaves)
+    # Leaves come first, because a request that restarts a member cuts off its leaves.
+    members = [leaf for leaf in leaves if may_receive(api, leaf.node, topic)] + members
+    if params.tags is not None:
         members = [member for member in members if params.tags.items() <= member.tags.items()]
     if not members:
-        return RequestError(
-            "not_found", "the selection matches no member", "to list them, run: peernode members"
-        )
+        return NO_MATCH
     if len(members) > SELECTED_MEMBERS_MAX:
         text = f"the request selects {len(members)} members; the limit is {SELECTED_MEMBERS_MAX}"
         return RequestError("too_large", text, "select fewer members at a time, by their tags")
     return members
 
 
+def select_by_name(
+    api: Api, texts: list[str], topic: str, members: list[Candidate], leaves: list[Candidate]
+) -> list[Candidate] | RequestError:
+    """Resolve names and ids. Members take precedence, because a leaf can choose how its id begins."""
+    by_text = index_by_text(leaves) | index_by_text(members)
+    named: dict[NodeId, Candidate] = {}
+    for text in texts:
+        if len(found := by_text.get(text, [])) != 1:
+            return name_error(text[:ECHOED_CHARS_MAX], found)
+        if found[0].is_leaf and not may_receive(api, found[0].node, topic):
+            grant, user = receiving_grant(topic).arguments(), found[0].name.removeprefix("leaf:")
+            text = f"the leaf {user} lacks the grant: {grant}"
+            return RequestError("not_allowed", text, f"peernode user grant {user} {grant}")
+        named[found[0].node] = found[0]
+    return list(named.values()) or NO_MATCH
+
+
+def index_by_text(members: list[Candidate]) -> dict[str, list[Candidate]]:
+    by_text: dict[str, list[Candidate]] = {}
+    for member in members:
+        node_id = node_text(member.node)
+        for text in {member.name, node_id, node_id[:ID_PREFIX_CHARS_MIN]}:
+            by_text.setdefault(text, []).append(member)
+    return by_text
+
+
 def name_error(name: str, found: list[Candidate]) -> RequestError:
     if found:
         ids = ", ".join(node_text(member.node)[:ID_PREFIX_CHARS_MIN] for member in found)
-        return RequestError("invalid", f"several members are named {name!r}", f"select one by its id: {ids}")
-    text = f"there is no member {name!r}, or it has left the cluster"
-    return RequestError("not_found", text, "to list the members, run: peernode members")
+        kind = "leaves" if found[0].is_leaf else "members"
+        return RequestError("invalid", f"several {kind} are named {name!r}", f"select one by its id: {ids}")
+    text = f"there is no member or leaf {name!r}, or it has left the cluster"
+    return RequestError("not_found", text, NO_MATCH.hint)
 
 
 # Responders

@@ -41,16 +41,23 @@ def selecting_tags(
     metavar="N",
     help="Return after N replies. Default: wait for all responders.",
 )
-@click.option("--to", multiple=True, metavar="NAME", help="Select this member, by name or id. Repeatable.")
+@click.option(
+    "--to", multiple=True, metavar="NAME", help="Select this member or leaf, by name or id. Repeatable."
+)
 @click.option(
     "--tag",
     "tags",
     multiple=True,
     metavar="K=V",
     callback=selecting_tags,
-    help="Select the members with this tag. All given tags must match.",
+    help="Select the members and leaves with this tag. All given tags must match.",
 )
-@click.option("--all", "everyone", is_flag=True, help="Select all members, including this node.")
+@click.option(
+    "--all",
+    "everyone",
+    is_flag=True,
+    help="Select all members, including this node, and all leaves that may read TOPIC.",
+)
 @click.option(
     "--batch",
     type=click.IntRange(1),
