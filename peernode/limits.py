@@ -289,6 +289,20 @@ LEAF_BUFFERS_BYTES_MAX = 256 << 20
 """Unsent and partly received payloads of all leaf links together. Beyond it, the links with the most are closed."""
 LEAF_ANSWER_BYTES_PER_S, LEAF_ANSWER_BURST_BYTES = 64 << 10, 1 << 20
 """What a member forwards from one leaf link to requesters, besides an answer to each request that it has offered."""
+LEAF_TRANSFERS_MAX = 128
+"""Users whose leaves send a blob to a member at the same time, and those that are being sent a chunk."""
+LEAF_BLOB_BYTES_PER_S = 20 << 20
+"""The rate at which a member exchanges the content of blobs with the leaves of one user, in each direction."""
+LEAF_CHUNK_COST_BYTES = 256 << 10
+"""A smaller chunk counts as this much in that rate, because it takes a file and a sync."""
+LEAF_CHUNK_WAIT_S = 2.0
+"""How long a request on a leaf link waits for a chunk that the daemon has yet to fetch or repair."""
+LEAF_BLOB_RESUME_S = 3600.0
+"""How long a member keeps the chunks of the last blob that a leaf has sent to a keyspace, so that it can resume."""
+LEAF_BLOB_RETRY_MAX_S = 300.0
+"""The longest delay before a leaf asks again for chunks that its member lacks. Each attempt costs traffic."""
+LEAF_BASE_CANDIDATES_MAX = 64
+"""The latest keys with blobs among which a member looks for the base of a leaf's new key."""
 LEAF_REDIAL_S = 1.0
 """A leaf's first pause between dials, which doubles."""
 LEAF_STABLE_S = 60.0

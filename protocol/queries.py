@@ -22,6 +22,7 @@ from .keyspaces.definitions import (
 )
 from .keyspaces.epochs import NextVoters
 from .keyspaces.voter_identity import VoterCandidate, VoterId
+from .leaves.blobs import may_read_referrer
 from .leaves.link import KnownLeaf
 from .leaves.uplink import Uplink
 from .lifecycle.removal import PreparedRevocation
@@ -320,6 +321,16 @@ class NodeQueries:
     def uplink(self) -> Uplink | None:
         """The queries of a leaf, or None on a member."""
         return self._components.uplink
+
+    def leaf_may_read(self, link: LinkId, keyspace: int, referrer: bytes) -> bool:
+        """Return whether the key of a blob's referrer is in the ranges of a link's leaf, at either end."""
+        if self.uplink is not None:
+            ranges = self.uplink.mirror.ranges
+        elif (session := self._components.gateway.sessions.get(link)) is not None:
+            ranges = session.ranges
+        else:
+            return False
+        return may_read_referrer(self._components.store, ranges, keyspace, referrer)
 
     def known_leaves(self, now: Instant) -> list[KnownLeaf]:
         return self._components.gateway.known_leaves(now)

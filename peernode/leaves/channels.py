@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from ..api.api import Api
+from .blob_channel import BlobChannel
 from .core_channel import CoreChannel
 from .member_news import NewsReceiver, NewsSender
 from .request_channel import RequestForwarder, RequestReceiver
@@ -24,6 +25,7 @@ CHANNELS = {
     0: Channel(CoreChannel, CoreChannel),
     1: Channel(NewsSender, NewsReceiver),
     2: Channel(SummaryReceiver, SummarySender),
+    3: Channel(BlobChannel, BlobChannel),
     4: Channel(RequestForwarder, RequestReceiver),
 }
 

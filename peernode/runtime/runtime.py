@@ -56,7 +56,7 @@ from peernode.protocol.inputs import (
     WriteKeys,
     WriteMembers,
 )
-from peernode.protocol.leaves.link import CloseLeafLink, SendLeafPayload
+from peernode.protocol.leaves.link import CloseLeafLink, FetchLeafBlob, SendLeafPayload
 from peernode.protocol.leaves.requests import ForwardToLeaves, SendToRequester
 from peernode.protocol.links.bulk_dial import DialBulk
 from peernode.protocol.membership.admission.cert_renewal import CertificatesInstalled, InstallCertificates
@@ -99,6 +99,7 @@ Notification = (
     | CloseLeafLink
     | ForwardToLeaves
     | SendToRequester
+    | FetchLeafBlob
 )
 """The effects that `Runtime.subscribe` can deliver."""
 N = TypeVar("N", bound=Notification)
@@ -388,6 +389,7 @@ class Runtime:
             CloseLeafLink: self._notify,
             ForwardToLeaves: self._notify,
             SendToRequester: self._notify,
+            FetchLeafBlob: self._notify,
             EmitLog: lambda line: log.event(line.event, **dict(line.fields)),
             InstallCertificates: lambda effect: nursery.start_soon(self._install_certificates, effect),
             Shutdown: lambda _: self.stopped.set(),

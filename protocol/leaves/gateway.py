@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from ..access.directory import User
 from ..access.rows import is_access_key
+from ..blobs.format import BlobRef
 from ..core.completeness import Completeness
 from ..core.component import Component, InputHandler
 from ..core.turn import Turn
@@ -20,9 +21,10 @@ from ..keyspaces.epochs import EPOCH_KEY_PREFIX
 from ..lifecycle.login_gate import LoginGate
 from ..replica.store import CorruptRow
 from ..store_wiring import StoreComponents
-from ..types import CommitNumber, Instant, LinkId, NodeId
+from ..types import CommitNumber, FullKey, Instant, LinkId, NodeId
 from ..versions import LEAVES_SINCE
 from . import link as links
+from .blobs import blobs_named, referrer_for
 from .intake import Intake, Objection
 from .link import CloseLeafLink, KnownLeaf, LeafCloseReason
 from .messages import (
@@ -80,7 +82,8 @@ class Gateway(Component):
         self, root: StoreComponents, login_gate: LoginGate, lacks_blob: Callable[[int, bytes | None], bool]
     ) -> None:
         self._root, self._replica, self._login_gate = root, root.replica, login_gate
-        self.intake = Intake(root, lacks_blob)
+        self.intake = Intake(root)
+        self._lacks_blob = lacks_blob
         self._receipts = Receipts(root)
         self._presences = Presences(root, self._receipts)
         self._subscriptions = Subscriptions(root.replica, root.store)
@@ -105,6 +108,7 @@ class Gateway(Component):
             links.LeafPayloadReceived: self._on_payload,
             links.LeafLinkDrained: self._on_drained,
             links.LeafLinkDown: lambda turn, down: self._remove(down.link),
+            links.LeafBlobFetched: self._on_blob_fetched,
             links.SetLeafSummary: self._set_summary,
         }
 
@@ -369,6 +373,13 @@ class Gateway(Component):
         for upload in push.uploads:
             if objection := objection or self.intake.objection(upload.rows, session.ranges, limit):
                 break
+            if (ref := self._missing_blob(session, upload.rows)) is not None:
+                objection = Verdict.EARLY, ""
+                if not count:
+                    self._fetch_blob(turn, session, upload.rows[0].owner, ref)
+                    return UPLOADED_ROW_COST * row_count
+                break
+            session.supplied.clear()
             lost += (losers := self.intake.store(turn, upload.rows, session.ranges))
             for full_key in {row.full_key for row in upload.rows} - {row.full_key for row in losers}:
                 entry = self._replica.newest(full_key)
@@ -388,6 +399,28 @@ class Gateway(Component):
             session.is_storing = True
             self._staged.append(StagedPush(turn.commit_number, session, response, lost))
         return UPLOADED_ROW_COST * row_count
+
+    def _missing_blob(self, session: Session, rows: list[Row]) -> BlobRef | None:
+        keyspace = rows[0].keyspace
+        for ref in blobs_named(rows):
+            if (keyspace, ref) not in session.supplied or self._lacks_blob(keyspace, ref.packed):
+                return ref
+        return None
+
+    def _fetch_blob(self, turn: Turn, session: Session, owner: FullKey, ref: BlobRef) -> None:
+        if session.awaited_blob is not None or len(session.supplied) > KEY_ROWS_MAX:
+            raise LinkFault("too many blobs at once", LeafCloseReason.PROTOCOL)
+        session.awaited_blob = owner[0], ref
+        turn.emit(links.FetchLeafBlob(session.link, owner[0], referrer_for(owner, session.ranges), ref))
+
+    def _on_blob_fetched(self, turn: Turn, fetched: links.LeafBlobFetched) -> None:
+        """Answer the push that has waited for the blob, so that the leaf repeats it."""
+        if (session := self.sessions.get(fetched.link)) is not None and session.awaited_blob is not None:
+            if not fetched.problem:
+                session.supplied.add(session.awaited_blob)
+            session.awaited_blob = None
+            session.pushed = Pushed(session.progress, 0, Verdict.EARLY, fetched.problem)
+            self._resume(turn, session)
 
     def _check_writable(self) -> Objection | None:
         root = self._root

@@ -5,7 +5,6 @@ No timestamp is altered, because rows refer to each other's. A row from the futu
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -40,15 +39,10 @@ Objection = tuple[Verdict, str]
 
 
 class Intake:
-    """Judges and merges uploaded rows.
+    """Judges and merges uploaded rows."""
 
-    `lacks_blob(keyspace, value)` returns whether a value names a blob that this member does not hold. Such a row
-    waits, and the leaf offers it again.
-    """
-
-    def __init__(self, root: StoreComponents, lacks_blob: Callable[[int, bytes | None], bool]) -> None:
+    def __init__(self, root: StoreComponents) -> None:
         self._root, self._replica = root, root.replica
-        self.lacks_blob = lacks_blob
         self._authors = RowAuthors()
 
     def timestamp_limit(self, turn: Turn) -> int:
@@ -70,9 +64,6 @@ class Intake:
         if latest > limit:
             return Verdict.EARLY, "a write has a timestamp that the member's clock has not reached"
         versions = siblings.KeyVersions(it for it in entries if it.keyspace == SIBLINGS_KEYSPACE).all
-        values = [it.entry.value for it in versions] + [row.value for row in rows if not row.hidden_keyspace]
-        if any(self.lacks_blob(owner[0], value) for value in values):
-            return Verdict.EARLY, "a write names a blob that the member does not have yet"
         return self._check_contexts(owner, versions) if versions else None
 
     def store(self, turn: Turn, rows: list[Row], ranges: Ranges) -> list[Row]:

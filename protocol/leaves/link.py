@@ -12,6 +12,7 @@ from enum import StrEnum
 import msgspec
 
 from ..access.rights import Level
+from ..blobs.format import BlobRef
 from ..core.effects import Effect
 from ..inputs import Input
 from ..types import LinkId, NodeId
@@ -71,6 +72,22 @@ class SendLeafPayload(Effect, frozen=True, gc=False):
     link: LinkId
     payload: bytes
     reports_drain: bool = False
+
+
+class FetchLeafBlob(Effect, frozen=True):
+    """On a member: have the leaf supply the blob that an upload to `referrer` names, and report `LeafBlobFetched`."""
+
+    link: LinkId
+    keyspace: int
+    referrer: bytes
+    ref: BlobRef
+
+
+class LeafBlobFetched(Input, frozen=True):
+    """On a member: the leaf has shown that it has the blob, and the member holds it, unless there is a `problem`."""
+
+    link: LinkId
+    problem: str
 
 
 class LeafCloseReason(StrEnum):

@@ -107,6 +107,7 @@ class Range(Message, frozen=True):
     policy: str
     prefix: Annotated[bytes, msgspec.Meta(max_length=KEY_BYTES_MAX)]
     level: Level
+    is_created: bool = False  # an `lww` keyspace can also be used without that
 
 
 class Open(Message, frozen=True, tag=1):

@@ -158,11 +158,12 @@ class Mirror:
     def define_keyspaces(self, turn: Turn) -> None:
         """Make each granted name mean the keyspace that it means on the member."""
         replica, keyspaces = self._replica, self._root.keyspaces
-        for keyspace in dict.fromkeys(define(it.name, it.policy) for it in self.ranges.all):
+        granted = {define(it.name, it.policy): it.is_created for it in self.ranges.all}
+        for keyspace, is_created in granted.items():
             for other in keyspaces.by_name(keyspace.name):
                 if other != keyspace:
                     replica.put(turn, (SYSTEM_KEYSPACE, other.key), None, 0)
-            if keyspace.policy == LWW:
+            if keyspace.policy == LWW and not is_created:
                 record_keyspace_name(turn, replica, keyspaces, keyspace)
             elif not replica.exists((SYSTEM_KEYSPACE, keyspace.key), 0):
                 replica.put(turn, (SYSTEM_KEYSPACE, keyspace.key), definitions.encode(keyspace), 0)

@@ -20,6 +20,7 @@ from ..recovery.write_gate import RunIdentity, fresh_lineage
 from ..replica.replica import Replica
 from ..replica.store import Origin, Store
 from ..types import FullKey, NodeId
+from .blobs import without_superseded_blob
 from .messages import BATCH_BYTES, KEY_ROWS_MAX, PUSH_ROWS, Progress, Push, Row, Upload
 from .ranges import Ranges, is_local_key
 from .rows import has_hidden_rows, hidden_prefix, hidden_rows, owner_of
@@ -156,6 +157,7 @@ class Outbox:
         return owners[group]
 
     def _as_row(self, owner: FullKey, entry: Entry) -> Row:
+        entry = without_superseded_blob(self._store, owner, entry)
         return replace(Row.of(owner, entry), seq=0, node=b"", lineage=0, continues=self._continues(entry))
 
     def _continues(self, entry: Entry) -> bool:

@@ -63,5 +63,8 @@ def resolve_grants(rights: Rights, keyspaces: Keyspaces) -> tuple[list[Range], l
             if isinstance(keyspace, RequestError) or keyspace.rules.has_voters:
                 unreplicated.append(grant.arguments())
             else:
-                ranges.append(Range(grant.keyspace, keyspace.id, keyspace.policy, grant.prefix, grant.level))
+                is_created = keyspace.id != DEFAULT_ID and keyspace in keyspaces.by_name(keyspace.name)
+                ranges.append(
+                    Range(grant.keyspace, keyspace.id, keyspace.policy, grant.prefix, grant.level, is_created)
+                )
     return ranges, unreplicated

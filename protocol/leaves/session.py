@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 
 from ..access.directory import User
+from ..blobs.format import BlobRef
 from ..core.turn import Turn
 from ..replica.messages import as_heads
 from ..replica.store import Origin
@@ -44,6 +45,10 @@ class Session:
         self.summary: bytes | None = None
         self.uploaded: dict[FullKey, int] = {}
         """The rows of the running push, with their sequence numbers here. The leaf is not sent them again."""
+        self.supplied: set[tuple[int, BlobRef]] = set()
+        """The blobs that the leaf has supplied for its next upload, with their keyspaces."""
+        self.awaited_blob: tuple[int, BlobRef] | None = None
+        """The blob that is being fetched. The response to the push waits for it."""
         self.is_storing = self.is_blocked = False
         self.half_synced: list[int] = []
         self.opened: Opened | None = None

@@ -368,7 +368,7 @@ class Uplink(Component):
     def _on_pushed(self, turn: Turn, connection: Connection, push: Push, pushed: Pushed) -> None:
         self._set_progress(turn, pushed.progress)
         connection.push, connection.push_at_s, connection.upload_problem = None, turn.now.mono_s, ""
-        if pushed.count:
+        if pushed.count or not pushed.problem:
             connection.push_retry_s = PUSH_RETRY_S[0]
         if pushed.verdict is Verdict.EARLY:
             connection.upload_problem = pushed.problem

@@ -202,7 +202,8 @@ def with_upload_state(api: Api, keyspace: str, record: KeySyncState) -> KeySyncS
     keyspace, uplink = api.node.canonical_keyspace_name(keyspace), api.node.uplink
     is_local, member = stays_at_site(keyspace, record["key"]), leaves.member_name(api)
     if not is_local and uplink.is_uploaded(keyspace, [record["key"]]):
-        return {**record, "holders": [member]}
+        # A member takes a row only with its blob, but may have received another member's row without it.
+        return {**record, "holders": [] if record["missing"] else [member]}
     state: Literal["syncing", "not synced"] = "not synced" if is_local or uplink.member is None else "syncing"
     return {**record, "state": state, "missing": [*record["missing"], member]}
 

@@ -9,7 +9,8 @@ from typing import Protocol, TypeVar
 import msgspec
 import trio
 
-from peernode.protocol.blobs.messages import BlobRequest
+from peernode.protocol.blobs.format import BlobRef
+from peernode.protocol.blobs.messages import BlobRequest, GetDelta
 from peernode.protocol.blobs.rules import NeedLinks
 from peernode.protocol.errors import DECODE_ERRORS
 from peernode.protocol.identity.keys import Ed25519Keys
@@ -49,6 +50,18 @@ class BlobOwner(Protocol):
     def dispatch(self, input_: Input) -> None: ...
 
 
+class LinkSource(Protocol):
+    """One blob at the other end of a leaf link. `is_remote` means that an end's network profile is not `lan`."""
+
+    is_remote: bool
+
+    async def ask(self, request: GetDelta) -> bytes:
+        """Return an encoded chunk of the blob. Raises `BulkError`."""
+
+
+Source = NodeId | LinkSource
+
+
 class BlobContext:
     """Gives each part of the blob service access to the shared state and to other members."""
 
@@ -60,6 +73,8 @@ class BlobContext:
         self.in_use = trio.Event()
         """Set at the first use of a blob. Until then the service has no timers and no threads."""
         self._requests: dict[trio.CancelScope, NodeId] = {}
+        self.uplink: Callable[[BlobRef], LinkSource] | None = None
+        """On a connected leaf: returns the source of a blob."""
         self.departures = 0
         """The number of requests to leave the cluster that have not been refused."""
         self.changed = trio.Event()
@@ -86,10 +101,10 @@ class BlobContext:
 
     @property
     def has_remote_members(self) -> bool:
-        """Whether this node or another one that stores blobs has a network profile other than `lan`."""
+        """Whether this node or another one that stores blobs may have a network profile other than `lan`."""
         node = self.owner.node
         records = [node.record, *(node.members[peer].record for peer in self.rules.data_peers())]
-        return any(record.network for record in records)
+        return node.config.is_leaf or any(record.network for record in records)
 
     def is_metered(self, peer: NodeId) -> bool:
         return (member := self.owner.node.member(peer)) is not None and member.record.is_metered

@@ -16,7 +16,7 @@ from peernode.protocol.types import NodeId
 from peernode.protocol.versions import DELTAS_SINCE
 
 from ...net.bulk_connection import BulkError
-from .context import BlobContext
+from .context import BlobContext, LinkSource, Source
 from .types import BlobError
 
 
@@ -29,14 +29,16 @@ class ChunkExchange:
         context.serve(GetChunk, self._serve_chunk, is_large=True)
         context.serve(GetDelta, self._serve_delta, is_large=True)
 
-    def uses_deltas(self, peer: NodeId) -> bool:
+    def uses_deltas(self, peer: Source) -> bool:
+        if not isinstance(peer, bytes):
+            return peer.is_remote
         node = self._context.owner.node
         if (member := node.member(peer)) is None:
             return False
         records = node.record, member.record
         return any(record.network for record in records) and self._context.supports(peer, DELTAS_SINCE)
 
-    async def similar_chunks(self, peer: NodeId, blob: Blob) -> SimilarChunks:
+    async def similar_chunks(self, peer: Source, blob: Blob) -> SimilarChunks:
         """Compare a blob with its base: their chunks if its list is here, and otherwise the two lists."""
         if (base := blob.base) is not None and self.uses_deltas(peer):
             if not blob.has_list:
@@ -47,21 +49,16 @@ class ChunkExchange:
         return SimilarChunks()
 
     async def get(
-        self, peer: NodeId, keyspace: int, chunk_hash: bytes, similar: SimilarChunks
+        self, peer: Source, keyspace: int, chunk_hash: bytes, similar: SimilarChunks
     ) -> bytes | None:
         """Return a verified chunk, or None if the peer lacks it. Raises `BulkError`."""
-        if self.uses_deltas(peer):
-            basis = await self._read_basis(keyspace, similar.bases_of(chunk_hash))
-            encoded = await self._ask(
-                peer, GetDelta(keyspace, chunk_hash, basis.checksums, self._may_compress)
-            )
-            if not encoded:
-                return None
-            decoded = await self._disk.run(lambda: basis.decode(encoded))
-            if decoded is not None and chunk_of(decoded.data).hash == chunk_hash:
-                if basis.checksums:
-                    similar.on_decoded(decoded)
-                return decoded.data
+        if not isinstance(peer, bytes):
+            return await self.get_across_link(peer, keyspace, chunk_hash, similar)
+        if (
+            self.uses_deltas(peer)
+            and (data := await self._get_delta(peer, keyspace, chunk_hash, similar)) is not None
+        ):
+            return data or None
         for verify in (False, True):
             data = await self._ask(peer, GetChunk(keyspace, chunk_hash, verify))
             if chunk_of(data).hash == chunk_hash:
@@ -70,6 +67,32 @@ class ChunkExchange:
                 return None
         raise BulkError("the member sent a chunk that does not match its hash")
 
+    async def get_across_link(
+        self, source: LinkSource, keyspace: int, chunk_hash: bytes, similar: SimilarChunks
+    ) -> bytes:
+        """Return a verified chunk. Checksums can collide, so the second attempt uses none. Raises `BulkError`."""
+        for bases in (similar if source.is_remote else SimilarChunks(), SimilarChunks()):
+            if data := await self._get_delta(source, keyspace, chunk_hash, bases):
+                return data
+        raise BulkError("a chunk does not match its hash")
+
+    async def _get_delta(
+        self, peer: Source, keyspace: int, chunk_hash: bytes, similar: SimilarChunks
+    ) -> bytes | None:
+        """Return a verified chunk, no bytes if the peer lacks it, or None if the result does not match the hash."""
+        basis = await self._read_basis(keyspace, similar.bases_of(chunk_hash))
+        may_compress = self._may_compress and self.uses_deltas(peer)
+        if not (
+            encoded := await self._ask(peer, GetDelta(keyspace, chunk_hash, basis.checksums, may_compress))
+        ):
+            return b""
+        decoded = await self._disk.run(lambda: basis.decode(encoded))
+        if decoded is None or chunk_of(decoded.data).hash != chunk_hash:
+            return None
+        if basis.checksums:
+            similar.on_decoded(decoded)
+        return decoded.data
+
     async def _read_basis(self, keyspace: int, hashes: list[bytes]) -> Basis:
         chunks = []
         for chunk_hash in hashes:
@@ -77,8 +100,12 @@ class ChunkExchange:
                 chunks.append(await self._disk.read(keyspace, chunk_hash) or b"")
         return await self._disk.run(lambda: Basis(chunks)) if chunks else Basis()
 
-    async def _ask(self, peer: NodeId, request: GetChunk | GetDelta) -> bytes:
-        response = await self._context.ask(peer, request)
+    async def _ask(self, peer: Source, request: GetChunk | GetDelta) -> bytes:
+        if isinstance(peer, bytes):
+            response = await self._context.ask(peer, request)
+        else:
+            assert isinstance(request, GetDelta)
+            response = await peer.ask(request)
         self._disk.counters.bytes_received += len(response)
         return response
 

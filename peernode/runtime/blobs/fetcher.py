@@ -37,9 +37,10 @@ from ...limits import (
     BLOB_URGENT_FETCHES_MAX,
     CHUNK_DOWNLOADS_MAX,
     CHUNK_WINDOW,
+    LEAF_BLOB_RETRY_MAX_S,
 )
 from ...net.bulk_connection import BulkError
-from .context import BlobContext, batches
+from .context import BlobContext, Source, batches
 from .exchange import ChunkExchange
 from .types import BlobError
 
@@ -60,7 +61,7 @@ class Fetcher:
         self._sleep = trio.CancelScope()
         self._downloads: dict[tuple[int, bytes], trio.Event] = {}
         self._buffers = trio.Semaphore(CHUNK_DOWNLOADS_MAX)
-        self._exchange = ChunkExchange(context)
+        self.exchange = ChunkExchange(context)
         self._linked_s = self._stored_s = -inf
         """When a link last came up, and when a chunk of any blob last arrived."""
         context.serve(IsFetching, self._serve_is_fetching)
@@ -107,7 +108,7 @@ class Fetcher:
 
     async def download(
         self,
-        peer: NodeId,
+        peer: Source,
         keyspace: int,
         chunks: Sequence[Chunk],
         on_stored: Callable[[Chunk], bool],
@@ -157,7 +158,8 @@ class Fetcher:
 
     def _schedule_retry(self, blob: Blob, delay_min_s: float) -> None:
         now_s = trio.current_time()
-        delay_max_s = BLOB_RETRY_MAX_S + BLOB_RETRY_MIN_S * len(self._retry_at_s)
+        delay_max_s = LEAF_BLOB_RETRY_MAX_S if self._context.uplink else BLOB_RETRY_MAX_S
+        delay_max_s += BLOB_RETRY_MIN_S * len(self._retry_at_s)
         due_s = now_s + min(max(delay_min_s, (now_s - blob.progressed_s) / 4), delay_max_s)
         if due_s < self._retry_at_s.get(blob, inf):
             self._retry_at_s[blob] = due_s
@@ -165,6 +167,8 @@ class Fetcher:
 
     async def _fetch(self, blob: Blob, source: NodeId | None) -> str | None:
         """Try to complete a blob. Return the reason if it stays incomplete, or None if it waits for a hub."""
+        if self._context.uplink is not None:
+            return await self._ask_each([self._context.uplink(blob.ref)], blob, NO_SOURCE)
         peers = sorted(self._context.sources(), key=lambda peer: peer != source)
         metered = [peer for peer in peers if self._context.is_metered(peer)]
         unmetered = [peer for peer in peers if peer not in metered]
@@ -192,13 +196,13 @@ class Fetcher:
                     return True
         return False
 
-    async def _ask_each(self, peers: list[NodeId], blob: Blob, reason: str) -> str:
+    async def _ask_each(self, peers: Sequence[Source], blob: Blob, reason: str) -> str:
         """Ask each of these members once for what is missing. Return the last failure, or else `reason`."""
         missing = await self._inspect(blob)
         for peer in peers:
             try:
                 if blob.is_wanted and not blob.has_list:
-                    similar = await self._exchange.similar_chunks(peer, blob)
+                    similar = await self.exchange.similar_chunks(peer, blob)
                     if not await self._download_chunk(peer, blob.keyspace, blob.ref.hash, None, similar):
                         continue
                     missing = await self._inspect(blob)
@@ -207,7 +211,8 @@ class Fetcher:
                     if not missing:
                         missing = await self._inspect(blob)
             except BulkError as error:
-                reason = f"cannot fetch chunks from {self._context.rules.label_of(peer)}: {error}"
+                name = self._context.rules.label_of(peer) if isinstance(peer, bytes) else "the member"
+                reason = f"cannot fetch chunks from {name}: {error}"
         return reason
 
     async def _inspect(self, blob: Blob) -> Counter[Chunk]:
@@ -228,7 +233,7 @@ class Fetcher:
         self._context.notify()
         return Counter(missing)
 
-    async def _fetch_from(self, peer: NodeId, blob: Blob, missing: Counter[Chunk]) -> None:
+    async def _fetch_from(self, peer: Source, blob: Blob, missing: Counter[Chunk]) -> None:
         def on_stored(chunk: Chunk) -> bool:
             blob.bytes_held = min(blob.size, blob.bytes_held + chunk.size * missing.pop(chunk))
             blob.progressed_s, blob.error = trio.current_time(), ""
@@ -237,14 +242,20 @@ class Fetcher:
 
         # A blob that cannot be completed must not take the space in which smaller ones would fit.
         self._disk.require_space(sum(chunk.size for chunk in missing))
-        similar = await self._exchange.similar_chunks(peer, blob)
+        similar = await self.exchange.similar_chunks(peer, blob)
         for batch in batches(list(missing), BLOB_BATCH_MAX):
             if blob.is_wanted:
-                found = await self._context.ask(peer, FindChunks(blob.keyspace, [*batch]))
-                await self.download(peer, blob.keyspace, list(compress(batch, found)), on_stored, similar)
+                found = await self._held_by(peer, blob.keyspace, batch)
+                await self.download(peer, blob.keyspace, found, on_stored, similar)
+
+    async def _held_by(self, peer: Source, keyspace: int, chunks: list[Chunk]) -> list[Chunk]:
+        """A leaf's member is not asked, because it fetches what it lacks from the other members."""
+        if not isinstance(peer, bytes):
+            return chunks
+        return list(compress(chunks, await self._context.ask(peer, FindChunks(keyspace, [*chunks]))))
 
     async def _download_chunk(
-        self, peer: NodeId, keyspace: int, chunk_hash: bytes, size: int | None, similar: SimilarChunks
+        self, peer: Source, keyspace: int, chunk_hash: bytes, size: int | None, similar: SimilarChunks
     ) -> bool:
         """Fetch and store a chunk, unless another transfer has stored it. Return false if the peer lacks it."""
         while (other := self._downloads.get((keyspace, chunk_hash))) is not None:
@@ -258,7 +269,7 @@ class Fetcher:
             ):
                 return True
             async with self._buffers:
-                if (data := await self._exchange.get(peer, keyspace, chunk_hash, similar)) is None:
+                if (data := await self.exchange.get(peer, keyspace, chunk_hash, similar)) is None:
                     return False
                 await self._disk.write(keyspace, chunk_hash, data)
                 self._stored_s = trio.current_time()

@@ -24,10 +24,11 @@ from ...store.reader import StoreReader
 from ..bulk import BulkTransport
 from .auditor import Auditor
 from .collector import Collector
-from .context import BlobContext, BlobOwner
+from .context import BlobContext, BlobOwner, LinkSource
 from .disk import parse_list
 from .fetcher import Fetcher
 from .handoff import Handoff
+from .leaf_transfers import LeafTransfers
 from .promises import Promises
 from .types import BlobError, BlobProgress, BlobState, unavailable
 from .uploads import Uploads
@@ -52,7 +53,8 @@ class BlobService:
         self.unsupported, self.is_complete = context.rules.unsupported, self._catalog.is_complete
         self.open_upload, self.admit_write = uploads.open_upload, uploads.admit_write
         self.collection_paused, self.on_entries_lost = self._collector.paused, self._collector.begin_recovery
-        self.scrub = self._auditor.scrub
+        self.scrub, self.run_blocking = self._auditor.scrub, self._disk.run
+        self.leaf_transfers = LeafTransfers(context, self._fetcher.exchange)
         self._knows_holds = False
         self._waits = 0
         if not self._is_witness:
@@ -111,6 +113,11 @@ class BlobService:
     async def read_chunk(self, keyspace: int, ref: BlobRef, chunk: Chunk, wait_s: float) -> bytes:
         """Return a verified chunk of a blob, after waiting up to `wait_s` for its transfer or repair."""
         return await self._read(keyspace, ref, chunk.hash, wait_s)
+
+    def set_uplink(self, uplink: Callable[[BlobRef], LinkSource] | None) -> None:
+        """On a leaf, say from where blobs can be fetched now."""
+        self._context.uplink = uplink
+        self.on_link_up()
 
     def on_link_up(self) -> None:
         if self.is_in_use:
