@@ -25,7 +25,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
-from ..client import Client, Conflict, NotFound, PeernodeError
+from ..client import Client, Conflict, NotAllowed, NotFound, PeernodeError
 from ..responses import DeletesKept
 from .cluster_clock import ClusterClock
 from .replica_freshness import CATCHING_UP, has_all_writes, is_behind, is_half_synced, require_caught_up
@@ -125,9 +125,14 @@ class ForgottenDeletes:
         return roots - {root for at_ms, root in times_ms if at_ms < first_ms + self._age_ms}
 
     def refresh(self) -> str:
-        """Read the horizon, and return the context for raising it."""
+        """Read the horizon, and return the context for raising it. No true horizon is later than its own write."""
         stored = self._horizons.read([self._key])[self._key]
-        self.horizon_ms = max((it.at_ms for it in stored.versions), default=0)
+        if stored.doubt:
+            raise NotAllowed(stored.doubt)
+        contexts = (
+            (it.at_ms, stored.sibling_contexts.get(it.change, stored.context)) for it in stored.versions
+        )
+        self.horizon_ms = max((min(at_ms, stored_ms_of(it, at_ms)) for at_ms, it in contexts), default=0)
         return stored.context
 
     def complete(

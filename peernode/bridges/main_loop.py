@@ -10,6 +10,7 @@ import fcntl
 import json
 import math
 import os
+import shlex
 import signal
 import threading
 import time
@@ -25,6 +26,7 @@ from ..limits import BRIDGE_PROBLEM_CHARS_MAX, BRIDGE_PROBLEMS_MAX, BRIDGE_RETRY
 from ..system import daemon_registry
 from .child_command import TERMINATION_SIGNALS
 from .cluster_clock import ClusterClock
+from .leaves import is_refusal_of_leaf
 from .report_pacing import ReportPacer
 
 UNUSED_KEYSPACE_HINT = "pass an unused name to --keyspace; the keyspace is created automatically"
@@ -235,6 +237,21 @@ class Bridge:
             )
             raise invalid_error(text, UNUSED_KEYSPACE_HINT)
         return definition["defined"]
+
+    def ensure_keyspace(self, policy: str) -> None:
+        """Create the bridge's keyspace unless it exists. Raises PeernodeError, as `has_keyspace` does."""
+        try:
+            if not self.has_keyspace(policy):
+                self.node.create_keyspace(self.keyspace, policy)
+        except PeernodeError as error:
+            if not is_refusal_of_leaf(error):
+                raise
+            name, user = shlex.quote(self.keyspace), error.details["leaf_of"]
+            raise NotAllowed(
+                f"this node is a leaf, so a member must create the keyspace {self.keyspace!r} and grant it",
+                hint=f"on a member: peernode keyspace create {name} --policy {policy}; "
+                f"peernode user grant {user} write --keyspace {name}",
+            ) from None
 
     def claim_default_keyspace(self, *resources: str) -> None:
         """Reserve `resources`, such as tables, of the default keyspace for this directory or database.

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from ..client import Client, Conflict, NotFound, PeernodeError
 from ..limits import BRIDGE_BATCH_BYTES_MAX, BRIDGE_BATCH_KEYS_MAX
+from .leaves import is_refusal_of_leaf
 from .versions import ItemVersion, StoredVersions, unpack_version
 
 
@@ -46,23 +47,29 @@ class VersionStore:
             key: self._parse_response(key, response) for key, response in zip(keys, responses, strict=True)
         }
 
-    def write(self, puts: Iterable[VersionWrite]) -> dict[bytes, str]:
+    def write(
+        self, puts: Iterable[VersionWrite], refusals: dict[bytes, str] | None = None
+    ) -> dict[bytes, str]:
         """Write versions in batches. Return, for each key, a causal context that covers its new version.
 
-        A key with too many siblings is not written, and is missing from the result.
+        A key with too many siblings is not written, and is missing from the result. With `refusals`, neither is a key
+        outside the grants of a leaf, for which the reason is added there.
         """
         contexts: dict[bytes, str] = {}
         for items in batches(puts, self._pack):
-            contexts |= self._write(items)
+            contexts |= self._write(items, refusals)
         return contexts
 
-    def _write(self, items: list[dict[str, Any]]) -> dict[bytes, str]:
+    def _write(self, items: list[dict[str, Any]], refusals: dict[bytes, str] | None) -> dict[bytes, str]:
         try:
             versions = self._node.call("kv.mput", items=items, keyspace=self._keyspace)["versions"]
-        except Conflict as conflict:
-            if "key" not in conflict.details:
+        except PeernodeError as error:
+            if refusals is not None and is_refusal_of_leaf(error):
+                if len(items) == 1:
+                    refusals[items[0]["key"]] = refusal_text(error)
+            elif not (isinstance(error, Conflict) and "key" in error.details):
                 raise
-            single_results = (self._write([it]) for it in items if len(items) > 1)
+            single_results = (self._write([it], refusals) for it in items if len(items) > 1)
             return {key: context for result in single_results for key, context in result.items()}
         return {it["key"]: version for it, version in zip(items, versions, strict=True)}
 
@@ -84,6 +91,8 @@ class VersionStore:
             }
             return StoredVersions(tuple(filter(None, versions)), response.context, sibling_contexts=contexts)
         if isinstance(response, PeernodeError):
+            if is_refusal_of_leaf(response):
+                return StoredVersions(doubt=refusal_text(response))
             raise response
         version = self._parse(response["value"])
         return StoredVersions((version,) if version else (), response["version"])
@@ -94,6 +103,10 @@ class VersionStore:
 
     def _fetch_sibling(self, key: bytes, version: str) -> bytes:
         return bytes(self._node.call("kv.get", key=key, keyspace=self._keyspace, sibling=version)["value"])
+
+
+def refusal_text(error: PeernodeError) -> str:
+    return f"{error.message}; a member grants it with: {error.hint}"
 
 
 def batches(

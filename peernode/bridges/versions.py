@@ -17,6 +17,9 @@ from ..limits import ANCESTORS_KEPT
 from .version_vector import EditHistory, history_of, is_history, merged
 
 ID_BYTES = 8
+NAME_CHARS_MAX, TIME_LIMIT_MS = 256, 1 << 45
+PAST_ELEMENTS_MAX, PAST_BYTES_MAX = 4 * ANCESTORS_KEPT, 8192
+"""Bounds on the fields of a version, which a leaf may have made up. No bridge comes near them."""
 DATE = struct.Struct(">q8s2x")
 """The time and id of a change that was sent late, as an element of its `past`.
 
@@ -165,7 +168,12 @@ def unpack_version(value: bytes) -> ItemVersion | None:
     except (ValueError, TypeError):
         return None
     are_ids = all(isinstance(it, bytes) for it in (version.change, *version.past))
-    return version if are_ids and isinstance(at_ms, int) and isinstance(node, str) else None
+    if not (are_ids and isinstance(at_ms, int) and isinstance(node, str)):
+        return None
+    if not change or max(len(change), len(node)) > NAME_CHARS_MAX:
+        return None
+    is_bounded = len(past) <= PAST_ELEMENTS_MAX and sum(map(len, past)) <= PAST_BYTES_MAX
+    return version if is_bounded and max(abs(at_ms), abs(version.date_ms)) < TIME_LIMIT_MS else None
 
 
 def nearest_ancestors(*changes: Iterable[bytes]) -> tuple[bytes, ...]:

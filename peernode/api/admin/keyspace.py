@@ -45,7 +45,7 @@ from ...responses import Voter as VoterView
 from ..api import Api
 from ..data.txn import to_client_error
 from ..display_names import name_of
-from ..leaves.rules import LEAF_RULES
+from ..leaves.rules import LEAF_RULES, stays_at_site
 from ..rpc_types import NoParams, Params, Responder, T
 from ..sharding.placement_view import placement_view
 from ..staleness import defer_until_measured
@@ -202,7 +202,10 @@ def show(api: Api, params: KeyspaceShow, respond: Responder[Keyspace]) -> None:
         respond(resolved)
         return
     view, config = keyspace_view(api, resolved), api.node.config
-    if resolved.rules.sibling_tag is not None and api.node.purges_siblings:
+    is_mirrored = config.is_leaf and not stays_at_site(
+        resolved.name, b""
+    )  # the members' bridges forget deletes
+    if resolved.rules.sibling_tag is not None and api.node.purges_siblings and not is_mirrored:
         view["deletes_kept"] = {
             "count": deleted_keys_kept(config),
             "age_ms": int(config.tombstone_age_s * 1000),

@@ -105,7 +105,7 @@ class LeafRules:
 
     def _check_need(self, need: Permission, *, is_listing: bool) -> RequestError | None:
         if need.level is Level.ADMIN:
-            return NO_KEYSPACE_CHANGES
+            return replace(NO_KEYSPACE_CHANGES, details=(("leaf_of", self._uplink.user),))
         if not self._uplink.user:
             return NOT_OPENED
         ranges = [it for it in self._uplink.ranges if it.keyspace == need.keyspace]
@@ -123,7 +123,9 @@ class LeafRules:
         text = f"this node is a leaf of the user {user}, and lacks the grant: {grant}"
         if unreplicated := self._uplink.status().unreplicated:
             text += f"; these grants have no effect on a leaf: {', '.join(unreplicated)}"
-        return RequestError("not_allowed", text, f"peernode user grant {user} {grant}")
+        return RequestError(
+            "not_allowed", text, f"peernode user grant {user} {grant}", details=(("leaf_of", user),)
+        )
 
 
 LEAF_RULES: FeatureState[LeafRules | None] = FeatureState(

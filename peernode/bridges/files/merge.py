@@ -163,6 +163,8 @@ class PathMerger:
         )
         if plan.writes.keys() - were_blocked:  # retries of failed writes must not trigger a reload
             before_writing()
+        if plan.writes and self._directory.sets_owners and self._store.has_leaf_writers():
+            self._directory.sets_owners = False
         return bool(plan.writes) and self._write(plan, were_blocked, is_ignored)
 
     def is_unfinished(self, path: bytes, before: ItemVersion | None) -> bool:
@@ -197,13 +199,16 @@ class PathMerger:
         return on_disk if self._directory.signature(path) == signature else None
 
     def _send(self, plan: MergePlan, puts: list[VersionWrite]) -> None:
-        contexts = self._store.write(puts)
+        refusals: dict[bytes, str] = {}
+        contexts = self._store.write(puts, refusals)
         self._state_db.update(
             (path, it._replace(context=contexts[path])) for path, it in plan.sent.items() if path in contexts
         )
         self._overrides |= {path: it for path, it in plan.overrides.items() if path in contexts}
         self.blocked |= {
-            it.key: "the file has too many concurrent versions" for it in puts if it.key not in contexts
+            it.key: refusals.get(it.key, "the file has too many concurrent versions")
+            for it in puts
+            if it.key not in contexts
         }
 
     def _plan(

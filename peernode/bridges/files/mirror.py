@@ -177,11 +177,11 @@ class DirectoryMirror:
 
     def _start_watch(self) -> Changes:
         bridge = self._bridge
-        if not bridge.has_keyspace("manual"):
-            if bridge.is_read_only:
-                text = f"no machine has shared a directory through the keyspace {bridge.keyspace!r} yet"
-                raise PeernodeError(text, retryable=True)
-            bridge.node.create_keyspace(bridge.keyspace, "manual")
+        if not bridge.is_read_only:
+            bridge.ensure_keyspace("manual")
+        elif not bridge.has_keyspace("manual"):
+            text = f"no machine has shared a directory through the keyspace {bridge.keyspace!r} yet"
+            raise PeernodeError(text, retryable=True)
         if self._state_db.meta.get("is_new") and not bridge.is_read_only:
             # A file from an old machine image would win against its delete if it were sent before the delete
             # arrived.

@@ -124,8 +124,7 @@ class SendingLoop:
     def _prepare_keyspace(self) -> None:
         """Create the keyspace unless it exists, and refuse to start beside a sender that is running."""
         bridge = self._bridge
-        if not bridge.has_keyspace("lww"):
-            bridge.node.create_keyspace(bridge.keyspace, "lww")
+        bridge.ensure_keyspace("lww")
         for report in () if self._may_take_over else read_reports(bridge.node, "keep"):
             is_other = (report["node"], report["place"]) != (bridge.name, bridge.location)
             is_sending = report["role"] == SENDS and not report.get("problems")

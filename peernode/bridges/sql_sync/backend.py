@@ -457,6 +457,11 @@ class Backend(ABC):
 
         Open conflicts can be rebuilt from the sibling versions in the keyspace.
         """
+        if (
+            resolved
+        ):  # the list comes from the keyspace, and may have more ids than a statement has parameters
+            recorded = self.run("SELECT id FROM _pn_conflicts WHERE key = ?", store_key)
+            resolved = {change for (change,) in recorded}.intersection(resolved)
         which = f"is_open = 1 OR id IN ({placeholders(len(resolved))})" if resolved else "is_open = 1"
         self.run(f"DELETE FROM _pn_conflicts WHERE key = ? AND ({which})", store_key, *resolved)
 

@@ -132,7 +132,8 @@ class RowMerger:
             with self._transaction(True):
                 for store_key, attempt in attempts:
                     backend.set_record(store_key, attempt)
-        contexts = self._store.write(it.put for it in outgoing if it.put)
+        refusals: dict[bytes, str] = {}
+        contexts = self._store.write((it.put for it in outgoing if it.put), refusals)
 
         def finish(row: OutgoingRow) -> None:
             pending, store_key, put, record, held_reason, _ = row
@@ -140,7 +141,7 @@ class RowMerger:
             if pending[:2] in moved:
                 primary_key_changes.clear_moves(backend, pending)
             if put and store_key not in contexts:
-                held_reason = "the row has too many unresolved concurrent versions"
+                held_reason = refusals.get(store_key, "the row has too many unresolved concurrent versions")
             if held_reason or store_key not in stored:
                 backend.set_record(store_key[:KEY_BYTES_MAX], backend.get_record(store_key), held_reason)
                 return
@@ -393,7 +394,7 @@ class RowMerger:
         if row is None or record.row is None or differences(row, record.row):
             may_cascade = row is None and current is not None and self._backend.is_referenced(table)
             current = self._write(
-                table, key, row, self._receive_moved(body_of(winner)) if may_cascade else None
+                table, key, row, self._receive_moved(table, body_of(winner)) if may_cascade else None
             )
         if (
             record.row is None
@@ -405,13 +406,15 @@ class RowMerger:
             conflict=stored.conflict_won_by(winner.change)
         )
 
-    def _receive_moved(self, body: RowBody) -> Key | None:
+    def _receive_moved(self, table: SyncedTable, body: RowBody) -> Key | None:
         """If a delete stands for a changed key, apply the row under its latest key, and return that key."""
-        visited = set()
+        visited = set[bytes]()
         while (
             (store_key := primary_key_changes.move_target(body))
             and store_key not in visited
+            and len(visited) < BRIDGE_BATCH_KEYS_MAX
             and (located := self._locate(store_key))
+            and (located[0].name, len(located[1])) == (table.name, len(table.key))
         ):
             visited.add(store_key)
             stored = self._old_deletes.complete(self._store.read([store_key]))[store_key]

@@ -203,7 +203,9 @@ def body_of(version: ItemVersion) -> RowBody:
 def is_valid_body(body: Any) -> bool:
     match body:
         case (None | dict() as row, str(policy), tuple(resolves)) if row != {} and policy in POLICIES:
-            are_values = all(isinstance(it, Value) for it in (row or {}).values())
+            are_values = all(
+                isinstance(name, str) and isinstance(it, Value) for name, it in (row or {}).items()
+            )
             return are_values and all(isinstance(it, bytes) for it in resolves)
     return False
 

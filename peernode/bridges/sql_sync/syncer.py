@@ -93,8 +93,7 @@ def sync(bridge: Bridge, address: str, names: list[str], policy: str, *, has_exp
                 bridge.claim_default_keyspace(*(f"the table {name!r}" for name in names))
             is_first = False
             with backend.claim():
-                if not bridge.has_keyspace("manual"):
-                    bridge.node.create_keyspace(bridge.keyspace, "manual")
+                bridge.ensure_keyspace("manual")
                 with suppress(DatabaseChanged, *backend_class.race_errors):
                     DatabaseSyncer(bridge, backend, names, policy).run()
     return bridge.exit_code

@@ -56,7 +56,9 @@ class Replica:
     def sync_status(self):
         return {"peers": [{"name": "hub", "state": "dead"}] if self.is_cut_off else []}
 
-    def call(self, method, items, keyspace):
+    def call(self, method, keyspace, items=()):
+        if method == "leaf.writes":
+            return {"may_write": False}
         assert method == "kv.mput"
         versions = [self._write(it["key"], it["value"], numbers_in(it["context"])).version for it in items]
         self.after_write()

@@ -71,6 +71,8 @@ class SyncedDirectory:
 
     def __init__(self, root: Path, node: str, file_bytes_max: int = SYNCED_FILE_DEFAULT_BYTES) -> None:
         self.root, self._node, self.file_bytes_max = root, node, file_bytes_max
+        self.sets_owners = True
+        """Whether written paths get the user and the group that their versions name."""
         self._large_contents: dict[bytes, tuple[StatSignature, LargeContent]] = {}
         self._unsynced: set[bytes] = set()
         self._synced_ahead: dict[bytes, tuple[StatSignature, PathState] | OSError] = {}
@@ -201,7 +203,7 @@ class SyncedDirectory:
                     with suppress(OSError), self._open_writable_parent(path) as (parent, _):
                         names[path] = new_temp_name()
                         file = stack.enter_context(new_file(parent, names[path], body.content))
-                        summaries[path], files[path] = set_metadata(file, body), file
+                        summaries[path], files[path] = set_metadata(file, self._trusted(body)), file
                 durable = files.keys() - sync_together(files, os.fsync).keys()
             self._prepared = {path: (names[path], summaries[path]) for path in durable}
             for path in names.keys() - durable:
@@ -226,6 +228,7 @@ class SyncedDirectory:
         discarded. `staged` holds the content if `body` is a large file. The replaced file is moved to
         `destination`, if that is given.
         """
+        body = self._trusted(body)
         if body.kind == FILE:
             self.check_size(path, len(body.content))
         if body.kind == LINK and may_escape(path, body.content):
@@ -324,6 +327,9 @@ class SyncedDirectory:
             for failure in sync_together(files, sync_file).values():
                 raise failure
         self._unsynced.clear()
+
+    def _trusted(self, body: PathState) -> PathState:
+        return body if self.sets_owners else body._replace(user="", group="")
 
     def _remove_beside(self, path: bytes, temp_name: bytes) -> None:
         with suppress(OSError), self._open_writable_parent(path) as (parent, _):  # or else a scan removes it

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from ....client import Client
 from ....limits import BRIDGE_BATCH_KEYS_MAX
 from ...forgotten_deletes import ForgottenDeletes, KnownVersion
+from ...leaves import has_leaf_writers
 from ...replica_freshness import has_all_writes, is_half_synced
 from ...version_store import VersionStore
 from ...versions import StoredVersions
@@ -66,6 +67,12 @@ class DirectoryStore(VersionStore):
 
     def is_half_synced(self) -> bool:
         return is_half_synced(self._node, self._keyspace)
+
+    def has_leaf_writers(self) -> bool:
+        """Return whether a leaf may write the keyspace, or once could: its versions outlast its user."""
+        if not self._state_db.meta.get("has_leaf_writers") and has_leaf_writers(self._node, self._keyspace):
+            self._state_db.set_meta("has_leaf_writers", True)
+        return bool(self._state_db.meta.get("has_leaf_writers"))
 
     def forget_old_deletes(self, now_s: float) -> list[bytes]:
         """Remove a batch of old deletes from the keyspace and from the state, if due. Return their paths."""

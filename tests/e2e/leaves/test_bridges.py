@@ -1,0 +1,226 @@
+"""The bridges work on a leaf, and those beside its members survive whatever it writes."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import subprocess
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from peernode.bridges.files.path_versions import DIRECTORY, FILE, LINK, PathState
+from peernode.bridges.sql_sync.row_versions import RowBody
+from peernode.bridges.versions import DATE, ItemVersion
+
+from ...waiting import wait_until
+from ..bridges.running import BridgeProcess
+from ..harness.daemons import Daemon, Daemons, daemons_in
+from ..harness.leaves import add_leaf
+from .test_blobs import await_sync
+
+SCHEMA = """CREATE TABLE item (id text PRIMARY KEY, price);
+CREATE TABLE sale (shop text, id text, note, PRIMARY KEY (shop, id))"""
+TABLES = ("--table", "item", "--table", "sale")
+
+
+class Fleet:
+    """A hub, and the leaves and bridges of one test."""
+
+    def __init__(self, daemons: Daemons, directory: Path) -> None:
+        self.daemons, self.directory, self.hub = daemons, directory, daemons("hub").start()
+        self.bridges: list[BridgeProcess] = []
+
+    def leaf(self, user: str, *grants: str, **policies: str) -> Daemon:
+        with self.hub.connect() as owner:
+            for name, policy in policies.items():
+                owner.create_keyspace(name, policy)
+        await_sync(leaf := add_leaf(self.daemons, self.hub, user, *grants))
+        return leaf
+
+    def start(self, node: str, *words: object) -> BridgeProcess:
+        log, home = self.directory / f"{len(self.bridges)}.log", f"PEERNODE_HOME={self.daemons.home}"
+        self.bridges.append(BridgeProcess(log, node, [*map(str, words)], prefix=("env", home)))
+        return self.bridges[-1]
+
+    def command(self, node: str, *words: object) -> subprocess.CompletedProcess[str]:
+        return self.daemons.command("--node", node, *map(str, words))
+
+    def wait_for(self, condition) -> None:
+        """Wait for a condition, and fail as soon as a bridge exits."""
+        try:
+            wait_until(lambda: any(it.process.poll() is not None for it in self.bridges) or condition())
+            assert all(it.process.poll() is None for it in self.bridges)
+        except AssertionError as failure:
+            failure.add_note("\n---\n".join(it.output[-2000:] for it in self.bridges))
+            raise
+
+
+@pytest.fixture
+def fleet(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
+    with daemons_in(tmp_path_factory.mktemp("home")) as daemons:
+        made = Fleet(daemons, tmp_path)
+        try:
+            yield made
+        finally:
+            for bridge in made.bridges:
+                bridge.kill()
+
+
+def files_in(root: Path) -> dict[str, bytes]:
+    try:
+        return {it.name: it.read_bytes() for it in root.glob("[!.]*") if it.is_file()}
+    except FileNotFoundError:
+        return {}
+
+
+def query(path: Path, sql: str) -> list[tuple]:
+    with closing(sqlite3.connect(path, timeout=20, isolation_level=None)) as database:
+        return database.execute(sql).fetchall()
+
+
+def database(path: Path, script: str = SCHEMA) -> Path:
+    with closing(sqlite3.connect(path)) as made:
+        made.executescript(script)
+    return path
+
+
+def version(body: object, **fields: object) -> bytes:
+    return ItemVersion(os.urandom(8), (), 1, "shop", body)._replace(**fields).packed
+
+
+@pytest.mark.rotating
+def test_files_converge_after_offline_edits(fleet: Fleet, tmp_path: Path) -> None:
+    """Both versions of a large file survive, and a leaf that may only read receives them too."""
+    fleet.leaf("shop", "write docs", docs="manual")
+    fleet.leaf("kiosk", "read docs")
+    office, shop, kiosk = (tmp_path / it for it in ("office", "shop", "kiosk"))
+    first, second, third = (Random(it).randbytes(2_500_000) for it in range(3))
+    fleet.start("hub", "files", office, "-k", "docs")
+    fleet.start("shop", "files", shop, "-k", "docs").wait_for_output("synchronizing")
+    fleet.start("kiosk", "files", kiosk, "-k", "docs", "--receive-only")
+    (shop / "large").write_bytes(first)
+    fleet.wait_for(lambda: files_in(office) == files_in(kiosk) == {"large": first})
+    fleet.hub.terminate()
+    (shop / "large").write_bytes(second)
+    (office / "large").write_bytes(third)
+    (shop / "small").write_bytes(b"1")
+    fleet.hub.start(listen=fleet.hub.address)
+    fleet.wait_for(
+        lambda: (
+            files_in(office) == files_in(shop) == files_in(kiosk)
+            and sorted(files_in(shop).values()) == sorted([second, third, b"1"])
+        )
+    )
+
+
+def test_files_of_a_leaf_are_untrusted(fleet: Fleet, tmp_path: Path) -> None:
+    """No version leaves the directory, sets an owner or a set-id bit, or stops the bridge or its commands."""
+    leaf, root = fleet.leaf("shop", "write docs", docs="manual"), tmp_path / "outer/office"
+    root.parent.mkdir()
+    fleet.start("hub", "files", root, "-k", "docs").wait_for_output("synchronizing")
+    file = PathState(FILE, b"x", 0o644)
+    bodies = {
+        "owned": file._replace(user="1", group="1"),
+        "setuid": file._replace(mode=0o4755),
+        **dict.fromkeys(("../escape", f"{tmp_path}/escape", "up/escape", "self/up/escape"), file),
+        **dict.fromkeys(("n" * 300, "d/" * 450 + "f", "d/" * 300 + "f", "\x1b[2J\n"), file),
+        "up": PathState(LINK, b".."),
+        "self": PathState(LINK, b"."),
+        "through": PathState(LINK, b"self/.."),
+        "long": PathState(LINK, b"a" * 5000),
+        "closed": PathState(DIRECTORY, b"content", 0),
+        "future": file._replace(modified_ns=(1 << 63) - 1),
+        ".peernodeignore": PathState(DIRECTORY, mode=0o700),
+    }
+    odd = [{"at_ms": it} for it in ((1 << 64) - 1, -(1 << 63), (1 << 45) - 1, -(1 << 44))]
+    odd += [
+        {"change": b""},
+        {"node": "\0/../\x1b"},
+        {"change": b"8 bytes.", "past": (DATE.pack(1 << 62, b"8 bytes."),)},
+    ]
+    with leaf.connect() as site:
+        site.put_many({key: version(it) for key, it in bodies.items()}, keyspace="docs")
+        site.put("/forgotten", version(None, at_ms=1 << 44), keyspace="docs")
+        for number, fields in enumerate(odd):
+            for content in (b"1", b"2"):
+                value = version(file._replace(content=content), **fields)
+                site.call("kv.put", key=f"odd{number}", value=value, keyspace="docs", context="")
+        await_sync(leaf)
+        site.put("zz", version(file), keyspace="docs")
+    fleet.wait_for(lambda: {"zz", "owned"} <= files_in(root).keys())
+    assert ((root / "owned").stat().st_uid, (root / "owned").stat().st_gid) == (os.geteuid(), os.getegid())
+    assert not {"setuid", "up", "through"} & {it.name for it in root.iterdir()}
+    assert not [*tmp_path.glob("escape"), *root.parent.glob("escape")]
+    for words in (("status",), ("history", root)):
+        assert "Traceback" not in fleet.command("hub", "files", *words).stderr
+    (root / "new").write_bytes(b"1")
+    with leaf.connect() as site:
+        fleet.wait_for(lambda: site.get("new", keyspace="docs"))
+
+
+def test_sql_sync_on_prefixes(fleet: Fleet, tmp_path: Path) -> None:
+    """A change outside the grants is held, and made-up rows neither stall the hub nor reach another shop's rows."""
+    grants = 'read db ["item",', "read db /forgotten", 'write db ["sale","shop",'
+    leaf = fleet.leaf("shop", *grants, db="manual")
+    office, shop = database(tmp_path / "office.db"), database(tmp_path / "shop.db")
+    query(office, "INSERT INTO item VALUES ('tea', 3)")
+    query(office, "INSERT INTO sale VALUES ('other', '1', 'secret')")
+    fleet.start("hub", "sql", "sync", office, *TABLES, "-k", "db")
+    fleet.start("shop", "sql", "sync", shop, *TABLES, "-k", "db")
+    fleet.wait_for(lambda: query(shop, "SELECT * FROM item") == [("tea", 3)])
+    query(shop, "UPDATE item SET price = 0")
+    query(shop, "INSERT INTO sale VALUES ('third', '1', 'forged'), ('shop', '1', 'tea')")
+    sales = [("other", "1", "secret"), ("shop", "1", "tea")]
+    fleet.wait_for(lambda: query(office, "SELECT * FROM sale ORDER BY 1") == sales)
+    fleet.wait_for(
+        lambda: len(query(shop, "SELECT 1 FROM _pn_rows WHERE held LIKE '%user grant shop%'")) == 2
+    )
+    values = [
+        version(RowBody({"shop": "other", "id": "1", "note": "forged"}, "last")),
+        version(RowBody({b"note": 1, "note": 2}, "manual")),
+        version(RowBody({"note": (1 << 64) - 1}, "last")),
+        version(RowBody({"note) --": 1, "note": "'; DROP TABLE item; --"}, "last"), at_ms=(1 << 64) - 1),
+        version(RowBody(None, "last", (b'moved to ["item","tea"]',))),
+    ]
+    with leaf.connect() as site:
+        for number, value in enumerate(values):
+            for sibling in (version(RowBody(None, "last"), at_ms=0), value):
+                site.call(
+                    "kv.put", key=f'["sale","shop","x{number}"]', value=sibling, keyspace="db", context=""
+                )
+        for _ in range(3):
+            value = version(RowBody(None, "last", (b"",) * 100_000))
+            site.call("kv.put", key='["sale","shop","y"]', value=value, keyspace="db", context="")
+    await_sync(leaf)
+    query(shop, "INSERT INTO sale VALUES ('shop', '2', 'cake')")
+    fleet.wait_for(
+        lambda: query(office, "SELECT * FROM sale ORDER BY 1, 2") == [*sales, ("shop", "2", "cake")]
+    )
+    assert query(office, "SELECT * FROM item") == [("tea", 3)]
+    assert not query(shop, "SELECT * FROM sale WHERE shop = 'other'")
+
+
+@pytest.mark.rotating
+def test_a_replacement_leaf_recovers_a_sent_database(fleet: Fleet, tmp_path: Path) -> None:
+    """Without its keyspace or its grant, the sender names the commands that a member has to run."""
+    leaf = fleet.leaf("shop", "write till", "write undefined", till="lww")
+    path = database(tmp_path / "till.db", "CREATE TABLE t (a); INSERT INTO t VALUES (randomblob(3000000))")
+    for name in ("undefined", "ungranted"):
+        refusal = fleet.command("shop", "sql", "keep", path, "--send-only", "-k", name)
+        assert refusal.returncode == 7 and f"keyspace create {name} --policy lww" in refusal.stderr
+        assert f"user grant shop write --keyspace {name}" in refusal.stderr
+    fleet.start("hub", "sql", "keep", copy := tmp_path / "copy.db", "--receive-only", "-k", "till")
+    sender = fleet.start("shop", "sql", "keep", path, "--send-only", "-k", "till")
+    fleet.wait_for(lambda: "receiving a read-only copy" in fleet.bridges[0].output)
+    query(path, "INSERT INTO t VALUES ('later')")
+    fleet.wait_for(lambda: query(copy, "SELECT count(*) FROM t") == [(2,)])
+    sender.kill()
+    leaf.kill()
+    fleet.leaf("replacement", "write till")
+    recovery = fleet.command("replacement", "sql", "recover", "-k", "till", "--to", tmp_path / "new.db")
+    assert recovery.returncode == 0, recovery.stderr
+    assert query(tmp_path / "new.db", "SELECT * FROM t") == query(path, "SELECT * FROM t")
