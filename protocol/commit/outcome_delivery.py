@@ -173,9 +173,9 @@ class OutcomeDelivery:
     def _resend(self, turn: Turn) -> None:
         self._is_resend_scheduled = False
         for pending in list(self._pending.values())[:COMMIT_STEPS_MAX]:
-            late_s = turn.now.mono_s - pending.since_s - self._config.outcome_ack_delay_s
+            age_s = turn.now.mono_s - pending.since_s
             for node in sorted(pending.unacknowledged):
-                if late_s >= self._outbox.transit_s((node,)):
+                if age_s >= self._outbox.transit_s((node,)):
                     self._outbox.send(node, pending.outcome)
             self._finish_if_acknowledged(turn, pending)
         if self._pending:
