@@ -7,6 +7,7 @@ from math import inf
 from msgspec.structs import replace
 
 from peernode.protocol.access.rights import Level
+from peernode.protocol.inputs import WaitUntilWritable
 from peernode.protocol.leaves import messages
 from peernode.protocol.leaves.link import LeafPayloadReceived
 from peernode.protocol.leaves.messages import START, Open, Pull, Push, Row, Upload
@@ -60,7 +61,12 @@ class RandomRun(World):
         if host in self.leaves and not self.may(host, Level.WRITE, key):
             return
         components = host.node.components
-        if components.replica.has_staged or self.now < components.first_sync.wait_until_s < inf:
+        if not components.startup_queue.is_open:
+            self.handle(host, WaitUntilWritable(lambda _: None))
+        is_queued = (
+            not components.startup_queue.is_open or self.now < components.first_sync.wait_until_s < inf
+        )
+        if components.replica.has_staged or is_queued:
             return  # what the client has read must be what its write replaces
         actions = {
             b"c": [self.increment],
