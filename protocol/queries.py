@@ -335,6 +335,9 @@ class NodeQueries:
     def known_leaves(self, now: Instant) -> list[KnownLeaf]:
         return self._components.gateway.known_leaves(now)
 
+    def is_known_leaf(self, client: NodeId) -> bool:
+        return self._components.gateway.is_leaf(client)
+
     def is_half_synced(self, keyspace: int) -> bool:
         """Return whether an unfinished sync has changed a keyspace, in the root store or in a local shard replica."""
         if self._components.uplink is not None:

@@ -138,6 +138,11 @@ def define_unpurged(name: str, placement: Placement, purged: Container[int]) -> 
     return definition
 
 
+def is_bridge_default(name: str) -> bool:
+    """Return whether a bridge creates a keyspace of this name by default."""
+    return name in ("files", "sql") or name.startswith("sql/")
+
+
 def normal_form(name: str) -> str:
     """Return a name stripped and in NFC. One that would be too long anyway is left for `check_name` to reject.
 

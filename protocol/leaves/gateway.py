@@ -56,6 +56,8 @@ LINKS_PER_CLIENT_MAX = 4
 PRESENCE_INTERVAL_S = 1.0
 """How often the changed presence rows are written."""
 OPEN_COST = 200
+PUSH_READ_COST_MAX = 20_000
+"""The work of reading stored versions after which the rest of a push has to be sent again."""
 
 
 class LinkFault(Exception):
@@ -101,6 +103,10 @@ class Gateway(Component):
     def known_leaves(self, now: Instant) -> list[KnownLeaf]:
         """Return every leaf that has connected to any member, unless its user was removed."""
         return self._presences.known_leaves(now)
+
+    def is_leaf(self, client: NodeId) -> bool:
+        """Return whether a client has ever opened a leaf link, as far as this member knows."""
+        return self._presences.has_any(client)
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
         return {
@@ -369,8 +375,10 @@ class Gateway(Component):
         if row_count > PUSH_ROWS + KEY_ROWS_MAX:
             raise LinkFault("an upload has too many rows", LeafCloseReason.PROTOCOL)
         objection, limit = self._check_writable(), self.intake.timestamp_limit(turn)
-        count, lost = 0, list[Row]()
+        count, lost, earlier_cost = 0, list[Row](), self.intake.read_cost
         for upload in push.uploads:
+            if self.intake.read_cost - earlier_cost > PUSH_READ_COST_MAX:
+                objection = Verdict.EARLY, ""
             if objection := objection or self.intake.objection(upload.rows, session.ranges, limit):
                 break
             if (ref := self._missing_blob(session, upload.rows)) is not None:
@@ -398,7 +406,7 @@ class Gateway(Component):
             session.sent_heads.setdefault(self._replica.origin, 0)
             session.is_storing = True
             self._staged.append(StagedPush(turn.commit_number, session, response, lost))
-        return UPLOADED_ROW_COST * row_count
+        return UPLOADED_ROW_COST * row_count + self.intake.read_cost - earlier_cost
 
     def _missing_blob(self, session: Session, rows: list[Row]) -> BlobRef | None:
         keyspace = rows[0].keyspace

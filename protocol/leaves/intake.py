@@ -14,26 +14,30 @@ from ..collections.layout import is_converted, is_header, row_kind
 from ..core.rows import Entry
 from ..core.turn import Turn
 from ..gc.orphan_entry_rewrite import is_closed
-from ..keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
+from ..keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE, is_bridge_default
 from ..kv.conflicts import siblings
 from ..kv.conflicts.row_names import RowAuthors
 from ..kv.conflicts.row_repair import newest_rows
 from ..kv.write_validation import record_keyspace_name
 from ..limits import CONTEXT_ROWS_MAX
-from ..replica.entry import outranks
+from ..replica.entry import outranks, row_bytes
 from ..replica.replica import LIFTED_REFRESH_STEP
 from ..replica.store import CorruptRow
 from ..replica.write_provenance import pack_source, source_of
 from ..store_wiring import StoreComponents
 from ..types import FullKey
 from ..wire.fields import COUNTER_MAX
+from .link import PAYLOAD_BYTES_MAX
 from .messages import PUSH_ROWS, Row, Verdict
 from .ranges import Ranges
 from .rows import content, is_later
+from .shares import BYTES_PER_ROW
 from .validation import is_well_formed, latest_timestamp
 
 VERSION_NAMES_MAX = CONTEXT_ROWS_MAX - 64
 """The most row names in the versions of a key. With more, a member's write could not supersede them all."""
+KEY_VERSIONS_BYTES_MAX = PAYLOAD_BYTES_MAX
+"""The size beyond which no upload enlarges the version rows of a key. Each read of the key needs them all."""
 
 Objection = tuple[Verdict, str]
 
@@ -44,6 +48,8 @@ class Intake:
     def __init__(self, root: StoreComponents) -> None:
         self._root, self._replica = root, root.replica
         self._authors = RowAuthors()
+        self.read_cost = 0
+        """The total work of reading stored versions, in the unit of shares.py."""
 
     def timestamp_limit(self, turn: Turn) -> int:
         """Return the latest timestamp of a push. It advances the clock no further than as many local writes would."""
@@ -54,17 +60,19 @@ class Intake:
         owner = rows[0].owner
         if not ranges.may_write(owner) or any(row.owner != owner for row in rows):
             return Verdict.REFUSED, "the user may not write this key"
-        sibling_tag = ranges.definition(owner[0]).rules.sibling_tag
-        if not all(is_well_formed(row, sibling_tag) for row in rows):
+        keyspace = ranges.definition(owner[0])
+        if not all(is_well_formed(row, keyspace.rules.sibling_tag) for row in rows):
             return Verdict.REFUSED, "a row is malformed"
+        is_claim = is_bridge_default(keyspace.name) and not self._root.keyspaces.is_used(keyspace.name)
+        if is_claim and (keyspace.id, b"") not in ranges.writable:
+            return Verdict.EARLY, f"the keyspace {keyspace.name!r} must first be created on a member"
         entries = [row.entry for row in rows]
         latest = max(map(latest_timestamp, entries))
         if latest > max(limit, *(entry.hlc for entry in entries)) + (AHEAD_MAX_MS << COUNTER_BITS):
             return Verdict.REFUSED, "a row refers to a write in the future"
         if latest > limit:
             return Verdict.EARLY, "a write has a timestamp that the member's clock has not reached"
-        versions = siblings.KeyVersions(it for it in entries if it.keyspace == SIBLINGS_KEYSPACE).all
-        return self._check_contexts(owner, versions) if versions else None
+        return None if keyspace.rules.sibling_tag is None else self._check_versions(owner, entries)
 
     def store(self, turn: Turn, rows: list[Row], ranges: Ranges) -> list[Row]:
         """Merge the rows of one key, and return those whose content this member does not hold afterwards."""
@@ -72,7 +80,10 @@ class Intake:
         keyspace = ranges.definition(owner[0])
         record_keyspace_name(turn, self._replica, root.keyspaces, keyspace)
         for row in rows:
-            self._merge(turn, row)
+            if not _removes_version(row):
+                self._merge(turn, row)
+        if removals := list(filter(_removes_version, rows)):
+            self._remove_superseded(turn, owner, removals)
         # The repairs take these rows for local writes, which need none.
         if (tag := keyspace.rules.sibling_tag) is not None:
             with suppress(CorruptRow):  # reads of the key report it
@@ -84,18 +95,29 @@ class Intake:
                 root.repair.add(owner)
         return [row for row in rows if not _has_content(self._replica.newest(row.full_key), row.entry)]
 
-    def _check_contexts(self, owner: FullKey, versions: list[siblings.KeyVersion]) -> Objection | None:
-        """A context that names a write which a member has yet to make would supersede that write."""
-        replica, named = self._replica, list[siblings.Dot]()
+    def _check_versions(self, owner: FullKey, entries: list[Entry]) -> Objection | None:
+        """Keep the versions of a key so few and so small that a member can read them, and supersede them at once."""
+        rows = newest_rows(self._replica, self._root.store, siblings.version_prefix(owner), corrupt=[])
+        sizes = {it.key: row_bytes(it) for it in rows}
+        old_bytes, uploaded = sum(sizes.values()), [it for it in entries if it.keyspace == SIBLINGS_KEYSPACE]
+        self.read_cost += 2 * (len(rows) + old_bytes // BYTES_PER_ROW)  # `store` reads them again
+        for entry in uploaded:  # either row may win
+            sizes[entry.key] = max(sizes.get(entry.key, 0), row_bytes(entry))
+        if sum(sizes.values()) > max(KEY_VERSIONS_BYTES_MAX, old_bytes):
+            return Verdict.REFUSED, "the versions of the key are too large"
+        stored, versions = siblings.KeyVersions(rows), siblings.KeyVersions(uploaded).all
+        named = list[siblings.Dot]()
         for version in versions:
             named += (version.name, version.counter), *version.seen.items(), *filter(None, [version.original])
-        rows = newest_rows(replica, self._root.store, siblings.version_prefix(owner), corrupt=[])
-        stored = siblings.KeyVersions(rows)
-        known = {*stored.superseded, *(it.name for it in stored.all)}
-        if len(known.union(name for name, _ in named) - stored.deleted.keys()) > max(
-            VERSION_NAMES_MAX, len(known)
-        ):
+        known = {*stored.superseded, *(it.name for it in stored.all)} - stored.deleted.keys()
+        added = ({name for name, _ in named} - stored.deleted.keys()).union(it.name for it in versions)
+        if len(known | added) > max(VERSION_NAMES_MAX, len(known)):
             return Verdict.REFUSED, "the key has too many versions"
+        return self._check_context(named)
+
+    def _check_context(self, named: list[siblings.Dot]) -> Objection | None:
+        """A context that names a write which a member has yet to make would supersede that write."""
+        replica = self._replica
         for name, counter in named:
             for origin in self._authors.of(name, replica.versions.vector):
                 is_unknown = counter > replica.versions.max_seq_of(origin)
@@ -104,6 +126,15 @@ class Intake:
                 if is_unknown and not is_closed(origin, replica, self._root.cluster):
                     return Verdict.EARLY, "a write follows one that the member has not received yet"
         return None
+
+    def _remove_superseded(self, turn: Turn, owner: FullKey, removals: list[Row]) -> None:
+        """Skip the removal of a live version, which would make all watchers of the keyspace start over."""
+        prefix = siblings.version_prefix(owner)
+        versions = siblings.KeyVersions(newest_rows(self._replica, self._root.store, prefix, corrupt=[]))
+        live = {prefix + it.name for it in versions.live}
+        for row in removals:
+            if row.hidden_key not in live:
+                self._merge(turn, row)
 
     def _merge(self, turn: Turn, row: Row) -> None:
         replica, current = self._replica, self._replica.newest(row.full_key)
@@ -155,6 +186,10 @@ class Intake:
             rank = current.value_hlc + LIFTED_REFRESH_STEP
             return replace(entry, hlc=entry.write_hlc, refreshes=entry.refreshes_for(rank))
         return replace(entry, hlc=entry.hlc + 1, refreshes=entry.refreshes_for(entry.value_hlc))
+
+
+def _removes_version(row: Row) -> bool:
+    return row.hidden_keyspace == SIBLINGS_KEYSPACE and row.value is None
 
 
 def _has_content(current: Entry | None, entry: Entry) -> bool:

@@ -73,6 +73,11 @@ class Presences:
         )
         root.replica.put(turn, (SYSTEM_KEYSPACE, PRESENCE_PREFIX + client + self._me), encode(stamped), 0)
 
+    def has_any(self, client: NodeId) -> bool:
+        corrupt: list[bytes] = []
+        entries = list(self._root.store.scan(SYSTEM_KEYSPACE, PRESENCE_PREFIX + client, None, corrupt))
+        return bool(entries or corrupt)
+
     def known_leaves(self, now: Instant) -> list[KnownLeaf]:
         """Return the leaves whose credentials are valid, in the order of their users."""
         time_ms, by_client = self._root.time.time_ms(now), defaultdict(list)

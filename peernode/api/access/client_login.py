@@ -19,6 +19,11 @@ UNKNOWN_CLIENT = RequestError(
     "try again; if the member that admitted the client is lost, use a new ticket",
     retryable=True,
 )
+LEAF_AS_CLIENT = RequestError(
+    "not_allowed",
+    "this certificate belongs to a leaf, which may not connect as a remote client",
+    "create another ticket for the client: peernode invite --client --user NAME",
+)
 
 
 def log_in_client(api: Api, client: ClientIdentity, origin: ClientOrigin) -> Login | RequestError | None:
@@ -34,6 +39,10 @@ def log_in_client(api: Api, client: ClientIdentity, origin: ClientOrigin) -> Log
         return UNKNOWN_CLIENT
     credential = user.credentials.get(client.id) if user is not None else None
     if user is not None and credential is not None and credential.ticket == client.ticket_id:
+        # A thief would otherwise have the grants that a leaf lacks, such as sending requests to other sites.
+        if origin.frontend != "leaf" and api.node.is_known_leaf(client.id):
+            access.refuse_login(origin, "leaf", ticket.user)
+            return LEAF_AS_CLIENT
         return access.log_in(user, credential, origin)
     return replace(
         access.refuse_login(origin, "expired", ticket.user),

@@ -7,14 +7,13 @@ import re
 from msgspec.structs import replace
 
 from peernode.protocol.access.rights import Level, Permission, Scope
+from peernode.protocol.keyspaces.definitions import is_bridge_default
 
 from ..api import Api
 
 READ_STATUS = Permission(Level.READ, Scope.STATUS)
 ADMIN_STATUS = Permission(Level.ADMIN, Scope.STATUS)
 READ_ALL_KEYS = Permission(Level.READ, Scope.ALL_KEYS)
-BRIDGE_DEFAULTS = ("files", "sql")
-"""The keyspaces that bridges create by default, besides those of `sql keep`, which begin with `sql/`."""
 
 NAME_GROUP = re.compile(rb"(redis/|redis-shard/)?+([/:.]*+[^/:.]++[/:.])?")
 """Matches the first part of a name, such as `shop/` or Django's `:1:`, after the topic prefix of a Redis channel."""
@@ -27,8 +26,7 @@ def key_need(api: Api, level: Level, keyspace_text: str, prefix: bytes = b"") ->
     which the bridge cannot use.
     """
     name = api.node.canonical_keyspace_name(keyspace_text)
-    is_for_bridge = level is Level.WRITE and (name in BRIDGE_DEFAULTS or name.startswith("sql/"))
-    if is_for_bridge and not api.node.is_keyspace_used(name):
+    if level is Level.WRITE and is_bridge_default(name) and not api.node.is_keyspace_used(name):
         prefix = b""
     return Permission(level, Scope.KEYS, name, prefix)
 

@@ -1,0 +1,1 @@
+"""Steals a leaf, and tries everything that its grants do not allow."""
