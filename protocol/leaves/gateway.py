@@ -385,7 +385,7 @@ class Gateway(Component):
                 objection = Verdict.EARLY, ""
                 if not count:
                     self._fetch_blob(turn, session, upload.rows[0].owner, ref)
-                    return UPLOADED_ROW_COST * row_count
+                    return UPLOADED_ROW_COST * row_count + self.intake.read_cost - earlier_cost
                 break
             session.supplied.clear()
             lost += (losers := self.intake.store(turn, upload.rows, session.ranges))

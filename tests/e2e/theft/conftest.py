@@ -79,7 +79,7 @@ def new_scene(home: Path) -> Iterator[Scene]:
             assert "Traceback" not in member.log.read_text()
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="package")
 def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
     yield from new_scene(tmp_path_factory.mktemp("theft"))
 
