@@ -303,6 +303,8 @@ LEAF_BLOB_RETRY_MAX_S = 300.0
 """The longest delay before a leaf asks again for chunks that its member lacks. Each attempt costs traffic."""
 LEAF_BASE_CANDIDATES_MAX = 64
 """The latest keys with blobs among which a member looks for the base of a leaf's new key."""
+LEAF_STANDING_S = 3.0
+"""How long a claim on a leaf waits for the member's answer, beyond the time of the member's own survey."""
 LEAF_REDIAL_S = 1.0
 """A leaf's first pause between dials, which doubles."""
 LEAF_STABLE_S = 60.0

@@ -16,6 +16,7 @@ from peernode.protocol.leaves.link import (
 
 from ..api.api import Api
 from .link import LeafLink
+from .standing import StandingReporter
 from .switchboard import SWITCHBOARD
 
 
@@ -26,6 +27,7 @@ class CoreChannel:
         self._dispatch, self._board, self._channel = api.runtime.dispatch, SWITCHBOARD.get(api), channel
         api.runtime.subscribe(SendLeafPayload, self._send)
         api.runtime.subscribe(CloseLeafLink, self._close)
+        self._reporter = StandingReporter(api)
 
     def on_up(self, link: LeafLink) -> None:
         self._dispatch(

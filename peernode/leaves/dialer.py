@@ -7,6 +7,7 @@ costs about 5 kB, so an address that has refused the leaf after one also gets a 
 from __future__ import annotations
 
 import ssl
+from functools import partial
 from math import inf
 
 import trio
@@ -131,7 +132,8 @@ class LeafDialer:
         return link
 
     async def _handshake(self, address: str, prefix: bytes, attempt: trio.CancelScope) -> TlsStream:
-        sock = await connect(address, LEAF_CONNECT_S[self._board.hello.network], extends=attempt)
+        on_socket = partial(self._shared.runtime.links.inject_faults, peer=None, dialled=address)
+        sock = await connect(address, LEAF_CONNECT_S[self._board.hello.network], on_socket, extends=attempt)
         try:
             stream = TlsStream(sock, self.credential.context)
             await sock.send(prefix)

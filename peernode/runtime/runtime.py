@@ -56,7 +56,7 @@ from peernode.protocol.inputs import (
     WriteKeys,
     WriteMembers,
 )
-from peernode.protocol.leaves.link import CloseLeafLink, FetchLeafBlob, SendLeafPayload
+from peernode.protocol.leaves.link import CloseLeafLink, FetchLeafBlob, LeafAsked, SendLeafPayload
 from peernode.protocol.leaves.requests import ForwardToLeaves, SendToRequester
 from peernode.protocol.links.bulk_dial import DialBulk
 from peernode.protocol.membership.admission.cert_renewal import CertificatesInstalled, InstallCertificates
@@ -100,6 +100,7 @@ Notification = (
     | ForwardToLeaves
     | SendToRequester
     | FetchLeafBlob
+    | LeafAsked
 )
 """The effects that `Runtime.subscribe` can deliver."""
 N = TypeVar("N", bound=Notification)
@@ -390,6 +391,7 @@ class Runtime:
             ForwardToLeaves: self._notify,
             SendToRequester: self._notify,
             FetchLeafBlob: self._notify,
+            LeafAsked: self._notify,
             EmitLog: lambda line: log.event(line.event, **dict(line.fields)),
             InstallCertificates: lambda effect: nursery.start_soon(self._install_certificates, effect),
             Shutdown: lambda _: self.stopped.set(),

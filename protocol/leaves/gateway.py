@@ -30,6 +30,7 @@ from .link import CloseLeafLink, KnownLeaf, LeafCloseReason
 from .messages import (
     KEY_ROWS_MAX,
     PUSH_ROWS,
+    Ask,
     Compared,
     HeldOrigins,
     Open,
@@ -116,6 +117,7 @@ class Gateway(Component):
             links.LeafLinkDown: lambda turn, down: self._remove(down.link),
             links.LeafBlobFetched: self._on_blob_fetched,
             links.SetLeafSummary: self._set_summary,
+            links.AnswerLeaf: self._answer,
         }
 
     @property
@@ -185,6 +187,11 @@ class Gateway(Component):
             session.summary = request.summary
             self._to_update[session] = None
 
+    def _answer(self, turn: Turn, answer: links.AnswerLeaf) -> None:
+        if (session := self.sessions.get(answer.link)) is not None:
+            session.standing = answer.standing
+            self._to_update[session] = None
+
     def _resume(self, turn: Turn, session: Session) -> None:
         self._to_update[session] = None
         if session.requests and not (session.is_blocked or session.is_storing):
@@ -204,7 +211,8 @@ class Gateway(Component):
     def _send(self, turn: Turn, session: Session) -> None:
         """Send what is due. A leaf learns that a keyspace is half synced only together with rows."""
         half_synced = sorted(self._half_synced_keyspaces().intersection(it for it, _ in session.ranges.spans))
-        if session.has_rows or session.has_response or set(session.half_synced).difference(half_synced):
+        is_due = session.has_rows or session.has_response or session.standing is not None
+        if is_due or set(session.half_synced).difference(half_synced):
             session.half_synced = half_synced
             self._told_half_synced.pop(session, None)
             if half_synced:
@@ -318,6 +326,9 @@ class Gateway(Component):
             case Compared():
                 session.is_compared = request.missed == session.missed
                 return 0
+            case Ask():
+                turn.emit(links.LeafAsked(session.link))
+                return OPEN_COST
             case _:
                 assert_never(request)
 

@@ -16,6 +16,7 @@ from ..blobs.format import BlobRef
 from ..core.effects import Effect
 from ..inputs import Input
 from ..types import LinkId, NodeId
+from .messages import Standing
 
 PAYLOAD_BYTES_MAX = 8 * 1024 * 1024
 """The largest payload. Most are below 256 KiB, but the rows of one key may have to travel together."""
@@ -64,6 +65,25 @@ class SetLeafSummary(Input, frozen=True):
 
     link: LinkId
     summary: bytes
+
+
+class AskMember(Input, frozen=True):
+    """On a leaf: ask the member for its standing, which `Uplink.answer_to(number)` then returns. Numbers rise."""
+
+    number: int
+
+
+class LeafAsked(Effect, frozen=True):
+    """On a member: survey the other members, and report the result with `AnswerLeaf`."""
+
+    link: LinkId
+
+
+class AnswerLeaf(Input, frozen=True):
+    """On a member: the result of a survey that began after `LeafAsked`."""
+
+    link: LinkId
+    standing: Standing
 
 
 class SendLeafPayload(Effect, frozen=True, gc=False):

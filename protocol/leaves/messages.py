@@ -150,6 +150,18 @@ class Compared(Message, frozen=True, tag=4):
     missed: Counter
 
 
+class Ask(Message, frozen=True, tag=5):
+    """Asks for a `Standing`. The member's earlier changes arrive with it or before it."""
+
+
+class Standing(Message, frozen=True):
+    """What a member has just found out about itself. `problem` says why it may lack another member's writes."""
+
+    problem: str
+    is_behind: bool
+    unreachable: list[str]
+
+
 class Opened(Message, frozen=True):
     user: str
     ranges: list[Range]
@@ -199,9 +211,10 @@ class Update(Message, frozen=True):
     opened: Opened | None = None
     ended: list[Head] = []
     is_time_stale: bool = False
+    standing: Standing | None = None
 
 
-Request = Open | Pull | Push | Compared
+Request = Open | Pull | Push | Compared | Ask
 
 encode = msgspec.msgpack.Encoder().encode
 decode_request = msgspec.msgpack.Decoder(Request).decode

@@ -13,7 +13,7 @@ from ..replica.store import Origin
 from ..types import FullKey, LinkId, NodeId
 from ..wire.fields import Head
 from .link import SendLeafPayload
-from .messages import Opened, Page, Progress, Pushed, Row, Update, encode
+from .messages import Opened, Page, Progress, Pushed, Row, Standing, Update, encode
 from .presence import Presence
 from .ranges import Ranges
 
@@ -54,6 +54,7 @@ class Session:
         self.opened: Opened | None = None
         self.page: Page | None = None
         self.pushed: Pushed | None = None
+        self.standing: Standing | None = None
         self.ended: list[Head] = []
         self._rows: dict[FullKey, Row] = {}
         self._queued_bytes = self._unreported_bytes = 0
@@ -99,6 +100,7 @@ class Session:
             self.opened,
             self.ended,
             is_time_stale,
+            self.standing,
         )
         payload = encode(update)
         self._unreported_bytes += len(payload)
@@ -107,5 +109,5 @@ class Session:
             self._unreported_bytes = 0
         turn.emit(SendLeafPayload(self.link, payload, reports_drain=self.is_blocked))
         self._rows, self._queued_bytes, self._has_missed = {}, 0, False
-        self.opened = self.page = self.pushed = None
+        self.opened = self.page = self.pushed = self.standing = None
         self.ended = []

@@ -28,6 +28,7 @@ from . import link as links
 from .link import CloseLeafLink, LeafCloseReason, LeafRange, SendLeafPayload, UplinkStatus
 from .messages import (
     START,
+    Ask,
     Compared,
     HeldOrigins,
     Open,
@@ -39,6 +40,7 @@ from .messages import (
     Pushed,
     Request,
     Row,
+    Standing,
     Update,
     Verdict,
     decode_update,
@@ -92,6 +94,11 @@ class Connection(msgspec.Struct):
     push_at_s: float = 0.0
     push_retry_s: float = PUSH_RETRY_S[0]
     upload_problem: str = ""
+    wanted: int = 0
+    asked: int = 0
+    answered: int = 0
+    """The numbers of the last `AskMember`, of the last that was sent, and of the one that `standing` answers."""
+    standing: Standing | None = None
 
 
 class Uplink(Component):
@@ -143,6 +150,11 @@ class Uplink(Component):
             upload_problem=connection.upload_problem if connection else "",
         )
 
+    def answer_to(self, number: int) -> Standing | None:
+        """Return the member's answer to this `AskMember` or a later one, once the rows before it are staged."""
+        connection = self._connection
+        return connection.standing if connection and connection.answered >= number else None
+
     def is_uploaded(self, keyspace: str, keys: Iterable[bytes]) -> bool:
         """Return whether no row of these keys waits for upload."""
         resolved = self._root.keyspaces.resolve_local(keyspace)
@@ -174,6 +186,7 @@ class Uplink(Component):
             links.LeafPayloadReceived: self._on_payload,
             links.LeafLinkDrained: lambda turn, drained: None,
             links.LeafLinkDown: self._on_down,
+            links.AskMember: self._on_question,
         }
 
     @property
@@ -234,6 +247,16 @@ class Uplink(Component):
             if connection.inbox_bytes > INBOX_BYTES_MAX:
                 self._close(turn, connection, LeafCloseReason.UNAVAILABLE, "the leaf's disk cannot keep up")
             self._proceed(turn)
+
+    def _on_question(self, turn: Turn, question: links.AskMember) -> None:
+        if (connection := self._connection) is not None:
+            connection.wanted = question.number
+            self._ask(turn, connection)
+
+    def _ask(self, turn: Turn, connection: Connection) -> None:
+        if connection.answered == connection.asked < connection.wanted:
+            connection.asked = connection.wanted
+            self._send(turn, connection, Ask())
 
     def _close(self, turn: Turn, connection: Connection, reason: LeafCloseReason, detail: str) -> None:
         turn.emit(CloseLeafLink(connection.link, reason, detail))
@@ -331,6 +354,9 @@ class Uplink(Component):
         if update.pushed is not None and connection.push is not None:
             self._on_pushed(turn, connection, connection.push, update.pushed)
         self.mirror.apply(turn, update.rows)
+        if update.standing is not None:
+            connection.standing, connection.answered = update.standing, connection.asked
+            self._ask(turn, connection)
         if update.page is not None and connection.round is not None:
             self.mirror.apply(turn, update.page.rows)
             connection.unchecked = update.page, update.time_ms

@@ -60,7 +60,7 @@ def ok_to_stop(api: Api, _: NoParams, respond: Responder[OkToStop]) -> None:
             api, own, lambda *evidence: check.verdict(*evidence).reasons, checks_links=True
         )
         reasons, warnings = check.verdict(own, survey)
-        reasons += leaves.upload_reasons(api)
+        reasons += leaves.stop_reasons(api, await leaves.ask_member(api))
         if (
             not reasons
             and api.runtime.blobs.is_in_use
@@ -79,6 +79,7 @@ def wait(api: Api, params: SyncWait, respond: Responder[CaughtUp]) -> None:
     async def catch_up() -> None:
         deadline_s = trio.current_time() + params.timeout_ms / 1000
         stored = api.runtime.write_trace.stored_count
+        standing = await leaves.ask_member(api)
         survey: Survey = await result_of(partial(survey_stores, api))
 
         def is_behind() -> bool:
@@ -106,7 +107,7 @@ def wait(api: Api, params: SyncWait, respond: Responder[CaughtUp]) -> None:
             "missing": sorted(missing, key=lambda it: (it.get("keyspace", ""), it.get("shard", 0))),
             "has_progress": is_behind() and api.runtime.write_trace.stored_count > stored,
         }
-        respond(leaves.amend_catch_up(api, response))
+        respond(leaves.amend_catch_up(api, response, standing))
         api.runtime.flush_clients()
 
     if error := api.store.queries.filling_error:

@@ -20,6 +20,7 @@ from peernode.protocol.inputs import SkipFirstSync
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 from peernode.protocol.kv.conflicts.siblings import MergedEntry
 from peernode.protocol.kv.reads import ScanPage
+from peernode.protocol.leaves.messages import Standing
 from peernode.protocol.limits import SCAN_ITEMS_MAX, SCAN_ROWS_MAX
 from peernode.protocol.membership.table import Member, MemberState
 from peernode.protocol.replica.entry import PackedCollectionEntry
@@ -74,7 +75,14 @@ class SyncKeysResponse(TypedDict):
 
 def status(api: Api, params: SyncStatusParams, respond: Responder[SyncStatus]) -> None:
     """Report how many writes this node is behind and ahead of each member, including superseded writes."""
-    if params.passive and (api.node.indirect_peers or metered_names(api)):
+
+    async def ask_member() -> None:
+        report_lag(api, respond, api.node.survey_without_peers(), standing=await leaves.ask_member(api))
+        api.runtime.flush_clients()
+
+    if api.node.config.is_leaf and not params.passive:
+        api.runtime.start_task(ask_member)
+    elif params.passive and (api.node.indirect_peers or metered_names(api)):
         is_metered, members = api.node.record.is_metered, api.node.members.values()
         unasked = {it.node for it in members if is_metered or it.record.is_metered}
         report_lag(api, respond, api.node.survey_without_peers(), unasked)
@@ -94,7 +102,11 @@ def unconfirmed_peers(api: Api) -> set[NodeId]:
 
 
 def report_lag(
-    api: Api, respond: Responder[SyncStatus], survey: Survey, unasked: Collection[NodeId] = ()
+    api: Api,
+    respond: Responder[SyncStatus],
+    survey: Survey,
+    unasked: Collection[NodeId] = (),
+    standing: Standing | None = leaves.UNASKED,
 ) -> None:
     others = [
         member for _, member in sorted(api.node.members.items()) if member.state is not MemberState.LEFT
@@ -118,7 +130,7 @@ def report_lag(
             "bytes_done": own.bytes_done,
             "bytes_remaining": own.bytes_remaining,
         }
-        respond(leaves.amend_sync_status(api, response))
+        respond(leaves.amend_sync_status(api, response, standing))
 
     if has_blobs:
         survey_peers(api, (), respond_with, skipped={*uncompared, *unasked})

@@ -9,11 +9,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from peernode.protocol.kv.reads import ScanPage
-from peernode.protocol.leaves.link import REFUSED_KEYSPACE, UplinkStatus
+import trio
 
+from peernode.protocol.inputs import Barrier
+from peernode.protocol.kv.reads import ScanPage
+from peernode.protocol.leaves.link import REFUSED_KEYSPACE, AskMember, UplinkStatus
+from peernode.protocol.leaves.messages import Standing
+
+from ...limits import CLAIM_POLL_S, LEAF_STANDING_S
 from ...responses import CaughtUp, NodeFinding, RosterMember, Status, SyncStatus
 from ..api import Api, FeatureState
+from ..callbacks import result_of
 from ..diagnostics.findings import problem
 from .rules import NOT_OPENED, grant_text
 
@@ -28,9 +34,29 @@ class UplinkNotes:
 
     member_name: str
     cut_off_s: float
+    questions: int = 0
 
 
 UPLINK_NOTES = FeatureState(lambda api: UplinkNotes("", api.shared.started_s))
+
+
+UNASKED = Standing("", is_behind=False, unreachable=[])
+"""Stands for the answer where none is needed: on a member, and in a report that must cause no traffic."""
+
+
+async def ask_member(api: Api) -> Standing | None:
+    """Return a fresh answer of the leaf's member, once its earlier changes can be read here, or None without one."""
+    if (uplink := api.node.uplink) is None:
+        return UNASKED
+    notes = UPLINK_NOTES.get(api)
+    number = notes.questions = notes.questions + 1
+    api.dispatch(AskMember(number))
+    with trio.move_on_after(api.node.config.survey_s + LEAF_STANDING_S):
+        while uplink.member is not None and uplink.answer_to(number) is None:  # noqa: ASYNC110
+            await trio.sleep(CLAIM_POLL_S)
+        await result_of(lambda on_passed: api.dispatch(Barrier(on_passed)))
+        return uplink.answer_to(number)
+    return None
 
 
 def unready_reasons(api: Api) -> list[str]:
@@ -54,7 +80,17 @@ def upload_reasons(api: Api) -> list[str]:
     return [f"rows that wait for upload: {status.waiting_rows}" + f", because {cause}" * bool(cause)]
 
 
+def stop_reasons(api: Api, standing: Standing | None) -> list[str]:
+    """A member's earlier receipts prove nothing now, because it may have lost its disk since."""
+    unconfirmed = (
+        [] if standing else [f"no member confirms that it has this leaf's writes: {cut_off_reason(api)}"]
+    )
+    return upload_reasons(api) or unconfirmed
+
+
 def cut_off_reason(api: Api) -> str:
+    if api.node.uplink is not None and api.node.uplink.member is not None:
+        return f"the member {member_name(api)} does not answer"
     return api.shared.uplink_error.message if api.shared.uplink_error else NOT_SERVED
 
 
@@ -122,12 +158,13 @@ def amend_status(api: Api, response: Status) -> Status:
     return response
 
 
-def amend_sync_status(api: Api, response: SyncStatus) -> SyncStatus:
+def amend_sync_status(api: Api, response: SyncStatus, standing: Standing | None) -> SyncStatus:
     """List the leaf's member as its peer. Bridges rely on that row to learn whether they may lack changes."""
     if api.node.uplink is None:
         return response
     status = api.node.uplink.status()
-    reasons = _download_reasons(api, status) + upload_reasons(api)
+    lacks = _download_reasons(api, status, standing)
+    reasons = lacks + upload_reasons(api)
     response["in_sync"] = response["in_sync"] and not reasons
     response["reasons"] += reasons
     response["peers"].append(
@@ -138,21 +175,24 @@ def amend_sync_status(api: Api, response: SyncStatus) -> SyncStatus:
             "ahead": status.waiting_rows,
             "last_sync_ms": None,
             "percent": None,
-            "compared": status.is_compared,
+            "compared": not lacks,
         }
     )
     return response
 
 
-def amend_catch_up(api: Api, response: CaughtUp) -> CaughtUp:
+def amend_catch_up(api: Api, response: CaughtUp, standing: Standing | None) -> CaughtUp:
     """Like a member that is cut off, a leaf without a connection can still save all that it has."""
     if api.node.uplink is None:
         return response
     status = api.node.uplink.status()
     response["leaf_of"] = status.user
-    if status.member is None:
+    if standing is None or status.member is None:
         response["unreachable"].append(ANY_MEMBER)
-    reasons = unready_reasons(api) if status.member is None else _download_reasons(api, status)
+        reasons = unready_reasons(api)
+    else:
+        response["unreachable"] += standing.unreachable
+        reasons = _download_reasons(api, status, standing if standing.is_behind else UNASKED)
     for reason in reasons:
         response["missing"].append({"state": "behind", "reason": reason})
     return response
@@ -164,7 +204,9 @@ def is_comparing(api: Api) -> bool:
     return uplink is not None and uplink.member is not None and not uplink.status().is_compared
 
 
-def _download_reasons(api: Api, status: UplinkStatus) -> list[str]:
-    if status.member is None:
+def _download_reasons(api: Api, status: UplinkStatus, standing: Standing | None) -> list[str]:
+    if standing is None or status.member is None:
         return [cut_off_reason(api)]
+    if standing.problem:
+        return [f"the member {member_name(api)} {standing.problem}"]
     return unready_reasons(api) or [NOT_COMPARED] * (not status.is_compared)

@@ -135,7 +135,7 @@ def test_http_applies_the_same_rules(site: Site) -> None:
 
 
 def test_no_claim_survives_the_loss_of_the_member(daemons: Daemons) -> None:
-    """A leaf that is cut off stays ready, and may stop only while it has nothing to upload."""
+    """A leaf that is cut off stays ready, and may stop only while a member confirms its uploads."""
     site = start_site(daemons)
     with site.leaf.connect() as node:
 
@@ -148,7 +148,7 @@ def test_no_claim_survives_the_loss_of_the_member(daemons: Daemons) -> None:
         wait_until(lambda: claims() == (True, True, True, "synced"), what="the upload")
         site.hub.kill()
         wait_until(lambda: node.status()["state"] == "isolated")
-        assert claims() == (False, False, True, "synced")
+        assert claims() == (False, False, False, "synced")
         node.put("1", "coffee", keyspace="sales")
         assert claims() == (False, False, False, "not synced")
         with pytest.raises(NotAllowed):
