@@ -1,4 +1,5 @@
 """Every claim of columns.py and bridge_columns.py under every fault of rows.py and hub_rows.py, through each member.
+A leaf has the claims of leaf_columns.py, and the faults of leaf_rows.py.
 
 By default, a sample of the faults runs. These commands run all of them, and one:
 
@@ -19,6 +20,9 @@ from . import hub_rows  # noqa: F401 (adds its rows to FAULTS)
 from .bridge_columns import BRIDGE_CLAIMS
 from .bridged_testbed import BridgedTestbed
 from .columns import CLAIMS, Claim
+from .leaf_columns import LEAF_CLAIMS, LIST_CLAIM
+from .leaf_rows import LEAF_FAULTS
+from .leaf_testbed import LEAF, LeafTestbed
 from .rows import FAULTS
 from .testbed import Testbed, await_none, open_testbed
 from .truth import Truth
@@ -65,6 +69,20 @@ def test_bridge_claims(tmp_path: Path, fault: str) -> None:
         bed.add_items()  # until the next change, INCOMING can count changes that a table has received
         ask(bed, "writes go on", await_claim, ("passive",), names, BRIDGE_CLAIMS)
         ask(bed, "writes go on", await_claim, ("active",), names, BRIDGE_CLAIMS)
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("fault", LEAF_FAULTS)
+def test_leaf_claims(tmp_path: Path, fault: str) -> None:
+    """No claim of a leaf is false during the fault. After it every claim is made, and each write has arrived once."""
+    with open_testbed(tmp_path, LeafTestbed) as bed:
+        for moment in LEAF_FAULTS[fault](bed):
+            claims = LEAF_CLAIMS if LEAF in bed.truth.running else LIST_CLAIM
+            ask(bed, moment, check, ("active", "passive"), [LEAF], claims)
+        end_fault(bed)
+        bed.settle()
+        ask(bed, "the fault has ended", await_claim, ("active", "passive"), [LEAF], LEAF_CLAIMS)
 
 
 def end_fault(bed: Testbed) -> Truth:
