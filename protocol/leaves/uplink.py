@@ -92,6 +92,7 @@ class Connection(msgspec.Struct):
     round_retry_s: float = ROUND_RETRY_S[0]
     push: Push | None = None
     push_at_s: float = 0.0
+    push_tried_s: float = 0.0
     push_retry_s: float = PUSH_RETRY_S[0]
     upload_problem: str = ""
     wanted: int = 0
@@ -222,7 +223,9 @@ class Uplink(Component):
                 self._lose_track(connection)
                 if connection.round is not None:
                     connection.round.has_lost_rows = True
-                connection.push_at_s = max(turn.now.mono_s + 1, min(connection.push_at_s, self._erase_at_s))
+                # The commit may have held a refusal, which the next push repeats.
+                planned_s = connection.push_at_s if connection.push_at_s < inf else 0.0
+                connection.push_at_s = max(planned_s, connection.push_tried_s + 1)
                 self._proceed(turn)
 
     def end_turn(self, turn: Turn) -> None:
@@ -382,6 +385,7 @@ class Uplink(Component):
     # Uploads
 
     def _push(self, turn: Turn, connection: Connection) -> None:
+        connection.push_tried_s = turn.now.mono_s
         connection.push, refused, has_more = self._outbox.next_push(self.mirror.ranges)
         for owner, entry in refused.items():
             self._refuse(turn, connection, owner, [entry], "the user may not write this key")
