@@ -101,7 +101,7 @@ def check_health(api: Api) -> Iterator[NodeFinding]:
     if status.member is None:
         remedy = api.shared.uplink_error.hint if api.shared.uplink_error else "see: peernode logs"
         yield problem("members", "uplink", cut_off_reason(api), remedy, is_public=True)
-    for text in unready_reasons(api):
+    for text in unready_reasons(api) or [NOT_COMPARED] * is_comparing(api):
         yield problem("sync", text, text, "wait, and see: peernode sync status")
     if status.upload_problem:
         text = f"the member accepts no uploads for now: {status.upload_problem}"
