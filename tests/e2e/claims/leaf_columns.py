@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from typing import Any
 
 from .bridge_columns import claim
 from .columns import Claim, get_each, sample
@@ -72,15 +71,11 @@ def backup(bed: LeafTestbed, name: str) -> object:
     return unreachable
 
 
-def listed_as_current(bed: LeafTestbed, member: str) -> list[Any]:
-    return [it for it in bed.insist(member, lambda it: it.call("leaf.list"))["items"] if it["current"]]
-
-
 def check_leaf_list(bed: LeafTestbed, name: str) -> None:
     """A leaf is current only while it has the keys of the member that says so."""
 
     def falsehood(member: str) -> object:
-        return listed_as_current(bed, member) and (
+        return bed.is_listed_as_current(member) and (
             not bed.serving
             or [
                 it for it in bed.keys if (bed.listing(member, it) or set()) - (bed.listing(name, it) or set())
@@ -106,11 +101,7 @@ def total_on(bed: LeafTestbed, name: str) -> int:
     return int(bed.insist(name, lambda it: it.get(COUNTER, keyspace=SALES)).value)
 
 
-LIST_CLAIM = {
-    "leaf list": Claim(
-        check_leaf_list, lambda bed, _: [it for it in "ab" if len(listed_as_current(bed, it)) != 1], "passive"
-    )
-}
+LIST_CLAIM = {"leaf list": Claim(check_leaf_list, lambda bed, _: bed.unlisted(), "passive")}
 LEAF_CLAIMS = {
     "get and listing": claim(reads),
     "/readyz": Claim(check_ready, lambda bed, name: not bed.nodes[name].is_ready(), "passive"),

@@ -43,6 +43,7 @@ class LeafTestbed(Testbed):
         self.await_ready("b" + LEAF)
         self.write("ab" + LEAF)
         self.settle()
+        await_none(self.unlisted, "the leaf to be listed as current")
         self.settled = {keyspace: {*keys} for keyspace, keys in self.keys.items()}
 
     def enroll(self) -> None:
@@ -72,3 +73,9 @@ class LeafTestbed(Testbed):
 
     def lacks(self, name: str) -> list[str]:
         return [it for it, keys in self.keys.items() if keys - (self.listing(name, it) or set())]
+
+    def is_listed_as_current(self, member: str) -> bool:
+        return any(it["current"] for it in self.insist(member, lambda it: it.call("leaf.list"))["items"])
+
+    def unlisted(self) -> list[str]:
+        return [it for it in "ab" if not self.is_listed_as_current(it)]
