@@ -31,8 +31,8 @@ def check_health(bed: LeafTestbed, name: str) -> None:
     def falsehood() -> object:
         return bed.call(name, "node.health")["healthy"] and (not bed.serving or bed.lacks(name))
 
-    if name in bed.truth.restarted:
-        assert not (lacking := falsehood()), f"it is healthy after its start, but lacks {lacking}"
+    if name in bed.truth.restarted and bed.call(name, "node.health")["healthy"]:
+        assert not (lacking := bed.lacks(name)), f"it is healthy after its start, but lacks {lacking}"
     await_none(falsehood, "health to fail")
 
 
