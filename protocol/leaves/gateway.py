@@ -376,6 +376,9 @@ class Gateway(Component):
         span = pull.keyspace, pull.prefix
         if span not in session.ranges.spans:
             raise LinkFault("the range is not granted", LeafCloseReason.PROTOCOL)
+        session.is_compared &= (
+            pull.origins is None
+        )  # a round begins, as when the leaf has failed to store rows
         cost = 0 if pull.origins is None else self._compare_origins(session, pull.origins)
         heads, time_ms = None if pull.is_whole else session.leaf_heads, self._root.time.time_ms(turn.now)
         session.page, rows_read = self._subscriptions.by_span[span].pages.page(pull.after, heads, time_ms)

@@ -101,7 +101,7 @@ class Presences:
             is_connected=is_connected,
             last_contact_ms=time_ms if is_connected else presence.contact_ms,
             last_upload_ms=self._receipts.last_upload_ms(client),
-            is_current=is_connected and presence.is_current,
+            is_current=is_connected and presence.is_current and not cluster.cannot_store(member),
             is_cloned=presence.is_cloned(time_ms),
             summary=presence.summary,
             is_orphaned=presence.is_connected and not is_connected,

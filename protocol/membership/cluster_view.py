@@ -83,6 +83,12 @@ class ClusterView:
         member = self._table.members.get(node)
         return member is not None and member.state is MemberState.ALIVE
 
+    def cannot_store(self, node: NodeId) -> bool:
+        """Return whether this node or another member has published that its disk is full or does not respond."""
+        member = self._table.members.get(node)
+        record = self._membership.record if node == self._me else member.record if member else None
+        return record is not None and record.cannot_store
+
     def is_gone(self, node: NodeId) -> bool:
         """Return whether a listed member is dead or has left."""
         member = self._table.members.get(node)
