@@ -34,6 +34,7 @@ class UplinkNotes:
 
     member_name: str
     cut_off_s: float
+    member_trouble: str = ""
     questions: int = 0
 
 
@@ -101,6 +102,9 @@ def check_health(api: Api) -> Iterator[NodeFinding]:
     if status.member is None:
         remedy = api.shared.uplink_error.hint if api.shared.uplink_error else "see: peernode logs"
         yield problem("members", "uplink", cut_off_reason(api), remedy, is_public=True)
+    elif trouble := UPLINK_NOTES.get(api).member_trouble:
+        text = f"this leaf may miss changes, because its member {member_name(api)} {trouble}"
+        yield problem("members", "uplink", text, f"on {member_name(api)}: peernode health")
     for text in unready_reasons(api) or [NOT_COMPARED] * is_comparing(api):
         yield problem("sync", text, text, "wait, and see: peernode sync status")
     if status.upload_problem:
