@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 import trio
 
+from peernode.protocol.core.completeness import Completeness
 from peernode.protocol.inputs import Barrier
 from peernode.protocol.kv.reads import ScanPage
 from peernode.protocol.leaves.link import REFUSED_KEYSPACE, AskMember, UplinkStatus
@@ -86,6 +87,8 @@ def stop_reasons(api: Api, standing: Standing | None) -> list[str]:
     unconfirmed = (
         [] if standing else [f"no member confirms that it has this leaf's writes: {cut_off_reason(api)}"]
     )
+    if api.node.uplink is not None and api.store.queries.completeness is Completeness.DAMAGED:
+        unconfirmed.append("this leaf has damaged rows, which no member may have; see: peernode health")
     return upload_reasons(api) or unconfirmed
 
 

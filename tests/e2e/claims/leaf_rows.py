@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 import sqlite3
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import closing
 
 from ..harness.full_disk import enlarge
@@ -77,6 +77,22 @@ def damaged_leaf(bed: LeafTestbed) -> Moments:
 
 
 @fault
+def damaged_outbox(bed: LeafTestbed) -> Moments:
+    """The only copy of a write is damaged, so the operator has to write it again."""
+    bed.form()
+    bed.kill("ab")
+    bed.write(LEAF)
+    bed.stop(LEAF)
+    damage(bed, LEAF, [key := min(bed.keys[SALES] - bed.settled[SALES])])
+    bed.start("ab" + LEAF)
+    await_none(lambda: bed.keys[SALES] - {key} - (bed.listing("a", SALES) or set()), "the intact writes")
+    assert not bed.call(LEAF, "node.health")["healthy"]
+    yield "the leaf has uploaded all but the damaged write"
+    bed.insist(LEAF, lambda it: it.put(key, "v", keyspace=SALES))
+    acknowledge_repair(bed, LEAF)
+
+
+@fault
 def damaged_member(bed: LeafTestbed) -> Moments:
     bed.form()
     bed.stop(LEAF + "ba")
@@ -87,9 +103,9 @@ def damaged_member(bed: LeafTestbed) -> Moments:
     acknowledge_repair(bed, "a")
 
 
-def damage(bed: LeafTestbed, name: str) -> None:
+def damage(bed: LeafTestbed, name: str, keys: Iterable[str] = ()) -> None:
     with closing(sqlite3.connect(bed.nodes[name].daemon.directory / "store.sqlite")) as database, database:
-        for key in map(min, bed.keys.values()):
+        for key in keys or map(min, bed.keys.values()):
             assert database.execute("UPDATE entry SET value = x'00' WHERE key = ?", (key.encode(),)).rowcount
     bed.truth.damaged.add(name)
 
