@@ -220,9 +220,7 @@ class Uplink(Component):
             self._awaited.cancel()
             self._erase_at_s, self.mirror.erased_until = turn.now.mono_s + PUSH_RETRY_S[1], (0, b"")
             if (connection := self._connection) is not None:
-                self._lose_track(connection)
-                if connection.round is not None:
-                    connection.round.has_lost_rows = True
+                self._lose_track(connection, has_lost_rows=True)
                 # The commit may have held a refusal, which the next push repeats.
                 planned_s = connection.push_at_s if connection.push_at_s < inf else 0.0
                 connection.push_at_s = max(planned_s, connection.push_tried_s + 1)
@@ -326,10 +324,11 @@ class Uplink(Component):
         if self.mirror.stored.is_outdated and not self._root.disk.state.unwritable_reason:
             self.mirror.stored.stage(turn, [self._state])
 
-    def _lose_track(self, connection: Connection) -> None:
+    def _lose_track(self, connection: Connection, *, has_lost_rows: bool = False) -> None:
         connection.is_complete = False
         if connection.round is not None:
             connection.round.is_spoiled = True
+            connection.round.has_lost_rows |= has_lost_rows
 
     # Updates
 
@@ -415,7 +414,7 @@ class Uplink(Component):
         turn.log("leaf.write_refused", keyspace=self._state.names[owner[0]], why=why)
         self.mirror.refuse(turn, owner, rows)
         if self.mirror.ranges.may_read(owner):
-            self._lose_track(connection)
+            self._lose_track(connection, has_lost_rows=True)
 
     # Rounds
 

@@ -129,6 +129,18 @@ def write_after_a_lost_grant(world: World, hub: Host) -> None:
 
 
 @script()
+def refresh_after_a_lost_grant(world: World, hub: Host) -> None:
+    """The refused key must not read as absent until the member's row is back."""
+    world.put(hub, SHARED)
+    world.advance(0.2)
+    world.disconnect(world.a)
+    world.touch(world.a, SHARED)
+    world.set_grants("a", usual_grants("a") | {b"shared/": Level.READ})
+    world.connect(world.a, hub)
+    world.advance(1)
+
+
+@script()
 def offline_write_is_older(world: World, hub: Host) -> None:
     world.disconnect(world.a)
     world.put(world.a, SHARED)
