@@ -89,6 +89,7 @@ class Fleet(Swarm):
         self.by_id |= {leaf.keys.node_id: leaf for leaf in self.leaves}
         self.links: dict[LinkId, Link] = {}
         self.uplinks: dict[Host, Link] = {}
+        self._unconfirmed_changes: set[AccessRow] = set()
         self.grants: dict[str, dict[bytes, Level]] = {}
         self.redials = False
         self._link_ids = count(1)
@@ -124,7 +125,16 @@ class Fleet(Swarm):
         return outcomes[0]
 
     def change_access(self, row: AccessRow) -> None:
-        self.handle(self.members[0], ChangeAccess(lambda _: None, self.rng.randbytes(16), row))
+        """Change a user like an operator, who tries again while the member refuses."""
+
+        def on_reply(outcome: object) -> None:
+            if isinstance(outcome, RequestError):
+                self.at(0.2, lambda: self.change_access(row))
+            else:
+                self._unconfirmed_changes.remove(row)
+
+        self._unconfirmed_changes.add(row)
+        self.handle(self.members[0], ChangeAccess(on_reply, self.rng.randbytes(16), row))
 
     def set_grants(self, name: str, wanted: dict[bytes, Level]) -> None:
         old, self.grants[name] = self.grants.get(name, {}).items(), wanted
@@ -134,9 +144,7 @@ class Fleet(Swarm):
                     self.change_access(
                         AccessRow(name, is_removal, Permission(level, Scope.KEYS, keyspace, prefix))
                     )
-        self.until(
-            lambda: not self.members[0].node.components.access_writer.staged, 10, "grants are not stored"
-        )
+        self.until(lambda: not self._unconfirmed_changes, 10, "grants are not stored")
 
     def is_settled(self, leaf: Host) -> bool:
         status = leaf.node.components.uplink.status()
