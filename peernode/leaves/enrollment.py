@@ -12,7 +12,7 @@ import trio
 
 from peernode.protocol.identity.certificates import issue_first_grant
 from peernode.protocol.identity.keys import NodeKey
-from peernode.protocol.identity.tickets import NODE_TICKET_ERROR, Ticket
+from peernode.protocol.identity.tickets import Ticket
 from peernode.protocol.network_profile import HUB_REDIAL_S
 
 from ..client.errors import NoDaemon, NotAllowed
@@ -21,6 +21,7 @@ from ..limits import LEAF_REDIAL_S
 from ..log import Log
 from ..runtime.data_dir import DataDir, DataDirError
 from ..runtime.time_and_random import Environment
+from ..text.legacy import is_ticket_for_node
 
 
 class TicketWithoutUser(Exception):
@@ -47,7 +48,7 @@ async def enroll(
         except NoDaemon as error:
             log.repeated("join.waiting", why=error.message, hint=error.hint)
         except NotAllowed as refusal:
-            raise TicketWithoutUser if NODE_TICKET_ERROR in refusal.message else refusal from None
+            raise TicketWithoutUser if is_ticket_for_node(refusal.message) else refusal from None
         await trio.sleep(random.uniform(backoff_s / 2, backoff_s))
         backoff_s = min(2 * backoff_s, HUB_REDIAL_S)
     if not Credential(directory, addresses).has_user:

@@ -77,6 +77,11 @@ def lacks_ticket(message: str) -> bool:
     return "no such ticket" in message and not message.endswith("it was revoked or has expired")
 
 
+def is_ticket_for_node(message: str) -> bool:
+    """Return whether the refusal of a client says that its ticket is one for a node."""
+    return "this ticket is for a node" in message
+
+
 def hold_kind(reason: str) -> str:
     """Return the kind of a sentence that `sql sync` has stored with a held row, or any other reason unchanged."""
     if reason.startswith("it has returned to an earlier content without a trigger"):

@@ -54,6 +54,7 @@ SIGNING_KEY_DOMAIN = b"peernode/ticket-key/v1\0"
 GRANT_KEY_DOMAIN = b"peernode/ticket-grant/v1\0"
 CLIENT_TICKET_ERROR = "this ticket is for a remote client; to create one for a node: peernode invite"
 NODE_TICKET_ERROR = "this ticket is for a node; to create one for a remote client: peernode invite --client"
+"""A leaf looks for the first words, because members of every version refuse with them."""
 NO_SUCH_TICKET = "no such ticket"
 """A joiner of version 0.4 or earlier looks for these words in a refusal."""
 TICKET_UNKNOWN = RequestError(

@@ -82,6 +82,8 @@ from peernode.protocol.keyspaces.definitions import define
 from peernode.protocol.keyspaces.placement import Placement
 from peernode.protocol.keyspaces.policies import FWW, MANUAL, POLICIES
 from peernode.protocol.leaves.link import (
+    AnswerLeaf,
+    AskMember,
     LeafBlobFetched,
     LeafConnected,
     LeafLinkDown,
@@ -90,6 +92,7 @@ from peernode.protocol.leaves.link import (
     SetLeafSummary,
     UplinkConnected,
 )
+from peernode.protocol.leaves.messages import Standing
 from peernode.protocol.leaves.requests import ForwardFromLeaf, ReceiveFromRequester, ResendClaims, ToLeaf
 from peernode.protocol.lifecycle.drain import Leave
 from peernode.protocol.lifecycle.known_peers import Join, SeedsResolved
@@ -306,6 +309,7 @@ INPUTS: dict[type[Input], st.SearchStrategy[Input]] = {
     LeafConnected: st.builds(LeafConnected, links, node_ids, st.sampled_from(["a", "nosuch"])),
     LeafPayloadReceived: st.builds(LeafPayloadReceived, links, st.binary(max_size=8)),
     LeafLinkDrained: st.builds(LeafLinkDrained, links),
+    AnswerLeaf: st.builds(AnswerLeaf, links, st.builds(Standing, texts, st.booleans(), st.just([]))),
     LeafLinkDown: st.builds(LeafLinkDown, links),
     LeafBlobFetched: st.builds(LeafBlobFetched, links, texts),
     SetLeafSummary: st.builds(SetLeafSummary, links, st.binary(max_size=8)),
@@ -342,7 +346,7 @@ INPUTS: dict[type[Input], st.SearchStrategy[Input]] = {
     ),
 }
 INPUTS_WITH_OWN_RULES: set[type[Input]] = {LinkUp, Durable, PersistFailed}
-INPUTS_OF_LEAVES: set[type[Input]] = {UplinkConnected}
+INPUTS_OF_LEAVES: set[type[Input]] = {UplinkConnected, AskMember}
 """A member has no handler for these. tests/sim/leaves generates them."""
 
 

@@ -126,10 +126,10 @@ def interferes() -> None:
         bridge._backend.run("UPDATE item SET mark = ? WHERE id = 'a' AND mark = ?", after, before)
 
     def send(send: Callable[..., Any], bridge: merge.RowMerger) -> Any:
-        def write(puts: Any) -> Any:
-            return VersionStore.write(bridge._store, puts), change(bridge, "goes", "second")
+        def write(*arguments: Any) -> Any:
+            return VersionStore.write(bridge._store, *arguments), change(bridge, "goes", "second")
 
-        bridge._store.write = lambda puts: write(puts)[0]
+        bridge._store.write = lambda *arguments: write(*arguments)[0]
         return send(bridge)
 
     def take(take: Callable[..., Any], bridge: merge.RowMerger, entries: list[bytes], *token: str) -> Any:

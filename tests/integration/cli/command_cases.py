@@ -112,7 +112,7 @@ CASES: dict[str, CommandCase] = {
     "sql status": CommandCase("", "{database}", "{file}"),
     "sql verify": CommandCase(None, "{database}", "{file}"),
     "sql history": CommandCase(None, "{database}", "", *NO_DAEMON_NEEDED),
-    "sql recover": CommandCase(None, "-k nosuch --to {new_file}", "-k nosuch --to {file}"),
+    "sql recover": CommandCase(None, "-k nosuch --to {new_file}", "-k nosuch --to {file}", missing_target=""),
     "sql conflicts": CommandCase(None, "{database}", "{file}", *NO_DAEMON_NEEDED),
     "sql resolve": CommandCase(None, "{database} 00 --take kept", "{file} 00 --take kept"),
     "sql unsync": CommandCase(None, "{database}", "{file}", *NO_DAEMON_NEEDED),

@@ -53,6 +53,11 @@ class RandomRun(World):
             self.advance(self.rng.choice((0.001, 0.02, 0.12)))
         self.finish()
 
+    def _difference(self) -> str:
+        """These runs lose no member, so every gap in a version vector must close."""
+        has_gap = any(member.node.components.replica.versions.origins_ahead for member in self.members)
+        return "a member holds entries beyond a gap" if has_gap else super()._difference()
+
     def do_write(self) -> None:
         host, key = (
             self.rng.choice((*self.leaves, self.rng.choice(self.members))),

@@ -224,8 +224,6 @@ class World(Fleet):
             return f"{unsettled[0].name} says {replace(status, member=None, ranges=())}"
         if any(member.node.queries.root_store.filling_error for member in self.members):
             return "a member is filling"
-        if any(member.node.components.replica.versions.origins_ahead for member in self.members):
-            return "a member holds entries beyond a gap"
         for keyspace in KEYSPACES:
             expected = self.listing(self.members[0], keyspace)
             for host in (*self.members[1:], *self.leaves):
