@@ -64,7 +64,8 @@ async def openapi(api: Api, request: HttpRequest) -> HttpResponse:
 
 
 STATUS = (READ_STATUS,)
-ASK_HELP, FLAG_HELP = "A metered member to include.", "A flag, whose value is ignored."
+QUERY_HELP = {"ask": "A metered member to include.", "prefix": "The beginning of the users' names."}
+FLAG_HELP = "A flag, whose value is ignored."
 BY_METHOD = ()
 """The needs of a route that touches only what its API method has checked."""
 WRITE_PARAMS = ("keyspace", "acks", "acks_wait_ms", "after")
@@ -77,7 +78,7 @@ ROUTES = (
     HttpRoute("GET", "/modules/{name}", assets.script_module, assets.SCRIPT, needs=page_needs),
     HttpRoute("GET", "/v1/overview", cluster.overview, needs=STATUS),
     HttpRoute("GET", "/v1/overview/others", cluster.others, query=("ask",), needs=STATUS),
-    HttpRoute("GET", "/v1/overview/leaves", leaves.leaves, JSON, "kv.scan", ("prefix",), needs=STATUS),
+    HttpRoute("GET", "/v1/overview/leaves", leaves.leaves, query=("prefix",), needs=STATUS),
     HttpRoute("GET", "/v1/overview/clients", clients.clients, needs=page_needs),
     HttpRoute(
         "GET",
@@ -258,7 +259,7 @@ def body_of(route: HttpRoute) -> dict[str, Any]:
 def schema_of(method: str, name: str) -> dict[str, Any]:
     """Return the JSON schema of a query parameter. Byte strings and the duration `ttl` are strings."""
     if not method:
-        return {"type": "string", "description": ASK_HELP if name == "ask" else FLAG_HELP}
+        return {"type": "string", "description": QUERY_HELP.get(name, FLAG_HELP)}
     params = METHODS[method].params
     if name in ("ttl", "keyspace") or scalar_fields(params).get(name) in (bytes, str):
         return {"type": "string"}

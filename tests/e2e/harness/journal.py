@@ -16,7 +16,9 @@ from ...waiting import wait_until
 from .daemons import Daemon
 
 KEEPS_JOURNAL = """from peernode.store.journal import pipeline
-pipeline.JOURNAL_AGE_MAX_S = pipeline.JOURNAL_DELETE_DELAY_S = 1e6
+pipeline.JOURNAL_AGE_MAX_S = 1e6
+if hasattr(pipeline, "JOURNAL_DELETE_DELAY_S"):  # 0.4 and earlier have one delay
+    pipeline.JOURNAL_DELETE_DELAY_S = 1e6
 """
 """A patch with which a daemon does not apply its journal because of its age."""
 APPLIES_AT_ONCE = "from peernode.store.journal import pipeline; pipeline.JOURNAL_AGE_MAX_S = 0\n"
@@ -42,11 +44,15 @@ def replay_journal(database: Path) -> None:
     StoreWriter(database).close()
 
 
-def await_applied(daemon: Daemon) -> None:
-    """Wait until the database of a running daemon contains all commits that the daemon has made so far."""
+def await_applied(daemon: Daemon, *, applies_at_once: bool = False) -> None:
+    """Wait until the database of a running daemon contains all commits that the daemon has made so far.
+
+    Unless the daemon runs with `APPLIES_AT_ONCE`, this asks for an integrity check, whose result it briefly reuses.
+    """
     last_commit = max(wait_until(lambda: counter_files(daemon.directory))).to_bytes(8, "big")
-    with daemon.connect() as node, suppress(PeernodeError):
-        node.call("store.check", fresh=True)  # it applies the journal, whatever it then finds
+    if not applies_at_once:
+        with daemon.connect() as node, suppress(PeernodeError):
+            node.call("store.check", fresh=True)  # it applies the journal, whatever it then finds
     query = "SELECT 1 FROM mark WHERE name = ? AND value >= ?"
     with closing(open_reader(daemon.directory / "store.sqlite")) as database:
         wait_until(

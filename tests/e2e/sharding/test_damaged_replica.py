@@ -8,9 +8,10 @@ import pytest
 from peernode.client import PeernodeError
 
 from ...waiting import wait_until
-from ..harness.journal import await_applied
+from ..harness.journal import APPLIES_AT_ONCE, await_applied
 from ..harness.ordering import await_first_syncs
-from ..harness.shard_deadlines import TOLERATES_STALLS
+from ..harness.patched_daemon import patched
+from ..harness.shard_deadlines import LONGER_DEADLINES, TOLERATES_STALLS
 from .zoned_cluster import is_placed
 
 
@@ -20,7 +21,9 @@ from .zoned_cluster import is_placed
 )
 def test_damage_is_repaired_without_a_restart(daemons, keyspace, table, is_lost):
     """Once a read or an integrity check has noticed the damage, the row is fetched from the other member."""
-    a, b = daemons.start("ab")
+    a = daemons("a").start(prefix=patched(APPLIES_AT_ONCE))
+    b = daemons("b").start("--seed", a.address, prefix=patched(APPLIES_AT_ONCE))
+    daemons.await_links()
     with a.connect() as node:
         wait_until(lambda: len(node.members()) == 2, what="both member records")
         node.create_keyspace("big", shards=2, replicas=2)
@@ -28,7 +31,7 @@ def test_damage_is_repaired_without_a_restart(daemons, keyspace, table, is_lost)
         node.put("key", "intact", keyspace=keyspace)
         wait_until(lambda: node.call("sync.status")["in_sync"], what="the copy")
         primary = a if node.call("keyspace.locate", name="big", key=b"key")["primary"] == "a" else b
-    await_applied(primary)
+    await_applied(primary, applies_at_once=True)
     file = primary.directory / "store.sqlite"
     with primary.connect() as node, closing(sqlite3.connect(file, timeout=60)) as database:
         with database:
@@ -46,7 +49,7 @@ def test_damage_is_repaired_without_a_restart(daemons, keyspace, table, is_lost)
 )
 def test_rows_lost_on_another_member_fail_a_backup(daemons, tmp_path, command):
     """No file is written. The holder then reports the loss, and the keyspace can be purged."""
-    a = daemons("a").start("--tag", "zone=eu", prefix=TOLERATES_STALLS)
+    a = daemons("a").start("--tag", "zone=eu", prefix=patched(LONGER_DEADLINES + APPLIES_AT_ONCE))
     b = daemons("b").start("--seed", a.address, prefix=TOLERATES_STALLS)
     await_first_syncs(a, b)
     file = tmp_path / "all.jsonl"
@@ -56,7 +59,7 @@ def test_rows_lost_on_another_member_fail_a_backup(daemons, tmp_path, command):
         # An empty replica is scrubbed in the turn that opens it, so no scrub notices the loss before the command.
         wait_until(lambda: is_placed(node, "big"), what="the replica")
         holder.put_many({b"k%d" % number: b"v" for number in range(10)}, keyspace="big")
-    await_applied(a)
+    await_applied(a, applies_at_once=True)
     with closing(sqlite3.connect(a.directory / "store.sqlite", timeout=60)) as database, database:
         database.execute("DELETE FROM shard_entry WHERE key IN (?, ?)", (b"k1", b"k2"))
 
