@@ -177,6 +177,7 @@ class Session:
         self._reader.on_durable(self._writer.recovery.changes, 1)
         self._random, self._worker = Random(f"{case.seed}/schedule/{number}"), SteppedWorker()
         self._now_s, self._free_bytes = 0.0, 0
+        pipeline.JOURNAL_AGE_MAX_S = 5 * JOURNAL_RETRY_S  # so that a short workload applies its journal often
         self._pipeline = pipeline.CommitPipeline(self._writer, self._worker, self, lambda: self._now_s)
         self._pipeline._free_bytes = lambda: self._free_bytes  # type: ignore[method-assign]
         for file in self._writer.journal_files:
