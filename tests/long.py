@@ -32,6 +32,7 @@ PARTS = {
     "networks": Part("sites behind real routers", ("-n", "3", "--dist", "loadfile", "tests/e2e/nat")),
     "releases": Part("the guard of every release", ("-n", "2", "--dist", "loadfile", "tests/release")),
     "pythons": Part("other Python builds and the oldest dependencies", ("tests/test_environments.py",)),
+    "platforms": Part("ARM under emulation, a real systemd, and the Dockerfile", ("tests/platforms",)),
     "rotation": Part(
         "the costly tests that take turns in CI",
         ("-n", "3", "--dist", "loadfile", "--timeout", "900"),
