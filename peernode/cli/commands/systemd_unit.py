@@ -14,9 +14,9 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from ...bridges.sql_sync import operator_commands
 from ...client.transport.login import PASSWORD_FILE_VARIABLE, password_file
 from ...system import daemon_registry
+from ...text.url_passwords import URL_PASSWORD
 from ..formats.daemon_environment import variables_in_use
 from ..global_options import JSON, OUTPUT, InheritingCommand
 from ..output import Output
@@ -193,13 +193,13 @@ def parse_command(context: click.Context, words: tuple[str, ...]) -> click.Conte
                 f"`{name} {subcommand}` is not a long-running command, so it cannot be a service", context
             )
         command = command.commands[subcommand]
-        if any(
-            operator_commands.URL.match(word) and operator_commands.PASSWORD.search(word) for word in rest
-        ):
-            raise click.UsageError(
-                "the URL contains a password, and all users can read a unit file; put the password in ~/.pgpass",
-                context,
-            )
+    if any(map(URL_PASSWORD.search, rest)):
+        file = {"sql": "~/.pgpass", "register": "a file for --check-password-file or for the command"}
+        raise click.UsageError(
+            "the URL contains a password, and all users can read a unit file; "
+            f"put the password in {file.get(name, 'a file that the command reads')}",
+            context,
+        )
     with command.make_context(name, rest, root) as parsed:
         if parsed.get_parameter_source("ticket") is ParameterSource.COMMANDLINE:
             hint = (

@@ -1,0 +1,40 @@
+"""The password of a URL reaches no unit file and no message."""
+
+import shlex
+
+import pytest
+
+from peernode.cli.root import run
+
+REGISTER = "register --service web --port 80"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        f"service {REGISTER} --check http://u:s3cret@127.0.0.1/",
+        f"service {REGISTER} --check=https://u@example.org:a/s3cret@127.0.0.1/",
+        f"service {REGISTER} --check-command 'curl -f http://u:s3cret@127.0.0.1/'",
+        "service watch k -- ./notify redis://:s3cret@127.0.0.1",
+        "service sql sync 'postgresql://u:a s3cret@127.0.0.1/db'",
+        "service sql sync postgresql://127.0.0.1/db?sslpassword=s3cret",
+    ],
+)
+def test_a_password_is_not_printed(line, capsys):
+    """The command is refused, and its error leaves the password out."""
+    assert run(shlex.split(line)) == 2
+    output = capsys.readouterr()
+    assert "s3cret" not in output.out + output.err
+
+
+@pytest.mark.parametrize(
+    "option",
+    [
+        "--check http://127.0.0.1:80/@me",
+        "--check http://[::1]:80/@me",
+        "--check-command 'curl http://127.0.0.1:80 || mail ops@localhost'",
+    ],
+)
+def test_a_port_is_no_password(option):
+    """A unit may have a URL with a colon and a later `@`."""
+    assert run(shlex.split(f"service {REGISTER} {option}")) == 0
