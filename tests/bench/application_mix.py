@@ -149,7 +149,7 @@ def measure(
         for load, depth in cases:
             row = table.row(f"{load}, {depth} at once")
             batch = commands_of(load, commands * (4 if load in UNPIPELINED and depth > 1 else 1), rng)
-            for cluster in interleaved(clusters, rounds):
+            for cluster in interleaved(clusters, rounds, [row]):
                 cluster.settle()
                 before_us = cluster.cpu_us()
                 cluster.send(batch, depth)

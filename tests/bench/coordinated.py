@@ -64,7 +64,7 @@ def coordinated(bench: Bench) -> list[Table]:
         several = table.row(f"{TRANSACTION_KEYS} keys, 1 client, p50 ms")
         many = table.row(f"one key each, {CLIENTS} clients, a second", "0.75x")
         hot = table.row(f"one key for all, {CLIENTS} clients, a second", "0.7x")
-        for one in interleaved(clusters, bench.rounds):
+        for one in interleaved(clusters, bench.rounds, table.rows.values()):
             times = latencies_ms(one.single(0))
             p50.add("", one.name, median(times))
             p99.add("", one.name, quantiles(times, n=100)[-1])

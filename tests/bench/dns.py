@@ -163,11 +163,12 @@ def main() -> None:
         for cluster in interleaved(both, options.rounds):
             table.row("from kill -9 until gone from DNS, s").add("", cluster.name, disappearance_s(cluster))
         for label, questions in loads.items():
-            for cluster in interleaved(both, options.rounds):
+            row = table.row(f"{label}, queries/s")
+            for cluster in interleaved(both, options.rounds, [row]):
                 for quantity, value in zip(
                     table.quantities, query_rate(cluster, questions, options.seconds), strict=True
                 ):
-                    table.row(f"{label}, queries/s").add(quantity, cluster.name, value)
+                    row.add(quantity, cluster.name, value)
     print(table.markdown([]), f"\nLoad average: {os.getloadavg()[0]:.1f}")
 
 

@@ -25,7 +25,7 @@ def locks(bench: Bench) -> list[Table]:
         table = Table("Locks and distant voters, three nodes", "", servers=[it.name for it in kinds])
         for one in clusters:
             measure(one, locking(one))  # the first lock creates the keyspace
-        for one in interleaved(clusters, bench.rounds):
+        for one in interleaved(clusters, bench.rounds, table.rows.values()):
             write_ms, write_cpu_ms = measure(one, one.single(0))
             lock_ms, lock_cpu_ms = measure(one, locking(one))
             delay_third_voter(one, FAR_MS)

@@ -7,7 +7,7 @@ import select
 import socket
 import subprocess
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
 from itertools import count
@@ -18,7 +18,7 @@ from typing import TypeVar
 
 from .driver import RECEIVE_BYTES, LoadDriver, open_driver
 from .protocols import Request, key_of, value_of
-from .results import Row, Table
+from .results import Row, Table, sound_rounds
 from .servers import Server, ServerKind, cpu_s, resident_mib, running, seconds_until
 
 T = TypeVar("T")
@@ -83,9 +83,12 @@ class Bench:
             yield [(kind, stack.enter_context(running(kind, self.directory(), count))) for kind in self.kinds]
 
 
-def interleaved(systems: Sequence[T], rounds: int) -> Iterator[T]:
-    """Yield every system once per round, reversing the order in every second round."""
-    for number in range(rounds):
+def interleaved(systems: Sequence[T], rounds: int, rows: Collection[Row] = ()) -> Iterator[T]:
+    """Yield every system once per round, reversing the order in every second round.
+
+    A round that adds an outlier to one of `rows` is repeated (see `sound_rounds`).
+    """
+    for number in sound_rounds(rounds, rows):
         yield from systems if number % 2 == 0 else reversed(systems)
 
 
@@ -106,10 +109,10 @@ def rates(bench: Bench) -> list[Table]:
                         (kind, server, stack.enter_context(driver_for(kind, server, operation, shape)))
                         for kind, (server,) in servers
                     ]
-                    for kind, server, driver in interleaved(drivers, bench.rounds):
+                    for kind, server, driver in interleaved(drivers, bench.rounds, [row]):
                         rate(bench, row, kind, server, driver)
         row = table.row(f"the first `get` after a write, {SHAPES[-1].label}")
-        for kind, (server,) in interleaved(servers, bench.rounds):
+        for kind, (server,) in interleaved(servers, bench.rounds, [row]):
             first_gets(row, kind, server)
     return [table]
 
@@ -253,7 +256,7 @@ def bulk(bench: Bench) -> list[Table]:
     imported = table.row(f"items a second, {ITEMS} in each request, durable")
     cpu = table.row("... CPU an item, us")
     empty, full = (table.row(f"resident, {keys:,} keys of 100 B, MiB") for keys in (0, bench.many_keys))
-    for kind in interleaved(bench.kinds, bench.slow_rounds):
+    for kind in interleaved(bench.kinds, bench.slow_rounds, table.rows.values()):
         with running(kind, bench.directory()) as (server,):
             empty.add("", kind.name, resident_mib(server.pid))
             before_s = cpu_s(server.pid)
@@ -271,7 +274,7 @@ def commands(bench: Bench, calls: int = 5) -> list[Table]:
     with bench.running() as servers:
         for kind, (server,) in servers:
             load(kind, server, 1)
-        for kind, (server,) in interleaved(servers, bench.slow_rounds):
+        for kind, (server,) in interleaved(servers, bench.slow_rounds, table.rows.values()):
             home = bench.directory()
             home.mkdir()
             start.add("", kind.name, 1000 * seconds_until(*kind.start_command(home)))

@@ -29,7 +29,7 @@ def near(bench: Bench) -> list[Table]:
         readers = {name: get for kind, (server,) in servers for name, get in readers_of(kind, server, stack)}
         table = Table("A hot `get` from Python", "us", servers=list(readers))
         row = table.row("one key of 100 bytes")
-        for name, get in interleaved(list(readers.items()), bench.rounds):
+        for name, get in interleaved(list(readers.items()), bench.rounds, [row]):
             row.add("us", name, read_us(get, bench.seconds))
     return [table, invalidation_delay(bench)]
 

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from ..e2e.harness.daemons import daemons_in
 from ..e2e.redis.servers import free_port, real_redis, require_program
-from .results import Table
+from .results import Table, sound_rounds
 
 DURABLE = ("--save", "", "--appendonly", "yes", "--appendfsync", "always")
 OURS, THEIRS = "peernode", "Redis"
@@ -46,7 +46,7 @@ def requests_per_s(port: int, options: tuple[str, ...], requests: int) -> float:
 def measure(ours: int, theirs: int, rounds: int, *, share: float = 1.0) -> Table:
     """Benchmark the servers on both ports alternately. `share` scales the number of requests."""
     table = Table("Redis clients", "a second")
-    for _ in range(rounds):
+    for _ in sound_rounds(rounds, table.rows.values()):
         for label, (options, requests, aim) in CASES.items():
             row = table.row(label, aim)
             for server, port in ((OURS, ours), (THEIRS, theirs)):

@@ -1,6 +1,6 @@
 """Measures all figures of docs/benchmarks.md: `python -m tests.bench.report`.
 
-It needs root, an otherwise idle machine, and the programs that peernode is compared with.
+It needs root, an otherwise idle machine, the test dependencies, and the programs that peernode is compared with.
 """
 
 from __future__ import annotations
@@ -10,10 +10,13 @@ import shutil
 import subprocess
 import sys
 import time
+from importlib.util import find_spec
 
 from .servers import ROOT
 
 PROGRAMS = ("redis-server", "redis-benchmark", "etcd", "serf", "consul", "syncthing", "dnsperf", "ip", "nft")
+PACKAGES = ("pytest", "redis")
+"""Packages that the benchmarks import. pytest stands for all the test dependencies."""
 BENCHMARKS = (
     "tests.bench --only rates replication bulk commands coordinated locks near --rounds 9",
     "tests.bench.redis_benchmark --rounds 5",
@@ -33,6 +36,8 @@ BENCHMARKS = (
 def main() -> None:
     if missing := [it for it in PROGRAMS if shutil.which(it) is None]:
         sys.exit(f"not on the PATH: {', '.join(missing)}; see docs/benchmarks.md")
+    if missing := [it for it in PACKAGES if find_spec(it) is None]:
+        sys.exit(f"not installed in this Python: {', '.join(missing)}; see docs/benchmarks.md")
     if os.geteuid() != 0:
         sys.exit("run this as root: it creates network namespaces")
     failed = []

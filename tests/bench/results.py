@@ -1,10 +1,19 @@
-"""Formats benchmark results as tables of medians, ranges and per-round ratios."""
+"""Collects benchmark results in rounds, and formats them as tables of medians, ranges and per-round ratios."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from statistics import median
+
+BROKEN_FACTOR = 10
+"""A round is broken if a sample is this many times above or below its median. Ordinary noise is a factor of three."""
+JUDGED_ROUNDS_MIN = 3
+"""With fewer rounds, the median does not show which sample is the exception."""
+
+
+class TooManyBrokenRounds(Exception):
+    """Repeating the broken rounds of a measurement has not led to consistent samples."""
 
 
 @dataclass
@@ -14,9 +23,39 @@ class Row:
     label: str
     target: str = ""
     values: dict[tuple[str, str], list[float]] = field(default_factory=dict)
+    repeats: list[str] = field(default_factory=list)
+    """Describes each sample of this row that has caused its round to be repeated."""
 
     def add(self, quantity: str, server: str, value: float) -> None:
         self.values.setdefault((quantity, server), []).append(value)
+
+    def outliers(self) -> Iterator[tuple[int, str]]:
+        """Yield the round and a description of each sample that is more than `BROKEN_FACTOR` from its median."""
+        for (quantity, server), samples in self.values.items():
+            usual = median(samples)
+            for number, sample in enumerate(samples):
+                if usual and not usual / BROKEN_FACTOR <= sample <= usual * BROKEN_FACTOR:
+                    found = f"{server} had {format_number(sample)} {quantity}".strip()
+                    yield number, f"{self.label}: {found}, against a median of {format_number(usual)}"
+
+
+def sound_rounds(count: int, rows: Collection[Row]) -> Iterator[int]:
+    """Yield the numbers of `count` rounds, and then again those of the broken ones, whose samples are discarded.
+
+    In each round, the caller must add one sample to every column of `rows`. A broken round is discarded for all
+    servers, so that each ratio still compares samples of one round. At most `count` rounds are repeated.
+    """
+    yield from range(count)
+    repeated = 0
+    while count >= JUDGED_ROUNDS_MIN and (found := [(row, *it) for row in rows for it in row.outliers()]):
+        row, number, description = found[0]
+        if repeated == count:
+            raise TooManyBrokenRounds(f"{description}, after {count} repeated rounds; is the machine idle?")
+        repeated += 1
+        row.repeats.append(description)
+        for samples in (samples for each in rows for samples in each.values.values()):
+            del samples[number]
+        yield number
 
 
 class Table:
@@ -35,7 +74,10 @@ class Table:
         lines = [self._head(servers), ["---"] * len(self._head(servers))]
         lines += [list(self._cells(row, servers)) for row in self.rows.values()]
         table = "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
-        return f"### {self.title}\n\n{table}\n"
+        notes = "".join(
+            f"\nA round was repeated. {it}.\n" for row in self.rows.values() for it in row.repeats
+        )
+        return f"### {self.title}\n\n{table}\n{notes}"
 
     @property
     def _has_targets(self) -> bool:

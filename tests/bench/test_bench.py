@@ -12,9 +12,9 @@ import pytest
 from . import application_mix
 from .__main__ import MEASURES
 from .driver import BadResponse, Connection
-from .measurements import Bench
+from .measurements import Bench, interleaved
 from .protocols import MessagePackRpc, Request, RequestEncoder, Resp, key_of, value_of
-from .results import Table
+from .results import Table, TooManyBrokenRounds
 from .servers import kinds
 
 RPC = MessagePackRpc()
@@ -105,3 +105,34 @@ def test_ratios_are_computed_per_round() -> None:
     assert table.markdown(["ours", "theirs"]).splitlines()[-1] == (
         "| what | 20 [1-300] | 20 [10-100] | 1x [0.1-3] |"
     )
+
+
+def table_of(samples: dict[str, list[float]], rounds: int) -> str:
+    """Run `rounds` rounds in which each server yields its next sample, and return the table."""
+    table = Table("", "a second")
+    row = table.row("writes")
+    for server in interleaved(list(samples), rounds, [row]):
+        row.add("a second", server, samples[server].pop(0))
+    return table.markdown(list(samples))
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize("outlier", [0, 4.83, 90_000])
+def test_broken_round_is_repeated_for_all_servers(outlier: float) -> None:
+    """A round with an outlier is measured again for both servers, and the table says so."""
+    table = table_of({"ours": [900, 500, 1000, 1100], "theirs": [3000, outlier, 2000, 2200]}, 3)
+    assert "| 1,000 [900-1,100] | 2,200 [2,000-3,000] | 0.5x [0.3-0.5] |" in table
+    assert "A round was repeated. writes: theirs had " in table
+
+
+@pytest.mark.fast
+def test_ordinary_noise_is_kept() -> None:
+    """Samples within a factor of ten of their median stay in the range."""
+    assert table_of({"ours": [10, 100, 1000]}, 3).endswith("| writes | 100 [10-1,000] |\n")
+
+
+@pytest.mark.fast
+def test_rounds_that_stay_broken_fail_the_benchmark() -> None:
+    """A measurement fails instead of repeating more rounds than it has."""
+    with pytest.raises(TooManyBrokenRounds, match="ours had 1 a second"):
+        table_of({"ours": [100, 100, 1, 1, 1, 1]}, 3)
