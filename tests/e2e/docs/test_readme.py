@@ -1,4 +1,6 @@
-"""Runs the console blocks in docs/, and compares the output with the page. test_three_machines.py runs the README.
+"""Runs the console blocks of the README and of docs/, and compares the output with the page.
+
+test_three_machines.py runs the part of the README that needs several machines.
 
 Rules for writing a block:
 
@@ -50,6 +52,7 @@ NETWORKS = "docs/operations/networks.md"
 BACKUP, SOCKET = "docs/operations/backup.md", "docs/reference/rpc.md"
 REDIS, HTTP = "docs/reference/redis.md", "docs/reference/http.md"
 README, INDEX, GETTING_STARTED = "README.md", "docs/README.md", "docs/guide/getting-started.md"
+QUICK_START, SEVERAL_MACHINES = "Quick start", "Several machines"
 TASKS = [f"docs/operations/{it}.md" for it in ("upgrading", "undo", "replace-a-machine")]
 """The pages that test_tasks.py runs."""
 SHARDING, DNS = "docs/guide/sharding.md", "docs/guide/dns.md"
@@ -58,7 +61,8 @@ GUIDE_PAGES = [
     f"docs/{it}" for it in re.findall(r"^\| \[.*?\]\((guide/.*?)\)", (ROOT / INDEX).read_text(), re.M)
 ]
 SECTIONS: dict[str, tuple[str | None, ...]] = {
-    **dict.fromkeys((README, GETTING_STARTED, MONITORING, NETWORKS, BACKUP, *GUIDE_PAGES, *TASKS), (None,)),
+    README: (QUICK_START, SEVERAL_MACHINES),
+    **dict.fromkeys((GETTING_STARTED, MONITORING, NETWORKS, BACKUP, *GUIDE_PAGES, *TASKS), (None,)),
     INDEX: ("Run the examples",),
     DEPLOYMENT: ("Add a machine", "Configuration file", "Run as a systemd service"),
     SOCKET: ("Python, with nothing but msgpack", "Node.js"),
@@ -81,6 +85,15 @@ def test_every_block_is_run() -> None:
         for page, sections in SECTIONS.items()
     }
     assert played == {page: blocks_of(page) for page in pages}
+
+
+@pytest.mark.fast
+def test_quick_start(tmp_path: Path) -> None:
+    """The README's local nodes produce the documented output. test_demo.py runs the demo of its first block."""
+    commands, *examples = blocks_of(README, QUICK_START)
+    assert [it.partition("#")[0].strip() for it in commands.lines] == ["bin/peernode demo", "bin/test"]
+    with shell_in(tmp_path) as shell:
+        run_blocks(examples, shell, {})
 
 
 @pytest.mark.fast
@@ -260,7 +273,11 @@ def steps_of(block: Block) -> list[Step]:
 
 def run_section(page: str, section: str | None, shell: Shell, bindings: dict[str, str]) -> None:
     """Run a section's blocks. `bindings` maps placeholders to words, and is updated in place."""
-    for block in blocks_of(page, section):
+    run_blocks(blocks_of(page, section), shell, bindings)
+
+
+def run_blocks(blocks: list[Block], shell: Shell, bindings: dict[str, str]) -> None:
+    for block in blocks:
         if block.language == "console":
             for step in steps_of(block):
                 bindings |= run_step(step, shell, bindings)

@@ -19,7 +19,7 @@ import pytest
 from ..deployment.test_installed import archives, repository  # noqa: F401 - fixtures
 from ..harness.nat import internet_in
 from ..redis.servers import require_program
-from .test_readme import PLACEHOLDER, README, Shell, Step, blocks_of, run_step
+from .test_readme import PLACEHOLDER, README, SEVERAL_MACHINES, Shell, Step, blocks_of, run_step
 
 PROMPT = re.compile(r"([abc])\$ (.*)")
 READS = re.compile(r"peernode get |cat |dig |redis-cli get |sqlite3 .*SELECT |peernode sql status")
@@ -28,7 +28,7 @@ READS = re.compile(r"peernode get |cat |dig |redis-cli get |sqlite3 .*SELECT |pe
 def readme_steps() -> list[tuple[str, Step]]:
     """Return the commands that follow the installation, each with its machine."""
     steps: list[tuple[str, Step]] = []
-    for line in (line for block in blocks_of(README)[1:] for line in block.lines):
+    for line in (line for block in blocks_of(README, SEVERAL_MACHINES)[1:] for line in block.lines):
         if prompt := PROMPT.fullmatch(line):
             steps.append((prompt[1], Step(prompt[2], [])))
         else:
@@ -38,7 +38,7 @@ def readme_steps() -> list[tuple[str, Step]]:
 
 def install(installer: str, source: object, home: Path) -> Path:
     """Run the README's command for `installer` as a user with this home. Return the directory with `peernode`."""
-    (line,) = blocks_of(README)[0].lines
+    (line,) = blocks_of(README, SEVERAL_MACHINES)[0].lines
     (command,) = (it for it in line.removeprefix("$ ").split("# or: ") if it.startswith(installer))
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--target", home / "installer"]
     subprocess.run([*pip, installer], check=True)
