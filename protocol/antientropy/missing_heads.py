@@ -19,14 +19,15 @@ class AnnouncedHead(msgspec.Struct, frozen=True):
     """A sequence number that a peer has announced for an origin, and that is not durable locally.
 
     It is tracked even while its entries are staged, because their commit may fail. `tried_link` is the link from
-    which it was last pulled without success. `relay_link` has passed on an entry with that number, and is tried
-    once if no peer has announced the head. A head that a full disk has had to omit is pulled only if it advances,
-    and not before `omitted_until_s`.
+    which it was last pulled, and `tried_head` is what that pull was to reach. `relay_link` has passed on an entry
+    with that number, and is tried once if no peer has announced the head. A head that a full disk has had to omit
+    is pulled only if it advances, and not before `omitted_until_s`.
     """
 
     head: int
     since_s: float
     tried_link: LinkId | None = None
+    tried_head: int = 0
     relay_link: LinkId | None = None
     omitted_until_s: float = inf
 
@@ -59,16 +60,27 @@ class MissingHeads(dict[Origin, AnnouncedHead]):
             self[origin] = replace(
                 missing, head=max(head, missing.head), relay_link=relay_link or missing.relay_link
             )
+            self._end_retry_delay(origin, now_s)
+
+    def on_durable(self, now_s: float) -> None:
+        for origin in self:
+            self._end_retry_delay(origin, now_s)
+
+    def _end_retry_delay(self, origin: Origin, now_s: float) -> None:
+        """If the last pull has succeeded, treat a head that was announced since then as newly missing."""
+        missing = self[origin]
+        if 0 < missing.tried_head <= self._versions.checkpoints.head_of(origin) < missing.head:
+            self[origin] = AnnouncedHead(missing.head, now_s, relay_link=missing.relay_link)
 
     def postpone(self, until_s: float) -> None:
         for origin, missing in self.items():
-            self[origin] = replace(missing, since_s=until_s)
+            self[origin] = replace(missing, since_s=until_s, tried_head=0)
 
     def on_omitted(self, cut: Mapping[Origin, int], until_s: float) -> None:
         """Stop pulling the heads up to `cut`, of which a full disk has taken all that it can. Postpone the others."""
         for origin, missing in self.items():
             since_s = inf if missing.head <= cut.get(origin, 0) else max(missing.since_s, until_s)
-            self[origin] = replace(missing, since_s=since_s, omitted_until_s=until_s)
+            self[origin] = replace(missing, since_s=since_s, tried_head=0, omitted_until_s=until_s)
 
     def links_to_pull(self, now_s: float) -> Iterator[LinkId]:
         """Drop the heads that have been reached, and yield a link for each one that gossip has not delivered."""
@@ -90,6 +102,6 @@ class MissingHeads(dict[Origin, AnnouncedHead]):
             if missing.relay_link is not None and self._versions.staged_head(origin) < missing.head:
                 yield missing.relay_link
             return
-        self[origin] = AnnouncedHead(head, now_s + self._config.sync_idle_s, link)
+        self[origin] = AnnouncedHead(head, now_s + self._config.sync_idle_s, link, head)
         if self._versions.staged_head(origin) < head:
             yield link

@@ -241,6 +241,7 @@ class SyncReceiver(Component):
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
         """Request the next chunk, or start the next session, if it was waiting for this commit."""
+        self.missing_heads.on_durable(turn.now.mono_s)
         for session in self._running.values():
             session.on_durable(turn, commit_number)
             self.snapshots.request_next(turn, session)

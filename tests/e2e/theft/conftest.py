@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
 
-from peernode.client import Client
+from peernode.client import Client, TimedOut
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons, daemons_in
@@ -53,8 +53,13 @@ class Scene:
 
     def await_other(self) -> None:
         """Wait until the second member has all that the hub has."""
-        with self.other.connect() as node:
-            node.get("tea", keyspace="prices", after=self.owner.call("kv.token")["token"])
+        token = self.owner.call("kv.token")["token"]
+
+        def has_caught_up() -> object:
+            with suppress(TimedOut), self.other.connect() as node:
+                return node.get("tea", keyspace="prices", after=token)
+
+        wait_until(has_caught_up, what="the second member to catch up")
 
     def _fill(self, prefix: bytes, value: bytes) -> None:
         for keyspace in POLICY_OF:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from peernode.protocol.antientropy.pull_session import ReplicationLag
 from peernode.protocol.clock import AHEAD_MAX_MS, COUNTER_BITS
 from peernode.protocol.core.effects import Disconnect, Effect, EmitLog, Stage, Synced
@@ -237,6 +239,20 @@ def test_an_announced_head_is_pulled_when_gossip_does_not_bring_it() -> None:
     rig.receive(B, heartbeat_from(B, HEAD), B.envelope(Batch(LINEAGE, 1, 1, [ROW])))
     rig.commit()
     assert pulls(rig.wait(1.0)) == []
+
+
+@pytest.mark.parametrize("is_during_pull", [True, False])
+def test_a_pull_that_succeeded_does_not_delay_the_next(is_during_pull: bool) -> None:
+    """Only a pull that misses its head is followed by the longer delay of a retry."""
+    rig = linked(B)
+    rig.receive(B, heartbeat_from(B, HEAD))
+    assert pulls(rig.wait(0.6)) == [pull(2)]
+    later_head, chunk = heartbeat((B.node_id, LINEAGE, 2)), Chunk(2, 0, LINEAGE, [GROUP], [HEAD], None, True)
+    for message in (later_head, chunk) if is_during_pull else (chunk, later_head):
+        rig.receive(B, B.envelope(message))
+        rig.commit()
+    assert pulls(rig.wait(0.4)) == []
+    assert pulls(rig.wait(0.2)) == [pull(3, HEAD, known=[(LINEAGE, 1)])]
 
 
 def test_announced_head_is_pulled_from_any_peer_that_has_it() -> None:
