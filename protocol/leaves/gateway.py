@@ -409,6 +409,7 @@ class Gateway(Component):
                     session.uploaded[full_key] = entry.seq
             session.progress = merged(session.progress, {upload.lineage: (upload.seq, 0)})
             count += 1
+        self.intake.restore_headers(turn, [row for upload in push.uploads[:count] for row in upload.rows])
         if objection is None:
             reached = push.seq, push.seq if push.is_last else 0
             session.progress = merged(session.progress, {push.lineage: reached})

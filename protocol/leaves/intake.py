@@ -10,6 +10,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from ..clock import AHEAD_MAX_MS, COUNTER_BITS
+from ..collections.cache import ROW_ERRORS
 from ..collections.layout import is_converted, is_header, row_kind
 from ..core.rows import Entry
 from ..core.turn import Turn
@@ -94,6 +95,19 @@ class Intake:
             if root.collection_gate.has_rows:
                 root.repair.add(owner)
         return [row for row in rows if not _has_content(self._replica.newest(row.full_key), row.entry)]
+
+    def restore_headers(self, turn: Turn, rows: list[Row]) -> None:
+        """Reveal the collections that a push has left under a tombstone, before any leaf is told that they are gone."""
+        suspects = (
+            it for it in rows if it.hidden_keyspace == MEMBERS_KEYSPACE or (it.refreshes and not it.value)
+        )
+        for owner in (
+            dict.fromkeys(it.owner for it in suspects) if self._root.collection_gate.has_rows else ()
+        ):
+            entry = self._replica.newest(owner)
+            if entry is None or not (is_header(entry) or self._replica.retractions.is_retracted(entry)):
+                with suppress(*ROW_ERRORS):
+                    self._root.collection_writer.update_header(turn, owner)
 
     def _check_versions(self, owner: FullKey, entries: list[Entry]) -> Objection | None:
         """Keep the versions of a key so few and so small that a member can read them, and supersede them at once."""

@@ -111,6 +111,8 @@ class Mirror:
         elif entry is None:
             if local is not None:
                 self._drop_absent(turn, row, local)
+        elif local is not None and is_header(local) and entry.value is None and self._has_additions(local):
+            self.differs = True  # the member restores the header when the additions arrive
         elif not row.hidden_keyspace or replica.newest(row.owner) is not None:
             if local is not None and local.node == self._me and not row.hidden_keyspace:
                 # This leaf may have deleted the rows of the generation that has won.
@@ -120,6 +122,9 @@ class Mirror:
 
     def _yields(self, local: Entry, entry: Entry | None) -> bool:
         return self.outbox.is_seen(local) or (entry is not None and is_later(entry, local))
+
+    def _has_additions(self, header: Entry) -> bool:
+        return any(it.value is not None and self.outbox.is_waiting(it) for it in self._hidden_rows(header))
 
     def _drop_absent(self, turn: Turn, row: Row, local: Entry) -> None:
         hidden = [] if row.hidden_keyspace else self._hidden_rows(local)

@@ -55,7 +55,8 @@ class RandomRun(World):
 
     def _difference(self) -> str:
         """These runs lose no member, so every gap in a version vector must close."""
-        has_gap = any(member.node.components.replica.versions.origins_ahead for member in self.members)
+        vectors = [member.node.components.replica.versions for member in self.members]
+        has_gap = any(it.max_seq_of(at) > it.staged_head(at) for it in vectors for at in it.origins_ahead)
         return "a member holds entries beyond a gap" if has_gap else super()._difference()
 
     def do_write(self) -> None:

@@ -342,3 +342,21 @@ def clock_far_ahead(world: World, hub: Host) -> None:
     world.put(world.a, SALE)
     world.add(world.a, ("data", b"a/s"))
     world.advance(0.1)
+
+
+@script()
+def addition_to_an_emptied_set(world: World, hub: Host) -> None:
+    """Neither end may hide the addition under the tombstone of the header, before or after its upload."""
+    key = "data", b"shared/s"
+    world.add(hub, key)
+    world.advance(0.3)
+    link = world.uplinks[world.a]
+    link.holds_up = True
+    world.add(world.a, key)
+    world.remove(hub, key)
+    world.advance(0.3)
+    require(world.read(world.a, key) == {b"m2"}, "last write: a leaf hides its own addition")
+    world.release(link)
+    world.advance(0.2)
+    for host in (hub, *world.leaves):
+        require(world.read(host, key) == {b"m2"}, f"last write: {host.name} hides an uploaded addition")

@@ -224,6 +224,18 @@ def no_clock_repair(patch):
     patch.setattr(ClockRepair, "tick", noop)
 
 
+@caught_by(scripts.addition_to_an_emptied_set, "last write")
+def header_repaired_later(patch):
+    "A member leaves an uploaded addition to the delayed repair of headers."
+    patch.setattr(Intake, "restore_headers", noop)
+
+
+@caught_by(scripts.addition_to_an_emptied_set, "last write")
+def additions_hidden(patch):
+    "A leaf takes the tombstone of a header while its own additions wait."
+    patch.setattr(Mirror, "_has_additions", noop)
+
+
 @pytest.mark.sampled(9)
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant(mutant):
