@@ -97,7 +97,7 @@ class Intake:
         return [row for row in rows if not _has_content(self._replica.newest(row.full_key), row.entry)]
 
     def restore_headers(self, turn: Turn, rows: list[Row]) -> None:
-        """Reveal the collections that a push has left under a tombstone, before any leaf is told that they are gone."""
+        """Reveal the collections that a push leaves under a tombstone, before a leaf is told that they are gone."""
         suspects = (
             it for it in rows if it.hidden_keyspace == MEMBERS_KEYSPACE or (it.refreshes and not it.value)
         )

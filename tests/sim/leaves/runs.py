@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from math import inf
 
 from msgspec.structs import replace
@@ -24,6 +25,7 @@ KINDS = (
     ("data", b"2"),
     ("data", b"c"),
     ("data", b"s"),
+    ("data", b"h"),
     ("data", b"w"),
     ("first", b"1"),
     ("both", b"1"),
@@ -77,6 +79,7 @@ class RandomRun(World):
         actions = {
             b"c": [self.increment],
             b"s": [self.add, self.add, self.remove],
+            b"h": [self.write_field, self.write_field, partial(self.write_field, deletes=True)],
             b"w": [
                 self.put,
                 self.delete,
@@ -85,6 +88,7 @@ class RandomRun(World):
                 self.remove,
                 self._expire,
                 self._count_briefly,
+                partial(self.write_field, expires_ms=self._true_ms + 1000),
             ],
         }
         plain = [self.put, self.put, self.delete, *([self.touch] if key[0] == "data" else [])]

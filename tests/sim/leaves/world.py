@@ -54,6 +54,7 @@ class Write:
     timestamp: int = 0
     is_acked: bool = False
     is_excused: bool = False
+    field: bytes = b""
 
     @property
     def counts(self) -> bool:
@@ -61,7 +62,7 @@ class Write:
 
 
 class World(Fleet):
-    """The last letter of a key says how it is judged: `c` is a counter, `s` a set, and `w` only has to converge."""
+    """The last letter of a key says how it is judged: `c` counter, `s` set, `h` hash, and `w` need only converge."""
 
     def __init__(self, seed: int = 0, members: int = 3, tombstones_kept: int = 0) -> None:
         super().__init__(seed, members, tombstones_kept)
@@ -76,13 +77,13 @@ class World(Fleet):
     # Clients
 
     def read(self, host: Host, key: Key) -> frozenset[bytes]:
-        """Return the value of a key, its siblings, or the members of its collection."""
+        """Return the value of a key, its siblings, the members of its set, or the values of its hash."""
         entry = host.node.queries.root_store.get(*key, self.instant(host))
         require(not isinstance(entry, RequestError), f"converges: {host.name} cannot read {key}: {entry}")
         if isinstance(entry, MergedEntry):
             return frozenset(sibling.value for sibling in entry.siblings)
         if entry is not None and packed.packed_kind(entry.value):
-            return frozenset(packed.decode(entry.value))
+            return frozenset(it.value or name for name, it in packed.decode(entry.value).items())
         return frozenset() if entry is None else frozenset([entry.value])
 
     def put(self, host: Host, key: Key, ttl_ms: int | None = None) -> bytes:
@@ -109,6 +110,16 @@ class World(Fleet):
             reply = self._begin(host, key, None, frozenset([name]))
             self.handle(host, WriteMembers(reply, *key, CollectionKind.SET, ((name, None, 0),)))
 
+    def write_field(self, host: Host, key: Key, *, deletes: bool = False, expires_ms: int = 0) -> None:
+        """Set or delete one of two fields of a hash. A value begins with the name of its field."""
+        field = self.rng.choice((b"f", b"g"))
+        value = None if deletes else b"%b%d" % (field, next(self._serial))
+        seen = frozenset(it for it in self.read(host, key) if it.startswith(field))
+        if value or seen:
+            reply, write = self._begin(host, key, value, seen), self.history[key][-1]
+            self.handle(host, WriteMembers(reply, *key, CollectionKind.HASH, ((field, value, expires_ms),)))
+            write.field, write.timestamp = field, host.node.components.clock.last
+
     def _begin(self, host: Host, key: Key, value: bytes | int | None, seen: frozenset[bytes]):
         self.history[key].append(write := Write(host, value, seen))
         clock = host.node.components.clock
@@ -119,7 +130,8 @@ class World(Fleet):
             if isinstance(outcome, RequestError | KeyAbsent):
                 self.history[key].remove(write)
             write.is_acked = True
-            write.timestamp = outcome.entry.hlc if isinstance(outcome, Written) and outcome.entries else 0
+            if isinstance(outcome, Written) and outcome.entries:
+                write.timestamp = outcome.entry.hlc
 
         return on_reply
 
@@ -258,7 +270,10 @@ class World(Fleet):
             return
         replaced = {value for it in writes if it.counts for value in it.seen}
         require(not values & replaced, f"once: {set(values & replaced)} has returned under {key}")
-        if key[0] == "data" and not key[1].endswith(b"s"):
+        if key[1].endswith(b"h"):
+            for field in sorted({it.field for it in writes}):
+                self._check_last_write(key, values, [it for it in writes if it.field == field])
+        elif key[0] == "data" and not key[1].endswith(b"s"):
             self._check_last_write(key, values, writes)
         else:
             unseen = {it.value for it in writes if it.counts and it.value}.difference(
