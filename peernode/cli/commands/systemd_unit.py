@@ -8,33 +8,43 @@ import pwd
 import re
 import signal
 import sys
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import click
 from click.core import ParameterSource
 
+from ...bridges.sql_sync import operator_commands
 from ...client.transport.login import PASSWORD_FILE_VARIABLE, password_file
 from ...system import daemon_registry
+from ...text.file_names import path_variable
 from ...text.url_passwords import URL_PASSWORD
+from .. import unit_files
 from ..formats.daemon_environment import variables_in_use
 from ..global_options import JSON, OUTPUT, InheritingCommand
 from ..output import Output
 
-LONG_RUNNING_COMMANDS = (
-    "run",
-    "watch",
-    "register",
-    "lock",
-    "subscribe",
-    "reply",
-    "tunnel",
-    "files",
-    "sql",
-    "members",
-)
-"""The commands that run until they are stopped, and can therefore be services."""
+LONG_RUNNING_COMMANDS = {
+    "run": (),
+    "watch": ("prefix", "keyspace", "command"),
+    "register": ("service", "key", "keyspace", "address", "port"),
+    "lock": ("name", "command"),
+    "subscribe": ("pattern", "command"),
+    "reply": ("topic",),
+    "tunnel": ("path",),
+    "files": ("folder",),
+    "sql": ("file", "database", "keyspace"),
+    "members": ("states", "away_ms", "command"),
+}
+"""The commands that run until they are stopped, each with the parameters that tell its services apart.
+
+Other parameters do not change the name of the unit, so a unit with new options replaces the old one.
+"""
 LONG_RUNNING_SUBCOMMANDS = ("keep", "sync", "watch")
+LOCATION_PARAMETERS = ("path", "folder", "file", "database")
+LABEL_CHARS_MAX = 32
+UNIT_NAME = re.compile(r"\w[\w.-]{0,200}", re.ASCII)
 SAFE_WORD = re.compile(r"[\w@+=:,./-]+", re.ASCII)
 
 DAEMON_SETTINGS = """\
@@ -42,11 +52,23 @@ Type=notify
 TimeoutStartSec=infinity
 WatchdogSec=60
 Restart=on-failure
-RestartPreventExitStatus=2 7"""
+RestartPreventExitStatus=2 7
+CapabilityBoundingSet=CAP_CHOWN CAP_DAC_OVERRIDE CAP_FOWNER CAP_NET_BIND_SERVICE CAP_SYS_RESOURCE
+LockPersonality=yes
+NoNewPrivileges=yes
+RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6 AF_NETLINK
+RestrictNamespaces=yes
+RestrictRealtime=yes
+RestrictSUIDSGID=yes
+SystemCallErrorNumber=EPERM
+SystemCallFilter=@system-service adjtimex clock_adjtime clock_adjtime64"""
 """The systemd settings for `peernode run`.
 
 The daemon reports readiness once it has joined the cluster, which may take any time. It is not restarted after
 invalid options (exit code 2) or a revocation (7), because those errors are permanent.
+
+The restrictions hide no files, because the installation, the data and the socket may be anywhere. The daemon asks
+adjtimex(2) whether the clock is synchronized. Clients get no restrictions, because they run the user's programs.
 """
 CLIENT_SETTINGS = """\
 Type=exec
@@ -57,10 +79,10 @@ KillMode=mixed"""
 The unit is only ordered after the daemon's. With `Requires=`, a restart of the daemon would end it, also the one that
 a command of `reply` has asked for.
 """
-STOP_MARGIN_S = 60
-"""The time that `sql keep` gets, beyond --stop-timeout, to send the last writes and release its lock."""
-CLIENT_VARIABLES = ("PEERNODE_NODE", "PEERNODE_SOCKET", "PEERNODE_PASSWORD_FILE")
-"""The environment variables that select the daemon that a client command connects to, and its user."""
+STOP_MARGIN_S = 90
+"""systemd's default time for stopping. A command gets it in addition to its --stop-timeout or --drain."""
+CLIENT_VARIABLES = ("HOME", "XDG_STATE_HOME", "PEERNODE_NODE", "PEERNODE_SOCKET", "PEERNODE_PASSWORD_FILE")
+"""The environment variables that select a client's own state, the daemon that it connects to, and its user."""
 SECRET_FILE_PARAMETERS = ("secret_file", "redis_password_file", "http_token_file", "tls_key")
 UNIT_TEMPLATE = """\
 # Save as /etc/systemd/system/{name}.service, then: systemctl enable --now {name}
@@ -89,10 +111,31 @@ class PassthroughCommand(InheritingCommand):
     allow_interspersed_args = False
 
 
+def checked_unit_name(context: click.Context, parameter: click.Parameter, name: str | None) -> str | None:
+    if name is not None and not UNIT_NAME.fullmatch(name := name.removesuffix(".service")):
+        raise click.BadParameter("use letters, digits, dots, hyphens and underscores, as in peernode-prices")
+    return name
+
+
 @click.command("service", cls=PassthroughCommand, params=[OUTPUT, JSON])
+@click.option(
+    "--install",
+    "installs",
+    is_flag=True,
+    help="As root: save the unit, enable it and start it. A --ticket goes into a file that only root can read.",
+)
+@click.option(
+    "--unit",
+    "name",
+    metavar="NAME",
+    callback=checked_unit_name,
+    help="Name of the unit. Default: peernode for `run`, or else derived from the command and what it serves.",
+)
 @click.argument("words", nargs=-1, metavar="[COMMAND [ITS OPTIONS]]")
 @click.pass_context
-def service(context: click.Context, words: tuple[str, ...], output: str | None) -> None:
+def service(
+    context: click.Context, words: tuple[str, ...], installs: bool, name: str | None, output: str | None
+) -> None:
     """Print a systemd unit for `run`, or for another long-running command.
 
     The unit uses the current user, directory, PATH and PEERNODE_HOME, so the command behaves as in this shell.
@@ -100,14 +143,18 @@ def service(context: click.Context, words: tuple[str, ...], output: str | None) 
     \b
     peernode service >/etc/systemd/system/peernode.service
     peernode service run --config /etc/peernode.toml
+    peernode service --install run --leaf --ticket TICKET --network metered
     peernode service files /etc/nginx/sites -- systemctl reload nginx
     peernode service sql keep app.db -- ./serve
     peernode service members watch --away 10m -- ./notify.sh
     """
     words = words or ("run",)
     parsed = parse_command(context, words)
+    name, ticket = name or unit_name(words[0], parsed), given_ticket(parsed, installs)
+    kind = DAEMON_SETTINGS if words[0] == "run" else client_settings(words, parsed.params)
+    if ticket is not None:
+        words, kind = without_ticket(words), f"EnvironmentFile=-{unit_files.ticket_file(name)}\n{kind}"
     program, *arguments = *own_command(), *words
-    name = "peernode" if words[0] == "run" else f"peernode-{words[0]}"
     unit = UNIT_TEMPLATE.format(
         name=name,
         description=name.replace("-", " "),
@@ -116,23 +163,64 @@ def service(context: click.Context, words: tuple[str, ...], output: str | None) 
         user=user_name(),
         variables=" ".join(quoted(f"{name}={value}") for name, value in unit_environment(parsed).items()),
         directory=working_directory(context),
-        kind=DAEMON_SETTINGS if words[0] == "run" else client_settings(words, parsed.params),
+        kind=kind,
     )
-    if (form := Output(output or "table")).is_json:
+    form = Output(output or "table")
+    if installs:
+        form.notice(f"installing and starting {name}; to see its log: journalctl -u {name}")
+        unit_files.install(name, unit, ticket)
+    elif ticket is not None:
+        form.notice(f"put PEERNODE_TICKET=... into {unit_files.ticket_file(name)}, readable only by root")
+    if form.is_json:
         form.document({"name": f"{name}.service", "unit": unit})
     else:
-        print(unit, end="")
+        print(f"{name}.service\n" if installs else unit, end="")
+
+
+def unit_name(command: str, parsed: click.Context) -> str:
+    """Return a name such as `peernode-files-sites-1a2b3c`, whose hash differs between the services of a machine."""
+    if command == "run":
+        return "peernode"
+    names = (*LONG_RUNNING_COMMANDS[command], "node", "cluster", "socket")
+    values = {
+        name: operator_commands.location_of(str(value)) if name in LOCATION_PARAMETERS else value
+        for name in names
+        if (value := parsed.params.get(name))
+    }
+    subject = next((Path(value).name for value in values.values() if isinstance(value, str)), "")
+    label = re.findall(r"\w+", subject[:LABEL_CHARS_MAX], re.ASCII)
+    subcommand = [str(parsed.command.name)] if command == "sql" else []
+    return "-".join(("peernode", command, *subcommand, *label, daemon_registry.hash_path(repr(values), 3)))
+
+
+def given_ticket(parsed: click.Context, installs: bool) -> str | None:
+    """Return the ticket from the command line or the environment. It must not get into the unit file."""
+    source = parsed.get_parameter_source("ticket")
+    if source is ParameterSource.COMMANDLINE and not installs:
+        raise click.UsageError(
+            "--ticket is a secret, and all users can read a unit file; "
+            "`peernode service --install ...` saves it in a file that only root can read"
+        )
+    is_given = source in (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT)
+    return parsed.params["ticket"] if is_given else None
+
+
+def without_ticket(words: tuple[str, ...]) -> tuple[str, ...]:
+    pairs = pairwise(("", *words))
+    return tuple(word for before, word in pairs if "--ticket" not in (before, word.partition("=")[0]))
 
 
 def unit_environment(parsed: click.Context) -> dict[str, object]:
-    """Return the variables that the command needs. A ticket is left out, because all users can read a unit file."""
+    """Return the variables that the command needs, except a ticket.
+
+    A client gets PEERNODE_HOME only if it is set here, because it would hide the daemon of the system's service.
+    """
     check_secret_files(parsed)
+    is_daemon = parsed.info_name == "run"
     options = [variable for name, variable in variables_in_use(parsed).items() if name != "ticket"]
-    names = ("PATH", *(options if parsed.info_name == "run" else CLIENT_VARIABLES))
-    return {
-        "PEERNODE_HOME": daemon_registry.home(),
-        **{it: os.environ[it] for it in names if os.environ.get(it)},
-    }
+    names = ("PATH", *(options if is_daemon else CLIENT_VARIABLES))
+    home = {"PEERNODE_HOME": daemon_registry.home()} if is_daemon or path_variable("PEERNODE_HOME") else {}
+    return home | {it: os.environ[it] for it in names if os.environ.get(it)}
 
 
 def check_secret_files(parsed: click.Context) -> None:
@@ -163,8 +251,8 @@ def client_settings(words: tuple[str, ...], options: dict[str, Any]) -> str:
         settings.append(f"SuccessExitStatus={128 + signal.SIGTERM}")  # CMD was stopped together with the unit
     else:
         settings.append("RestartPreventExitStatus=2")
-    if "stop_timeout" in options:
-        settings.append(f"TimeoutStopSec={math.ceil(options['stop_timeout'] / 1000) + STOP_MARGIN_S}")
+    if wait_ms := options.get("stop_timeout") or options.get("drain"):
+        settings.append(f"TimeoutStopSec={math.ceil(wait_ms / 1000) + STOP_MARGIN_S}")
     return "\n".join(settings)
 
 
@@ -201,15 +289,6 @@ def parse_command(context: click.Context, words: tuple[str, ...]) -> click.Conte
             context,
         )
     with command.make_context(name, rest, root) as parsed:
-        if parsed.get_parameter_source("ticket") is ParameterSource.COMMANDLINE:
-            hint = (
-                "put the ticket in the --config file"
-                if words[0] == "run"
-                else "set PEERNODE_TICKET in a drop-in file"
-            )
-            raise click.UsageError(
-                f"--ticket is a secret, and all users can read a unit file; {hint}", context
-            )
         return parsed
 
 

@@ -1,0 +1,48 @@
+"""Installs the unit that `peernode service` has made, and starts it with systemctl."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+from pathlib import Path
+
+from peernode.protocol.identity import tickets
+
+from ..client.errors import PeernodeError
+from ..client.tunnel.private_files import write_atomically
+
+DIRECTORY = Path("/etc/systemd/system")
+HEADER_START = b"# Save as "
+"""The first words of every unit that `peernode service` makes. No other unit is ever replaced."""
+
+
+def ticket_file(name: str) -> Path:
+    """Return a unit's `EnvironmentFile=`. All users could read `Environment=`, even of a private drop-in file."""
+    return DIRECTORY / f"{name}.env"
+
+
+def install(name: str, unit: str, ticket: str | None) -> None:
+    """Save a unit and its ticket, enable it, and wait until it has started. Raises `PeernodeError` or `OSError`."""
+    file = DIRECTORY / f"{name}.service"
+    if ticket is not None and not isinstance(parsed := tickets.parse(ticket), tickets.Ticket):
+        raise PeernodeError(parsed.message, code="invalid", hint=parsed.hint)
+    if not os.access(DIRECTORY, os.W_OK):
+        raise PeernodeError(
+            f"--install cannot write to {DIRECTORY}",
+            hint="it needs systemd and root; without --install, the command prints a unit for this user",
+        )
+    if os.path.lexists(file) and not file.read_bytes().startswith(HEADER_START):
+        raise PeernodeError(
+            f"{file} exists, and was not made by `peernode service`",
+            hint="remove it, or choose another name with --unit",
+        )
+    if ticket is not None:
+        write_atomically(ticket_file(name), os.fsencode(f"PEERNODE_TICKET={shlex.quote(ticket)}\n"))
+    write_atomically(file, os.fsencode(unit))
+    file.chmod(0o644)
+    for action in ("enable", "restart"):
+        done = subprocess.run(("systemctl", action, file.name), capture_output=True, text=True, check=False)
+        if done.returncode != 0:
+            why = done.stderr.partition("\n")[0]
+            raise PeernodeError(f"systemctl {action} failed: {why}", hint=f"see: journalctl -u {name}")
