@@ -11,11 +11,10 @@ from peernode.protocol.types import LinkId
 from ..api.api import Api
 from ..api.leaves.claims import UPLINK_NOTES
 from ..api.leaves.summary import (
-    METERED_SUMMARY_INTERVAL_S,
     SUMMARY_INTERVAL_S,
     TEXT_CHARS_MAX,
     SummaryRate,
-    encode_summary,
+    SummarySchedule,
     summarize,
 )
 from .link import LeafLink
@@ -89,12 +88,10 @@ class SummarySender:
         self._notes.member_name, self._notes.cut_off_s = "", self._api.now().mono_s
 
     async def _send_changes(self, link: LeafLink) -> None:
-        is_metered = self._api.node.record.is_metered
-        rate, sent = SummaryRate(METERED_SUMMARY_INTERVAL_S if is_metered else SUMMARY_INTERVAL_S), b""
+        schedule = SummarySchedule(is_metered=self._api.node.record.is_metered)
         while True:
             await trio.sleep(SUMMARY_CHECK_S)
             if link.end is not None:
                 return
-            summary = encode_summary(summarize(self._api))
-            if summary != sent and rate.take(self._api.now().mono_s):
-                link.send(self._channel, sent := summary)
+            if summary := schedule.take(summarize(self._api), self._api.now().mono_s):
+                link.send(self._channel, summary)

@@ -27,7 +27,10 @@ ITEMS_MAX = 32
 SUMMARY_BURST = 5
 """The summaries that may follow each other without a pause, as when a leaf and its bridges start."""
 SUMMARY_INTERVAL_S, METERED_SUMMARY_INTERVAL_S = 60.0, 600.0
-"""The least average time between the summaries of a leaf that keeps changing."""
+"""The least average time between the summaries of a leaf that keeps changing.
+
+A metered leaf uses the shorter one for a new checksum, which tells the operator that a change has arrived.
+"""
 
 
 class BridgeSummary(msgspec.Struct, frozen=True, array_like=True):
@@ -61,11 +64,33 @@ class SummaryRate:
 
     def take(self, now_s: float) -> bool:
         """Return whether another summary is allowed now, and count it if so."""
-        full_at_s = max(self._full_at_s, now_s) + self._interval_s
-        if full_at_s > now_s + SUMMARY_BURST * self._interval_s:
-            return False
-        self._full_at_s = full_at_s
-        return True
+        if is_allowed := self.allows(now_s):
+            self._full_at_s = max(self._full_at_s, now_s) + self._interval_s
+        return is_allowed
+
+    def allows(self, now_s: float) -> bool:
+        return self._full_at_s <= now_s + (SUMMARY_BURST - 1) * self._interval_s
+
+
+class SummarySchedule:
+    """Decides which summaries a leaf sends on one link."""
+
+    def __init__(self, *, is_metered: bool) -> None:
+        self._rate = SummaryRate(SUMMARY_INTERVAL_S)
+        self._metered_rate = SummaryRate(METERED_SUMMARY_INTERVAL_S) if is_metered else None
+        self._sent = b""
+        self._sent_checksums: set[tuple[str, str]] = set()
+
+    def take(self, summary: Summary, now_s: float) -> bytes | None:
+        """Return the encoded summary if it has changed and may be sent now, and count it as sent."""
+        if (encoded := encode_summary(summary)) == self._sent or not self._rate.allows(now_s):
+            return None
+        checksums = {(it.place, it.total) for it in summary.bridges if it.state == "idle" and it.total}
+        if self._metered_rate and checksums <= self._sent_checksums and not self._metered_rate.take(now_s):
+            return None
+        self._rate.take(now_s)
+        self._sent, self._sent_checksums = encoded, checksums
+        return encoded
 
 
 def summarize(api: Api) -> Summary:

@@ -9,6 +9,7 @@ from peernode.api.leaves.summary import (
     BridgeSummary,
     Summary,
     SummaryRate,
+    SummarySchedule,
     decode_summary,
     encode_summary,
 )
@@ -38,3 +39,17 @@ def test_a_leaf_that_keeps_changing_sends_one_summary_in_each_interval() -> None
     """A long silence earns no more than one burst."""
     rate = SummaryRate(60)
     assert sum(rate.take(1_000_000 + second) for second in range(3600)) == SUMMARY_BURST + 59
+
+
+def test_a_metered_leaf_reports_a_new_checksum_without_the_long_pause() -> None:
+    """A bridge that flaps uses up the metered rate, and the arrival of new prices is still told within seconds."""
+    schedule = SummarySchedule(is_metered=True)
+
+    def is_sent(state: str, total: str, second: int) -> bool:
+        bridges = [BridgeSummary("files", "/srv/prices", "prices", state, total)]
+        bridges.append(BridgeSummary("sql keep", "till.db", "till", "busy" if second % 3 else "idle"))
+        return bool(schedule.take(Summary("shop", "0.5.0", True, {}, [], bridges), 1_000_000 + second))
+
+    assert sum(is_sent("idle", "old", second) for second in range(3500)) == 1 + SUMMARY_BURST + 5
+    assert [is_sent("busy", "new", 3500), is_sent("idle", "new", 3502)] == [False, True]
+    assert sum(is_sent("idle", str(second), second) for second in range(3600, 7200)) <= SUMMARY_BURST + 60
