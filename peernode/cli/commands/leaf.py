@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import click
 
-from ...client import Client
 from ...text.leaves import Leaf, leaf_remarks, leaf_state
 from ...text.terminal import one_line, truncate
 from ..global_options import Context, Duration, client_command, plain_group
+from ..leaf_list import all_leaves
 from ..output import EXIT_DEGRADED, format_age
 from .members import tags_text
 
@@ -60,14 +58,6 @@ def list_leaves(context: Context, away_ms: int | None) -> int:
             "no leaf has connected yet" if away_ms is None else "no leaf has been away for that long"
         )
     return EXIT_DEGRADED if leaves and away_ms is not None else 0
-
-
-def all_leaves(node: Client) -> Iterator[Leaf]:
-    after: str | None = ""
-    while after is not None:
-        page = node.call("leaf.list", after=after)
-        yield from page["items"]
-        after = page["next"]
 
 
 def leaf_row(row: Leaf, time_ms: int) -> tuple[str, ...]:

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import Any
 
 import click
 
 from ...bridges.child_command import run_to_completion
+from ...client import Client, NoDaemon, PeernodeError, TimedOut
 from ...client.answers import RosterMember
+from ...text.leaves import Leaf
 from ...text.point_in_time import format_time
 from ..global_options import ClientCommand, Context, Duration, client_command
+from ..leaf_list import all_leaves
 from ..output import one_line
 from ..polling import poll
 
@@ -53,7 +57,7 @@ class WatchCommand(ClientCommand):
     "away_ms",
     type=Duration(),
     metavar="10m",
-    help="Report instead when a member has been away for longer than this, and when it returns.",
+    help="Report instead when a member or a leaf has been away for longer than this, and when it returns.",
 )
 @click.argument("command", nargs=-1, metavar="[-- CMD...]")
 def watch(context: Context, states: tuple[str, ...], away_ms: int | None, command: tuple[str, ...]) -> None:
@@ -67,7 +71,8 @@ def watch(context: Context, states: tuple[str, ...], away_ms: int | None, comman
     failure is reported and the next change is processed.
 
     With --away, the state is `away` or `returned`, and CMD also receives PEERNODE_MEMBER_LAST_SEEN. Each absence
-    is reported once, even if the daemon restarts. At its start, the command reports those already away.
+    is reported once, even if the daemon restarts. At its start, the command reports those already away. A leaf has
+    the name of its user, and no address.
 
     \b
     peernode members watch
@@ -95,11 +100,41 @@ def watch_absences(context: Context, away_ms: int, command: list[str]) -> None:
     context.output.notice("watching; press Ctrl-C to stop")
     interval_s = min(max(away_ms / 10_000, POLL_MIN_S), POLL_MAX_S)
     reported: dict[str, str] = {}
-    for roster in poll(context, lambda node: node.roster(), lambda _: interval_s):
+    for roster in poll(context, partial(roster_with_leaves, context, set()), lambda _: interval_s):
         for member, state in absence_changes(roster, away_ms, reported):
             seen_ms = member["last_seen_ms"]
             change = {**member, "state": state, "at_ms": int(time.time() * 1000)}
             report(context, change, command, {"last_seen": "" if seen_ms is None else format_time(seen_ms)})
+
+
+def roster_with_leaves(context: Context, refusals: set[str], node: Client) -> list[RosterMember]:
+    """Return the roster, and the leaves in the same form. Each new reason for omitting the leaves is printed."""
+    leaves = []
+    try:
+        leaves = list(all_leaves(node))
+    except (NoDaemon, TimedOut):
+        raise
+    except PeernodeError as refusal:  # as on a witness, or without the grant `read --status`
+        if refusal.code not in refusals:
+            refusals.add(refusal.code)
+            context.output.notice(f"not watching leaves: {refusal.message}")
+    return [*node.roster(), *map(as_roster_member, leaves)]
+
+
+def as_roster_member(leaf: Leaf) -> RosterMember:
+    return {
+        "name": leaf["user"],
+        "id": leaf["id"],
+        "address": "",
+        "state": "alive" if leaf["connected"] else "left",
+        "why": f"a leaf, last connected to {leaf['member']}",
+        "tags": leaf["tags"],
+        "version": leaf["version"],
+        "self": False,
+        "present": leaf["connected"],
+        "last_seen_ms": leaf["last_contact_ms"],
+        "away_ms": leaf["away_ms"],
+    }
 
 
 def absence_changes(

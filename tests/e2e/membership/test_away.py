@@ -10,6 +10,7 @@ import pytest
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons
+from ..harness.leaves import add_leaf, start_leaf
 from .test_watch import watching
 
 HANDLER = ("sh", "-c", 'echo "$PEERNODE_MEMBER_NAME $PEERNODE_MEMBER_STATE"')
@@ -57,6 +58,17 @@ def test_watch_reports_each_absence_once(daemons: Daemons) -> None:
         assert out.read_text().splitlines() == ["b away", "b returned"]
     with a.connect() as node:
         assert [(it["name"], it["present"]) for it in node.roster()] == [("a", True), ("b", True)]
+
+
+def test_watch_reports_leaves(daemons: Daemons) -> None:
+    """A leaf is reported under the name of its user."""
+    leaf = add_leaf(daemons, daemons("a").start(), "shop")
+    with watching(daemons, "--away", "1s", "--", *HANDLER) as (out, _):
+        leaf.kill()
+        wait_until(out.read_text, what="the absence")
+        start_leaf(leaf)
+        wait_until(lambda: "returned" in out.read_text(), what="the return")
+        assert out.read_text().splitlines() == ["shop away", "shop returned"]
 
 
 def test_new_watch_reports_those_that_are_already_away(daemons: Daemons) -> None:
