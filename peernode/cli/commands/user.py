@@ -62,14 +62,33 @@ def user() -> None:
 
 @client_command("add")
 @NAME
-def add(context: Context, name: str) -> None:
-    """Add a user without grants or passwords.
+@click.option("--read", metavar="KEYSPACE", multiple=True, help="Grant `read` on this whole keyspace.")
+@click.option("--write", metavar="KEYSPACE", multiple=True, help="Grant `write` on this whole keyspace.")
+@click.option(
+    "--read-topics", metavar="PREFIX", multiple=True, help="Grant `read` on the topics with this prefix."
+)
+def add(
+    context: Context, name: str, read: tuple[str, ...], write: tuple[str, ...], read_topics: tuple[str, ...]
+) -> None:
+    """Add a user without passwords.
 
-    NAME has up to 63 lowercase letters, digits, dots, hyphens and underscores. An existing user is left as it is.
+    NAME has up to 63 lowercase letters, digits, dots, hyphens and underscores. An existing user keeps what it has,
+    and gets the grants that it lacks. For other kinds of grants, use `peernode user grant`.
+
+    \b
+    peernode user add shop17 --read prices --write till/shop17 --read-topics fleet.
     """
-    report(
-        context, change(context, "user.add", name=name), f"added the user {name}", f"{name} exists already"
-    )
+    grants = [
+        *(("read", keyspace_scope(it)) for it in read),
+        *(("write", keyspace_scope(it)) for it in write),
+        *(("read", topics_scope(it)) for it in read_topics),
+    ]
+    response = change(context, "user.add", name=name)
+    tell(context, response, f"added the user {name}", f"{name} exists already")
+    for level, scope in grants:
+        response["changed"] |= add_grant(context, name, level, scope)["changed"]
+    if context.output.is_json:
+        context.output.document(jsonable(response))
 
 
 @client_command("remove")
@@ -96,21 +115,29 @@ def grant(context: Context, name: str, level: str, **options: Any) -> None:
     peernode user grant shop write --topics orders/
     peernode user grant prometheus read --status
     """
+    scope = parse_scope(**options)
+    response = add_grant(context, name, level, scope)
+    if context.output.is_json:
+        context.output.document(jsonable(response))
+    if options["prefix"] and not scope["prefix"]:
+        context.note("warning: --prefix is empty, so the grant covers the whole keyspace")
+
+
+def add_grant(context: Context, name: str, level: str, scope: dict[str, Any]) -> dict[str, Any]:
+    """Give a user one grant, say so, and warn of likely mistakes in it. Return the daemon's response."""
     from peernode.protocol.access.rights import Level, Permission, Scope
 
-    scope = parse_scope(**options)
     response = change(context, "user.grant", name=name, level=level, **scope)
     keyspace, prefix = scope.get("keyspace", "").strip(), scope.get("prefix", b"")
     text = Permission(Level[level.upper()], Scope(scope["scope"]), keyspace, prefix).arguments()
-    report(context, response, f"added the grant to {name}: {text}", f"{name} has this grant already: {text}")
-    if options["prefix"] and not prefix:
-        context.note("warning: --prefix is empty, so the grant covers the whole keyspace")
+    tell(context, response, f"added the grant to {name}: {text}", f"{name} has this grant already: {text}")
     if prefix.endswith(b"*"):
         context.note("warning: a prefix is not a pattern, so its * matches only a literal *")
     if keyspace.endswith("*"):
         context.note("warning: a keyspace name is not a pattern; to cover all keyspaces, use --all-keyspaces")
     if scope["scope"] == "scripts" and level == "read":
         context.note("warning: this grant allows nothing, because scripts need the level write")
+    return response
 
 
 @client_command("ungrant")
@@ -264,9 +291,9 @@ def parse_scope(
     encoded = argument_parsers.encoded
     flags = {"all-keys": all_keyspaces, "status": status, "scripts": scripts}
     scopes: list[dict[str, Any]] = [
-        *({"scope": "keys", "keyspace": argument_parsers.to_nfc(it)} for it in keyspace),
+        *map(keyspace_scope, keyspace),
         *({"scope": "keys", "keyspace": "locks", "prefix": encoded(it)} for it in locks),
-        *({"scope": "topics", "prefix": encoded(it)} for it in topics),
+        *map(topics_scope, topics),
         *({"scope": "cache", "prefix": encoded(it)} for it in cache),
         *({"scope": scope} for scope, is_given in flags.items() if is_given),
     ]
@@ -278,6 +305,14 @@ def parse_scope(
     return {**scopes[0], "prefix": encoded(prefix[0])} if prefix else scopes[0]
 
 
+def keyspace_scope(keyspace: str) -> dict[str, Any]:
+    return {"scope": "keys", "keyspace": argument_parsers.to_nfc(keyspace)}
+
+
+def topics_scope(prefix: str) -> dict[str, Any]:
+    return {"scope": "topics", "prefix": argument_parsers.encoded(prefix)}
+
+
 def change(context: Context, method: str, **params: object) -> dict[str, Any]:
     with context.connect() as node:
         return dict(node.call(method, **params, wait_ms=confirmation_wait_ms(context)))
@@ -286,7 +321,11 @@ def change(context: Context, method: str, **params: object) -> dict[str, Any]:
 def report(context: Context, response: dict[str, Any], if_changed: str, if_unchanged: str) -> None:
     if context.output.is_json:
         context.output.document(jsonable(response))
-    else:
+    tell(context, response, if_changed, if_unchanged)
+
+
+def tell(context: Context, response: dict[str, Any], if_changed: str, if_unchanged: str) -> None:
+    if not context.output.is_json:
         context.output.notice(if_changed if response["changed"] else if_unchanged)
 
 

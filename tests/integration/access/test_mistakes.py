@@ -268,6 +268,16 @@ def test_exports_are_private(owner, cli, tmp_path):
 # Grants
 
 
+def test_user_is_added_with_grants(owner, cli):
+    """Repeating the command adds only the grants that are missing."""
+    assert "added the user till\n" in cli("user add till --read a --read b --read-topics shop.")
+    output = cli("user add till --read a --write c")
+    assert "already: read --keyspace a\n" in output and "to till: write --keyspace c\n" in output
+    (user,) = owner.call("user.list", name="till")
+    expected = {"read --keyspace a", "read --keyspace b", "read --topics shop.", "write --keyspace c"}
+    assert {it["text"] for it in user["grants"]} == expected
+
+
 def test_grant_is_printed(owner, cli):
     """An unset variable in --prefix is noticed."""
     owner.call("user.add", name="shop")
