@@ -100,6 +100,11 @@ def read_state(database: Path) -> SenderState | None:
     return None
 
 
+def successor_state(cluster_id: str, keyspace: str, head: FileHead) -> SenderState:
+    """Return the state of a file that was recovered from the version `head`, and takes over from its sender."""
+    return SenderState(f"{cluster_id} {keyspace}", (head.fence >> TERM_SHIFT) + 1, {}, saved_total=head.total)
+
+
 def is_older(file: SqliteFile, head: FileHead) -> bool:
     """Return whether no series of transactions can have led from the version `head` to the file.
 

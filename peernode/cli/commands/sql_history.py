@@ -16,6 +16,7 @@ from ...bridges.main_loop import invalid_error
 from ...bridges.sql_keep.history.reader import Period, open_history, periods
 from ...bridges.sql_keep.history.segments import history_path, list_segments
 from ...bridges.sql_keep.recovery import check_target, write_current, write_database
+from ...bridges.sql_keep.sender_state import successor_state
 from ...bridges.sql_keep.sent_store import SentStore, open_page_store
 from ...bridges.sql_keep.standby import keyspace_of
 from ...bridges.sql_keep.tamper_detection import FileTampered
@@ -69,8 +70,18 @@ def history(context: Context, file: Path) -> None:
     "Default: the cluster's current version.",
 )
 @click.option("--to", "target", metavar="NEW", type=FILE_NAME, required=True, help="The file to create.")
+@click.option(
+    "--take-over",
+    is_flag=True,
+    help="Let a later `sql keep NEW --send-only` replace the keyspace's sender, without further options.",
+)
 def recover(
-    context: Context, file: Path | None, keyspace: str | None, before: str | None, target: Path
+    context: Context,
+    file: Path | None,
+    keyspace: str | None,
+    before: str | None,
+    target: Path,
+    take_over: bool,
 ) -> int:
     """Write an earlier or the current state of a database of `sql keep` to a new file.
 
@@ -86,12 +97,16 @@ def recover(
         raise click.UsageError("--before reads the history of a local copy; give its FILE, and no --keyspace")
     if file is None and not keyspace:
         raise click.UsageError("give FILE or --keyspace")
+    if take_over and before is not None:
+        raise click.UsageError(
+            "--take-over continues the current version, so it cannot be used with --before"
+        )
     check_target(target)
     with file_access(context, target) as listener:
         if file is not None and before is not None:
             result = recover_earlier(context, with_history(file), before, target, listener)
         else:
-            result = recover_current(context, file, keyspace, target, listener)
+            result = recover_current(context, file, keyspace, target, listener, take_over=take_over)
     if context.output.is_json:
         context.output.document({"file": str(target.absolute()), "time": iso_time(result["at_ms"]), **result})
     else:
@@ -128,7 +143,13 @@ def recover_earlier(
 
 
 def recover_current(
-    context: Context, file: Path | None, keyspace: str | None, target: Path, listener: ProgressListener
+    context: Context,
+    file: Path | None,
+    keyspace: str | None,
+    target: Path,
+    listener: ProgressListener,
+    *,
+    take_over: bool,
 ) -> dict[str, Any]:
     with context.connect() as node:
         keyspace = keyspace or (keyspace_of(file.resolve(), node.status()["cluster_id"]) if file else None)
@@ -137,6 +158,8 @@ def recover_current(
                 f"{file} is not replicated in this cluster", "name its keyspace with --keyspace"
             )
         page_store, warnings = open_page_store(node, keyspace), list[str]()
+        if take_over and not page_store.has_sender:
+            raise invalid_error(f"the keyspace {keyspace!r} has failover, and no sender", "omit --take-over")
         absent: list[str] = []
         if isinstance(page_store, SentStore):  # there are no voters to ask
             caught_up = catch_up(node, context.output, [])
@@ -154,6 +177,8 @@ def recover_current(
                 f"the keyspace {keyspace!r} has no complete database", hint="see `peernode sql status`"
             )
         head = write_current(page_store, head, target, listener)
+        if take_over:
+            successor_state(node.status()["cluster_id"], keyspace, head).save(target)
     warnings = [f"the cluster may have a later version than this node: {it}" for it in warnings]
     notes = [f"the sender {head.writer} cannot be reached, and may have later changes"] * (
         head.writer in absent
