@@ -87,7 +87,6 @@ METHOD_TABLE = {
     "members.roster": QUERY.handled_by("admin.members.roster"),
     "members.reports": NODE_QUERY.handled_by("diagnostics.member_reports.reports"),
     "members.subscribe": QUERY.handled_by("admin.members.subscribe", http_alternative=USE_SOCKET),
-    "leaf.writes": QUERY.handled_by("leaves.listing.writes", needs_keys=True),
     "leaf.list": QUERY.handled_by("leaves.listing.list_page", needs_keys=True),
     "kv.put": WRITE.handled_by("data.kv.put", sharded=AT_KEY, shares_turn=True),
     "kv.get": READ.handled_by("data.read_tracking.get_for", sharded=AT_KEY, on_replica="data.kv.get"),

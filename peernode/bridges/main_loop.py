@@ -26,8 +26,8 @@ from ..limits import BRIDGE_PROBLEM_CHARS_MAX, BRIDGE_PROBLEMS_MAX, BRIDGE_RETRY
 from ..system import daemon_registry
 from .child_command import TERMINATION_SIGNALS
 from .cluster_clock import ClusterClock
-from .leaves import is_refusal_of_leaf
 from .report_pacing import ReportPacer
+from .version_store import is_refusal_of_leaf
 
 UNUSED_KEYSPACE_HINT = "pass an unused name to --keyspace; the keyspace is created automatically"
 REPORTS_KEYSPACE = "bridges"
@@ -99,6 +99,7 @@ class Bridge:
         self._heartbeat: tuple[list[str], float] = [], -math.inf
         """The problems in the last heartbeat, and when it was sent."""
         self.is_read_only, self.may_report = is_read_only, True
+        self.is_on_leaf = False
         identity = None
         while identity is None:
             with self.tolerating():
@@ -121,6 +122,7 @@ class Bridge:
         try:
             status = self.node.status()
             identity = status["name"], status["cluster_id"]
+            self.is_on_leaf = "leaf" in status
         except NotAllowed:
             if not self.is_read_only:
                 raise

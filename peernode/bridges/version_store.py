@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 
 from ..client import Client, Conflict, NotFound, PeernodeError
 from ..limits import BRIDGE_BATCH_BYTES_MAX, BRIDGE_BATCH_KEYS_MAX
-from .leaves import is_refusal_of_leaf
 from .versions import ItemVersion, StoredVersions, unpack_version
 
 
@@ -105,8 +104,13 @@ class VersionStore:
         return bytes(self._node.call("kv.get", key=key, keyspace=self._keyspace, sibling=version)["value"])
 
 
+def is_refusal_of_leaf(error: PeernodeError) -> bool:
+    """Return whether the daemon is a leaf, and has refused a request that its members would refuse."""
+    return error.code == "not_allowed" and "leaf_of" in error.details
+
+
 def refusal_text(error: PeernodeError) -> str:
-    return f"{error.message}; a member grants it with: {error.hint}"
+    return f"{error.message}; a member grants it with: {error.hint}" if error.hint else error.message
 
 
 def batches(

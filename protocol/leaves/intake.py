@@ -28,6 +28,7 @@ from ..replica.write_provenance import pack_source, source_of
 from ..store_wiring import StoreComponents
 from ..types import FullKey
 from ..wire.fields import COUNTER_MAX
+from .bridge_values import bridge_objection
 from .link import PAYLOAD_BYTES_MAX
 from .messages import PUSH_ROWS, Row, Verdict
 from .ranges import Ranges
@@ -68,6 +69,10 @@ class Intake:
         if is_claim and (keyspace.id, b"") not in ranges.writable:
             return Verdict.EARLY, f"the keyspace {keyspace.name!r} must first be created on a member"
         entries = [row.entry for row in rows]
+        versions = siblings.KeyVersions(it for it in entries if it.keyspace == SIBLINGS_KEYSPACE).all
+        for value in [it.entry.value or b"" for it in versions] or [b""]:
+            if reason := bridge_objection(owner[1], value, lambda key: ranges.may_write((owner[0], key))):
+                return Verdict.REFUSED, reason
         latest = max(map(latest_timestamp, entries))
         if latest > max(limit, *(entry.hlc for entry in entries)) + (AHEAD_MAX_MS << COUNTER_BITS):
             return Verdict.REFUSED, "a row refers to a write in the future"

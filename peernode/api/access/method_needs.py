@@ -192,7 +192,6 @@ METHOD_NEEDS: dict[str, NeedsRule] = {
     "blob.close": _always(),  # it works only for the connection's own handles
     "keyspace.list": _always(READ_ALL_KEYS),
     "keyspace.show": _keyspace(READ),
-    "leaf.writes": partial(_blobs, READ),
     "keyspace.locate": lambda api, params: [key_need(api, READ, params.name, params.key)],
     "keyspace.create": _new_keyspace,
     "keyspace.voters": _keyspace(ADMIN),

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from typing import Annotated, NamedTuple, TypedDict
+from typing import Annotated, NamedTuple
 
 import msgspec
 
-from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.errors import RequestError
-from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 from peernode.protocol.leaves.link import KnownLeaf
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.types import NodeId, node_text
@@ -37,14 +35,6 @@ class LeafList(Params, frozen=True):
     limit: Annotated[int, msgspec.Meta(ge=1)] = LEAF_PAGE_MAX
 
 
-class LeafWrites(Params, frozen=True):
-    keyspace: str = DEFAULT_KEYSPACE
-
-
-class WritesResponse(TypedDict):
-    may_write: bool
-
-
 class Outage(NamedTuple):
     """When a member that could not record the end of its links was last heard, and how long they have been gone."""
 
@@ -61,18 +51,6 @@ def list_page(api: Api, params: LeafList, respond: Responder[LeafPage]) -> None:
     page = positions[: min(params.limit, LEAF_PAGE_MAX)]
     items = list(leaf_views(api, (by_position[it] for it in page)))
     respond({"items": items, "next": page[-1] if len(page) < len(positions) else None})
-
-
-def writes(api: Api, params: LeafWrites, respond: Responder[WritesResponse]) -> None:
-    """Report whether the user of any leaf may write a part of a keyspace, whose values are then untrusted."""
-    name = api.node.canonical_keyspace_name(params.keyspace)
-
-    def is_write(grant: Permission) -> bool:
-        is_here = grant.scope is Scope.ALL_KEYS or (grant.scope is Scope.KEYS and grant.keyspace == name)
-        return is_here and grant.level >= Level.WRITE
-
-    users = (api.node.users.user(it.user) for it in api.node.known_leaves(api.now()))
-    respond({"may_write": any(user and any(map(is_write, user.rights.grants)) for user in users)})
 
 
 def leaf_views(api: Api, leaves: Iterable[KnownLeaf]) -> Iterator[Leaf]:

@@ -13,12 +13,14 @@ from msgspec.structs import replace
 from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
+from peernode.protocol.leaves.bridge_values import bridge_objection
 from peernode.protocol.leaves.link import LeafRange
 from peernode.protocol.leaves.ranges import SERVICES_PREFIX, is_local_keyspace
 from peernode.protocol.limits import KEY_BYTES_MAX
 
 from ..access.needs import suggested_grant
 from ..api import Api, FeatureState
+from ..data.kv import KvMput, KvPut
 
 LISTINGS = frozenset(
     (
@@ -88,7 +90,10 @@ class LeafRules:
         shared = [it for it in needs or () if not _is_local(it)]
         if shared and getattr(params, "lives", None):
             return NO_EPHEMERAL_KEYS
-        return self.check(method, shared)
+        refusal = self.check(method, shared)
+        if refusal is None and shared and isinstance(params, KvPut | KvMput):
+            return self._check_values(params, shared[0])
+        return refusal
 
     def check(self, name: str, needs: Iterable[Permission]) -> RequestError | None:
         """Return the refusal of a method or Redis command with these needs, or None if the leaf serves it."""
@@ -102,6 +107,15 @@ class LeafRules:
     def holds_part_of(self, keyspace: str) -> bool:
         is_local = keyspace == DEFAULT_KEYSPACE or is_local_keyspace(keyspace)
         return is_local or any(it.keyspace == keyspace for it in self._uplink.ranges)
+
+    def _check_values(self, params: KvPut | KvMput, need: Permission) -> RequestError | None:
+        def may_write(key: bytes) -> bool:
+            return self._check_need(replace(need, prefix=key), is_listing=False) is None
+
+        for write in [params] if isinstance(params, KvPut) else params.items:
+            if reason := bridge_objection(write.key, write.value, may_write):
+                return RequestError("not_allowed", reason, details=(("leaf_of", self._uplink.user),))
+        return None
 
     def _check_need(self, need: Permission, *, is_listing: bool) -> RequestError | None:
         if need.level is Level.ADMIN:

@@ -47,6 +47,7 @@ from .path_versions import (
     summarized,
     times_of,
 )
+from .safeguards.missing_files import is_ignore_file
 from .safeguards.old_deletes import DirectoryStore
 from .safeguards.saved_copies import SavedFiles
 from .state_db import StateDb
@@ -163,8 +164,6 @@ class PathMerger:
         )
         if plan.writes.keys() - were_blocked:  # retries of failed writes must not trigger a reload
             before_writing()
-        if plan.writes and self._directory.sets_owners and self._store.has_leaf_writers():
-            self._directory.sets_owners = False
         return bool(plan.writes) and self._write(plan, were_blocked, is_ignored)
 
     def is_unfinished(self, path: bytes, before: ItemVersion | None) -> bool:
@@ -229,9 +228,9 @@ class PathMerger:
         winner = resolve_siblings(stored)[0] if stored.versions else None
         resolution = self._classify(path, recovered, on_disk, signature)
         is_edit = resolution in (PathResolution.EDIT, PathResolution.BACKDATED_EDIT)
-        if stored.doubt and (self._is_receive_only or not is_edit or summary == recovered.local):
+        if stored.doubt and (self._keeps_local(path) or not is_edit or summary == recovered.local):
             raise UnsupportedPath(stored.doubt)
-        if self._is_receive_only:
+        if self._keeps_local(path):
             trusted = PathRecord() if resolution is PathResolution.OBSOLETE else recovered
             record = self._without_sending(
                 PathRecord(trusted.version, trusted.context, summary, signature), stored
@@ -294,6 +293,10 @@ class PathMerger:
             plan.add_puts(path, [VersionWrite(path, version, context)])
             self._keep_overwritten(path, record, version, stored)
 
+    def _keeps_local(self, path: bytes) -> bool:
+        """Return whether changes to a path are not sent. Members accept no ignore file from a leaf."""
+        return self._is_receive_only or (self._store.is_on_leaf and is_ignore_file(path))
+
     def _without_sending(self, record: PathRecord, stored: StoredVersions) -> PathRecord:
         """Return the record of a path in a receive-only directory. Raises UnsupportedPath instead of a rollback."""
         winner = summarized(resolve_siblings(stored)[0]) if stored.versions else None
@@ -308,7 +311,7 @@ class PathMerger:
         self, plan: MergePlan, path: bytes, record: PathRecord, on_disk: PathState, stored: StoredVersions
     ) -> PathRecord:
         """Plan the merge of a stored path that has no edit to send. Return the record to save beforehand."""
-        if len(stored.versions) > 1 and not self._is_receive_only:
+        if len(stored.versions) > 1 and not self._keeps_local(path):
             self._plan_resolution(plan, path, record, stored)
             return record
         winner = resolve_siblings(stored)[0]
@@ -318,12 +321,12 @@ class PathMerger:
             missed = self.timeline.replaced_by(path, record, PathState(), winner, stored)
             if missed.has_gap:  # a kept version takes its place below
                 self._keeper.keep(missed, b"")
-        if record.version and body.summary == body_of(record.version):
+        if record.version and body.summary.with_owner_of(known := body_of(record.version)) == known:
             record = record._replace(version=summarized(winner), context=stored.context)
             return self._plan_time(plan, path, record, on_disk, winner)
         if body.kind == ABSENT == record.local.kind:
             return PathRecord(summarized(winner), stored.context)
-        is_only_copy = self._is_receive_only and record.has_local_change and record.local.kind != DIRECTORY
+        is_only_copy = self._keeps_local(path) and record.has_local_change and record.local.kind != DIRECTORY
         is_kept = (
             record.local.kind and (record.version or is_only_copy) and not body.has_same_content(on_disk)
         )
@@ -381,7 +384,7 @@ class PathMerger:
         ):
             return record
         if (
-            not self._is_receive_only
+            not self._keeps_local(path)
             and before.local == record.local
             and before.is_touched(record.signature or ())
         ):

@@ -93,7 +93,12 @@ class DirectoryMirror:
         self._state_db = state_db
         self._reloader = reloader
         self._store = DirectoryStore(
-            bridge.node, bridge.keyspace, bridge.name, state_db, is_read_only=bridge.is_read_only
+            bridge.node,
+            bridge.keyspace,
+            bridge.name,
+            state_db,
+            is_read_only=bridge.is_read_only,
+            is_on_leaf=bridge.is_on_leaf,
         )
         self._large = LargeFiles(bridge, directory, state_db)
         self._merger = PathMerger(
@@ -553,6 +558,7 @@ class DirectoryMirror:
                 self._ignore_rules,
                 self._databases.checksum(self._stored_keys),
                 is_receive_only=self._bridge.is_read_only,
+                is_on_leaf=self._bridge.is_on_leaf,
             ),
             "changed_ms": state_db.changed_ms,
             "recent": list(self._recent.items),

@@ -91,6 +91,10 @@ class PathState(NamedTuple):
     def has_same_content(self, other: PathState) -> bool:
         return (self.kind, self.content) == (other.kind, other.content)
 
+    def with_owner_of(self, replaced: PathState) -> PathState:
+        """Fill in a user or group that is not named, as in every version from a leaf."""
+        return self._replace(user=self.user or replaced.user, group=self.group or replaced.group)
+
     def is_like(self, other: PathState) -> bool:
         """Return whether the kind, content and mode are equal. Owners are left out: only root can set them."""
         return self.has_same_content(other) and self.mode == other.mode
@@ -348,14 +352,22 @@ def is_deleted_copy(version: ItemVersion, siblings: list[ItemVersion]) -> bool:
     return body_of(version).summary.fingerprint in deleted
 
 
-def rank(version: ItemVersion) -> tuple[bool, bool, int, bytes, tuple[bytes, ...], int]:
+def rank(version: ItemVersion) -> tuple[bool, bool, int, bytes, tuple[bytes, ...], int, bool]:
     """Return the sort key of concurrent versions; the highest wins.
 
     An edit wins against a delete, a directory against a file, and otherwise the later version wins. Only
-    touches of one version have the same id.
+    touches of one version have the same id, and its copy without an owner. That wins, as a leaf can store no other.
     """
-    kind, *_, modified_ns = body_of(version)
-    return kind != ABSENT, kind == DIRECTORY, version.at_ms, version.change, version.past, modified_ns
+    kind, _, _, user, group, modified_ns = body_of(version)
+    return (
+        kind != ABSENT,
+        kind == DIRECTORY,
+        version.at_ms,
+        version.change,
+        version.past,
+        modified_ns,
+        not (user or group),
+    )
 
 
 def break_cycle(versions: tuple[ItemVersion, ...]) -> ItemVersion:

@@ -9,6 +9,7 @@ from ...limits import RECENT_CHANGES_MAX, REPORTED_NAMES_MAX
 from ..forgotten_deletes import stored_ms_of
 from .ignore.rules import IgnoreRules
 from .path_versions import DIRECTORY, FILE, LINK, PathRecord, display_path
+from .safeguards.missing_files import is_ignore_file
 from .state_db import StateDb
 
 
@@ -35,15 +36,16 @@ class RecentChanges:
 
 
 def local_change_fields(
-    state_db: StateDb, ignore_rules: IgnoreRules, checksum: int, *, is_receive_only: bool
+    state_db: StateDb, ignore_rules: IgnoreRules, checksum: int, *, is_receive_only: bool, is_on_leaf: bool
 ) -> dict[str, Any]:
-    """Return the fields that list a receive-only directory's own changes.
+    """List the own changes of a receive-only directory, or a leaf's to the members' ignore files.
 
     They also alter the checksum `total`, because the `files status` of version 0.3 knows only that.
     """
     paths = sorted(
         path
-        for path in (state_db.local_changes if is_receive_only else ())
+        for path in state_db.local_changes
+        if is_receive_only or (is_on_leaf and is_ignore_file(path) and state_db.get(path).version)
         if not ignore_rules.is_ignored(path, state_db.get(path).local.kind == DIRECTORY)
     )
     return {

@@ -340,11 +340,11 @@ class Backend(ABC):
             else []
         )
 
-    def log_row(self, table: SyncedTable, key: Key) -> None:
-        """Add a change-log line without a timestamp for a row, so that the bridge examines the row again."""
+    def log_row(self, table: SyncedTable, key: Key, at_ms: int = UNKNOWN_MS) -> None:
+        """Add a change-log line for a row, by default without a timestamp, so that the bridge examines it again."""
         text, key_parts = self.key_text(table, key)
         sql = f"INSERT INTO _pn_log (at_ms, id, tbl, key) VALUES (?, ?, ?, {text})"
-        self.run(sql, UNKNOWN_MS, os.urandom(ID_BYTES), table.name, *key_parts)
+        self.run(sql, at_ms, os.urandom(ID_BYTES), table.name, *key_parts)
 
     def is_logged(self, table: SyncedTable, key: Key) -> bool:
         if len(key) != len(table.key):

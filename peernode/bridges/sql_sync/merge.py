@@ -138,10 +138,13 @@ class RowMerger:
         def finish(row: OutgoingRow) -> None:
             pending, store_key, put, record, held_reason, _ = row
             backend.clear_pending(pending)
+            if put and store_key not in contexts:
+                self._hold_refused(
+                    row, refusals.get(store_key, "the row has too many unresolved concurrent versions")
+                )
+                return
             if pending[:2] in moved:
                 primary_key_changes.clear_moves(backend, pending)
-            if put and store_key not in contexts:
-                held_reason = refusals.get(store_key, "the row has too many unresolved concurrent versions")
             if held_reason or store_key not in stored:
                 backend.set_record(store_key[:KEY_BYTES_MAX], backend.get_record(store_key), held_reason)
                 return
@@ -336,6 +339,13 @@ class RowMerger:
         put = VersionWrite(store_key, version, context)
         return OutgoingRow(pending, store_key, put, record_for(version, "", current), attempt=attempt)
 
+    def _hold_refused(self, row: OutgoingRow, reason: str) -> None:
+        """Keep what the row's log line has said, so that a retry sends the same change with the same time."""
+        sent = row.attempt and row.attempt.outgoing
+        attempt = SendAttempt(row.pending.id, sent.checksum if sent else checksum({}), row.pending.at_ms, 0)
+        record = self._backend.get_record(row.store_key)
+        self._backend.set_record(row.store_key, record._replace(outgoing=attempt), reason)
+
     def _receive_row(self, store_key: bytes, stored: StoredVersions) -> None:
         if (located := self._locate(store_key)) is None:
             return
@@ -343,7 +353,9 @@ class RowMerger:
         try:
             current = backend.read(table, key)
             if record.is_changed(current):
-                if record.is_behind(stored) or (current is not None and not record.is_reverted(current)):
+                if refused := record.refused_attempt(current):
+                    backend.log_row(table, key, refused.logged_ms)
+                elif record.is_behind(stored) or (current is not None and not record.is_reverted(current)):
                     # Otherwise a trigger has logged the change, or `DriftRepair` must evaluate it.
                     backend.log_row(table, key)
                 return

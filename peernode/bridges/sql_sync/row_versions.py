@@ -36,7 +36,10 @@ class RowBody(NamedTuple):
 
 
 class SendAttempt(NamedTuple):
-    """A change that was logged at `logged_ms`, and was about to be sent at `at_ms`. `checksum` is that of the row."""
+    """A change that was logged at `logged_ms`, and was about to be sent at `at_ms`. `checksum` is that of the row.
+
+    `at_ms` is 0 if the daemon has refused the change, which then waits for another attempt.
+    """
 
     change: bytes
     checksum: int
@@ -98,6 +101,13 @@ class RowRecord(NamedTuple):
             and (stored.is_forgotten or stored.changes.isdisjoint((self.change, *self.past)))
         )
         return self.outgoing.at_ms if has_no_trace else 0
+
+    def refused_attempt(self, current: Row | None) -> SendAttempt | None:
+        """Return the attempt to send the `current` row, or its delete, if the daemon has refused that."""
+        attempt = self.outgoing
+        return (
+            attempt if attempt and not attempt.at_ms and attempt.checksum == checksum(current or {}) else None
+        )
 
     def is_behind(self, stored: StoredVersions) -> bool:
         """Return whether the keyspace's winning version of the row has yet to be applied to this database."""

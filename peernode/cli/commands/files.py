@@ -20,7 +20,6 @@ from ...bridges.files.history.locations import find_history
 from ...bridges.files.history.replacer import Replacer
 from ...bridges.files.settings import DirectorySettings, read_settings
 from ...bridges.files.startup import mirror
-from ...bridges.leaves import has_leaf_writers
 from ...bridges.main_loop import Bridge, invalid_error, own_name, survey_reports
 from ...bridges.replica_freshness import is_catching_up, is_half_synced, staleness_reasons
 from ...client import Client, NotAllowed, PeernodeError
@@ -208,7 +207,6 @@ def verify(context: Context, folder: Path, keyspace: str | None, repairs: bool) 
             )
         caveats = doubts(node, keyspace, repairs=repairs)
         directory = SyncedDirectory(root, name, settings.file_bytes_max)
-        directory.sets_owners = not has_leaf_writers(node, keyspace)
         bar = ProgressBar(quiet=context.output.is_json or context.output.quiet)
         compared, reasons = compare(node, keyspace, directory, bar)
         repaired: list[bytes] = []

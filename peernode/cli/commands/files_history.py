@@ -32,7 +32,6 @@ from ...bridges.files.path_versions import DIRECTORY, is_within
 from ...bridges.files.safeguards.missing_files import has_files
 from ...bridges.files.safeguards.root_monitor import refill_key
 from ...bridges.files.settings import read_settings
-from ...bridges.leaves import has_leaf_writers
 from ...bridges.main_loop import REPORTS_KEYSPACE, invalid_error, own_name, read_reports
 from ...bridges.replica_freshness import POLL_S
 from ...client import Client, NoDaemon, NotAllowed, NotFound
@@ -162,9 +161,6 @@ def recover(context: Context, location: Path, path: str | None, before: str | No
                 f"versions that ended over {age} ago may have expired"
             )
         directory = SyncedDirectory(root, name, SYNCED_FILE_BYTES_MAX)
-        directory.sets_owners = not (
-            node and settings and settings.keyspace and has_leaf_writers(node, settings.keyspace)
-        )
         archive = Archive(selection.archive, math.inf, context.note)
         bar = ProgressBar(quiet=output.is_json or output.quiet)
         replacer = Replacer(directory, archive, name, clock, bar, is_undo=True)

@@ -19,12 +19,17 @@ from peernode.bridges.versions import DATE, ItemVersion
 from ...waiting import wait_until
 from ..bridges.running import BridgeProcess
 from ..harness.daemons import Daemon, Daemons, daemons_in
-from ..harness.leaves import add_leaf
+from ..harness.leaves import add_leaf, invite_leaf
+from ..harness.patched_daemon import patched
 from .test_blobs import await_sync
 
 SCHEMA = """CREATE TABLE item (id text PRIMARY KEY, price);
 CREATE TABLE sale (shop text, id text, note, PRIMARY KEY (shop, id))"""
 TABLES = ("--table", "item", "--table", "sale")
+LOCAL_TABLE = """; CREATE TABLE receipt (shop, id, note, UNIQUE (shop, id) ON CONFLICT REPLACE,
+FOREIGN KEY (shop, id) REFERENCES sale ON UPDATE CASCADE ON DELETE CASCADE)"""
+UNCHECKED = patched("import peernode.api.leaves.rules as rules; rules.bridge_objection = lambda *_: ''")
+"""Makes a leaf upload the values that it should refuse."""
 
 
 class Fleet:
@@ -34,11 +39,11 @@ class Fleet:
         self.daemons, self.directory, self.hub = daemons, directory, daemons("hub").start()
         self.bridges: list[BridgeProcess] = []
 
-    def leaf(self, user: str, *grants: str, **policies: str) -> Daemon:
+    def leaf(self, user: str, *grants: str, prefix: tuple[str, ...] = (), **policies: str) -> Daemon:
         with self.hub.connect() as owner:
             for name, policy in policies.items():
                 owner.create_keyspace(name, policy)
-        await_sync(leaf := add_leaf(self.daemons, self.hub, user, *grants))
+        await_sync(leaf := add_leaf(self.daemons, self.hub, user, *grants, prefix=prefix))
         return leaf
 
     def start(self, node: str, *words: object) -> BridgeProcess:
@@ -119,8 +124,10 @@ def test_files_converge_after_offline_edits(fleet: Fleet, tmp_path: Path) -> Non
 
 def test_files_of_a_leaf_are_untrusted(fleet: Fleet, tmp_path: Path) -> None:
     """No version leaves the directory, sets an owner or a set-id bit, or stops the bridge or its commands."""
-    leaf, root = fleet.leaf("shop", "write docs", docs="manual"), tmp_path / "outer/office"
-    root.parent.mkdir()
+    leaf, root = fleet.leaf("shop", "write docs", prefix=UNCHECKED, docs="manual"), tmp_path / "outer/office"
+    root.mkdir(parents=True)
+    (root / ".peernodeignore").write_text("secret\n")
+    (root / "secret").write_text("1")
     fleet.start("hub", "files", root, "-k", "docs").wait_for_output("synchronizing")
     file = PathState(FILE, b"x", 0o644)
     bodies = {
@@ -135,6 +142,8 @@ def test_files_of_a_leaf_are_untrusted(fleet: Fleet, tmp_path: Path) -> None:
         "closed": PathState(DIRECTORY, b"content", 0),
         "future": file._replace(modified_ns=(1 << 63) - 1),
         ".peernodeignore": PathState(DIRECTORY, mode=0o700),
+        ".peernodeignore/below": file,
+        "d/.peernodeignore": file._replace(content=b"!secret"),
     }
     odd = [{"at_ms": it} for it in ((1 << 64) - 1, -(1 << 63), (1 << 45) - 1, -(1 << 44))]
     odd += [
@@ -151,9 +160,13 @@ def test_files_of_a_leaf_are_untrusted(fleet: Fleet, tmp_path: Path) -> None:
                 site.call("kv.put", key=f"odd{number}", value=value, keyspace="docs", context="")
         await_sync(leaf)
         site.put("zz", version(file), keyspace="docs")
-    fleet.wait_for(lambda: {"zz", "owned"} <= files_in(root).keys())
-    assert ((root / "owned").stat().st_uid, (root / "owned").stat().st_gid) == (os.geteuid(), os.getegid())
-    assert not {"setuid", "up", "through"} & {it.name for it in root.iterdir()}
+        refused = {it.key.decode().removeprefix("docs/") for it in site.scan(keyspace="local/refused")}
+    fleet.wait_for(lambda: "zz" in files_in(root))
+    assert refused == {"owned", ".peernodeignore", ".peernodeignore/below", "d/.peernodeignore"}
+    with fleet.hub.connect() as owner:  # so no later bridge or command can find them either
+        assert not any(owner.get(it, keyspace="docs") for it in ("secret", *refused - {".peernodeignore"}))
+    assert (root / ".peernodeignore").read_text() == "secret\n"
+    assert not {"owned", "setuid", "up", "through"} & {it.name for it in root.iterdir()}
     assert not [*tmp_path.glob("escape"), *root.parent.glob("escape")]
     for words in (("status",), ("history", root)):
         assert "Traceback" not in fleet.command("hub", "files", *words).stderr
@@ -162,11 +175,61 @@ def test_files_of_a_leaf_are_untrusted(fleet: Fleet, tmp_path: Path) -> None:
         fleet.wait_for(lambda: site.get("new", keyspace="docs"))
 
 
+def test_owners_and_ignore_files_stay_at_a_leaf(fleet: Fleet, tmp_path: Path) -> None:
+    """An edit from a leaf keeps the owner of the hub's file, and a site's own rules work without being sent."""
+    leaf, office, shop = (
+        fleet.leaf("shop", "write docs", docs="manual"),
+        tmp_path / "office",
+        tmp_path / "shop",
+    )
+    owner = 1234 if os.geteuid() == 0 else os.geteuid()
+    for path in (office / "list", shop / "cache", shop / ".peernodeignore"):
+        path.parent.mkdir(exist_ok=True)
+        path.write_text("cache\n")
+    os.chown(office / "list", owner, -1)
+    fleet.start("hub", "files", office, "-k", "docs")
+    fleet.start("shop", "files", shop, "-k", "docs")
+    fleet.wait_for(lambda: "list" in files_in(shop))
+    for source, content in ((shop, b"1"), (office, b"22")):
+        (source / "list").write_bytes(content)
+        fleet.wait_for(lambda: files_in(office).get("list") == files_in(shop).get("list"))
+        assert (office / "list").read_bytes() == content
+        assert (office / "list").stat().st_uid == (shop / "list").stat().st_uid == owner
+    assert not {"cache", ".peernodeignore"} & {it.name for it in office.iterdir()}
+    (office / ".peernodeignore").write_text("cache\nlog\n")
+    fleet.wait_for(lambda: (shop / ".peernodeignore").read_text() == "cache\nlog\n")
+    assert "skipped" not in fleet.bridges[1].output
+    with leaf.connect() as site:
+        assert not list(site.scan(keyspace="local/refused"))
+
+
+def test_refused_sql_changes_are_sent_after_the_grant(fleet: Fleet, tmp_path: Path) -> None:
+    """These are a delete, a return to an earlier value, and a new key outside the grants, which keeps its receipt."""
+    fleet.leaf("shop", "read db", 'write db ["sale","shop",', db="manual")
+    office, shop = database(tmp_path / "office.db", SCHEMA + LOCAL_TABLE), database(tmp_path / "shop.db")
+    query(office, "INSERT INTO item VALUES ('cake', 5), ('tea', 3)")
+    query(office, "INSERT INTO sale VALUES ('shop', '1', 'tea')")
+    query(office, "INSERT INTO receipt VALUES ('shop', '1', 'paid')")
+    fleet.start("hub", "sql", "sync", office, *TABLES, "-k", "db")
+    fleet.start("shop", "sql", "sync", shop, *TABLES, "-k", "db")
+    fleet.wait_for(lambda: len(query(shop, "SELECT id FROM item UNION SELECT id FROM sale")) == 3)
+    query(office, "UPDATE item SET price = 4")
+    fleet.wait_for(lambda: query(shop, "SELECT price FROM item") == [(4,), (4,)])
+    query(shop, "DELETE FROM item WHERE id = 'cake'")
+    query(shop, "UPDATE item SET price = 3")
+    query(shop, "UPDATE sale SET shop = 'new'")
+    fleet.wait_for(lambda: len(query(shop, "SELECT 1 FROM _pn_rows WHERE held LIKE '%grant%'")) == 4)
+    invite_leaf(fleet.hub, "shop", "write db")
+    fleet.wait_for(lambda: query(office, "SELECT * FROM item") == [("tea", 3)])
+    fleet.wait_for(lambda: query(office, "SELECT * FROM receipt") == [("new", "1", "paid")])
+    fleet.wait_for(lambda: not query(shop, "SELECT 1 FROM _pn_rows WHERE held IS NOT NULL"))
+
+
 def test_sql_sync_on_prefixes(fleet: Fleet, tmp_path: Path) -> None:
     """A change outside the grants is held, and made-up rows neither stall the hub nor reach another shop's rows."""
     grants = 'read db ["item",', "read db /forgotten", 'write db ["sale","shop",'
-    leaf = fleet.leaf("shop", *grants, db="manual")
-    office, shop = database(tmp_path / "office.db"), database(tmp_path / "shop.db")
+    leaf = fleet.leaf("shop", *grants, prefix=UNCHECKED, db="manual")
+    office, shop = database(tmp_path / "office.db", SCHEMA + LOCAL_TABLE), database(tmp_path / "shop.db")
     query(office, "INSERT INTO item VALUES ('tea', 3)")
     query(office, "INSERT INTO sale VALUES ('other', '1', 'secret')")
     fleet.start("hub", "sql", "sync", office, *TABLES, "-k", "db")
@@ -186,7 +249,11 @@ def test_sql_sync_on_prefixes(fleet: Fleet, tmp_path: Path) -> None:
         version(RowBody({"note) --": 1, "note": "'; DROP TABLE item; --"}, "last"), at_ms=(1 << 64) - 1),
         version(RowBody(None, "last", (b'moved to ["item","tea"]',))),
     ]
+    query(office, "INSERT INTO receipt VALUES ('other', '1', 'paid'), ('shop', '1', 'forged')")
     with leaf.connect() as site:
+        moved = version(RowBody(None, "last", (b'moved to ["sale","other","1"]',)))
+        context = site.call("kv.get", key='["sale","shop","1"]', keyspace="db")["version"]
+        site.call("kv.put", key='["sale","shop","1"]', value=moved, keyspace="db", context=context)
         for number, value in enumerate(values):
             for sibling in (version(RowBody(None, "last"), at_ms=0), value):
                 site.call(
@@ -201,6 +268,7 @@ def test_sql_sync_on_prefixes(fleet: Fleet, tmp_path: Path) -> None:
         lambda: query(office, "SELECT * FROM sale ORDER BY 1, 2") == [*sales, ("shop", "2", "cake")]
     )
     assert query(office, "SELECT * FROM item") == [("tea", 3)]
+    assert query(office, "SELECT note FROM receipt ORDER BY shop") == [("paid",), ("forged",)]
     assert not query(shop, "SELECT * FROM sale WHERE shop = 'other'")
 
 

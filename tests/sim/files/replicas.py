@@ -57,8 +57,6 @@ class Replica:
         return {"peers": [{"name": "hub", "state": "dead"}] if self.is_cut_off else []}
 
     def call(self, method, keyspace, items=()):
-        if method == "leaf.writes":
-            return {"may_write": False}
         assert method == "kv.mput"
         versions = [self._write(it["key"], it["value"], numbers_in(it["context"])).version for it in items]
         self.after_write()

@@ -71,8 +71,6 @@ class SyncedDirectory:
 
     def __init__(self, root: Path, node: str, file_bytes_max: int = SYNCED_FILE_DEFAULT_BYTES) -> None:
         self.root, self._node, self.file_bytes_max = root, node, file_bytes_max
-        self.sets_owners = True
-        """Whether written paths get the user and the group that their versions name."""
         self._large_contents: dict[bytes, tuple[StatSignature, LargeContent]] = {}
         self._unsynced: set[bytes] = set()
         self._synced_ahead: dict[bytes, tuple[StatSignature, PathState] | OSError] = {}
@@ -203,7 +201,7 @@ class SyncedDirectory:
                     with suppress(OSError), self._open_writable_parent(path) as (parent, _):
                         names[path] = new_temp_name()
                         file = stack.enter_context(new_file(parent, names[path], body.content))
-                        summaries[path], files[path] = set_metadata(file, self._trusted(body)), file
+                        summaries[path], files[path] = set_metadata(file, self._owned(path, body)), file
                 durable = files.keys() - sync_together(files, os.fsync).keys()
             self._prepared = {path: (names[path], summaries[path]) for path in durable}
             for path in names.keys() - durable:
@@ -228,7 +226,7 @@ class SyncedDirectory:
         discarded. `staged` holds the content if `body` is a large file. The replaced file is moved to
         `destination`, if that is given.
         """
-        body = self._trusted(body)
+        body = self._owned(path, body)
         if body.kind == FILE:
             self.check_size(path, len(body.content))
         if body.kind == LINK and may_escape(path, body.content):
@@ -328,8 +326,16 @@ class SyncedDirectory:
                 raise failure
         self._unsynced.clear()
 
-    def _trusted(self, body: PathState) -> PathState:
-        return body if self.sets_owners else body._replace(user="", group="")
+    def _owned(self, path: bytes, body: PathState) -> PathState:
+        """A file whose version names no owner keeps the one that it has."""
+        if body.kind != FILE or (body.user and body.group) or not (signature := self.signature(path)):
+            return body
+        mode, _, user_id, group_id, *_ = signature
+        return (
+            body.with_owner_of(PathState(user=str(user_id), group=str(group_id)))
+            if stat.S_ISREG(mode)
+            else body
+        )
 
     def _remove_beside(self, path: bytes, temp_name: bytes) -> None:
         with suppress(OSError), self._open_writable_parent(path) as (parent, _):  # or else a scan removes it

@@ -85,6 +85,11 @@ def pack_file_version(version: ItemVersion) -> bytes:
     return value
 
 
+def pack_without_owner(version: ItemVersion) -> bytes:
+    """Encode a version as members accept it from a leaf."""
+    return pack_file_version(version._replace(body=body_of(version)._replace(user="", group="")))
+
+
 def unpack_file_version(value: bytes) -> ItemVersion | None:
     """Decode a stored value. Return None if it is not a valid version of a path."""
     version = unpack_version(value)

@@ -7,11 +7,15 @@ from collections.abc import Iterable
 from ....client import Client
 from ....limits import BRIDGE_BATCH_KEYS_MAX
 from ...forgotten_deletes import ForgottenDeletes, KnownVersion
-from ...leaves import has_leaf_writers
 from ...replica_freshness import has_all_writes, is_half_synced
 from ...version_store import VersionStore
 from ...versions import StoredVersions
-from ..large.large_format import file_version_store, pack_file_version, unpack_file_version
+from ..large.large_format import (
+    file_version_store,
+    pack_file_version,
+    pack_without_owner,
+    unpack_file_version,
+)
 from ..path_versions import ABSENT, PathRecord, PathState, body_of, is_valid_body
 from ..state_db import StateDb
 
@@ -25,9 +29,18 @@ class DirectoryStore(VersionStore):
     """The versions of a directory's paths, with a stand-in for each forgotten delete of a recorded version."""
 
     def __init__(
-        self, node: Client, keyspace: str, name: str, state_db: StateDb, *, is_read_only: bool
+        self,
+        node: Client,
+        keyspace: str,
+        name: str,
+        state_db: StateDb,
+        *,
+        is_read_only: bool,
+        is_on_leaf: bool = False,
     ) -> None:
-        super().__init__(node, keyspace, is_valid_body, pack_file_version, unpack_file_version)
+        pack = pack_without_owner if is_on_leaf else pack_file_version
+        super().__init__(node, keyspace, is_valid_body, pack, unpack_file_version)
+        self.is_on_leaf = is_on_leaf
         self._name, self._state_db, self._is_read_only = name, state_db, is_read_only
         self.forgotten = ForgottenDeletes(node, keyspace, file_version_store(node, keyspace), PathState())
         self._selected: list[bytes] = []
@@ -67,12 +80,6 @@ class DirectoryStore(VersionStore):
 
     def is_half_synced(self) -> bool:
         return is_half_synced(self._node, self._keyspace)
-
-    def has_leaf_writers(self) -> bool:
-        """Return whether a leaf may write the keyspace, or once could: its versions outlast its user."""
-        if not self._state_db.meta.get("has_leaf_writers") and has_leaf_writers(self._node, self._keyspace):
-            self._state_db.set_meta("has_leaf_writers", True)
-        return bool(self._state_db.meta.get("has_leaf_writers"))
 
     def forget_old_deletes(self, now_s: float) -> list[bytes]:
         """Remove a batch of old deletes from the keyspace and from the state, if due. Return their paths."""
