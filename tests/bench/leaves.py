@@ -14,21 +14,31 @@ import re
 import subprocess
 import tempfile
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from pathlib import Path
 from threading import Event
 from types import SimpleNamespace
 
+import msgspec
 import trio
 
 from peernode.client.tunnel.client_certificate import Credential, read_ticket, redeem_once
 from peernode.leaves.dialer import LeafDialer
-from peernode.leaves.link import LeafLink
+from peernode.leaves.link import LeafLink, decode
 from peernode.leaves.switchboard import SWITCHBOARD
 from peernode.log import Log
 from peernode.protocol.config import Config
+from peernode.protocol.events.messages import (
+    Answer,
+    Claim,
+    FromLeaf,
+    OfferOutcome,
+    OfferStatus,
+    PermitRequest,
+)
 from peernode.protocol.leaves.messages import Compared, decode_request, decode_update
+from peernode.protocol.leaves.requests import ToLeaf
 from peernode.protocol.network_profile import Network
 from peernode.runtime.time_and_random import RealEnvironment
 from peernode.system.resource_limits import raise_file_limit
@@ -48,6 +58,7 @@ CoreChannel._send = lambda self, effect: (print(effect.payload.hex(), file=file)
 HEADER_BYTES = 52
 """The headers of IPv4 and of TCP with timestamps."""
 LEAVES_OF_USER = 50
+REQUEST_CHANNEL = 4
 IDLE_S = 20.0
 """Two ping intervals of the profile `lan`."""
 
@@ -64,9 +75,10 @@ class LightLeaf:
         runtime = SimpleNamespace(
             nursery=nursery, log=Log("error", int, io.StringIO()), environment=RealEnvironment()
         )
+        runtime.links = SimpleNamespace(inject_faults=lambda sock, peer, dialled: None)
         api = SimpleNamespace(runtime=runtime, node=SimpleNamespace(config=Config("", "", network=network)))
-        api.shared = SimpleNamespace(feature_states={}, root_view=lambda: api)
-        SWITCHBOARD.get(api).handlers = {0: self}
+        api.shared = SimpleNamespace(runtime=runtime, feature_states={}, root_view=lambda: api)
+        SWITCHBOARD.get(api).handlers = {0: self, REQUEST_CHANNEL: LightResponder()}
         (dialer := LeafDialer(api)).configure(credential)
         return dialer
 
@@ -85,6 +97,28 @@ class LightLeaf:
 
     def on_down(self, link: LeafLink) -> None:
         self.compared_s = 0.0
+
+
+class LightResponder:
+    """Answers each request with the messages of a leaf that has one responder."""
+
+    def on_up(self, link: LeafLink) -> None:
+        pass
+
+    on_down = on_up
+
+    def on_payload(self, link: LeafLink, payload: bytes) -> None:
+        received, replies = decode(payload, ToLeaf), []
+        if offer := received.offer:
+            claim = Claim(offer.run, offer.seq, True, offer.body.topic, (1, offer.seq), 0, 1)
+            replies = [
+                OfferStatus(offer.run, offer.seq, OfferOutcome.ACCEPTED, False),
+                PermitRequest(claim, 1),
+            ]
+        elif received.permit.valid_ms:
+            replies = [Answer(received.permit.claim, os.urandom(100))]
+        for reply in replies:
+            link.send(REQUEST_CHANNEL, msgspec.msgpack.encode(FromLeaf.of(received.requester, reply)))
 
 
 class Fleet:
@@ -148,6 +182,7 @@ class Fleet:
                 0.5,
             )
             await self._change_price()
+            await trio.to_thread.run_sync(self._request_all)
             await self._restart()
             nursery.cancel_scope.cancel()
 
@@ -158,6 +193,7 @@ class Fleet:
             with self.hub.connect() as owner:
                 owner.call("user.add", name=(user := f"shops{start}"))
                 owner.call("user.grant", name=user, level="read", scope="keys", keyspace="prices")
+                owner.call("user.grant", name=user, level="read", scope="topics", prefix=b"ping")
                 ticket = read_ticket(owner.call("ticket.create", user=user, uses=LEAVES_OF_USER)["ticket"])
             async with trio.open_nursery() as nursery:
                 for directory in directories[start : start + LEAVES_OF_USER]:
@@ -170,6 +206,19 @@ class Fleet:
             owner.put("item/000000", price := os.urandom(16), keyspace="prices")
         await self._until(lambda light: price in light.last_payload)
         show("A changed price reaches all", max(it.received_s for it in self.lights) - started_s, "s", 1)
+
+    def _request_all(self) -> None:
+        ids = [it["id"] for it in listed_leaves(self.hub) if it["user"] != "real"]
+        with self.hub.connect() as owner:
+            started_s = time.monotonic()
+            results = owner.call("event.request", topic="ping", data=b"", to=ids)["results"]
+        print(f"A request to all has ended after {time.monotonic() - started_s:.3g} s", flush=True)
+        show(
+            "Leaves without an answer in the default timeout",
+            sum(it["status"] != "ok" for it in results),
+            "",
+            1,
+        )
 
     async def _restart(self) -> None:
         await trio.to_thread.run_sync(self.hub.terminate)
@@ -185,8 +234,17 @@ class Fleet:
         show("The slowest write of a client meanwhile", slowest_s, "s", 1)
         doubts = re.findall(r"member\.(?:suspect|stalled|dead)", self.observer.log.read_text()[logged:])
         show("Suspicions by the second member", len(doubts), "", 1)
-        await trio.to_thread.run_sync(wait_until, lambda: count_current(self.hub) == len(self.lights) + 1)
+        print(f"CPU time of the member since its start: {cpu_s(self.hub.pid):.3g} s", flush=True)
+        log = self.hub.log.read_text().rpartition(" daemon.started ")[2]
+        for why, count in Counter(
+            re.findall(r"(?:peer.refused .*detail|leaf.disconnected .*why)=(.*)", log)
+        ).items():
+            print(f"Connections that had to be repeated: {count}, because {why}", flush=True)
+        await trio.to_thread.run_sync(wait_until, self._are_all_current)
         show("The member lists all as current", time.monotonic() - started_s, "s", 120)
+
+    def _are_all_current(self) -> bool:
+        return sum(it["current"] for it in listed_leaves(self.hub)) == len(self.lights) + 1
 
     def _write_while(self, condition: Callable[[], bool], interval_s: float) -> float:
         """Write a key that no leaf holds, and return the longest time that this has taken."""
@@ -204,12 +262,12 @@ class Fleet:
                 await trio.sleep(0.05)
 
 
-def count_current(member: Daemon) -> int:
+def listed_leaves(member: Daemon) -> list[dict]:
     with member.connect() as owner:
         pages = [owner.call("leaf.list")]
         while pages[-1]["next"] is not None:
             pages.append(owner.call("leaf.list", after=pages[-1]["next"]))
-    return sum(leaf["current"] for page in pages for leaf in page["items"])
+    return [leaf for page in pages for leaf in page["items"]]
 
 
 def link_bytes(leaf: Daemon) -> int:
