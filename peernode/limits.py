@@ -50,6 +50,10 @@ ECHOED_CHARS_MAX = 300
 """How much of an unknown name, or of a parser's message, an error repeats."""
 CLIENT_REQUESTS_MAX = 1024
 """Unanswered requests of one client. Beyond this, the daemon stops reading from that client."""
+CLIENT_SURVEYS_MAX = 32
+"""Calls of one method that surveys the members, such as `sync.wait`, that run at a time for one user."""
+CLIENT_SURVEYS_QUEUED_MAX = 4096
+"""Further such calls that wait for their turn. Beyond these, a call fails with `overloaded`."""
 CLIENT_BYTES_MAX = 8 << 20
 """Unread responses and requests in flight of one client. Beyond this, the daemon stops reading from that client."""
 CLIENTS_BYTES_MAX = 128 << 20
@@ -190,8 +194,6 @@ DNS_DATAGRAM_BYTES_MAX = 1232
 """The size of a response over UDP, which fits IPv6's smallest MTU, and of any query."""
 DNS_ANSWERS_MAX = 1000
 """The records in one answer. About as many SRV records fit into the largest message."""
-DNS_PAGES_MAX = 20
-"""The pages of a scan that are read for one service. They hold about 20,000 keys, and more get SERVFAIL."""
 DNS_DOMAIN_CHARS_MAX = 160
 """The length of `--dns-domain`, which leaves room for the longest name of a service."""
 DNS_QUEUED_MAX = 256
@@ -207,8 +209,12 @@ DNS_SEND_BUFFER_BYTES = 64 * 1024
 """The kernel's send buffer for a DNS client, which holds the largest response."""
 DNS_NAMES_KEPT = 4096
 """The host names whose addresses are cached, and likewise the encoded records."""
-DNS_LOOKUPS_MAX = 4
-"""Simultaneous lookups of host names. Each one occupies a thread that the rest of the daemon could use."""
+DNS_LOOKUPS_MAX = 32
+"""Simultaneous lookups of host names. Each one occupies a thread."""
+DNS_SLOW_LOOKUPS_MAX = 8
+"""Further threads, for the names whose last lookup took longer than queries wait."""
+DNS_OWNER_LOOKUPS_MAX = 4
+"""The threads of each of these two kinds that the names of one service may occupy."""
 DNS_HOST_REFRESH_S = 5.0
 """The age at which a query makes the node look up a host name again, in the background."""
 DNS_HOST_STALE_S = 30.0
@@ -326,7 +332,9 @@ AUDIT_INTERVAL_S = 1.0
 AUDIT_READS_INTERVAL_S = 600.0
 """The same interval for administrative calls that only read, which `logs --follow` and others repeat all the time."""
 AUDIT_LINES_MAX = 50
-"""Different lines of one audit event in each interval. Further ones are only counted."""
+"""Different lines of one audit event for one user or address in each interval. Further ones are only counted."""
+AUDIT_ADDRESSES_MAX = 8
+"""The addresses without a login that have their own lines of an event in one interval. Further ones share theirs."""
 USER_CHANGE_WAIT_MS = 4000
 """How long a change of a user waits for the other members, unless the request sets `wait_ms`."""
 PASSWORD_CHARS_MIN = 32

@@ -23,6 +23,8 @@ LINE_CHARS_MAX = 4000
 """The maximum length of a log line. A writable pipe accepts 4096 bytes without blocking."""
 REPEAT_MS = 10_000
 """The minimum interval between log lines for a recurring warning."""
+REPEAT_SUBJECTS_MAX = 64
+"""The services or clients that have such an interval of their own. Further ones share one."""
 KIND_LINES_MAX = 1000
 """The burst limit for log lines with the same event name and reason.
 
@@ -65,8 +67,8 @@ class Log:
         """The most recent log records, including those that were not printed because the output was blocked."""
         self.written, self.started_ms = 0, wall_ms()
         self._dropped = 0
-        self._repeated: dict[str, tuple[int, int]] = {}
-        """For each recurring warning: when it was last logged, and how often it was suppressed since."""
+        self._repeated: dict[tuple[str, str], tuple[int, int]] = {}
+        """For each recurring warning and subject: when it was last logged, and how often it was suppressed since."""
         self._budgets: dict[str, tuple[int, float, int]] = {}
         """A token bucket per event name and reason: (time of the last event, tokens left, lines suppressed)."""
 
@@ -92,14 +94,20 @@ class Log:
     def warning(self, name: str, **fields: str) -> None:
         self._write("warning", name, fields)
 
-    def repeated(self, name: str, **fields: str) -> None:
-        """Log a frequent warning at most once per `REPEAT_MS`, with the number of occurrences in `times`."""
-        now_ms = self._wall_ms()
-        logged_ms, suppressed = self._repeated.get(name, (now_ms - REPEAT_MS, 0))
+    def repeated(self, name: str, subject: str = "", /, **fields: str) -> None:
+        """Log a frequent warning at most once per `REPEAT_MS` and `subject`, with its occurrences in `times`."""
+        now_ms, kind = self._wall_ms(), (name, subject)
+        if subject and kind not in self._repeated and len(self._repeated) >= REPEAT_SUBJECTS_MAX:
+            oldest = min(self._repeated, key=self._repeated.__getitem__)
+            if abs(now_ms - self._repeated[oldest][0]) < REPEAT_MS:
+                kind = (name, "")
+            else:
+                del self._repeated[oldest]
+        logged_ms, suppressed = self._repeated.get(kind, (now_ms - REPEAT_MS, 0))
         if abs(now_ms - logged_ms) < REPEAT_MS:
-            self._repeated[name] = (logged_ms, suppressed + 1)
+            self._repeated[kind] = (logged_ms, suppressed + 1)
             return
-        self._repeated[name] = (now_ms, 0)
+        self._repeated[kind] = (now_ms, 0)
         self.warning(name, **fields, **({"times": str(suppressed + 1)} if suppressed else {}))
 
     def audit(self, name: str, **fields: str) -> None:

@@ -83,7 +83,7 @@ class ClientMemory:
         while excess > 0:
             client = max(totals, key=totals.__getitem__)
             account = connections[client].pop()
-            self._runtime.log.repeated("client.memory_exceeded", client=client)
+            self._runtime.log.repeated("client.memory_exceeded", client, client=client)
             self._last_culprit, self._disconnected_s = client, self._runtime.environment.now().mono_s
             totals[client] -= sizes[account]
             excess -= sizes[account]

@@ -2,17 +2,26 @@
 
 The zone cannot pass such a name on: a CNAME may not stand beside other records, and a proxy would ask this server
 for its target. So the node asks its machine's resolver, only for names that were registered.
+
+A lookup that times out holds a thread for many seconds. Each *owner*, a service or a member, therefore has its own
+entries and queues, and names whose last lookup was slow use other threads than the rest.
 """
 
 from __future__ import annotations
 
 import socket
-from dataclasses import dataclass
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from math import inf
+from typing import TypeVar
+from weakref import WeakValueDictionary
 
 import trio
+from dns import resolver
+from dns.exception import DNSException
 
 from ...limits import (
     ADDRESSES_OF_NAME_MAX,
@@ -21,10 +30,14 @@ from ...limits import (
     DNS_HOST_WAIT_S,
     DNS_LOOKUPS_MAX,
     DNS_NAMES_KEPT,
+    DNS_OWNER_LOOKUPS_MAX,
+    DNS_SLOW_LOOKUPS_MAX,
 )
 from ...log import Log
+from ...net.resolver import is_unanswered
 
 Address = IPv4Address | IPv6Address
+T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -34,7 +47,10 @@ class Host:
     addresses: tuple[Address, ...] = ()
     looked_up_s: float = -inf
     wait_until_s: float = -inf
+    is_slow: bool = False
     done: trio.Event | None = None
+    queued: trio.CancelScope = field(default_factory=trio.CancelScope)
+    """Cancels the lookup unless it has left its owner's queue."""
 
 
 class HostNames:
@@ -42,48 +58,83 @@ class HostNames:
 
     def __init__(self, nursery: trio.Nursery, log: Log) -> None:
         self._nursery, self._log = nursery, log
-        self._hosts: dict[str, Host] = {}
+        self._hosts: OrderedDict[tuple[str, str], Host] = OrderedDict()
+        """By owner and name, with the least recently used first."""
+        self._queues = WeakValueDictionary[tuple[str, bool], trio.Semaphore]()
         self._threads = trio.CapacityLimiter(DNS_LOOKUPS_MAX)
+        self._slow_threads = trio.CapacityLimiter(DNS_SLOW_LOOKUPS_MAX)
 
-    def addresses(self, name: str) -> tuple[Address, ...]:
+    def addresses(self, owner: str, name: str) -> tuple[Address, ...]:
         """Return the known addresses of a host name or an IP address, with IPv4 first."""
         if (literal := parse_address(name)) is not None:
             return (literal,)
-        return self._hosts[name].addresses if name in self._hosts else ()
+        return host.addresses if (host := self._hosts.get((owner, name))) else ()
 
-    async def refresh(self, names: list[str]) -> None:
+    async def refresh(self, owner: str, names: list[str]) -> None:
         """Start the lookups that are due, and wait briefly for those whose last result is too old to be used."""
-        for host in [it for it in map(self._refreshed, names) if it is not None]:
+        for host in [self._refreshed(owner, name) for name in names]:
             if host.done is not None and trio.current_time() < host.wait_until_s:
                 with trio.move_on_at(host.wait_until_s):
                     await host.done.wait()
 
-    def _refreshed(self, name: str) -> Host | None:
-        if name not in self._hosts and len(self._hosts) >= DNS_NAMES_KEPT:
-            if (oldest := next((it for it, host in self._hosts.items() if host.done is None), None)) is None:
-                return None
-            del self._hosts[oldest]
-        host, now_s = self._hosts.setdefault(name, Host()), trio.current_time()
+    def _refreshed(self, owner: str, name: str) -> Host:
+        host, now_s = self._hosts.pop((owner, name), None) or Host(), trio.current_time()
+        self._hosts[owner, name] = host
+        if len(self._hosts) > DNS_NAMES_KEPT:
+            self._hosts.popitem(last=False)[1].queued.cancel()
         if host.done is None and now_s > host.looked_up_s + DNS_HOST_REFRESH_S:
-            host.done = trio.Event()
+            host.done, host.queued = trio.Event(), trio.CancelScope()
             host.wait_until_s = (
                 now_s + DNS_HOST_WAIT_S if now_s > host.looked_up_s + DNS_HOST_STALE_S else -inf
             )
-            self._nursery.start_soon(self._look_up, name, host, host.done)
+            self._nursery.start_soon(self._look_up_in_turn, owner, name, host, host.done)
         return host
 
-    async def _look_up(self, name: str, host: Host, done: trio.Event) -> None:
-        try:
-            async with self._threads:
-                found = await trio.socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-            addresses = {ip_address(address[0]) for *_, address in found}
-            host.addresses = tuple(sorted(addresses, key=lambda it: (it.version, it))[:ADDRESSES_OF_NAME_MAX])
-        except (OSError, ValueError) as error:  # a member may advertise any text as its address
-            self._log.repeated("dns.host_not_found", host=name, why=str(error))
-            if not (isinstance(error, socket.gaierror) and error.errno == socket.EAI_AGAIN):
-                host.addresses = ()
-        host.looked_up_s, host.done = trio.current_time(), None
+    async def _look_up_in_turn(self, owner: str, name: str, host: Host, done: trio.Event) -> None:
+        queue = self._queues.setdefault((owner, host.is_slow), trio.Semaphore(DNS_OWNER_LOOKUPS_MAX))
+        with host.queued:
+            await queue.acquire()
+        if not host.queued.cancelled_caught:
+            async with self._slow_threads if host.is_slow else self._threads:
+                await self._look_up(owner, name, host)
+            queue.release()
+        host.done = None
         done.set()
+
+    async def _look_up(self, owner: str, name: str, host: Host) -> None:
+        started_s = trio.current_time()
+        try:
+            host.addresses = await _in_thread(_resolve, name)
+        except (OSError, ValueError) as error:  # a member may advertise any text as its address
+            self._log.repeated("dns.host_not_found", owner, host=name, why=str(error))
+            is_outage = isinstance(error, OSError) and is_unanswered(error)
+            if host.addresses and not is_outage and await _in_thread(_is_denied, name):
+                host.addresses = ()
+        host.looked_up_s = trio.current_time()
+        host.is_slow = host.looked_up_s > started_s + DNS_HOST_WAIT_S
+
+
+async def _in_thread(ask: Callable[[str], T], name: str) -> T:
+    """Run a blocking lookup in a thread that does not count against those of the rest of the daemon."""
+    return await trio.to_thread.run_sync(ask, name, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1))
+
+
+def _resolve(name: str) -> tuple[Address, ...]:
+    addresses = {ip_address(it[0]) for *_, it in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)}
+    return tuple(sorted(addresses, key=lambda it: (it.version, it))[:ADDRESSES_OF_NAME_MAX])
+
+
+def _is_denied(name: str) -> bool:
+    """Return whether a name server of resolv.conf confirms that a name has no address.
+
+    The C library reports only the result of the last source in nsswitch.conf. With `files dns myhostname`, it
+    therefore calls every name unknown while the name servers are down.
+    """
+    try:
+        resolver.Resolver().resolve(name, search=True)
+    except (DNSException, OSError, ValueError) as error:
+        return isinstance(error, resolver.NXDOMAIN | resolver.NoAnswer)
+    return False
 
 
 @lru_cache(DNS_NAMES_KEPT)

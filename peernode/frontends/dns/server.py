@@ -1,7 +1,8 @@
 """The DNS server: receives queries over UDP and TCP (RFC 7766), and shares the daemon's time among their senders.
 
-Each pass of the event loop works on one query, so peers, timers and the other ports never wait for more. The hosts
-that have queries waiting take turns. A flood therefore fills only its sender's share of the queue.
+Each pass of the event loop works on one query and one page of a service, so peers, timers and the other ports never
+wait for more. The hosts that have queries waiting take turns. A flood therefore fills only its sender's share of the
+queue.
 """
 
 from __future__ import annotations
@@ -118,10 +119,14 @@ class DnsServer:
         async with sender_turn, self._turn:
             if (query := parse_query(wire)) is None:
                 return None
-            found = await self._zone.find(query)
-            if not (isinstance(found, Found) and found.host_names):
+            found = self._zone.find_nowait(query)
+            if found is not None and not (isinstance(found, Found) and found.host_names):
                 return render(query, self._zone.respond(query, found), is_tcp=is_tcp)
-        await self._hosts.refresh(found.host_names)  # other queries go ahead meanwhile
+        # Other queries go ahead during these two waits.
+        if found is None:
+            found = await self._zone.find(query)
+        if isinstance(found, Found):
+            await self._hosts.refresh(found.owner, found.host_names)
         async with sender_turn, self._turn:
             return render(query, self._zone.respond(query, found), is_tcp=is_tcp)
 

@@ -17,6 +17,7 @@ from contextlib import suppress
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address
 from typing import NamedTuple, TypeVar
+from weakref import WeakValueDictionary
 
 import trio
 from dns import name as names
@@ -33,7 +34,7 @@ from peernode.protocol.membership.table import GONE_STATES
 from ...api.api import Api
 from ...api.data.catalog import read_page
 from ...api.reachability import is_reachable_here
-from ...limits import DNS_ANSWERS_MAX, DNS_CACHE_S, DNS_NAMES_KEPT, DNS_PAGES_MAX, DNS_TTL_S
+from ...limits import DNS_ANSWERS_MAX, DNS_CACHE_S, DNS_NAMES_KEPT, DNS_TTL_S
 from ...net.address import split_address
 from ...responses import ServiceInstance
 from ...service_keys import is_dns_label, offered
@@ -56,10 +57,11 @@ class Endpoint(NamedTuple):
 
 
 class Found(NamedTuple):
-    """What an existing name stands for. `host_names` are the hosts of its endpoints that need a lookup."""
+    """What an existing name stands for. `host_names` are the hosts that need a lookup, on behalf of `owner`."""
 
     endpoints: list[Endpoint]
     host_names: list[str]
+    owner: str = ""
 
 
 class Zone:
@@ -74,9 +76,11 @@ class Zone:
         self._apex = {SOA: self._soa[1], NS: rdataset.from_text(IN, NS, DNS_TTL_S, server), ANY: self._soa[1]}
         self._cache: OrderedDict[Name, tuple[float, Found | rcode.Rcode]] = OrderedDict()
         self._target = lru_cache(DNS_NAMES_KEPT)(self._target_of)
+        self._reading = WeakValueDictionary[Name, trio.Lock]()
+        self._page_turn = trio.Lock()
 
-    async def find(self, query: Query) -> Found | rcode.Rcode:
-        """Return what the name of a query stands for, or the error code with which to respond."""
+    def find_nowait(self, query: Query) -> Found | rcode.Rcode | None:
+        """Return the result of `find`, or None if that needs a read."""
         if query.edns is not None and query.edns.version != 0:
             return rcode.BADVERS
         if opcode.from_flags(query.flags) != opcode.QUERY:
@@ -88,15 +92,21 @@ class Zone:
         now_s = trio.current_time()
         while self._cache and next(iter(self._cache.values()))[0] <= now_s:
             self._cache.popitem(last=False)
-        expires_s, found = self._cache.get(query.name, (now_s, rcode.SERVFAIL))
-        if expires_s <= now_s:
-            labels = query.name.labels[: -len(self._origin)]
-            found = await self._read([it.lower().decode("latin-1") for it in labels])
-            took_s = trio.current_time() - now_s
-            kept_s = min(DNS_TTL_S, max(DNS_CACHE_S, READ_REUSE * took_s))
-            self._cache.pop(query.name, None)
-            self._cache[query.name] = (now_s + took_s + kept_s, found)
-        return found
+        expires_s, found = self._cache.get(query.name, (now_s, None))
+        return found if expires_s > now_s else None
+
+    async def find(self, query: Query) -> Found | rcode.Rcode:
+        """Return what the name of a query stands for, or the error code with which to respond."""
+        reading = self._reading.setdefault(query.name, trio.Lock())
+        async with reading:
+            if (found := self.find_nowait(query)) is None:
+                started_s, labels = trio.current_time(), query.name.labels[: -len(self._origin)]
+                found = await self._read([it.lower().decode("latin-1") for it in labels])
+                now_s = trio.current_time()
+                kept_s = min(DNS_TTL_S, max(DNS_CACHE_S, READ_REUSE * (now_s - started_s)))
+                self._cache.pop(query.name, None)
+                self._cache[query.name] = (now_s + kept_s, found)
+            return found
 
     def respond(self, query: Query, found: Found | rcode.Rcode) -> Response:
         """Return the response to a query, given the result of `find`."""
@@ -104,7 +114,11 @@ class Zone:
             return Response(found, authority=[self._soa] if found == rcode.NXDOMAIN else [])
         if query.rdtype in self._apex and query.name == self._origin:
             return Response(rcode.NOERROR, [(query.name, self._apex[query.rdtype])])
-        located = [(it, addresses) for it in found.endpoints if (addresses := self._hosts.addresses(it.host))]
+        located = [
+            (it, addresses)
+            for it in found.endpoints
+            if (addresses := self._hosts.addresses(found.owner, it.host))
+        ]
         if found.endpoints and not located and query.rdtype in (A, AAAA, SRV, ANY):
             return Response(rcode.SERVFAIL)
         response = self._services(query, located) if query.rdtype == SRV else self._addresses(query, located)
@@ -125,27 +139,23 @@ class Zone:
         return rcode.NXDOMAIN
 
     async def _read_service(self, service: str) -> Found | rcode.Rcode:
-        instances = await self._read_instances(service) if is_dns_label(service) else []
-        if isinstance(instances, RequestError):
-            self._api.runtime.log.repeated("dns.not_answered", service=service, why=instances.message)
-            return rcode.SERVFAIL
-        passing = offered(instances)
-        chosen = self._random.sample(passing, min(len(passing), DNS_ANSWERS_MAX))
-        endpoints = [Endpoint(it["address"], it["port"], it["weight"]) for it in chosen]
-        return found_at(endpoints) if instances else rcode.NXDOMAIN
-
-    async def _read_instances(self, service: str) -> list[ServiceInstance] | RequestError:
-        """Read all instances of a service, and let the daemon's other tasks run after each page."""
-        instances: list[ServiceInstance] = []
-        after = None
-        for _ in range(DNS_PAGES_MAX):
-            if isinstance(page := read_page(self._api, service, after), RequestError):
-                return page
-            await trio.lowlevel.checkpoint()
-            instances += page["instances"]
+        """Read a service page by page, in turn with the others, and keep a random sample of its passing instances."""
+        if not is_dns_label(service):
+            return rcode.NXDOMAIN
+        sample: list[ServiceInstance] = []
+        exists, after, salt = False, None, self._random.random()
+        while True:
+            async with self._page_turn:
+                page = read_page(self._api, service, after)
+            if isinstance(page, RequestError):
+                self._api.runtime.log.repeated("dns.not_answered", service=service, why=page.message)
+                return rcode.SERVFAIL
+            exists = exists or bool(page["instances"])
+            passing = offered(sample + page["instances"])
+            sample = sorted(passing, key=lambda it: hash((salt, it["address"], it["port"])))[:DNS_ANSWERS_MAX]
             if (after := page["next"]) is None:
-                return instances
-        return RequestError("too_large", "the service has too many keys")
+                endpoints = [Endpoint(it["address"], it["port"], it["weight"]) for it in sample]
+                return found_at(endpoints, f"{service}.service") if exists else rcode.NXDOMAIN
 
     def _read_member(self, name: str) -> Found | rcode.Rcode:
         node = self._api.node
@@ -158,7 +168,7 @@ class Zone:
             endpoints = [Endpoint(split_address(it.address)[0]) for it in reachable]
         except ValueError:  # a member may advertise any text as its address
             return rcode.SERVFAIL
-        return found_at(endpoints) if named else rcode.NXDOMAIN
+        return found_at(endpoints, f"{name}.node") if named else rcode.NXDOMAIN
 
     def _addresses(
         self, query: Query, located: list[tuple[Endpoint, tuple[Address, ...]]]
@@ -196,8 +206,8 @@ class Zone:
         return target, target.to_digestable()
 
 
-def found_at(endpoints: list[Endpoint]) -> Found:
-    return Found(endpoints, sorted({it.host for it in endpoints if parse_address(it.host) is None}))
+def found_at(endpoints: list[Endpoint], owner: str = "") -> Found:
+    return Found(endpoints, sorted({it.host for it in endpoints if parse_address(it.host) is None}), owner)
 
 
 def label_of(address: Address) -> str:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from peernode import PeernodeError
-from peernode.log import KIND_LINES_MAX, Log
+from peernode.log import KIND_LINES_MAX, REPEAT_SUBJECTS_MAX, Log
 
 from ...e2e.harness.daemons import Daemon, Daemons
 from ...waiting import wait_until
@@ -86,3 +86,15 @@ def test_a_flood_of_one_kind_does_not_fill_the_disk() -> None:
         "peer.refused reason=not_a_member",
         "peer.refused reason=malformed times=501",
     ]
+
+
+def test_repeated_warning_has_an_interval_for_each_subject() -> None:
+    """One subject's warnings hide no other's, and any number of subjects causes a bounded number of lines."""
+    log = Log("info", lambda: 0, StringIO())
+    for subject in ("a", "a", "b"):
+        log.repeated("test.full", subject, who=subject)
+    assert [it.fields["who"] for it in log.recent] == ["a", "b"]
+
+    for number in range(1000):
+        log.repeated("test.full", str(number))
+    assert log.written == REPEAT_SUBJECTS_MAX + 1
