@@ -16,6 +16,7 @@ from ..api.access.control import ACCESS
 from ..api.access.method_needs import METHOD_NEEDS, needs_of
 from ..api.access.user_requests import responder_for, with_private_request_id
 from ..api.api import Api
+from ..api.call_shares import CALL_SHARES, METHODS_WITH_SHARES
 from ..api.data.kv import KvPut
 from ..api.data.put_buffer import PutBuffer
 from ..api.leaves.rules import LEAF_RULES
@@ -160,7 +161,10 @@ def call(
     if type(checked) is KvPut and puts.add(checked, respond):
         return
     puts.submit()
-    if method.takes_sink:
+    if name in METHODS_WITH_SHARES:
+        sinks = [sink] if method.takes_sink else []
+        CALL_SHARES.get(api).call(name, sink, lambda it: method.call(api, checked, it, *sinks), respond)
+    elif method.takes_sink:
         method.call(api, checked, respond, sink)
     else:
         method.call(api, checked, respond)

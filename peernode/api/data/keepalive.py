@@ -6,7 +6,7 @@ does not pass through the store, so a client that keeps running causes no writes
 
 from __future__ import annotations
 
-from typing import Annotated, TypedDict
+from typing import Annotated, Any, TypedDict
 
 import msgspec
 import trio
@@ -32,24 +32,33 @@ class KeepaliveResponse(TypedDict):
 
 
 class KeepaliveTimer:
-    """Deletes the ephemeral keys of one connection whenever it has not been restarted in time."""
+    """Deletes the ephemeral keys of one connection if it has not been restarted in time.
+
+    It then rests until it is restarted, or until the connection writes another such key.
+    """
 
     def __init__(self) -> None:
-        self.is_running = False
+        self.is_running = self._is_resting = False
         self.lifetime, self._waiting = trio.CancelScope(), trio.CancelScope()
 
     def restart(self, within_s: float) -> None:
         self.is_running, self._within_s = True, within_s
         self._waiting.cancel()
 
+    def wake(self) -> None:
+        if self._is_resting:
+            self._waiting.cancel()
+
     async def run(self, api: Api, owner: NotificationSink) -> None:
         with self.lifetime:
             while True:
+                self._is_resting = False
                 with trio.CancelScope() as self._waiting:
                     await trio.sleep(self._within_s)
                     await trio.sleep(READ_DELAY_S)
-                    self.is_running = False
+                    self.is_running, self._is_resting = False, True
                     api.dispatch(OwnerDisconnected(owner))
+                    await trio.sleep_forever()
 
 
 TIMERS: FeatureState[dict[NotificationSink, KeepaliveTimer]] = FeatureState(lambda _: {})
@@ -66,3 +75,18 @@ def keepalive(
     renewed = timer.is_running
     timer.restart(params.within_ms / 1000)
     respond({"renewed": renewed})
+
+
+def with_timer(api: Api, owner: NotificationSink, respond: Responder[Any]) -> Responder[Any]:
+    """Wake the timer of a connection that writes an ephemeral key, and again at the response: the write may wait."""
+
+    def wake() -> None:
+        if (timer := TIMERS.get(api).get(owner)) is not None:
+            timer.wake()
+
+    def wake_and_respond(outcome: Any) -> None:
+        wake()
+        respond(outcome)
+
+    wake()
+    return wake_and_respond

@@ -45,6 +45,7 @@ from ..session_tokens import with_read_repair
 from ..staleness import NO_LAG, defer_until_measured, get_fresh, lag_within, local_lag, with_lag
 from ..subscriptions import NotificationSink
 from .conflicts import find_sibling, unresolved_read_error
+from .keepalive import with_timer
 from .txn import conflict_error, to_client_error
 
 Acks = Annotated[int, msgspec.Meta(ge=0, le=4096)]
@@ -193,6 +194,8 @@ def put(
         )
         return
     owner = sink if params.lives == "connection" else None
+    if owner is not None:
+        respond = with_timer(api, owner, respond)
     write = Put(
         ref=partial(finish_put, api, params, respond),
         keyspace=params.keyspace,

@@ -1,0 +1,117 @@
+"""Tests that one user or connection cannot use up what a node shares among all of them."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+
+import pytest
+
+from peernode.client import Client
+from peernode.limits import AUDIT_LINES_MAX, CLIENT_SURVEYS_MAX
+from peernode.protocol.limits import REQUESTS_OUTGOING_MAX
+
+from ...integration.frontends.raw_client import RawClient, request
+from ...waiting import wait_until
+from ..harness.daemons import Daemon, daemons_in
+from ..harness.patched_daemon import patched
+from .users import add_user
+
+SPIES = """
+import sys
+from peernode import limits
+limits.AUDIT_INTERVAL_S = 3600.0
+from peernode.api.admin import replication_status
+from peernode.api.sharding import sync_wait
+from peernode.protocol.kv.ephemeral import EphemeralKeys
+def spy(name, function):
+    return lambda *args: print("spied", name, file=sys.stderr, flush=True) or function(*args)
+sync_wait.wait_for_shard = spy("shard", sync_wait.wait_for_shard)
+EphemeralKeys._on_disconnect = spy("expiry", EphemeralKeys._on_disconnect)
+surveys = []
+replication_status.survey_stores = spy("survey", lambda _, on_survey: surveys.append(on_survey))
+"""
+"""Logs some calls, makes the audit interval outlast the tests, and never ends a survey of `sync.status`."""
+
+
+@pytest.fixture(scope="module")
+def daemon(tmp_path_factory):
+    with daemons_in(tmp_path_factory.mktemp("shares")) as daemons:
+        yield daemons("a").start(prefix=patched(SPIES))
+
+
+@pytest.fixture
+def owner(daemon):
+    with daemon.connect() as client:
+        yield client
+
+
+def logged_in(owner: Client, name: str, *grants: str) -> RawClient:
+    client = RawClient(owner.path)
+    assert client.ask("auth.login", {"password": add_user(owner, name, *grants)})[2] is None
+    return client
+
+
+def send_many(client: RawClient, count: int, method: str, **params: object) -> None:
+    client.send(b"".join(request(method, params, it) for it in range(count)))
+
+
+def count_of(daemon: Daemon, name: str) -> int:
+    return daemon.log.read_text().count(f"spied {name}\n")
+
+
+def test_a_burst_of_denials_hides_no_other_user(daemon, owner):
+    """Each user has its own lines in the audit log."""
+    with logged_in(owner, "loud") as loud, logged_in(owner, "quiet") as quiet:
+        for client, name in (loud, "loud"), (quiet, "quiet"):
+            for number in range(2 * AUDIT_LINES_MAX):
+                assert client.ask("kv.get", {"key": f"k{number}"})[2] is not None
+            assert daemon.log.read_text().count(f"audit.denied user={name} ") == AUDIT_LINES_MAX
+
+
+def test_an_expired_keepalive_rests_until_the_next_write(daemon, owner):
+    """The timer of a silent connection fires once, and once more for a key that the connection writes later."""
+    with RawClient(owner.path) as silent, RawClient(owner.path) as clock:
+        silent.ask("kv.keepalive", {"within_ms": 1})
+        clock.ask("kv.keepalive", {"within_ms": 500})
+        wait_until(lambda: count_of(daemon, "expiry") >= 2)
+
+        clock.ask("kv.put", {"key": "late", "value": "v", "while": "connection"})
+        wait_until(lambda: owner.get("late") is None)
+        assert count_of(daemon, "expiry") in (3, 4)  # a slow write wakes the timer twice
+
+
+def test_concurrent_waits_share_their_requests_to_shards(daemon, owner):
+    """300 calls of `sync.wait` ask each shard far fewer times, and all get a token that includes the shards."""
+    owner.create_keyspace("big", shards=32, replicas=1)
+    wait_until(lambda: not owner.call("sync.wait")["missing"])
+    owner.call("kv.put", keyspace="big", key=b"k", value=b"v")
+    token, before = owner.call("sync.wait")["token"], count_of(daemon, "shard")
+    with RawClient(owner.path) as client:
+        send_many(client, 300, "sync.wait")
+        results = [client.receive()[3] for _ in range(300)]
+
+    assert not any(it["missing"] for it in results) and min(len(it["token"]) for it in results) >= len(token)
+    assert count_of(daemon, "shard") - before <= 32 * 150
+
+
+def test_open_requests_leave_room_for_another_user(owner):
+    """A user whose requests go unanswered is refused before the node's limit is reached."""
+    with ExitStack() as stack:
+        greedy, modest = (stack.enter_context(logged_in(owner, it, "write --topics t")) for it in "gm")
+        responder = stack.enter_context(RawClient(owner.path))
+        assert responder.ask("event.subscribe", {"pattern": "t", "answers": True})[2] is None
+        send_many(greedy, REQUESTS_OUTGOING_MAX + 1, "event.request", topic="t", timeout_ms=600_000)
+        assert greedy.receive()[2]["code"] == "overloaded"
+
+        assert modest.ask("event.request", {"topic": "t", "timeout_ms": 1})[2] is None
+
+
+def test_waiting_surveys_leave_room_for_another_user(daemon, owner):
+    """However many calls of one user wait for the members, only its share of them has a place in the core."""
+    with RawClient(owner.path) as flood, logged_in(owner, "other", "read --status") as other:
+        send_many(flood, 3 * CLIENT_SURVEYS_MAX, "sync.status")
+        flood.ask("api.info")
+        assert count_of(daemon, "survey") == CLIENT_SURVEYS_MAX
+
+        other.send(request("sync.status"))
+        wait_until(lambda: count_of(daemon, "survey") == CLIENT_SURVEYS_MAX + 1)
