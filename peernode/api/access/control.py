@@ -27,7 +27,7 @@ from peernode.protocol.types import NodeId, node_text
 from ...limits import PASSWORD_CHARS_MAX, PASSWORD_EXPIRY_CHECK_S
 from ..api import Api, FeatureState
 from .audit import AuditLog
-from .needs import suggested_grant
+from .needs import grant_command, suggested_grant
 
 WRONG_CREDENTIAL = RequestError(
     "not_allowed",
@@ -159,9 +159,9 @@ class AccessControl:
         logged = self.redact(missing)
         key = logged.prefix.decode(errors="backslashreplace")
         self.log.audit("audit.denied", **_describe(login), method=method, needs=logged.arguments(), key=key)
-        grant = suggested_grant(missing).arguments()
+        grant = suggested_grant(missing, login.user)
         return RequestError(
-            "not_allowed", f"{text} without the grant: {grant}", f"peernode user grant {login.user} {grant}"
+            "not_allowed", f"{text} without the grant: {grant.arguments()}", grant_command(grant, login.user)
         )
 
     def redact(self, permission: Permission) -> Permission:

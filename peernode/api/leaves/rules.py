@@ -18,7 +18,7 @@ from peernode.protocol.leaves.link import LeafRange
 from peernode.protocol.leaves.ranges import SERVICES_PREFIX, is_local_keyspace
 from peernode.protocol.limits import KEY_BYTES_MAX
 
-from ..access.needs import suggested_grant
+from ..access.needs import grant_command, suggested_grant
 from ..api import Api, FeatureState
 from ..data.kv import KvMput, KvPut
 
@@ -133,13 +133,12 @@ class LeafRules:
 
     def _missing_grant_error(self, need: Permission) -> RequestError:
         need = replace(need, keyspace=need.keyspace[:KEY_BYTES_MAX], prefix=need.prefix[:KEY_BYTES_MAX])
-        user, grant = self._uplink.user, suggested_grant(need).arguments()
-        text = f"this node is a leaf of the user {user}, and lacks the grant: {grant}"
+        user = self._uplink.user
+        grant = suggested_grant(need, user)
+        text = f"this node is a leaf of the user {user}, and lacks the grant: {grant.arguments()}"
         if unreplicated := self._uplink.status().unreplicated:
             text += f"; these grants have no effect on a leaf: {', '.join(unreplicated)}"
-        return RequestError(
-            "not_allowed", text, f"peernode user grant {user} {grant}", details=(("leaf_of", user),)
-        )
+        return RequestError("not_allowed", text, grant_command(grant, user), details=(("leaf_of", user),))
 
 
 LEAF_RULES: FeatureState[LeafRules | None] = FeatureState(
