@@ -64,7 +64,8 @@ class DataDir:
             path.stat().st_uid == os.getuid() and self.key_file.exists() and _revoke_group_access(path)
         )
         """Whether the directory's Unix group had access to it, which was revoked on opening."""
-        _check_private(path, "directory", "chmod 700")
+        is_foreign = not os.path.lexists(self.key_file) and any(path.glob("*"))  # such as /srv
+        _check_private(path, "directory", "a new subdirectory of" if is_foreign else "chmod 700")
         self._lock = os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -307,7 +307,8 @@ def migrate(connection: sqlite3.Connection, path: Path, report: ReportProgress) 
         if copy := next(filter(Path.exists, copies), None):
             hint += (
                 "; or remove the database's -wal, -shm and journal files, "
-                f"and replace it with {copy.name}, the copy from before the upgrade"
+                f"and replace it with {copy.name}, the copy from before the upgrade, "
+                "which loses the later writes that no other member has"
             )
         raise WrongSchema(f"{written}; {reads}", hint)
     if file_schema == 0:

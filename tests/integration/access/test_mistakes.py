@@ -14,6 +14,7 @@ import peernode
 from peernode.cli.root import run
 from peernode.client import NotAllowed, PeernodeError
 from peernode.frontends.redis.resp.encoder import OK
+from peernode.runtime.data_dir import DataDir, DataDirError
 from tests.integration.net.certificates import SERVER, install
 
 from ...e2e.access.test_redis import codes
@@ -309,3 +310,21 @@ def test_hint_suggests_a_usable_grant(redis, new_password, command, grant):
     assert redis("AUTH", new_password("write --scripts")) == OK
     refusal = redis(*command.split()).decode()
     assert refusal.endswith(f" {grant})\r\n") and "7f3a" not in refusal
+
+
+def test_hint_of_register_covers_one_service(owner, cli, tmp_path):
+    """With the grant that a refusal suggests, a user can register that service and no other."""
+    (tmp_path / "password").write_text(add_user(owner, "till"))
+    login = {"PEERNODE_PASSWORD_FILE": "password"}
+    refusal = cli("register --service shop --port 80 -- true", 7, **login)
+    cli(refusal.partition("hint: peernode ")[2])
+    cli("register --service shop --port 80 -- true", **login)
+    cli("register --service bank --port 80 -- true", 7, **login)
+
+
+def test_a_shared_directory_is_not_to_be_made_private(tmp_path):
+    """For a data directory such as /srv, the remedy is a subdirectory, because chmod would lock other users out."""
+    (tmp_path / "www").mkdir()
+    tmp_path.chmod(0o755)
+    with pytest.raises(DataDirError, match="fix it with: a new subdirectory of"):
+        DataDir(tmp_path)
