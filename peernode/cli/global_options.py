@@ -42,6 +42,11 @@ FIRST_START_WAIT_S = 10.0
 """How long to wait for a daemon to start if it has never run on this machine."""
 
 SIZE = r"(\d{1,20}(?:\.\d+)?)\s*(?:([kmgt])(i?b?)|b|bytes)?"
+SEEMINGLY_REPEATABLE = (
+    *("--keyspace", "--prefix", "--state", "--voters", "--user", "--service", "--port", "--address"),
+    *("--check-host", "--check-password-file", "--listen", "--advertise", "--redis", "--http", "--dns"),
+)
+"""The options that users may repeat to add a value. Where only the last value applies, they get a warning."""
 NEGATIVE_NUMBER = re.compile(r"-\d+(\.\d+)?")
 
 
@@ -235,13 +240,23 @@ class InheritingCommand(click.Command):
             for option, value in inherited.items()
             if option in own
         }
-        rest = super().parse_args(context, args)
+        rest = super().parse_args(context, [*args])  # click consumes the list
         resolve_output_format(context)
+        self._warn_of_replaced_values(context, args)
         for option in inherited:
             # Resilient parsing is used for shell completion.
             if option not in own and not context.resilient_parsing:
                 raise misplaced_option_error(option, context)
         return rest
+
+    def _warn_of_replaced_values(self, context: click.Context, args: list[str]) -> None:
+        output = Output(context.params.get("output") or "table", bool(context.params.get("quiet")))
+        if context.resilient_parsing or output.is_json:
+            return
+        _, _, given = self.make_parser(context).parse_args(args)
+        for option in self.params:
+            if given.count(option) > 1 and not option.multiple and option.opts[-1] in SEEMINGLY_REPEATABLE:
+                output.notice(f"warning: {option.opts[-1]} takes one value, so only the last one applies")
 
     def shell_complete(self, context: click.Context, incomplete: str) -> list[CompletionItem[str]]:
         """Also complete the global options, once the user has typed a leading `-`."""
