@@ -40,7 +40,8 @@ socketserver.TCPServer.request_queue_size = 512
 socketserver.ThreadingTCPServer((os.environ["HOST"], int(os.environ["PORT"])), Handler).serve_forever()
 """
 """A backend that responds with its process id."""
-NGINX = "daemon off; master_process off; pid nginx.pid; events {}\nhttp { access_log off; proxy_next_upstream off;\n"
+NGINX = "daemon off; master_process off; user root; pid nginx.pid; events {}\n"
+NGINX += "http { access_log off; proxy_next_upstream off;\n"
 NGINX += "".join(f"{it}_temp_path .;" for it in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
 HAPROXY = "global\nmaxconn 400\ndefaults\nmode http\nretries 0\n"
 HAPROXY += "".join(f"timeout {it} 60s\n" for it in ("connect", "client", "server"))
@@ -69,9 +70,18 @@ STREAK = 45
 
 
 def example(language: str, port: int) -> str:
-    """Return the page's configuration file in this language, for a node with this DNS port."""
-    [text] = re.findall(rf"```{language}\n(.*?)```", (ROOT / PAGE).read_text(), re.DOTALL)
+    """Return the page's configuration file in this language, for a node with this DNS port.
+
+    Of the two for nginx, it is the one for the version that is first in PATH.
+    """
+    texts = re.findall(rf"```{language}\n(.*?)```", (ROOT / PAGE).read_text(), re.DOTALL)
+    [text] = [it for it in texts if language != "nginx" or ("resolve;" in it) == nginx_has_resolve()]
     return text.replace("8600", str(port))
+
+
+def nginx_has_resolve() -> bool:
+    output = subprocess.check_output([require_program("nginx", "nginx"), "-v"], stderr=subprocess.STDOUT)
+    return [int(it) for it in re.findall(rb"\d+", output)[:3]] >= [1, 27, 3]
 
 
 @contextmanager
