@@ -24,6 +24,7 @@ from ..bridge_reports import COMMANDS, Report, decode_replies, decode_report, un
 from ..client import Client, NotAllowed, PeernodeError
 from ..limits import BRIDGE_PROBLEM_CHARS_MAX, BRIDGE_PROBLEMS_MAX, BRIDGE_RETRY_S
 from ..system import daemon_registry
+from ..text.url_passwords import without_passwords
 from .child_command import TERMINATION_SIGNALS
 from .cluster_clock import ClusterClock
 from .report_pacing import ReportPacer
@@ -293,7 +294,8 @@ class Bridge:
         if self._error_streak is not None and time.monotonic() > self._error_streak.last_s + RECOVERED_S:
             self._error_streak = None
         self.warn("link", self._link_problem())
-        self._report = {"node": self.name, "place": self.location, "keyspace": self.keyspace, **fields()}
+        place = self.location if self.location.startswith("/") else without_passwords(self.location)
+        self._report = {"node": self.name, "place": place, "keyspace": self.keyspace, **fields()}
         self._publish()
 
     def _link_problem(self) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import faulthandler
 import gc
 import os
+import signal
 import sys
 from contextlib import suppress
 from importlib import import_module
@@ -17,6 +18,7 @@ from io import TextIOWrapper
 import click
 
 from ..client.errors import PeernodeError
+from ..text.url_passwords import without_passwords
 from ..version import VERSION
 from .aliases import suggest_option
 from .global_options import GLOBAL_OPTIONS, CommandGroup, ExtraArgumentsError
@@ -130,6 +132,9 @@ click.version_option(VERSION, message="peernode %(version)s")(root)
 def main(arguments: list[str] | None = None) -> None:
     """Run the CLI and exit with its exit code, skipping interpreter shutdown, which takes 10 ms."""
     prepare_streams()
+    signal.signal(
+        signal.SIGCHLD, signal.SIG_DFL
+    )  # if it stayed ignored, every child would seem to exit with 0
     faulthandler.enable()  # a fatal signal would otherwise leave nothing in the log of a daemon or a bridge
     code = run(sys.argv[1:] if arguments is None else arguments)
     with suppress(OSError):
@@ -192,7 +197,7 @@ def run(arguments: list[str]) -> int:
 def message_of(error: click.ClickException) -> str:
     """Return a usage error's message on one line. Suggestions for an unknown option are left to the hint."""
     text = error.message if isinstance(error, click.NoSuchOption) else error.format_message()
-    return " ".join(line.strip() for line in text.splitlines())
+    return without_passwords(" ".join(line.strip() for line in text.splitlines()))
 
 
 def hint_for(error: click.ClickException) -> str:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 import os
+import select
 import signal
 import subprocess
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from urllib.parse import SplitResult, quote
 
 from ..bridges.child_command import POLL_S, ProcessTree, shell_exit_code
 from ..resilience.health_probes import HealthCheck
@@ -16,6 +18,7 @@ from ..responses import InstanceState
 from ..service_keys import REASON_CHARS_MAX
 from ..system.boot_clock import boot_time_s
 from ..text.terminal import one_line
+from ..text.url_passwords import without_passwords
 
 FAILURES_MAX = 3
 """The number of consecutive failures that withdraw an instance. A single one may be a lost packet or a pause."""
@@ -23,6 +26,8 @@ TIMEOUT_S_MIN = 1.0
 """The shortest timeout of a check, and the longest interval until it first passes."""
 PIPE_BYTES = 64 * 1024
 """The most output of a check that is read at once, and kept: the capacity of a pipe."""
+SEARCHED_CHARS_MAX = 10 * REASON_CHARS_MAX
+"""How much of a failure is searched for passwords, which takes quadratic time at worst."""
 
 Probe = Callable[[float], str]
 """Checks once, within a timeout in seconds. Returns why the check failed, or an empty string if it passed."""
@@ -68,7 +73,8 @@ class Checker:
         if not failure:
             verdict, self._has_passed = ("passing", ""), True
         elif self._failures >= FAILURES_MAX and verdict[0] != "failing":
-            verdict = "failing", "".join(filter(str.isprintable, one_line(failure)))[:REASON_CHARS_MAX]
+            reason = "".join(filter(str.isprintable, one_line(failure)))[:SEARCHED_CHARS_MAX]
+            verdict = "failing", without_passwords(reason)[:REASON_CHARS_MAX]  # all members can read it
         self._verdict, self._checked_s = verdict, started_s
 
     def _run(self, stopped: threading.Event, on_result: Callable[[], None]) -> None:
@@ -80,16 +86,23 @@ class Checker:
             stopped.wait(started_s + interval_s - boot_time_s())
 
 
-def url_probe(url: str) -> Probe:
-    """Return a probe of an http, https or tcp URL. Raises `ValueError` for any other text."""
-    check = HealthCheck(url)
+def url_probe(url: SplitResult, host: str | None, password: bytes | None, *, is_named: bool) -> Probe:
+    """Return a probe of a URL. `password` is for a user without one. With `is_named`, a failure names the URL."""
+    address = url.netloc.rpartition("@")[2]
+    if password is not None and lacks_password(url):
+        url = url._replace(netloc=f"{url.username}:{quote(password, safe='')}@{address}")
+    check = HealthCheck(url.geturl(), host=host)
 
     def probe(timeout_s: float) -> str:
         check.timeout_s = timeout_s
         check()
-        return check.failure
+        return f"{address}{url.path}: {check.failure}" if is_named and check.failure else check.failure
 
     return probe
+
+
+def lacks_password(url: SplitResult) -> bool:
+    return url.username is not None and url.password is None
 
 
 class CommandProbe:
@@ -145,9 +158,12 @@ def last_line(process: subprocess.Popen[bytes], deadline_s: float) -> str:
     """
     assert process.stdout is not None
     os.set_blocking(process.stdout.fileno(), False)
-    output = b""
+    output, is_open = b"", True
     while process.returncode is None and boot_time_s() < deadline_s:
+        if is_open:
+            select.select([process.stdout], [], [], POLL_S)
         with suppress(subprocess.TimeoutExpired):
-            process.wait(POLL_S)
-        output = (output + (process.stdout.read(PIPE_BYTES) or b""))[-PIPE_BYTES:]
+            process.wait(0 if is_open else POLL_S)
+        chunk = process.stdout.read(PIPE_BYTES)  # None if the pipe is empty, and empty at its end
+        output, is_open = (output + (chunk or b""))[-PIPE_BYTES:], chunk != b""
     return output.strip().rpartition(b"\n")[2].decode(errors="replace")

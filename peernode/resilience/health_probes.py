@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import errno
 import http.client
 import io
+import os
 import socket
+import ssl
+import struct
 from base64 import b64encode
-from contextlib import closing
+from contextlib import ExitStack, suppress
 from string import punctuation
 from types import TracebackType
 from typing import TYPE_CHECKING, Literal, Self
-from urllib.parse import quote, unquote_to_bytes, urlsplit
+from urllib.parse import SplitResult, quote, unquote_to_bytes, urlsplit
 
 from ..client.transport.fork_safety import BackgroundThread, InterruptibleSleep, PerProcess
 from ..system.boot_clock import boot_time_s
@@ -20,15 +24,13 @@ if TYPE_CHECKING:
 
 Health = Literal["unknown", "healthy", "degraded", "down"]
 
-HTTP: dict[str, type[http.client.HTTPConnection]] = {
-    "http": http.client.HTTPConnection,
-    "https": http.client.HTTPSConnection,
-}
+HTTP_PORTS = {"http": http.client.HTTP_PORT, "https": http.client.HTTPS_PORT}
 ERROR_STATUS_MIN = 400
 """The lowest HTTP status that marks a service as down."""
 FINAL_STATUS_MIN = 200
 """The lowest status of a final HTTP response. Lower ones are interim responses (RFC 9110, 15.2)."""
-LINE_BYTES_MAX = 64 * 1024
+BODY_BYTES_MAX = 1024 * 1024
+"""The most of a response's body that a probe reads. A service that has sent this much does not hang."""
 
 
 def health_of(took_s: float | None, healthy_s: float, degraded_s: float) -> Health:
@@ -50,8 +52,9 @@ class HealthCheck:
         with peernode.HealthCheck(url, every_s=2) as check:
             if check.state != "down": ...
 
-    A probe times out after `timeout_s`. A response slower than `degraded_s` also counts as down. A forked child
-    starts its own probes when it first reads `state`.
+    A probe reads up to 1 MiB of the body, and times out after `timeout_s`. A response slower than `degraded_s` also
+    counts as down. `host` replaces the URL's host in the request, and as the name that the certificate must have.
+    A forked child starts its own probes when it first reads `state`.
     """
 
     def __init__(
@@ -62,6 +65,7 @@ class HealthCheck:
         healthy_s: float = 0.1,
         degraded_s: float = 0.5,
         timeout_s: float = 3.0,
+        host: str | None = None,
     ) -> None:
         self.url, self.every_s, self.timeout_s = url, every_s, timeout_s
         self._last_result: tuple[Health, float] = "unknown", 0.0
@@ -73,10 +77,10 @@ class HealthCheck:
         self.failure = ""
         """Why the last probe failed, or empty if the service responded successfully, however slowly."""
         self._thresholds_s = healthy_s, degraded_s
-        self._url = parts = urlsplit(url)
-        has_port = parts.port is not None or parts.scheme in HTTP
-        if parts.scheme not in (*HTTP, "tcp") or not parts.hostname or not has_port:
-            raise ValueError(f"{url!r} cannot be checked; write http://host:port/path or tcp://host:port")
+        self._url = parse_url(url)
+        self._host = host or str(self._url.hostname)
+        self._tls: ssl.SSLContext | None = None
+        """Kept between probes, because loading the authorities takes more CPU time than many probes."""
         self._background = BackgroundThread(self._probe_loop)
         self._blocks: list[None] = []
 
@@ -132,29 +136,63 @@ class HealthCheck:
 
     def _probe(self, deadline_s: float) -> str:
         """Return why the probe fails, or an empty string. `deadline_s` also bounds a response that trickles in."""
-        parts = self._url
+        url = self._url
+        # Without a port, http.client would parse one out of the host ::1.
+        port = url.port or HTTP_PORTS.get(url.scheme, 0)
         try:
-            if parts.scheme == "tcp":
-                socket.create_connection((parts.hostname, parts.port or 0), self.timeout_s).close()
-                return ""
-            connection_type = HTTP[parts.scheme]
-            path = quote((parts.path or "/") + (f"?{parts.query}" if parts.query else ""), safe=punctuation)
-            # Without a port, http.client would parse one out of the host ::1.
-            port = parts.port or connection_type.default_port
-            headers = {"Connection": "close"}
-            if parts.username is not None:
-                login = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
-                headers["Authorization"] = f"Basic {b64encode(login).decode()}"
-            with closing(connection_type(str(parts.hostname), port, timeout=self.timeout_s)) as connection:
-                connection.request("GET", path, headers=headers)
-                status = read_final_status(io.BufferedReader(DeadlineReader(connection.sock, deadline_s)))
+            with ExitStack() as stack:
+                sock = stack.enter_context(socket.create_connection((url.hostname, port), self.timeout_s))
+                refuse_connection_to_itself(sock, port)
+                if url.scheme == "tcp":
+                    return ""
+                if url.scheme == "https":
+                    # PEP 476 lets a program replace this function, to change which certificates are trusted.
+                    tls = self._tls = self._tls or ssl._create_default_https_context()
+                    sock = stack.enter_context(tls.wrap_socket(sock, server_hostname=self._host))
+                self._send_request(sock, port)
+                status = read_response(DeadlineReader(sock, deadline_s))
                 return "" if status < ERROR_STATUS_MIN else f"HTTP status {status}"
         except TimeoutError:
-            return f"no response within {self.timeout_s:g} s"
+            return f"no complete response within {self.timeout_s:g} s"
         except OSError as error:
+            if isinstance(error, ssl.SSLCertVerificationError):
+                self._tls = None  # the authority may have been installed meanwhile
             return error.strerror or repr(error)
         except (ValueError, http.client.HTTPException):
             return "no valid HTTP response"
+
+    def _send_request(self, sock: socket.socket, port: int) -> None:
+        url, headers = self._url, {"Connection": "close"}
+        path = quote((url.path or "/") + (f"?{url.query}" if url.query else ""), safe=punctuation)
+        if url.username is not None:
+            login = unquote_to_bytes(f"{url.username}:{url.password or ''}")
+            headers["Authorization"] = f"Basic {b64encode(login).decode()}"
+        connection = http.client.HTTPConnection(self._host, port)
+        connection.sock, connection.default_port = sock, HTTP_PORTS[url.scheme]
+        connection.request("GET", path, headers=headers)
+
+
+def parse_url(text: str) -> SplitResult:
+    """Parse the URL of a check. Raises `ValueError` without quoting the URL, which may contain a password."""
+    with suppress(ValueError):
+        url = urlsplit(text)
+        has_port = url.port is not None or url.scheme in HTTP_PORTS
+        if url.scheme in (*HTTP_PORTS, "tcp") and url.hostname and has_port:
+            return url
+    raise ValueError(
+        "the URL cannot be checked; write http://host:port/path or tcp://host:port, "
+        "and percent-encode a user and a password"
+    )
+
+
+def refuse_connection_to_itself(sock: socket.socket, port: int) -> None:
+    """Raise `ConnectionRefusedError` if nothing listens on the port, and the kernel has chosen it as the source.
+
+    TCP then connects the socket to itself (RFC 9293, 3.5). It is reset, so that TIME-WAIT does not block the port.
+    """
+    if sock.getsockname()[1] == port and sock.getsockname() == sock.getpeername():
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
 
 
 class DeadlineReader(io.RawIOBase):
@@ -162,6 +200,10 @@ class DeadlineReader(io.RawIOBase):
 
     def __init__(self, sock: socket.socket, deadline_s: float) -> None:
         self._sock, self._deadline_s = sock, deadline_s
+
+    def makefile(self, mode: str) -> io.BufferedReader:
+        """Stand in for the socket of an `HTTPResponse`."""
+        return io.BufferedReader(self)
 
     def readable(self) -> bool:
         return True
@@ -173,15 +215,17 @@ class DeadlineReader(io.RawIOBase):
         return self._sock.recv_into(buffer)
 
 
-def read_final_status(response: io.BufferedIOBase) -> int:
-    """Read the status of the final HTTP response, skipping all 1xx responses (`http.client` skips only 100).
+def read_response(reader: DeadlineReader) -> int:
+    """Read the final HTTP response, up to `BODY_BYTES_MAX` of its body, and return its status.
 
-    Raises `ValueError` or `HTTPException` if the response is malformed.
+    Raises `ValueError` or `HTTPException` if the response is malformed or ends early.
     """
-    while True:
-        version, status, *_ = response.readline(LINE_BYTES_MAX).split()
-        if not version.startswith(b"HTTP/"):
-            raise http.client.BadStatusLine(repr(version))
-        http.client.parse_headers(response)
-        if int(status) >= FINAL_STATUS_MIN:
-            return int(status)
+    with http.client.HTTPResponse(reader) as response:  # type: ignore[arg-type]
+        response.begin()
+        while response.status < FINAL_STATUS_MIN:  # `begin` skips only 100, and reads on only without headers
+            response.headers = None  # type: ignore[assignment]
+            response.begin()
+        body = response.read(BODY_BYTES_MAX)
+        if response.length and len(body) < BODY_BYTES_MAX:
+            raise http.client.IncompleteRead(body)
+        return response.status

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from ...client import Client, NotFound, PeernodeError
+from ...text.url_passwords import without_passwords
 from ..main_loop import invalid_error
 from ..version_store import VersionStore, VersionWrite
 from ..versions import ID_BYTES, ItemVersion, nearest_ancestors
@@ -31,6 +32,8 @@ from .sqlite import SqliteBackend
 
 URL = re.compile(r"([a-z][a-z0-9+]*)://", re.IGNORECASE)
 PASSWORD = re.compile(r"(://[^:/@]*):.*(?=@)|([?&]password=)[^&]*")
+UNENCODED_PASSWORD = re.compile(r"[^/@\[]*(@[^/?@]+@|:(?!\d+[/?,])[^/@]*/.*@)")
+"""Matches after `://` if a password contains `@` or `/`. libpq would quote a part of it as the host or the port."""
 COUNTED_MAX = 100_000
 """The maximum number of change-log lines examined when counting pending rows for a status report."""
 
@@ -43,6 +46,10 @@ def backend_for(address: str) -> tuple[type[Backend], Callable[[], Backend]]:
         raise invalid_error(
             f"the URL scheme {url[0]} is not supported",
             "give the path of a SQLite file, or postgresql://...",
+        )
+    if UNENCODED_PASSWORD.match(address, url.end()):
+        raise invalid_error(
+            "the PostgreSQL URL is not valid", "put the password in ~/.pgpass, or write @ as %40 and / as %2F"
         )
     try:
         from .postgres import PostgresBackend
@@ -77,13 +84,13 @@ def connected(address: str) -> Iterator[Backend]:
         with closing(open_backend()) as backend:
             if not backend.has_table("_pn_state"):
                 raise NotFound(
-                    f"no table of {location_of(address)} is synced",
+                    f"no table of {without_passwords(location_of(address))} is synced",
                     hint="to start synchronizing tables, see: peernode sql sync --help",
                 )
             yield backend
     except backend_class.transient_errors as error:
         raise PeernodeError(
-            f"{location_of(address)}: {str(error).splitlines()[0]}", code="unavailable"
+            f"{without_passwords(location_of(address))}: {str(error).splitlines()[0]}", code="unavailable"
         ) from None
 
 
@@ -108,7 +115,7 @@ def problems(backend: Backend, location: str, paused: list[str], held: int) -> l
         messages.insert(
             0,
             f"{held} row(s) are held back from synchronization, such as {row}: {explain(reason)}; "
-            f"`peernode sql status {location}` lists them",
+            f"`peernode sql status {without_passwords(location)}` lists them",
         )
     return messages
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import threading
@@ -18,11 +19,13 @@ from ...bridges.child_command import GRACE_S, ProcessTree, SignalForwarder, shel
 from ...client import NoDaemon, PeernodeError
 from ...client.service_registration import POLL_INTERVAL_S, EphemeralKey
 from ...client.transport.channel import Channel
+from ...client.transport.login import read_password
+from ...resilience.health_probes import HTTP_PORTS, parse_url
 from ...service_keys import Registration, service_prefix
-from ..argument_parsers import encoded
+from ..argument_parsers import SecretFileName, encoded
 from ..global_options import Context, Duration, WrapperCommand, client_command
 from ..log_timestamps import with_timestamps
-from ..service_checks import Checker, CommandProbe, Probe, Verdict, url_probe
+from ..service_checks import Checker, CommandProbe, Probe, Verdict, lacks_password, url_probe
 from .catalog import service_name
 from .kv_crud import KEYSPACE
 
@@ -30,6 +33,7 @@ DRAIN_MS = 5000
 """The default drain time: longer than resolvers cache an instance, and shorter than `docker stop` waits."""
 CHECK_INTERVAL_MS = 1000
 CHECK_INTERVALS_MS = range(10, 24 * 3600 * 1000 + 1)
+HOST_NAME = re.compile(r"[\w-]{1,63}(\.[\w-]{1,63})*")
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 """The signals that begin a drain. SIGHUP is forwarded at once, because many servers reload on it and keep running."""
 PASSING: Verdict = ("passing", "")
@@ -51,8 +55,26 @@ ValueOf = Callable[[Verdict], bytes | None]
 @click.option(
     "--weight", type=int, metavar="N", help="The instance's relative share of requests. Default: 1."
 )
-@click.option("--check", metavar="URL", help="Check an http://, https:// or tcp:// URL.")
-@click.option("--check-command", metavar="CMD", help="Check that this shell command exits with 0.")
+@click.option(
+    "--check", metavar="URL", multiple=True, help="Check an http://, https:// or tcp:// URL. Can be repeated."
+)
+@click.option(
+    "--check-host",
+    metavar="NAME",
+    help="The host name that HTTP checks request, and expect in a certificate.",
+)
+@click.option(
+    "--check-password-file",
+    type=SecretFileName(),
+    metavar="FILE",
+    help="Read the password for a check of http://USER@HOST from this file.",
+)
+@click.option(
+    "--check-command",
+    metavar="CMD",
+    multiple=True,
+    help="Check that this shell command exits with 0. Can be repeated.",
+)
 @click.option(
     "--check-interval",
     type=Duration(),
@@ -82,8 +104,10 @@ def register(
     key: str | None,
     value: str,
     service: str | None,
-    check: str | None,
-    check_command: str | None,
+    check: tuple[str, ...],
+    check_host: str | None,
+    check_password_file: str | None,
+    check_command: tuple[str, ...],
     check_interval: int | None,
     drain: int | None,
     keyspace: str | None,
@@ -97,7 +121,7 @@ def register(
     The key disappears from all nodes when CMD exits or crashes, when this command is killed, and while this node is
     dead. The command waits for the daemon to start, and writes the key again after the daemon restarts.
 
-    With a check, the instance is offered, or KEY exists, only from the first check that passes until three in a row
+    With checks, the instance is offered, or KEY exists, only from when all of them pass until three rounds in a row
     fail. `peernode catalog` lists the instances.
 
     \b
@@ -111,7 +135,10 @@ def register(
     full_key, value_of = plain_key(key, value, given) if service is None else instance_key(service, given)
     with ExitStack() as stack:
         guard = stack.enter_context(watchdog_for(tree))  # forks, so it must run before any thread starts
-        checker = make_checker(check, check_command, check_interval, tree, stack)
+        probes = url_probes(check, check_host, check_password_file) + command_probes(
+            check_command, tree, stack
+        )
+        checker = make_checker(probes, check_interval)
         if drain is None and (service or checker):
             drain = DRAIN_MS
         context.connect_persistent().close()
@@ -157,17 +184,31 @@ def instance_key(service: str, instance: dict[str, Any]) -> tuple[bytes, ValueOf
     return key, lambda verdict: registration._replace(state=verdict[0], reason=verdict[1]).encode()
 
 
-def make_checker(
-    url: str | None, command: str | None, interval_ms: int | None, tree: ProcessTree, stack: ExitStack
-) -> Checker | None:
+def url_probes(texts: tuple[str, ...], host: str | None, password_file: str | None) -> list[Probe]:
     try:
-        probes: list[Probe] = [] if url is None else [url_probe(url)]
+        urls = [parse_url(text) for text in texts]
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--check") from None
-    if command is not None:
-        if not command.strip():
-            raise click.BadParameter("an empty command would always pass", param_hint="--check-command")
-        probes.append(stack.enter_context(closing(CommandProbe(command, tree))))
+    http_urls = [url for url in urls if url.scheme in HTTP_PORTS]
+    if host is not None and not (http_urls and HOST_NAME.fullmatch(host)):
+        raise click.UsageError("--check-host takes a host name without a port, and requires an HTTP --check")
+    password = None
+    if password_file is not None:
+        if not any(map(lacks_password, http_urls)):
+            raise click.UsageError(
+                "--check-password-file requires a --check of the form http://USER@HOST/PATH"
+            )
+        password = read_password(password_file, "--check-password-file", "write only the password into it")
+    return [url_probe(url, host, password, is_named=len(urls) > 1) for url in urls]
+
+
+def command_probes(commands: tuple[str, ...], tree: ProcessTree, stack: ExitStack) -> list[Probe]:
+    if not all(map(str.strip, commands)):
+        raise click.BadParameter("an empty command would always pass", param_hint="--check-command")
+    return [stack.enter_context(closing(CommandProbe(command, tree))) for command in commands]
+
+
+def make_checker(probes: list[Probe], interval_ms: int | None) -> Checker | None:
     if interval_ms is not None and not (probes and interval_ms in CHECK_INTERVALS_MS):
         raise click.UsageError("--check-interval takes 10ms to 24h, and requires --check or --check-command")
     return Checker(probes, (interval_ms or CHECK_INTERVAL_MS) / 1000) if probes else None

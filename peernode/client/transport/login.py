@@ -34,7 +34,7 @@ def login_params(password: Password) -> dict[str, bytes] | None:
     """
     if password is None:
         path = password_file()
-        return None if path is None else {"password": _read_password(path)}
+        return None if path is None else {"password": read_password(path)}
     return None if password is False else {"password": os.fsencode(password).strip()}
 
 
@@ -75,16 +75,17 @@ def login_timeout_error(path: Path, timeout_s: float) -> TimedOut:
     return TimedOut(text, hint="the daemon is paused or overloaded; the request was not sent", retryable=True)
 
 
-def _read_password(path: str) -> bytes:
-    """Read a password file. Errors leave out the path, because the variable may hold a password by mistake."""
-    hint = f"set it to {FILE_HINT}"
+def read_password(
+    path: str, source: str = PASSWORD_FILE_VARIABLE, hint: str = f"set it to {FILE_HINT}"
+) -> bytes:
+    """Read the password file that `source` names. Errors leave out the path, which may be a password by mistake."""
     try:
         with Path(os.path.expanduser(path)).open("rb") as file:  # noqa: PTH111 (`Path` raises for an unknown user)
             content = file.read(PASSWORD_FILE_BYTES_MAX + 1)
     except OSError as error:
         if error.errno is None:  # raised by a signal handler
             raise
-        text = f"cannot read the file that {PASSWORD_FILE_VARIABLE} names: {error.strerror}"
+        text = f"cannot read the file that {source} names: {error.strerror}"
         raise PeernodeError(text, code="invalid", hint=hint) from None
     is_too_long = len(content) > PASSWORD_FILE_BYTES_MAX
     if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
@@ -94,7 +95,5 @@ def _read_password(path: str) -> bytes:
         problem = "is not one short line of UTF-8 text" if lines else "is empty"
         if len(lines) > 1 and lines[0].startswith(b"#"):
             problem += ": it begins with a comment"
-        raise PeernodeError(
-            f"the file that {PASSWORD_FILE_VARIABLE} names {problem}", code="invalid", hint=hint
-        )
+        raise PeernodeError(f"the file that {source} names {problem}", code="invalid", hint=hint)
     return lines[0]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -114,8 +115,12 @@ def test_a_deleted_instance_returns(node: Client, register: Register, check: tup
     assert wait_until(lambda: node.get(written.key)).value == written.value
 
 
-def test_a_check_sends_the_password_in_its_url(node: Client, register: Register) -> None:
-    """The user and the password of a URL are decoded, and sent with basic authentication."""
+@pytest.mark.parametrize(("login", "options"), [("u:p%40", ()), ("u", ("--check-password-file", "password"))])
+def test_a_check_sends_its_password(
+    node: Client, register: Register, tmp_path: Path, login: str, options: tuple[str, ...]
+) -> None:
+    """The user of a URL is sent with basic authentication, and with the password from the URL or from a file."""
+    (tmp_path / "password").write_text("p@\n")
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -124,10 +129,40 @@ def test_a_check_sends_the_password_in_its_url(node: Client, register: Register)
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        register(*WEB, *FAST, "--check", f"http://u:p%40@127.0.0.1:{server.server_port}/")
+        register(*WEB, *FAST, *options, "--check", f"http://{login}@127.0.0.1:{server.server_port}/")
         decided = wait_until(lambda: [it for it in node.catalog() if it["state"] != "starting"])
         server.shutdown()
     assert [it["state"] for it in decided] == ["passing"]
+
+
+def test_all_checks_must_pass(node: Client, register: Register, tmp_path: Path) -> None:
+    """A second check does not replace the first, and the reason says which URL fails."""
+    with socket.socket() as first, socket.create_server(("127.0.0.1", 0)) as second:
+        first.bind(("127.0.0.1", 0))
+        addresses = [f"127.0.0.1:{it.getsockname()[1]}" for it in (first, second)]
+        checks = [f"--check=tcp://{it}" for it in addresses]
+        register(*WEB, *checks, "--check-command", "test ! -e down", "--check-command", "true")
+        assert await_states(node, "failing") == f"{addresses[0]}: Connection refused"
+        first.listen()
+        await_states(node, "passing")
+        (tmp_path / "down").touch()
+        assert await_states(node, "failing") == "exit code 1"
+
+
+@pytest.mark.usefixtures("node")
+def test_exit_codes_count_if_sigchld_is_ignored(daemons: Daemons) -> None:
+    """A supervisor can pass on an ignored SIGCHLD, with which the kernel discards the exit code of every child."""
+    program = "import os, signal, sys; signal.signal(signal.SIGCHLD, signal.SIG_IGN)\n"
+    program += "os.execv(sys.argv[1], sys.argv[1:])"
+    command = [sys.executable, "-c", program, sys.executable, "-P", "-m", "peernode", "register", "k"]
+    env = environment(daemons.home)
+    assert subprocess.call([*command, "--", "sh", "-c", "exit 9"], env=env, timeout=DEADLINE_S) == 9
+    with subprocess.Popen(
+        [*command, *FAST, "--check-command", "exit 1"], env=env, stderr=subprocess.PIPE
+    ) as process:
+        verdict = next(line for line in process.stderr if b"passing" in line or b"failing" in line)
+        process.terminate()
+    assert b"failing: exit code 1" in verdict
 
 
 def test_a_key_exists_while_its_check_passes(node: Client, register: Register, tmp_path: Path) -> None:
@@ -202,6 +237,9 @@ def test_a_paused_register_is_withdrawn(node: Client, register: Register, tmp_pa
         ("--service web --port 80 --address 0.0.0.0", "not an address"),
         ("--service web --port 80 --address host:80", "without a port"),
         ("--service web --port 80 ./serve", "goes after --"),
+        ("k --check https://127.0.0.1 --check-host example.org:443", "without a port"),
+        ("k --check tcp://127.0.0.1:80 --check-host example.org", "requires an HTTP --check"),
+        ("k --check http://127.0.0.1 --check-password-file /dev/null", "http://USER@HOST"),
         ("k --port 80", "requires --service"),
         ("", "Missing argument"),
     ],
