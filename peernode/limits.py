@@ -283,6 +283,10 @@ LEAF_HANDSHAKES_PER_S = 100
 """The rate at which a member begins the handshakes of leaves. Each takes a few milliseconds of CPU time."""
 LEAF_HANDSHAKE_S = 30.0
 """The time for a leaf's handshake, which includes the wait behind all others."""
+LEAF_HANDSHAKE_WAIT_S = 15.0
+"""The longest such wait. Otherwise each leaf of a long queue would get its turn just before its time ends."""
+LEAF_TURNS_MAX = 32
+"""The payloads of leaf links that one pass of the event loop handles. With one, a busy client starves the leaves."""
 LEAF_WORK_S, LEAF_WORK_SHARE = 0.01, 0.8
 """After this much work for leaf links, a daemon pauses that work, so that it takes at most this share of the time."""
 LEAF_PART_BYTES = 16_000

@@ -7,6 +7,7 @@ neither. They also have a limit of their own, and share the file descriptors wit
 from __future__ import annotations
 
 from functools import partial
+from math import inf
 
 import trio
 
@@ -22,12 +23,14 @@ from ..api.connection_limit import ClientPort, Slot, user_client
 from ..limits import (
     LEAF_BUFFERS_BYTES_MAX,
     LEAF_HANDSHAKE_S,
+    LEAF_HANDSHAKE_WAIT_S,
     LEAF_HANDSHAKES_MAX,
     LEAF_HANDSHAKES_PER_S,
     LEAF_LINKS_MAX,
     LEAVES_MAX,
 )
 from ..net.address import join_address
+from ..net.lingering_close import reject_plain_connection
 from ..net.listener import TLS_HANDSHAKE, PeerListener, ServeConnection
 from ..net.tls import credential_of, remote_client_of
 from ..net.tls_stream import TlsStream
@@ -38,6 +41,8 @@ from .link import LeafLink
 from .switchboard import SWITCHBOARD
 
 SWEEP_S = 1.0
+BUSY_ALERT = b"\x15\x03\x03\x00\x02\x02\x50"
+"""The TLS alert internal_error. After a silent close, the leaf would connect again to learn our version."""
 UNAVAILABLE, REVOKED = LeafCloseReason.UNAVAILABLE, LeafCloseReason.REVOKED
 
 
@@ -68,8 +73,7 @@ class LeafAcceptor:
         return partial(self._handshakes.serve_accepted, sock, address)
 
     async def _handshake(self, sock: trio.socket.SocketType) -> ServeConnection:
-        async with self._handshake_turn:
-            await trio.sleep(1 / LEAF_HANDSHAKES_PER_S)
+        await self._await_turn(sock)
         stream = TlsStream(sock, self._runtime.links.contexts.accept, server_side=True)
         await stream.do_handshake()
         client = remote_client_of(stream, self._runtime.keys.cluster_id)
@@ -78,6 +82,17 @@ class LeafAcceptor:
                 CloseReason.NOT_A_MEMBER, "a leaf needs the certificate of a user's ticket"
             )
         return partial(self._serve, stream, client)
+
+    async def _await_turn(self, sock: trio.socket.SocketType) -> None:
+        with trio.move_on_after(LEAF_HANDSHAKE_WAIT_S) as waiting:
+            async with self._handshake_turn:
+                waiting.deadline = inf
+                await trio.sleep(1 / LEAF_HANDSHAKES_PER_S)
+        if waiting.cancelled_caught:
+            await reject_plain_connection(sock, BUSY_ALERT)
+            raise ProtocolViolation(
+                CloseReason.TIMEOUT, "too many leaves connect at once; this one will retry"
+            )
 
     async def _serve(self, stream: TlsStream, client: ClientIdentity) -> None:
         link = self._board.new_link(stream, client.id)

@@ -12,7 +12,7 @@ import trio
 from peernode.protocol.types import LinkId, NodeId
 
 from ..api.api import Api, FeatureState
-from ..limits import LEAF_WORK_S, LEAF_WORK_SHARE
+from ..limits import LEAF_TURNS_MAX, LEAF_WORK_S, LEAF_WORK_SHARE
 from ..net.tls_stream import TlsStream
 from .link import Hello, LeafLink
 
@@ -34,8 +34,8 @@ class Switchboard:
         self.links: dict[LinkId, LeafLink] = {}
         self.handlers: Mapping[int, ChannelHandler] = {}
         self._ids = count(1)
-        self._turn = trio.Lock()
-        self._worked_s = 0.0
+        self._turn = trio.Semaphore(LEAF_TURNS_MAX)
+        self._worked_s = self._resume_s = 0.0
 
     def new_link(self, stream: TlsStream, peer: NodeId) -> LeafLink:
         return LeafLink(stream, LinkId(next(self._ids)), peer, self._nursery)
@@ -58,13 +58,14 @@ class Switchboard:
         Without turns, the work of a thousand reconnecting leaves would all come before the next heartbeat or request.
         """
         async with self._turn:
-            started_s = trio.current_time()
+            while (started_s := trio.current_time()) < self._resume_s:  # noqa: ASYNC110
+                await trio.sleep_until(self._resume_s)
             if link.end is None:
                 work()
             self._worked_s += trio.current_time() - started_s
             if self._worked_s >= LEAF_WORK_S:
                 pause_s, self._worked_s = min(self._worked_s, 1.0) * (1 / LEAF_WORK_SHARE - 1), 0.0
-                await trio.sleep(pause_s)
+                self._resume_s = trio.current_time() + pause_s
 
     async def _on_payload(self, link: LeafLink, channel: int, payload: bytes) -> None:
         if (handler := self.handlers.get(channel)) is not None:  # a later version may have more channels

@@ -84,10 +84,16 @@ class Presences:
         for entry in self._root.store.scan(SYSTEM_KEYSPACE, PRESENCE_PREFIX, None, corrupt=[]):
             if (presence := decode_presence(entry)) and self._root.keyspaces.users.owner_of(client_of(entry)):
                 by_client[client_of(entry)].append((presence, NodeId(entry.key[-32:])))
-        leaves = [self._describe(client, links, time_ms) for client, links in by_client.items()]
+        uploads_ms = self._receipts.last_uploads_ms()
+        leaves = [
+            self._describe(client, links, time_ms, uploads_ms.get(client, 0))
+            for client, links in by_client.items()
+        ]
         return sorted(leaves, key=lambda it: (it.user, it.client))
 
-    def _describe(self, client: NodeId, links: list[tuple[Presence, NodeId]], time_ms: int) -> KnownLeaf:
+    def _describe(
+        self, client: NodeId, links: list[tuple[Presence, NodeId]], time_ms: int, upload_ms: int
+    ) -> KnownLeaf:
         presence, member = max(links, key=lambda it: it[0].opened)
         cluster = self._root.cluster
         is_running = member == self._me or cluster.is_alive(member)
@@ -100,7 +106,7 @@ class Presences:
             member=member,
             is_connected=is_connected,
             last_contact_ms=time_ms if is_connected else presence.contact_ms,
-            last_upload_ms=self._receipts.last_upload_ms(client),
+            last_upload_ms=upload_ms,
             is_current=is_connected and presence.is_current and not cluster.cannot_store(member),
             is_cloned=presence.is_cloned(time_ms),
             summary=presence.summary,

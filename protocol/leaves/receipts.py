@@ -62,8 +62,10 @@ class Receipts:
             progress = merged(old.progress, progress)
         self._replica.put(turn, full_key, encode(Receipt(progress, as_heads(versions.staged_heads()))), 0)
 
-    def last_upload_ms(self, client: NodeId) -> int:
-        return max((timestamp_ms(entry.hlc) for entry in self._stored(client)), default=0)
+    def last_uploads_ms(self) -> dict[bytes, int]:
+        """Return the time of each client's latest receipt."""
+        entries = sorted(self._stored(b""), key=lambda it: it.hlc)
+        return {it.key[len(RECEIPT_PREFIX) : -32]: timestamp_ms(it.hlc) for it in entries}
 
     def has_ended(self, origin: Origin) -> bool:
         """Return whether the writes of an origin that this member lacks are lost for good."""
@@ -77,7 +79,7 @@ class Receipts:
         has_restarted = any(later > lineage for later, _ in self._replica.versions.max_seqs_of(node))
         return has_restarted and node in sync.compared and not sync.lag(node).behind
 
-    def _stored(self, client: NodeId) -> list[Entry]:
+    def _stored(self, client: bytes) -> list[Entry]:
         return list(self._root.store.scan(SYSTEM_KEYSPACE, RECEIPT_PREFIX + client, None, corrupt=[]))
 
     def _own_key(self, client: NodeId) -> FullKey:

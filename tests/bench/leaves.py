@@ -226,11 +226,13 @@ class Fleet:
         started_s, recorded = time.monotonic(), self._recording.read_text().count("\n")
         await trio.to_thread.run_sync(self.hub.start)
         logged = len(self.observer.log.read_text())
-        slowest_s = await trio.to_thread.run_sync(
-            self._write_while, lambda: not all(it.compared_s for it in self.lights), 0.02
-        )
-        await trio.to_thread.run_sync(self._await_comparison, recorded)
-        show("All have compared their keys after a restart", time.monotonic() - started_s, "s", 120)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(trio.to_thread.run_sync, self._list_until_current, started_s)
+            slowest_s = await trio.to_thread.run_sync(
+                self._write_while, lambda: not all(it.compared_s for it in self.lights), 0.02
+            )
+            await trio.to_thread.run_sync(self._await_comparison, recorded)
+            show("All have compared their keys after a restart", time.monotonic() - started_s, "s", 120)
         show("The slowest write of a client meanwhile", slowest_s, "s", 1)
         doubts = re.findall(r"member\.(?:suspect|stalled|dead)", self.observer.log.read_text()[logged:])
         show("Suspicions by the second member", len(doubts), "", 1)
@@ -240,11 +242,15 @@ class Fleet:
             re.findall(r"(?:peer.refused .*detail|leaf.disconnected .*why)=(.*)", log)
         ).items():
             print(f"Connections that had to be repeated: {count}, because {why}", flush=True)
-        await trio.to_thread.run_sync(wait_until, self._are_all_current)
-        show("The member lists all as current", time.monotonic() - started_s, "s", 120)
 
-    def _are_all_current(self) -> bool:
-        return sum(it["current"] for it in listed_leaves(self.hub)) == len(self.lights) + 1
+    def _list_until_current(self, started_s: float) -> None:
+        """List all leaves again and again, as an impatient operator does."""
+
+        def are_all_current() -> bool:
+            return sum(it["current"] for it in listed_leaves(self.hub)) == len(self.lights) + 1
+
+        wait_until(are_all_current, timeout_s=300)
+        show("The member lists all as current", time.monotonic() - started_s, "s", 120)
 
     def _write_while(self, condition: Callable[[], bool], interval_s: float) -> float:
         """Write a key that no leaf holds, and return the longest time that this has taken."""
