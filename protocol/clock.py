@@ -49,7 +49,7 @@ DRIFT_MS_PER_S = 1.0
 """How fast two clocks may drift apart. A time service slews a clock by up to half of this."""
 
 NOISE_MS = 100
-"""How far samples of one clock may differ beyond their round trip, before that clock counts as changed."""
+"""How far two samples of one clock may differ, beyond the round-trip time, before the clock counts as changed."""
 
 JUMP_MS = 500
 """The difference between wall clock and steady time above which the wall clock is considered to have jumped.
@@ -70,7 +70,10 @@ A smaller difference may be a wrong time zone or an inaccurate clock, and then i
 """
 
 RANK_SHIFT = 58
-"""The position of the rank in an advertised time. Older nodes know only `LOST`, and discard other ranked times."""
+"""The bit position of the `Rank` in an advertised time.
+
+Older nodes know only `LOST`, and discard times that carry another rank there.
+"""
 
 SUSPECT_MS = 1000
 """The clock error above which the operator is warned. Time services correct smaller errors on their own."""
@@ -82,12 +85,12 @@ class Rank(IntEnum):
     SYNCHRONIZED = 0
     """The kernel says that a time service keeps the wall clock right, and steady time agrees with that clock."""
     HOLDOVER = 1
-    """The clock continues the time of a synchronized one."""
+    """The clock continues from the time of a synchronized clock that is no longer available."""
     PLAUSIBLE = 2
     BEHIND = 3
     """The clock is more than `AHEAD_MAX_MS` behind a timestamp that its node had stored before it started."""
     LOST = 4
-    """The clock is more than `LOST_MS` behind such a timestamp."""
+    """The clock is more than `LOST_MS` behind a timestamp that its node had stored before it started."""
 
 
 RANK_CODES = {Rank.PLAUSIBLE: 0, Rank.SYNCHRONIZED: 1, Rank.HOLDOVER: 2, Rank.BEHIND: 4, Rank.LOST: 8}
@@ -100,7 +103,10 @@ def with_rank(time_ms: int, rank: Rank) -> int:
 
 
 def split_rank(advertised_ms: int) -> tuple[int, Rank]:
-    """Undo `with_rank`. The time may be negative, as the estimate of a clock that has just started in 1970."""
+    """Split an advertised time into the time and the rank, which undoes `with_rank`.
+
+    The time may be negative, for example if it is the estimate of a clock that has just started in 1970.
+    """
     code = (advertised_ms + (1 << RANK_SHIFT - 1)) >> RANK_SHIFT
     rank = RANKS_BY_CODE.get(code, Rank.PLAUSIBLE)
     return advertised_ms - with_rank(0, rank), rank
@@ -122,7 +128,11 @@ class Sample(NamedTuple):
     rank: Rank
 
     def replaces(self, earlier: Sample) -> bool:
-        """Return whether this sample is more exact by now, or shows that the peer's clock has changed."""
+        """Return whether this sample should replace an `earlier` one of the same clock.
+
+        It should if it is at least as exact, counting the drift since the earlier one, or if the clock or its rank
+        has changed.
+        """
         drift_ms = DRIFT_MS_PER_S * (self.taken_s - earlier.taken_s)
         has_changed = abs(self.offset_ms - earlier.offset_ms) > NOISE_MS + self.round_trip_ms
         is_more_exact = self.round_trip_ms / 2 <= earlier.round_trip_ms / 2 + drift_ms
@@ -143,7 +153,10 @@ class ClusterTime:
         self._own_rank = self._rank_by_timestamps()
         self._holdover_ms: float | None = None
         self._advertised = self._own_vote = Vote(self._counted(self._own_rank), 0.0)
-        """`_advertised` follows our vote only in `review`, so that the offsets that we share can change with it."""
+        """The vote of our own clock as peers are told it, and as it is now.
+
+        `_advertised` is updated only in `review`, so that the offsets that we share can change at the same moment.
+        """
         self._best: dict[NodeId, Sample] = {}
         self._votes = [self._own_vote]
         """The sorted votes of all clocks, ours too."""
@@ -193,7 +206,7 @@ class ClusterTime:
 
     @property
     def is_disputed(self) -> bool:
-        """Whether neither most of the best clocks nor most of all plausible ones agree with cluster time."""
+        """Whether cluster time lacks a majority both among the best-ranked clocks and among all plausible ones."""
         return not any(
             2 * sum(abs(ms - self.correction_ms) <= SUSPECT_MS for ms in offsets_ms) > len(offsets_ms)
             for offsets_ms in map(self._offsets_down_to, (self._deciding_rank, Rank.PLAUSIBLE))
@@ -201,7 +214,11 @@ class ClusterTime:
 
     @property
     def is_suspect(self) -> bool:
-        """Whether an operator should check this machine's clock: it is far off, or has won only a tie."""
+        """Whether an operator should check this machine's clock.
+
+        This is so if it is far from cluster time, if it has jumped far, or if cluster time was chosen by a tie
+        between clocks that disagree.
+        """
         earlier_ms, later_ms = self._middle_ms()
         is_tie = later_ms - earlier_ms > SUSPECT_MS and self.is_disputed
         return is_tie or max(abs(self.correction_ms), abs(self.jump_ms)) > SUSPECT_MS
@@ -251,7 +268,10 @@ class ClusterTime:
             self._set_sample(peer, sample)
 
     def set_indirect(self, node: NodeId, peer: NodeId, offset_ms: int, now: Instant) -> None:
-        """Replace the sample of a node by its offset from a peer's clock. That peer has selected the best one."""
+        """Set the sample of `node`, which has no direct link, from its offset to the clock of `peer`.
+
+        The earlier sample is always replaced, because `peer` has already selected the best of its measurements.
+        """
         if (best := self._best.get(peer)) is not None:
             peer_ms = self.steady_ms(now) + round(best.offset_ms - best.round_trip_ms / 2)
             self._set_sample(node, self._measure(best.round_trip_ms, peer_ms + offset_ms, now))
@@ -272,7 +292,10 @@ class ClusterTime:
         return {peer: sample.offset_ms for peer, sample in self._best.items()}
 
     def _rank_by_timestamps(self) -> Rank:
-        """The clock is judged as of the start of the process, because waiting does not make a stale one right."""
+        """Return the rank of our own clock, by how far it was behind the highest stored timestamp at process start.
+
+        The time at the start is used because waiting does not make a stale clock right.
+        """
         behind_ms = self._high_water_ms - self._base_ms - self._started_s * 1000
         return (
             Rank.LOST if behind_ms > LOST_MS else Rank.BEHIND if behind_ms > AHEAD_MAX_MS else Rank.PLAUSIBLE
@@ -336,7 +359,7 @@ class ClusterTime:
         return Vote(rank, 0.0) if self._holdover_ms is None else Vote(Rank.HOLDOVER, self._holdover_ms)
 
     def _middle_ms(self) -> tuple[float, float]:
-        """Return the two middle offsets of the best rank, which are the same for an odd count."""
+        """Return the two middle offsets among the clocks of the best rank. They are the same for an odd count."""
         count = bisect_left(self._votes, (self._votes[0].rank + 1,))
         return self._votes[(count - 1) // 2].offset_ms, self._votes[count // 2].offset_ms
 

@@ -109,7 +109,7 @@ class ReceivedSeqs:
     def __init__(self, head: int) -> None:
         self.head, self.max_seq = head, 0
         self.passed_on = 0
-        """The highest `head` that was sent to the peers because messages were skipped."""
+        """The highest `head` that this node has announced to its peers after it skipped messages of the stream."""
         self._beyond: set[int] = set()
 
     def has(self, seq: int) -> bool:
@@ -349,7 +349,10 @@ class Gossip(Component):
                 self._gaps[stream] = StreamGap(gap.max_seq, gap.link, retry_at_s, gap.attempts + 1)
 
     def end_turn(self, turn: Turn) -> None:
-        """Invalidate the whole cache for a skipped message, which may have been an invalidation. Tell the peers."""
+        """If messages were skipped in this turn, invalidate the whole cache and send the new positions to the peers.
+
+        A skipped message may have been a cache invalidation.
+        """
         heads: list[Head] = []
         for stream in self._skipped:
             turn.emit(Invalidated(stream[0], b"*", is_glob=True))

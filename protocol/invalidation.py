@@ -59,7 +59,10 @@ ROUTES = (MessageRoute(30, Invalidation, MessageStream.GOSSIP, bulk=True),)
 
 UNSENT_META_KEY = "invalidation.unsent"
 SENT_AFTER_S = 30.0
-"""How long after an invalidation, or after its link has come up, a peer must still be heard to have received it."""
+"""How long it takes until an invalidation is assumed to have reached a peer.
+
+A heartbeat must arrive at least this long after the last invalidation, and after the last link has come up.
+"""
 
 
 class Invalidations(Component):
@@ -69,7 +72,7 @@ class Invalidations(Component):
         self._cluster = cluster
         self._has_unsent = self._has_lost = bool(store.get_meta(UNSENT_META_KEY))
         self._last_offer_s = 0.0
-        """When the last invalidation was made, or a link came up on which it is offered."""
+        """When this node last broadcast an invalidation, or got a new link on which earlier ones can be requested."""
         self._dirty: DirtySet[str] = DirtySet(config.redial_max_s)
 
     def input_handlers(self) -> Mapping[type, InputHandler]:

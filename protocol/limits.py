@@ -192,15 +192,17 @@ SELECTED_MEMBERS_MAX = 2048
 LEAF_RESPONDERS_MAX = 16
 """The responders of one leaf that match a request. A leaf that claims more gets no permit, and cannot answer."""
 ERROR_OUTPUT_CHARS_MAX = 1000
-"""The end of a failed command's error output that the requester gets. It fills a dozen lines."""
+"""How much of the end of a failed command's error output is sent to the requester. It fills a dozen lines."""
 PERMIT_MS_MAX = 5000
 """How long a permit is valid, and so how long after an interrupt a request can still start. A link with a longer
 round trip would fail its handshake."""
 CLAIM_RETRY_S_MAX = 3600.0
-"""How long a node tries to reach a requester for a permit, or with an answer. That requester may be gone for good."""
+"""How long a node keeps sending a request for a permit, or an answer. The requester may be gone for good."""
 OLD_REQUEST_AGE_S_MAX = 30.0
-"""How long a request of a node without permits may wait for its responder, and how long a loss of contact may have
-delayed it."""
+"""The age up to which a request from a node that gives no permits may still start.
+
+It bounds both the wait for the responder, and the loss of contact that may have delayed the request.
+"""
 
 # Members
 
@@ -260,9 +262,12 @@ old record."""
 ROSTER_UNLISTED_MAX = 1024
 """Absent members that stay on the roster after the member list has dropped them. It allows for a whole fleet."""
 ROSTER_REMOVED_KEPT_S = 30 * 24 * 3600.0
-"""How long a node tells its peers that a member was removed from the roster. Each new link carries that."""
+"""How long a node keeps telling its peers, on each new link, that a member was removed from the roster."""
 ROSTER_SAVE_S = 900.0
-"""The longest interval between checkpoints of the roster, which a crash can lose. A shorter one wears SD cards."""
+"""The longest interval between checkpoints of the roster.
+
+A crash can lose this much of the measured absences. A shorter interval would wear out SD cards.
+"""
 SEEDS_MAX = 32
 """Seed addresses, which are dialed without knowing which node is there."""
 KNOWN_PEERS_MAX = 8
@@ -422,14 +427,17 @@ SYNC_SESSIONS_MAX = 32
 HELD_SEQS_MAX = 100_000
 """Entries beyond its heads that a store lists in a pull, which takes about 50 ms. Any others are sent to it again."""
 HELD_BOUNDS_MAX = 16_384
-"""Twice the number of ranges in that list. Each overwritten key can split a range, and adds about 2 bytes."""
+"""The bounds of the ranges of held entries that a pull lists, two for each range.
+
+Each overwritten key can split a range, which adds about 2 bytes.
+"""
 HALF_SYNCS_MAX = 64
 """Peers whose unfinished sync sessions a store records separately, in one row. Further ones share a record."""
 WITHHELD_VERSIONS_MAX = 10_000
 """Hidden versions that a half synced store lists in one row, and checks after each commit. Others are derived from
 ranges of sequence numbers, which costs each read of a key with siblings a second scan."""
 WITHHELD_REPORTED_MAX = 128
-"""Rows of such a range that are read after one commit, to tell watchers that they have appeared."""
+"""Formerly withheld rows that are read after one commit, to tell watchers that they have appeared."""
 SYNC_STAGED_MAX = 2
 """Chunks that may wait for the disk before a node stops requesting more. Client writes queue behind them."""
 FIRST_SYNC_STAGED_MAX = 32
@@ -588,7 +596,10 @@ DELTA_BASES_MAX = 3
 DELTA_MISSES_MAX = 2
 """Chunks in a row that share nothing with their old ones, after which a transfer stops sending checksums."""
 DELTA_PROBE_INTERVAL = 16
-"""Such a transfer still sends checksums for one in this many chunks, to notice where the blobs are similar again."""
+"""A transfer that has stopped sending checksums still sends them for one in this many chunks.
+
+It thus notices where the blobs are similar again.
+"""
 BLOB_COLLECT_DELAY_S = 5.0
 """How long a blob stays after its last entry is gone, so that renaming a file does not transfer it again."""
 UNKNOWN_BLOBS_MAX = 1024
@@ -596,5 +607,7 @@ UNKNOWN_BLOBS_MAX = 1024
 BLOB_RESUME_S = 30.0
 """How long the chunks of an interrupted upload stay, so that another upload can resume it."""
 BLOB_LIST_WAIT_S = 120.0
-"""How long collection waits for the chunk list of a new blob, which may share the chunks of the one it replaces.
-A replaced blob stays equally long for the differences of a transfer that is stuck."""
+"""How long garbage collection waits for a new blob's chunk list, which may share chunks with the replaced blob.
+
+A replaced blob is kept equally long as the base of a transfer that is stuck.
+"""

@@ -26,7 +26,10 @@ METERED_REDIAL_S, REJECTED_REDIAL_S = 30.0, 300.0
 HUB_REDIAL_S = 30.0
 """The longest interval between the dials to a hub by a site that reaches none, in every profile."""
 HUB_PAUSE_S = (26.0, 28.0)
-"""The range of that interval after a long outage. The rest is for connecting. A shorter one costs traffic."""
+"""The range of the pause between a site's dials to a hub after a long outage.
+
+It leaves the rest of `HUB_REDIAL_S` for connecting. A shorter pause would cost more traffic.
+"""
 
 UNANSWERED_HANDSHAKE_S = 1800.0
 """The longest interval between handshakes at a hub's address while knocks there get no answer."""
@@ -34,7 +37,7 @@ UNANSWERED_HANDSHAKE_S = 1800.0
 LEAF_PING_S = {Network.LAN: 10.0, Network.WAN: 25.0, Network.METERED: 50.0}
 """The interval between pings on an idle leaf link. Some mobile networks drop a NAT mapping after a minute."""
 LEAF_SILENT_PINGS = 3
-"""The number of those intervals without input after which either end closes the link."""
+"""How many ping intervals (`LEAF_PING_S`) a leaf link may be silent before either end closes it."""
 LEAF_CONNECT_S = {Network.LAN: 3.0, Network.WAN: 5.0, Network.METERED: 10.0}
 """How long a leaf waits for a TCP connection before it tries the next address."""
 
@@ -44,9 +47,10 @@ PING_S, PING_MAX_S = 1.0, 30.0
 
 
 def ping_interval_s(dead_after_s: float, silence_s: int = 0) -> float:
-    """Return the interval between signs of life on a link whose slower end tolerates an outage of this length.
+    """Return the interval between signs of life on a link whose more tolerant end allows an outage of `dead_after_s`.
 
-    At least three fit into `silence_s`, the shortest silence timeout of the sender's ephemeral keys, unless it is 0.
+    `silence_s` is the shortest silence timeout of the sender's ephemeral keys. Unless it is 0, at least three
+    intervals fit into it.
     """
     return max(PING_S, min(dead_after_s // 4, silence_s // 3 if silence_s else inf, PING_MAX_S))
 
@@ -66,9 +70,9 @@ def redial_pause_s(silent_s: float, tolerated_s: float, *, is_rejected: bool) ->
 
 
 def longest_redial_s(dead_after_s: float) -> float:
-    """Return how long a site that tolerates this outage may take to link to a hub that has returned.
+    """Return how long a site that tolerates an outage of `dead_after_s` may take to link to a hub that has returned.
 
-    A quarter is added to the interval for the handshake, and for the jitter of version 0.4.
+    A quarter is added to `HUB_REDIAL_S` for the handshake, and for the jitter of version 0.4.
     """
     return 1.25 * HUB_REDIAL_S + slack_s(dead_after_s)
 

@@ -182,7 +182,10 @@ class Node:
         self._tick(turn, Tick())
 
     def _on_wake(self, turn: Turn, woke: Woke) -> None:
-        """Start over with new links. Peers may have closed the old ones unnoticed, and their unread data is old."""
+        """After a suspend of the machine, close all links and start over with new ones.
+
+        Peers may have closed the old links unnoticed, and any unread data on them is outdated.
+        """
         turn.log("node.woke", slept_ms=str(round(woke.slept_s * 1000)))
         for link in list(self.components.links):
             turn.close_link(link, CloseReason.TIMEOUT, "the machine was suspended")

@@ -119,7 +119,10 @@ class MemberResults(Outcome, frozen=True):
 
 
 class PermitDecision(Outcome, frozen=True):
-    """For how long a responder may start a request, counted from when it asked. 0 ends its claim."""
+    """How long a responder may start a request, counted from when it asked for the permit.
+
+    0 means that it may not start, and that its claim has ended.
+    """
 
     valid_ms: int
 

@@ -203,7 +203,7 @@ class StoreQueries:
         return any(coverage[origin].covers(seq) for origin, seq in dots_of_version(version, coverage))
 
     def is_unexplained(self, keyspace: str, key: bytes, version: str) -> bool:
-        """Return whether a version of a key with siblings is gone, and this store may lack writes that say why."""
+        """Return whether a version of a key with siblings is gone, and the writes that removed it may be missing."""
         resolved = self.resolve_locally(keyspace)
         return isinstance(resolved, KeyspaceDefinition) and is_unexplained(
             self._store.replica, self._store.store, (resolved.id, key), version
@@ -333,7 +333,10 @@ class StoreQueries:
         return self._store.sync_receiver.is_catching_up
 
     def slow_peers(self, now: Instant) -> set[NodeId] | None:
-        """Return the peers whose long sync sessions count as a partition, or None while others are unfinished."""
+        """Return the peers whose sync sessions take so long that this node goes on without them, as in a partition.
+
+        Returns None while this node must still wait for a sync session.
+        """
         return self._store.sync_receiver.slow_peers(now.mono_s)
 
     def has_acked(self, node: NodeId, entry: Entry) -> bool:

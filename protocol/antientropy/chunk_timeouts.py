@@ -1,9 +1,9 @@
 """Decides how long a sync session waits for its next chunk.
 
-A missing chunk was either dropped by its sender, or is still crossing a slow network. The time in which the bytes of
-a message arrive therefore does not count: that message is the chunk, or the chunk may be queued behind it.
-A congested network can also deliver nothing for a while, so a chunk gets at least as long as the previous one took.
-A chunk that arrives after a timeout shows that the timeout was too short.
+A missing chunk was either dropped by its sender, or is still crossing a slow network. Time during which the link is
+receiving any message therefore does not count toward the timeout: either that message is the chunk, or the chunk may
+be queued behind it. A congested network can also deliver nothing for a while, so a chunk gets at least as long as the
+previous one took. A chunk that arrives after a timeout shows that the timeout was too short.
 """
 
 from __future__ import annotations
@@ -41,7 +41,11 @@ class ChunkTimeouts:
         self._factors.setdefault(link, 1)
 
     def on_late_chunk(self, link: LinkId, running: PullSession | None, now_s: float) -> None:
-        """Handle a chunk of an aborted session. Those of the link's `running` session may be queued behind it."""
+        """Double a link's timeout, because a chunk has arrived after its session timed out.
+
+        The timeout of the link's `running` session starts again, because its chunks may be queued behind the late
+        one. Nothing changes on a link without a recorded timeout.
+        """
         if link in self._factors:
             self._factors[link] = min(2 * self._factors[link], SYNC_TIMEOUT_FACTOR_MAX)
             if running is not None:

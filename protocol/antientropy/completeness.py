@@ -90,7 +90,7 @@ class CompletenessTracker(Component):
 
     @property
     def is_waking(self) -> bool:
-        """Whether the store awaits its first sync after a suspend. That lasts at most `Config.behind_s`."""
+        """Whether the store awaits its first sync after a suspend of the machine, for at most `Config.behind_s`."""
         return self._has_slept and self._is_starting
 
     @property

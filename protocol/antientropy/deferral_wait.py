@@ -11,11 +11,14 @@ from ..replica.floors import Floors
 from ..replica.messages import Floor
 
 DEFERRAL_RETRY_MAX_S = 600.0
-"""The longest pause between such sessions. The end of the cause ends the pause."""
+"""The longest pause before a session with deferred entries is repeated.
+
+The pause returns to its initial length as soon as the entries can be applied.
+"""
 
 
 class DeferralWait:
-    """Says when to pull again. The pause doubles while the cause lasts.
+    """Decides when to pull again after entries had to be deferred. The pause doubles while the cause lasts.
 
     There are two causes: this node may not write yet, or a peer knows later voters of a keyspace with a floor. The
     entry that names those voters can be held up for long, by a clock that is ahead or by a full disk.

@@ -1,12 +1,16 @@
-"""Which entries of other members a store on a full disk takes, although it lacks earlier ones.
+"""Selects the entries that a store with a full disk accepts from other members, ahead of earlier ones that it lacks.
 
-It needs the system keyspace to hand off its shards, and tombstones to gain space. Tombstones of other policies than
-`lww` are left out, because they can be a part of a write whose value is in another row.
+Such a store needs the system keyspace to hand off its shards, and tombstones to gain space. It accepts only
+tombstones of `lww` keyspaces. Under other policies, a tombstone can be one part of a write whose value is in another
+row.
 
-So can those of a rename, a transaction or a script. No field says which entries belong together, but they form a
-*burst*: they have one origin, and timestamps within one millisecond. A full disk takes no tombstone of a burst that
-has a value. That value may have been overwritten since, which leaves a gap in the sequence numbers. A request of
-several writes therefore skips a timestamp (savepoint.py), and a burst with both signs is left out too.
+An `lww` tombstone can also be one part of a larger write: a rename, a transaction or a script. No field says which
+entries belong together, but they form a *burst*: they have one origin, and timestamps within one millisecond. A full
+disk accepts no tombstone of a burst that also contains a value.
+
+That value may have been overwritten since, which leaves only a gap in the sequence numbers. To be recognized even
+then, a request with several writes skips one timestamp (savepoint.py). A burst that has both a gap and a skipped
+timestamp is treated as if it contained a value.
 """
 
 from __future__ import annotations
@@ -25,11 +29,17 @@ from ..replica.store import Origin, Store
 BURST_LOOKBACK_MAX = 256
 """How many entries before its first tombstone are searched for the start of a burst. They may have large values."""
 BULK_DELETE_MIN = 64
-"""A burst of this many tombstones is taken despite a gap, or one overwritten key could hold back a `FLUSHDB`."""
+"""The size from which a burst of tombstones is accepted despite a gap in its sequence numbers.
+
+Otherwise one overwritten key could hold back a whole `FLUSHDB`.
+"""
 
 
 class FullDiskFilter:
-    """Selects the entries that one sync session sends to a full disk whose version vector is `receiver_heads`."""
+    """Selects the entries that one sync session sends to a peer whose disk is full.
+
+    `receiver_heads` is the version vector of that peer.
+    """
 
     def __init__(self, replica: Replica, store: Store, receiver_heads: Mapping[Origin, int]) -> None:
         self._keyspaces, self._vector = replica.keyspaces, replica.versions.vector
@@ -76,7 +86,10 @@ class FullDiskFilter:
 
 
 def batch_fits(replica: Replica, entries: Sequence[Entry]) -> bool:
-    """Return whether a full disk takes a pushed batch. The rest of a burst may be in another batch."""
+    """Return whether a store with a full disk may accept a pushed batch.
+
+    A batch of tombstones with a skipped timestamp is refused, because the rest of its burst may be in another batch.
+    """
     return all(may_fit(replica.keyspaces, it) and takes_no_space(replica, it) for it in entries) and (
         all(it.keyspace == SYSTEM_KEYSPACE for it in entries) or not skips_timestamps(entries)
     )
@@ -95,7 +108,10 @@ def takes_no_space(replica: Replica, entry: Entry) -> bool:
 
 
 def skips_timestamps(entries: Sequence[Entry]) -> bool:
-    """Return whether an entry is neither the first of its millisecond, nor directly follows another of `entries`."""
+    """Return whether `entries` leave out a timestamp within a millisecond.
+
+    This is so if an entry's timestamp has a counter above 0, and no entry has the timestamp just before it.
+    """
     timestamps = {it.hlc for it in entries}
     return any(_counter_of(it) and it.hlc - 1 not in timestamps for it in entries)
 

@@ -1,12 +1,14 @@
-"""Records the sync sessions that have brought rows, but whose cut this store has not reached.
+"""Records the sync sessions that have delivered some of their rows, but have not finished.
 
-Rows arrive in the order of their origins, and a manifest comes last. Until the cut is reached, a keyspace can
-therefore be in a state that no node has ever had: a delete without the write that explains it, or a new value beside
-one that was deleted long before. Such a keyspace is *half synced*.
+Rows arrive in the order of their origins, and a manifest comes last. Until this store has reached the session's
+*cut*, which is the version vector of the sender's snapshot, a keyspace can therefore be in a state that no node has
+ever had: a delete without the write that explains it, or a new value beside one that was deleted long before. Such a
+keyspace is *half synced*.
 
-A session's *mark* is stored in the same commit as its rows. It ends when any peers have supplied the cut, when its
-sender is gone and no linked peer has more, or when an operator runs `peernode sync skip`. It does not affect the
-store's `Completeness`, because a peer that breaks off its upload must not make this node unfit to serve others.
+The record of an unfinished session is its *mark*, and is stored in the same commit as its rows. The mark is removed
+when the store has reached the cut with entries from any peers, when the sender is gone and no linked peer has more,
+or when an operator runs `peernode sync skip`. A mark does not affect the store's `Completeness`, because a peer that
+breaks off its upload must not make this node unfit to serve others.
 """
 
 from __future__ import annotations
@@ -36,7 +38,11 @@ POLL_S = 1.0
 
 
 class Mark(msgspec.Struct, frozen=True):
-    """What the unfinished sessions with one peer have left. `cut` has only the heads that the store lacked."""
+    """The record of the unfinished sync sessions with one peer.
+
+    `cut` has the heads that the sessions were to reach and that the store lacked. `keyspaces` are the keyspaces that
+    they have left half synced. `has_manifest` is whether a session was to end with a manifest.
+    """
 
     cut: list[Head] = []
     keyspaces: frozenset[int] = frozenset()
@@ -48,7 +54,7 @@ class Mark(msgspec.Struct, frozen=True):
 
 
 class HalfSyncs(Component):
-    """The marks of one store, by the peer that was sending."""
+    """Tracks the unfinished sync sessions of one store, with one `Mark` for each peer that was sending."""
 
     def __init__(self, config: Config, replica: Replica, store: Store) -> None:
         self._config, self._replica, self._checkpoints = config, replica, replica.versions.checkpoints
@@ -65,7 +71,7 @@ class HalfSyncs(Component):
         self._stored = StoredState(HALF_SYNCS_META_KEY)
         self.marks = dict(StoredState.decode(store.get_meta(HALF_SYNCS_META_KEY), list[tuple[NodeId, Mark]]))
         self._abandoned_s: dict[NodeId, float] = {}
-        """For each mark whose cut no member can supply, since when that has been so."""
+        """By sender, the time since which no member has been able to supply the entries that its mark waits for."""
         self._poll_at_s = 0.0
         self._end_reached()
 
@@ -74,11 +80,11 @@ class HalfSyncs(Component):
         return any(keyspace in mark.keyspaces for mark in self.marks.values())
 
     def awaited_heads(self) -> dict[Origin, int]:
-        """Return the heads that the store must reach for all marks to end."""
+        """Return the heads that the store must reach before no keyspace is half synced any more."""
         return as_vector(sorted(head for mark in self.marks.values() for head in mark.cut))
 
     def on_chunk(self, session: PullSession, chunk: Chunk, merged: list[Entry]) -> None:
-        """Mark the keyspaces of the entries that a chunk has `merged`, unless the same commit adopts the cut."""
+        """Mark the keyspaces of a chunk's `merged` entries as half synced, unless the chunk completes the session."""
         is_exempt = session.refetch_above or self._config.is_witness or self._is_filling
         is_unfinished = not is_exempt and (not chunk.last or session.has_omitted)
         if is_unfinished:
@@ -92,9 +98,11 @@ class HalfSyncs(Component):
     def withhold_versions(
         self, session: PullSession, merged: list[Entry], *, is_unfinished: bool = False
     ) -> None:
-        """Withhold the `merged` versions whose conflicts may be false.
+        """Hide those of the `merged` version rows from clients that may show a conflict that does not exist.
 
-        A row beyond the cut may be from the sender's own half of a sync. A filling store may get it before its rival.
+        This applies to all rows of an unfinished session. It also applies to a row that the session's cut does not
+        cover, because the sender may have received that row in an unfinished sync of its own. A filling store may
+        receive such a row before the version that it conflicts with, so it checks all rows of the key.
         """
         if self._config.is_witness:
             return
@@ -107,7 +115,7 @@ class HalfSyncs(Component):
                 self._add(row.node, {row.origin: row.seq}, [_keyspace_of(row)], has_manifest=False)
 
     def skip(self, turn: Turn) -> None:
-        """End all marks, although their cuts have not been reached."""
+        """Stop treating any keyspace as half synced, although the entries of the unfinished sessions are missing."""
         self._replace_marks(turn, {})
 
     @property
@@ -115,7 +123,10 @@ class HalfSyncs(Component):
         return self._poll_at_s if self.marks else inf
 
     def tick(self, turn: Turn) -> None:
-        """End the marks that no member has been able to supply for long enough that other links would be up."""
+        """Give up the marks whose missing entries no member has been able to supply for `Config.sync_idle_s`.
+
+        The delay gives the links to other members time to come up.
+        """
         now_s = turn.now.mono_s
         if self.marks and now_s >= self._poll_at_s:
             self._poll_at_s = now_s + POLL_S
@@ -168,9 +179,10 @@ class HalfSyncs(Component):
         self._replica.awaits_manifest = any(mark.has_manifest for mark in self.marks.values())
 
     def _give_up(self, turn: Turn, sender: NodeId) -> None:
-        """End a mark. While the sender may return, its cut is kept for the sake of the versions that it withholds.
+        """Stop treating the keyspaces of a sender's mark as half synced.
 
-        The survivors may be the ones that are cut off, and a false conflict would revive a deleted value for good.
+        If the sender may return, the mark's cut is kept so that the withheld versions stay hidden. This node and its
+        peers may be the side that is cut off, and a false conflict would restore a deleted value permanently.
         """
         marks = dict(self.marks)
         cut = as_vector(marks.pop(sender, Mark()).cut)

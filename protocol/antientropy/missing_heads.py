@@ -19,9 +19,10 @@ class AnnouncedHead(msgspec.Struct, frozen=True):
     """A sequence number that a peer has announced for an origin, and that is not durable locally.
 
     It is tracked even while its entries are staged, because their commit may fail. `tried_link` is the link from
-    which it was last pulled, and `tried_head` is what that pull was to reach. `relay_link` has passed on an entry
-    with that number, and is tried once if no peer has announced the head. A head that a full disk has had to omit
-    is pulled only if it advances, and not before `omitted_until_s`.
+    which it was last pulled, and `tried_head` is the sequence number that this pull was to reach. `relay_link` is the
+    link on which a peer has relayed an entry with the announced number. It is tried once if no peer has announced the
+    head. If entries were omitted because this node's disk is full, the head is pulled again only if it advances, and
+    not before `omitted_until_s`.
     """
 
     head: int

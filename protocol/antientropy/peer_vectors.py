@@ -46,7 +46,7 @@ class PeerVectors(dict[NodeId, dict[Origin, int]]):
         return sum(1 for node in self if self.head(node, origin) >= head)
 
     def peers_lacking(self, origin: Origin, head: int) -> list[NodeId]:
-        """Return the peers at the other end of `links_lacking`."""
+        """Return the linked peers, except witnesses, that have not announced all entries of `origin` up to `head`."""
         return [self._links[link] for link in self.links_lacking(origin, head)]
 
     def links_lacking(self, origin: Origin, head: int) -> list[LinkId]:

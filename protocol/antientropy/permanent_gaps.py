@@ -6,9 +6,10 @@ head covers the later entries, so nothing makes another node pull them. A node w
 its peers to pull (`Pull.has_stranded`), which needs no room on its disk or in its version vector. Each peer that
 gains an entry does the same in turn.
 
-A gap that a slow upload is filling may last as long. Its entries are announced if a session token names them.
+A gap that a slow upload is still filling may also last that long. The entries beyond such a gap are announced if a
+session token names them.
 
-From then on, the entries no longer keep this node from comparing digests (divergence.py).
+Once they are announced, the entries no longer keep this node from comparing digests (divergence.py).
 """
 
 from __future__ import annotations
@@ -88,7 +89,7 @@ class GapMonitor(Component):
                 self._sync.pull(turn, link, has_stranded=True)
 
     def _announce_promised(self, turn: Turn) -> None:
-        """Announce the heads that session tokens name, for the gaps that have not shrunk since the last call."""
+        """Announce the stand-in heads that session tokens name, for gaps that have not shrunk since the last call."""
         stand_ins, head_of = self._replica.stand_ins, self._replica.versions.checkpoints.head_of
         # An older peer would fetch all entries beyond the gap again after each announcement.
         if min((it.established.version for it in self._links.values()), default=0) >= HELD_SEQS_SINCE:

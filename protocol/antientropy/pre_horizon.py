@@ -227,9 +227,10 @@ class PreHorizonEntries:
                 observer.on_resurrected(entry)
 
     def _copy_reset(self, turn: Turn, row: Entry) -> None:
-        """Rewrite a reset row so that it wins against the purged resets of the same increments.
+        """Rewrite a counter's reset row with a later timestamp, so that it wins against its own purged tombstones.
 
-        Otherwise it would lose on a node that still has one of those, and a manifest would leave that node no row.
+        Otherwise the row would lose on a node that still has a deleted reset of the same increments, and a manifest
+        would then leave that node without any reset row.
         """
         hlc = max(row.hlc, self._replica.horizons.by_keyspace[row.keyspace].dead_since_ms + 1 << COUNTER_BITS)
         self._replica.rewrite(turn, replace(row, hlc=hlc + 1, source=pack_source(row.origin, row.seq)))

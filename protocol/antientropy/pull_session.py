@@ -65,7 +65,7 @@ class ResumePoint(msgspec.Struct, frozen=True):
     snapshot: SnapshotCursor | None = None
     """The unfinished snapshot, if any. `heads` is empty until it is complete."""
     earlier: tuple[ResumePoint, ...] = ()
-    """On disk, the latest point holds those of the other peers. Version 0.4 has only one point."""
+    """The resume points of the other peers, which are stored inside the latest one. Version 0.4 stores only one."""
 
 
 class ResumePoints(dict[NodeId, ResumePoint]):
@@ -74,7 +74,7 @@ class ResumePoints(dict[NodeId, ResumePoint]):
     def __init__(self, store: Store) -> None:
         super().__init__()
         self._drop_counts: dict[NodeId, int] = {}
-        """`Replica.drop_count` at the time when this run last saved each point."""
+        """For each peer, the value of `Replica.drop_count` when this run last saved the peer's resume point."""
         if stored := store.get_meta(RESUME_META_KEY):
             latest = msgspec.msgpack.decode(stored, type=ResumePoint)
             self.update((it.node, it) for it in (*latest.earlier, replace(latest, earlier=())))
@@ -84,10 +84,11 @@ class ResumePoints(dict[NodeId, ResumePoint]):
         return next(reversed(self.values()), None)
 
     def is_outdated(self, node: NodeId, replica: Replica) -> bool:
-        """Return whether rows before a peer's point may have been purged, and `Pull.held` can list the others.
+        """Return whether the next pull from a peer should ignore its resume point.
 
-        The peer offers such rows again to nodes without a point. Only this node may know that they are deleted, and
-        would not tell the others if it skipped them.
+        This is so if this node may have purged rows that lie before the point, and `Pull.held` has room to list the
+        rows that it still holds. The peer offers the purged rows again to nodes that have no resume point. This node
+        may be the only one that knows that they are deleted, and would not tell the others if it skipped them.
         """
         if node not in self or self._drop_counts.get(node, 0) == replica.drop_count:
             return False
@@ -213,7 +214,7 @@ class PullSession(msgspec.Struct):
     """The id of the peer's current run (process start)."""
     started_s: float = 0.0
     waiting_since_s: float = inf
-    """Since when the next chunk is awaited from the network. It is infinite while the session waits for the disk."""
+    """When the wait for the next chunk began, or infinity while the session waits for the disk instead."""
     link_transfer_s: float = 0.0
     """The reading of the link's `TransferClock` when the wait for the next chunk began."""
     overtaken_rows: int = 0
@@ -257,13 +258,16 @@ class PullSession(msgspec.Struct):
         return (self.snapshot.bytes_done, self.snapshot.bytes_remaining) if self.snapshot else (0, 0)
 
     def count_awaited(self, origin: Origin, entries: list[Entry]) -> int:
-        """Return how many of these entries the session has yet to bring. Until its cut is known, that may be any."""
+        """Return how many of these entries of `origin` the session is still expected to deliver.
+
+        Until the first chunk has brought the session's cut, every entry after the starting point counts.
+        """
         after = max(self.start_vector.get(origin, 0), self.resume_vector.get(origin, 0))
         last = self.cut.get(origin, 0) if self.next_index else inf
         return sum(after < entry.seq <= last for entry in entries)
 
     def chunk_wait_s(self, now_s: float) -> float:
-        """Return how long the last chunk was awaited, or the next one if that is longer."""
+        """Return the longer of two waits: the one for the last chunk, and the one for the next chunk so far."""
         return max(self.last_wait_s, now_s - self.waiting_since_s)
 
     def first_request(self, known_seqs: list[tuple[int, int]], resume: ResumePoint | None) -> Pull:

@@ -53,9 +53,16 @@ class EntryPusher(Component):
         self.announcements = Announcements(config.head_announce_s, HEARTBEAT_HEADS_MAX)
         """The origins whose head has advanced since it was last announced in a heartbeat."""
         self.has_pressing_news = False
-        """Whether a head has advanced by a pull, or by a system row, which callers wait to see confirmed."""
+        """Whether the heads to announce include one that peers must hear of at once.
+
+        This is so if a head has advanced by a pull, or by a row of the system keyspace, whose writer waits for peers
+        to confirm it.
+        """
         self._routine_heads: dict[Origin, int] = {}
-        """The heads that pushed batches of other rows are about to reach."""
+        """For each origin, the head that is about to be reached by pushed batches without system rows.
+
+        Reaching such a head does not set `has_pressing_news`.
+        """
         self._precedes_commit = precedes_commit
         """Returns whether a batch may wait for the disk sync of a transaction that its author has already begun."""
 
@@ -116,15 +123,16 @@ class EntryPusher(Component):
             turn.is_urgent, turn.expects_commit = False, True
 
     def _note_routine(self, origin: Origin, batch: Batch) -> None:
-        """Record a merged batch as routine, if it and all that is staged before it are."""
+        """Add a merged batch to `_routine_heads`, if it has no system row and directly follows the known head."""
         head = self._routine_heads.get(origin) or self._replica.versions.checkpoints.head_of(origin)
         if batch.first == head + 1 and all(row.keyspace != SYSTEM_KEYSPACE for row in batch.rows):
             self._routine_heads[origin] = batch.last
 
     def _may_show_false_conflict(self, link: PeerLink, author: NodeId, batch: Batch) -> bool:
-        """Return whether a version in a batch conflicts with one whose delete this store may have missed.
+        """Return whether a version in a batch conflicts with a local one whose delete this store may have missed.
 
-        A peer that relays a batch vouches for nothing: it may have received only a part of what the author had.
+        That is ruled out only if the batch comes directly from its author, follows no gap, and a sync on that link
+        has finished. A peer that relays a batch may have received only a part of what the author had.
         """
         has_gap = batch.first > self._replica.versions.staged_head((author, batch.lineage)) + 1
         if link.peer == author and self._sync.has_compared(link.id) and not has_gap:

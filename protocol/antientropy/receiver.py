@@ -1,9 +1,9 @@
 """The receiving half of anti-entropy (sync): pulls the entries that this node lacks from a peer, in chunks.
 
-`Pull` sends our version vector to the peer. `ChunkRequest` requests further chunks as long as only a few are
-waiting for the disk. The sender therefore reads while this node writes, nothing piles up on either side, and a slow
-disk slows the sender down. Further sessions are queued, and usually find little left to fetch when they start.
-They run beside a session that takes long (running_pulls.py).
+`Pull` sends our version vector to the peer. `ChunkRequest` requests further chunks as long as only a few are waiting
+for the disk. The sender therefore reads while this node writes, nothing piles up on either side, and a slow disk
+slows the sender down. Further sessions are queued, and usually find little left to fetch when they start. If a
+session takes long, the queued ones may run in parallel with it (running_pulls.py).
 
 The first chunk carries the sender's *cut*: the version vector of its snapshot (see sender.py and
 replica/snapshot_scan.py). Our own vector may advance to the cut only when the last chunk is stored. The cut is not
@@ -100,7 +100,7 @@ class SyncReceiver(Component):
         brought from it, whether or not this node covers them.
         """
         self._staged_from_stale: dict[LinkId, dict[Origin, int]] = {}
-        """The next items of `received_from_stale`, held until the sessions' rows are durable."""
+        """The cuts of finished sessions, by link, that move to `received_from_stale` once their rows are durable."""
         self.rejected_manifests = 0
         """The number of consecutive manifests that could not be applied. It determines the retry backoff."""
         self._unfit_sessions = 0
@@ -108,12 +108,12 @@ class SyncReceiver(Component):
         self._links: dict[LinkId, NodeId] = {}
         self._peer_links: dict[LinkId, PeerLink] = {}
         self._unfinished_since_s: dict[LinkId, float] = {}
-        """For each link, when the first session began that has been started but not finished since."""
+        """For each link, since when sessions have been running without one finishing. An abort does not reset it."""
         self._peer_held: dict[LinkId, tuple[ManifestPart, ...]] = {}
         """For each link, the `Pull.held` that last made this node pull in return."""
         self._running = RunningPulls(self._versions.checkpoints.head_of)
         self._start_at_s = float("inf")
-        """When the running sessions stop holding up the queue."""
+        """When the next queued pull may start in parallel with the running sessions."""
         self._queue = PullQueue()
         self._timeouts = ChunkTimeouts(config.sync_idle_s, lambda link: self._peer_links[link].transfer)
         self.peer_heads = PeerVectors(self._versions, self._links, self._is_witness)
@@ -197,7 +197,10 @@ class SyncReceiver(Component):
         self._cancel_pulls(turn, link)
 
     def set_suspended(self, turn: Turn, link: PeerLink, *, is_suspended: bool) -> None:
-        """Stop or resume pulling on a link. A pull that the peer does not serve would be repeated without end."""
+        """Stop or resume pulling on a link.
+
+        While the peer serves no pulls, each one would otherwise be repeated without end.
+        """
         if is_suspended:
             self._queue.suspended.add(link.id)
             self._cancel_pulls(turn, link)
@@ -317,14 +320,20 @@ class SyncReceiver(Component):
         return self.is_busy or bool(self._queue)
 
     def _awaits_prompt_peer(self, now_s: float) -> bool:
-        """Like `is_catching_up`, but without the peers whose sessions have not finished in `Config.sync_idle_s`."""
+        """Return whether this node is storing a sync, or waits for a peer that does not count as slow yet.
+
+        A peer counts as slow once its sessions have not finished for `Config.sync_idle_s`.
+        """
         if self.is_storing or self.reconciler.is_active:
             return True
         since_s = (self._unfinished_since_s.get(link, now_s) for link in self._awaited_links())
         return any(now_s < it + self._config.sync_idle_s for it in since_s)
 
     def slow_peers(self, now_s: float) -> set[NodeId] | None:
-        """Return the peers whose long sessions count as a partition, or None while this node must wait for a sync."""
+        """Return the peers whose sync sessions take so long that this node goes on without them, as in a partition.
+
+        Returns None while this node must still wait for a sync session.
+        """
         has_synced = self._first_sync.has_synced_this_run and not self._first_sync.is_pending
         if self._awaits_prompt_peer(now_s) if has_synced else self.is_catching_up:
             return None
@@ -360,7 +369,11 @@ class SyncReceiver(Component):
         return node in self._links.values()
 
     def have_peers_nothing_of(self, heads: Mapping[Origin, int]) -> bool:
-        """Return whether the linked peers, one of them complete, are known to have no more of these origins."""
+        """Return whether no linked peer has entries of the origins in `heads` beyond this store's own heads.
+
+        Returns False without evidence: the heads of every linked peer must be known, and a session from a complete
+        store must have finished on at least one link.
+        """
         checkpoints = self._versions.checkpoints
         for link, node in self._links.items():
             cut = self._running[link].cut if link in self._running else {}
@@ -493,7 +506,11 @@ class SyncReceiver(Component):
             self._start_next(turn)
 
     def _share_slow_chunk(self, turn: Turn, session: PullSession, chunk_rows: int, merged_rows: int) -> None:
-        """Pause a session that was overtaken, or else pull from its partners, which then see what this node holds."""
+        """After a chunk that was slow to arrive, avoid that several nodes fetch the same entries from the slow peer.
+
+        If other peers have delivered most of the chunk first, the session is paused. Otherwise this node pulls from a
+        few peers that lack the same entries. Its pulls show them what it holds, so that they can fetch it from here.
+        """
         if self._running.pause_if_overtaken(session, chunk_rows, merged_rows):
             self._queue.add(session.queued)
         elif merged_rows and session.last_wait_s > SYNC_SHARE_S:
@@ -502,7 +519,7 @@ class SyncReceiver(Component):
                 self._awaited_commit.wait_for(turn.commit_number)  # a pull lists only durable entries
 
     def _partners(self, session: PullSession) -> list[LinkId]:
-        """Return the links, oldest first, to peers that lack the backlog of the session's peer as well."""
+        """Return the links, oldest first, to the peers that also lack writes that the session's peer has made."""
         head_of = self._versions.checkpoints.head_of
         backlog = {
             it: head for it, head in session.cut.items() if it[0] == session.node and head > head_of(it)
@@ -738,7 +755,11 @@ class SyncReceiver(Component):
             turn.send((queued.link,), pull)
 
     def _held_beyond_heads(self) -> tuple[ManifestPart, ...]:
-        """Return `Pull.held`. A corrupt row needs its entry again, and so may a number that this node has reused."""
+        """Return `Pull.held`: the entries that this store holds beyond its heads, which the sender can leave out.
+
+        Nothing is listed on a witness, or while a row is corrupt, because its entry is needed again. This node's own
+        origins are never listed, because it may have reused their sequence numbers.
+        """
         if self._store.corrupt_keys or self._config.is_witness:
             return ()
         versions, me = self._versions, self._replica.origin[0]

@@ -235,7 +235,10 @@ class Reconciler(Component, MergeObserver):
         return list(takewhile(lambda it: it.seq == seq, self._store.by_origin(origin, seq - 1, [])))
 
     def _sweep_hidden_rows(self, turn: Turn, origin: Origin, seq: int) -> bool:
-        """Return whether a postponed entry hides no deleted row any more. If it does, delete some of them."""
+        """Return whether no rows remain of the collection that the entry with this dot has deleted.
+
+        If some remain, delete a part of them, provided that this node may write.
+        """
         rules = self._replica.horizons.collection_rules
         for entry in self._entries_at(origin, seq):
             if rules is not None and not rules.sweep(turn, entry, 0):
@@ -266,7 +269,10 @@ class Reconciler(Component, MergeObserver):
                 replica.record_purged(turn, entry)
 
     def _floor_explains(self, state: Reconciliation, entry: Entry) -> bool:
-        """Return whether the sender can have purged `entry`, or a delete of it that this node has missed."""
+        """Return whether the sender's floor explains why its manifest omits `entry`.
+
+        It does if the sender can have purged the entry itself, or a delete of it that this node has missed.
+        """
         if (floor := state.floors.get(entry.keyspace)) is None:
             return False
         timestamp = self._replica.floors.capped(floor)
@@ -350,7 +356,11 @@ class Reconciler(Component, MergeObserver):
             after_seq = seqs[-1]
 
     def _may_be_deleted(self, entry: Entry, horizons: Mapping[int, Horizon]) -> bool:
-        """A keyspace with siblings has no horizon timestamp, but a purged delete is later than what it deleted."""
+        """Return whether `entry` is live, and so old that a tombstone purged up to `horizons` may have deleted it.
+
+        A keyspace with siblings has no horizon timestamp. Its entries are compared with the time of the newest purged
+        delete, because a delete is later than the write that it deletes.
+        """
         if not entry.is_live_at(self._replica.digests.swept_ms) or entry.keyspace not in horizons:
             return False
         if self._replica.keyspaces.holds_siblings(entry.keyspace):

@@ -4,9 +4,10 @@ A session has the store to itself for `SYNC_SHARE_S`. Most finish in that time, 
 fetch. After that, a session with another peer may start. If its first chunk shows that both would bring mostly the
 same entries, one of them stops until the other has ended, so a backlog is not fetched from every peer.
 
-Nor does a slow peer send its backlog to every node. After each slow chunk, a node exchanges what it has with a few
-peers that lack the backlog too. A session that such a peer has *overtaken* pauses while the entries keep coming
-that way. The node that is furthest ahead is never overtaken, and gets the slow link to itself.
+A slow peer also need not send its backlog to every node separately. After each slow chunk, a node exchanges what it
+has with a few peers that lack the backlog too. A session is *overtaken* if one of those peers delivers its entries
+first. It then pauses for as long as the entries keep coming from there. The node that is furthest ahead is never
+overtaken, and gets the slow link to itself.
 """
 
 from __future__ import annotations
@@ -33,7 +34,10 @@ class RunningPulls(dict[LinkId, PullSession]):
         super().__init__()
         self._head_of = head_of
         self.paused: dict[LinkId, PullSession] = {}
-        """The sessions that were overtaken. Their links get no new session until `resume_s`."""
+        """The sessions that are paused because other peers delivered their entries first.
+
+        Their links get no new session until `resume_s`.
+        """
 
     def on_merged(self, source: PullSession, origin: Origin, entries: list[Entry], now_s: float) -> None:
         """Record that `source` has brought new entries, which other sessions may have been about to bring."""
@@ -45,7 +49,7 @@ class RunningPulls(dict[LinkId, PullSession]):
                 session.last_progress_s = now_s
 
     def pause_if_overtaken(self, session: PullSession, chunk_rows: int, merged_rows: int) -> bool:
-        """Pause a slow session if other peers were first with most of its last chunk. Return whether it was."""
+        """Pause a slow session if other peers delivered most of its last chunk first. Return whether it is paused."""
         overtaken_rows, session.overtaken_rows = session.overtaken_rows, 0
         if (
             session.last_wait_s <= SYNC_SHARE_S
@@ -56,7 +60,11 @@ class RunningPulls(dict[LinkId, PullSession]):
         return True
 
     def resume_s(self, session: PullSession) -> float:
-        """Return when a pause ends: once the cut is reached, or the other peers have become slower than this one."""
+        """Return when a paused session may start again.
+
+        That is at once if the store has reached the session's cut. Otherwise it is when the other peers have
+        delivered none of its entries for about twice as long as its last chunk took.
+        """
         if all(self._head_of(origin) >= head for origin, head in session.cut.items()):
             return session.last_progress_s
         return session.last_progress_s + 2 * (session.last_wait_s + SYNC_SHARE_S)
@@ -65,7 +73,11 @@ class RunningPulls(dict[LinkId, PullSession]):
         return bool(self.paused) or any(it.chunk_wait_s(now_s) > SYNC_SHARE_S for it in self.values())
 
     def next_start_s(self, *, is_filling: bool) -> float:
-        """Return when another session may start. A filling store gains nothing by one, unless its source is slow."""
+        """Return when another session may start in parallel with the running ones, or infinity if none may.
+
+        A filling store gains nothing from a second session unless its source is slow, so for it only the wait for the
+        next chunk counts, and not the age of the session.
+        """
         may_be_snapshot = any(
             it.snapshot or (it.accepts_snapshot and not it.next_index) for it in self.values()
         )
@@ -91,7 +103,10 @@ class RunningPulls(dict[LinkId, PullSession]):
                 yield it
 
     def redundant(self, new: PullSession, now_s: float) -> Iterator[tuple[PullSession, QueuedPull]]:
-        """Yield the sessions that should stop, now that the cut of `new` is known, and the pulls that resume them."""
+        """Yield each session that should stop because another one delivers mostly the same entries.
+
+        Call this when the cut of `new` has become known. Each session is yielded with the pull that resumes it later.
+        """
         for old in [it for it in self.values() if it is not new and not it.refetch_above]:
             is_faster = old.chunk_wait_s(now_s) > max(SYNC_SHARE_S, FASTER_FACTOR * new.last_wait_s)
             if not is_faster and self._is_mostly_within(new, old):

@@ -209,7 +209,10 @@ class SyncSender(Component):
         return not (is_older and is_filling) or self._is_source(link)
 
     def _withholds(self, link: LinkId) -> bool:
-        """Return whether a request must wait, because its manifest could pass off vanished rows as deleted."""
+        """Return whether a link's request must wait because it needs a manifest, and hurry the scrub if so.
+
+        No manifest is sent while rows may have vanished from the disk, because the peer would take them for deleted.
+        """
         digests = self._replica.digests
         if digests.can_check_manifest and not self._replica.lost_keys.vanished_rows.has_any:
             return False
@@ -470,7 +473,11 @@ class SyncSender(Component):
         return check
 
     def _is_sound(self, check: ManifestCheck) -> bool:
-        """Return whether a manifest has read every row. It also reads corrupt ones, which a scrub does not count."""
+        """Return whether a manifest has read every row that was written.
+
+        A surplus is accepted if the store has corrupt rows, because a manifest reads them and a scrub does not count
+        them.
+        """
         return check.missing_sum == 0 or (check.missing_sum < 0 and bool(self._store.corrupt_keys))
 
     def _manifest_trailer(self, session: SendSession) -> ManifestTrailer:

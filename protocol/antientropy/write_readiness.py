@@ -47,9 +47,10 @@ class Readiness:
         return not (self._first_sync.is_pending or self._sync.is_catching_up) and self.may_write(turn)
 
     def is_caught_up(self, turn: Turn) -> bool:
-        """Like `has_fetched_all`, but once this run has synced, a peer with a long session counts as partitioned.
+        """Return whether this node may write, and has fetched all announced entries except those of slow peers.
 
-        This does not justify a conclusion from an absent entry, which may be in the other half of that session.
+        Once this run has synced, a peer whose session takes long is treated as partitioned. Use `has_fetched_all`
+        before concluding anything from an absent entry, which may be in the missing part of such a session.
         """
         must_wait = self._first_sync.is_pending or self._sync.slow_peers(turn.now.mono_s) is None
         return not must_wait and self.may_write(turn)
@@ -81,7 +82,10 @@ class Readiness:
 
     @property
     def may_issue_stand_in_tokens(self) -> bool:
-        """Whether a session token may name an unannounced head, which an older member might wait for forever."""
+        """Whether a session token may name a stand-in head that is not announced yet (see replica/stand_ins.py).
+
+        This needs the support of all replicas, because an older one might wait for such a head forever.
+        """
         return not self._cluster.replicas_below(STAND_IN_TOKENS_SINCE)
 
     def has_all_of_run(self, node: NodeId, run: int) -> bool:

@@ -76,7 +76,7 @@ class KeyspaceBlobs:
         """Blobs that were unpinned before anything was known of them, oldest first."""
         self._collect_at_s = inf
         self._last_named = b""
-        """The referrer that has last named a blob."""
+        """The referrer (the key of an entry) that has most recently named a blob."""
 
     def set_referrer(self, referrer: bytes, refs: Iterable[BlobRef], now_s: float) -> tuple[Blob, ...]:
         """Record what the durable values of a referrer name, and return these blobs."""
@@ -138,7 +138,10 @@ class KeyspaceBlobs:
         )
 
     def bases_in_use(self, now_s: float) -> set[BlobRef]:
-        """Return the bases of the wanted blobs, except of those whose transfer has long been stuck."""
+        """Return the earlier blobs against which wanted blobs are being fetched as differences.
+
+        The base of a transfer that has been failing for `BLOB_LIST_WAIT_S` is left out.
+        """
         return {
             blob.base
             for blob in self.wanted

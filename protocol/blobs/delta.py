@@ -24,18 +24,29 @@ from .format import Chunk
 SMALLEST_PIECE_BYTES, LARGEST_PIECE_BYTES = 1024, 16384
 SEPARATORS, SEPARATORS_EXAMINED = re.compile(rb"[\0\n,]+"), 128
 CONTEXT_BYTES, CONTEXT_MODULUS = 32, 31
-"""A piece ends at the first separators whose context has a CRC that the modulus divides, or else the least CRC."""
+"""The parameters that choose where a piece ends.
+
+A piece ends at the first match of `SEPARATORS` whose preceding `CONTEXT_BYTES` have a CRC divisible by
+`CONTEXT_MODULUS`. If there is no such match, it ends at the one with the lowest CRC.
+"""
 CHUNK_PIECES_MAX = CHUNK_BYTES_MAX // SMALLEST_PIECE_BYTES
 
 CHECKSUM = Struct(">I")
 CHECKSUMS_BYTES_MAX = DELTA_BASES_MAX * CHUNK_PIECES_MAX * CHECKSUM.size
 STEP = Struct(">HHI")
-"""The first of the receiver's pieces to copy, their number, and the number of new bytes that follow."""
+"""The header of one step of an encoded chunk.
+
+It has the index of the first of the receiver's pieces to copy, the number of pieces to copy, and the number of new
+bytes that follow.
+"""
 STEPS_BYTES_MAX = CHUNK_BYTES_MAX + CHUNK_PIECES_MAX * STEP.size
 PLAIN, DEFLATED = b"\0", b"\1"
 
 SAMPLES, SAMPLE_BYTES, SAMPLE_RATIO_MAX = 8, 2048, 0.97
-"""Data is compressed only if samples of it shrink to this ratio, which saves the CPU time for media and archives."""
+"""Data is compressed only if `SAMPLES` samples of `SAMPLE_BYTES` each shrink to `SAMPLE_RATIO_MAX` of their size.
+
+This saves the CPU time for media files and archives.
+"""
 
 
 class Decoded(NamedTuple):
@@ -46,14 +57,17 @@ class Decoded(NamedTuple):
 
 
 class Basis:
-    """The pieces of the receiver's chunks, against which a peer encodes a new one. Send it the `checksums`."""
+    """The pieces of the receiver's old chunks, against which a peer encodes a new chunk.
+
+    The receiver sends `checksums` to the peer, and passes the response to `decode`.
+    """
 
     def __init__(self, chunks: Iterable[bytes] = ()) -> None:
         self._pieces = [piece for chunk in islice(chunks, DELTA_BASES_MAX) for piece in pieces_of(chunk)]
         self.checksums = b"".join(map(checksum_of, self._pieces))
 
     def decode(self, encoded: bytes) -> Decoded | None:
-        """Return what `encode` was given, or None if `encoded` is malformed or describes more than a chunk."""
+        """Return the original chunk, or None if `encoded` is malformed or describes more data than a chunk holds."""
         steps, data, has_old_pieces = memoryview(inflate(encoded)), bytearray(), False
         for _ in range(CHUNK_PIECES_MAX):
             if len(steps) < STEP.size:
@@ -74,8 +88,8 @@ class Basis:
 class SimilarChunks:
     """Chooses the chunks of an old blob that each chunk of a new one probably resembles.
 
-    These are the ones at the same offset, if the chunks that both blobs share are not counted. Checksums are wasted
-    on unrelated blobs, so after a few chunks without a common piece, only occasional ones are tried.
+    It picks the old chunks at the same offset, where offsets leave out the chunks that both blobs share. Checksums
+    are wasted on unrelated blobs, so after a few chunks without a common piece, only occasional ones are tried.
     """
 
     def __init__(self, old: Sequence[Chunk] = (), new: Sequence[Chunk] = ()) -> None:

@@ -46,7 +46,7 @@ class GetDelta(BlobRequest, frozen=True):
 
 
 class IsFetching(BlobRequest, frozen=True):
-    """Asks whether the peer is obtaining a blob, so that the sender need not fetch it from a metered member."""
+    """Asks whether the peer is already fetching a blob. If so, the sender need not fetch it from a metered member."""
 
     kind = "blob.fetching"
     ref: PackedRef

@@ -1,8 +1,8 @@
 """Obtains the reports of a member that is too old to answer a survey, by means that its version has.
 
 What such a member has announced before the survey is no evidence, because it may have accepted writes since. Its root
-store is therefore described by a heartbeat that echoes one which was sent after the survey began. Each of its shard
-replicas is described by the response to a forwarded request.
+store is therefore described by one of its heartbeats, which must echo a heartbeat that this node sent after the
+survey began. Each of its shard replicas is described by the response to a forwarded request.
 """
 
 from __future__ import annotations

@@ -102,7 +102,10 @@ class Claims:
         return problems
 
     def _broken_sync_senders(self) -> list[str]:
-        """Return the peers that have left a store half synced, and are not linked. A linked one makes it behind."""
+        """Return the names of the unlinked peers whose unfinished sync has left one of the stores half synced.
+
+        Linked peers are left out, because an unfinished sync with one of them already makes the store `behind`.
+        """
         stores = (self._root, *(it.components for it in self._local.replicas.values()))
         receivers = (it.sync_receiver for it in stores)
         senders = {node for it in receivers for node in it.half_syncs.marks if not it.is_linked(node)}

@@ -1,11 +1,13 @@
-"""Closes a timestamp of a keyspace with voters, so that a node can raise its floor (replica/floors.py).
+"""Makes the voters of a keyspace promise to commit nothing more up to a timestamp, which *closes* that timestamp.
 
-Any node that has old tombstones asks the voters to close the timestamp of the newest. A voter durably promises to
-vote for nothing at or before it, and responds once none of its earlier YES votes is in doubt. Each commit up to
-that timestamp had YES votes from a majority, so a node that has the data of a majority has all of them, and there
-will be no more. The promise passes to later voters in the state transfer.
+A node can raise its floor (replica/floors.py) only to a closed timestamp. Any node that has old tombstones therefore
+asks the voters to close the timestamp of the newest. A voter durably promises to vote for nothing at or before it,
+and responds once none of its earlier YES votes is in doubt. Each commit up to that timestamp had YES votes from a
+majority, so a node that has the data of a majority has all of them, and there will be no more. The promise passes to
+later voters in the state transfer.
 
-A voter that is asked raises its own floor too, so that it can refute a voter that has lost a row.
+A voter that is asked raises its own floor too, so that it can contradict another voter that has lost a row and
+reports the key as deleted.
 """
 
 from __future__ import annotations

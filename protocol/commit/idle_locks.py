@@ -3,9 +3,9 @@
 The first live voter deletes them by compare-and-swap. Like a contender, it takes a lease for expired only after it
 has seen the same version for twice the length of the lease, on its own monotonic clock.
 
-A key is deleted only if its fencing token has that age too. A token is granted for an absent key only if it is less
-than that age older than its commit, and is otherwise raised to the time of that commit. It therefore exceeds the
-tokens of all deleted keys, whatever the clocks show.
+A key is deleted only if its fencing token is also as old as the minimum tombstone age. When a lock is granted for an
+absent key, a token that lags its commit by that age or more is raised to the time of the commit. A new token
+therefore exceeds the tokens of all deleted keys, whatever the clocks show.
 """
 
 from __future__ import annotations

@@ -32,7 +32,10 @@ AddressedSteps = list[tuple[NodeId, Step]]
 ROUND_TRIPS = 3
 """How many round trips a timeout allows for: the two phases of a commit, and the retransmission of a lost packet."""
 TRANSIT_MAX_S = 3.0
-"""The most that is added to a timeout, so that a first recovery begins while the client still waits."""
+"""The longest time that is added to a timeout for network transit.
+
+It is short enough that the first recovery of a commit begins while the client still waits.
+"""
 
 
 class StepOutbox:
@@ -54,7 +57,7 @@ class StepOutbox:
         return node == self.me or self._link_to(node) is not None
 
     def transit_s(self, nodes: Iterable[NodeId]) -> float:
-        """Return the time to add to a timeout for an exchange with `nodes`, by the distance of the farthest one."""
+        """Return the time to add to a timeout for an exchange with `nodes`, from their longest round trip."""
         rtt_ms = max([self._rtt_ms(node) or 0.0 for node in nodes], default=0.0)
         return min(ROUND_TRIPS * rtt_ms / 1000, TRANSIT_MAX_S)
 

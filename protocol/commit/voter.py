@@ -243,7 +243,11 @@ class LocalVoter:
         return None
 
     def _refutes_absence(self, full_key: FullKey, base: int) -> bool:
-        """Return whether `base` is a floor that this voter has reached, and yet it holds an earlier value."""
+        """Return whether this voter can prove that a key which a transaction read as absent has a value.
+
+        `base` is the timestamp at which the key was read. The proof is that `base` is a floor that this voter has
+        reached, and that the voter still holds an earlier value.
+        """
         if not is_floor(base) or base > self._committed_store.floors.reached(full_key[0]):
             return False
         entry = self._committed_store.newest(full_key)

@@ -12,10 +12,10 @@ import msgspec
 
 
 class DiskState(msgspec.Struct, frozen=True, dict=True):
-    """What is known about the disk at one moment, and the questions that depend on it.
+    """What is known about the disk at one moment, and the conditions that are derived from it.
 
-    The questions differ, because a wrong answer has a different cost for each. Their answers are cached, because
-    every write asks them.
+    Each user asks its own question, because the cost of a wrong answer differs between them. The answers are cached,
+    because every write needs them.
 
     | Question            | Holds if                          | Who asks                                          |
     |---------------------|-----------------------------------|---------------------------------------------------|
@@ -49,7 +49,7 @@ class DiskState(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def full_reason(self) -> str:
-        """Why the store accepts no writes, or only small ones, or an empty string.
+        """Why the store accepts no writes or only small ones. It is an empty string if the store accepts all writes.
 
         The reserve can hide a full disk from commits, so this does not wait for one to fail.
         """
@@ -59,10 +59,11 @@ class DiskState(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def refuses_values(self) -> bool:
-        """Whether the node refuses values before it stages them.
+        """Whether the node refuses writes of values without trying to commit them.
 
-        Commits that add no user data then use the reserve, and a failed commit would take all later staged ones with
-        it. Under an exceeded quota values are still tried, because only a commit can show that it was raised.
+        In this state, commits that add no user data still succeed by using the reserve. A value would make its commit
+        fail, and all commits staged after it would fail too. If a quota is exceeded, values are still tried, because
+        only a commit can show that the quota was raised.
         """
         return bool(self.recent_error) and self._has_only_reserve
 

@@ -52,8 +52,9 @@ class Dial(Effect, frozen=True):
     A connection that is not made within `timeout_s` counts as UNREACHABLE. A probe only checks that the node
     responds, within another `timeout_s`, and then disconnects.
 
-    `knock_s` is positive in a search for a hub. After a failed handshake, the next dials then knock first, and repeat
-    the handshake without an answer at least this often. A new member that has taken the address is accepted too.
+    `knock_s` is positive while this node searches for a hub. After a failed handshake, such dials first send a
+    *knock*, which is a cheap test of whether the hub is there (peernode/net/knock.py). While knocks get no answer, a
+    full handshake is still tried every `knock_s`. A search also accepts a new member that has taken over the address.
     """
 
     address: str

@@ -13,7 +13,11 @@ T = TypeVar("T")
 
 
 class StoredState:
-    """The row `name`. Its owner sets `is_outdated` after a change, and calls `stage` when a turn has other rows."""
+    """Stores a list in the metadata row `name`.
+
+    The owner of the list sets `is_outdated` after a change, and calls `stage` in a turn that stages other rows
+    anyway.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = name

@@ -1,8 +1,9 @@
 """Carries the messages about one request between the requester's node and a responder's node.
 
-A message uses the direct or relayed link, which is opened on demand. Those of a plain request are gossiped while
-there is no link, as the request itself was. Those of a request to selected members never are, so that they cost the
-other members nothing. Delivery is best-effort, and the senders repeat what matters.
+A message uses the direct or relayed link, which is opened on demand. A *plain* request is one that is gossiped to all
+members, and its messages are gossiped too while there is no link. The messages of a request to selected members are
+never gossiped, so that they cost the other members nothing. Delivery is best-effort, and the senders repeat what
+matters.
 """
 
 from __future__ import annotations
@@ -31,11 +32,14 @@ if TYPE_CHECKING:
     from ..wire.envelope import UnverifiedEnvelope
 
 RESEND_S = 5.0
-"""When a message that was sent is first repeated. Only a full send queue drops one, as long as its link lasts."""
+"""The delay before an unanswered message is first repeated.
+
+It can be long, because a link that stays up loses a message only if its send queue is full.
+"""
 RESEND_BYTES_PER_S = 4096
-"""The rate of the slowest link. A large message is not repeated while such a link may still be carrying it."""
+"""The assumed rate of the slowest link, which delays the repetition of a large message until it can have arrived."""
 REDIAL_S = 0.5
-"""How often a missing link is demanded again."""
+"""How often a link to a member is requested again while there is none."""
 
 
 def resend_delay_s(size_bytes: int, sent_count: int) -> float:
@@ -71,7 +75,7 @@ class Courier(Component):
         return self._links.get(node)
 
     def send(self, turn: Turn, node: NodeId, message: Payload) -> bool:
-        """Send a message on the link to a member. Return False if there is none, and have it opened."""
+        """Send a message on the link to a member. If there is no link, request one and return False."""
         if node == self._me:
             self.receive(turn, node, message)
             return True
@@ -81,7 +85,10 @@ class Courier(Component):
         return node in self._links
 
     def send_claim(self, turn: Turn, node: NodeId, message: PermitRequest | Permit | Answer) -> bool:
-        """Like `send`, but gossip the message of a plain request if no link is known to work."""
+        """Send a message about a claim, and return whether it was sent.
+
+        If no link to `node` is known to work, a message about a plain request is gossiped instead.
+        """
         if message.claim.is_selected or node == self._me:
             return self.send(turn, node, message)
         if (link := self._cluster.link_for_reply(node, turn.now.mono_s)) is not None:

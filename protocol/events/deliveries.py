@@ -1,9 +1,11 @@
-"""The responder's side of permits: hands requests to local responders, and gets their permits and answers through.
+"""The responder's side of permits: hands requests to local responders, and sends their messages to requesters.
 
-Each responder gets a `Claim` with the request. The claim has all that the requester needs, so a responder can still
-ask for its permit or send its answer after this node has restarted. Both are repeated until the requester responds.
+Each responder gets a `Claim` with the request. The claim contains everything that the requester needs to identify the
+request, so a responder can still ask for its permit or send its answer after this node has restarted. The request for
+a permit and the answer are repeated until the requester responds.
 
-A requester of 0.4 or earlier gives no permits. This node then does, if the request is recent (old_requesters.py).
+A requester of 0.4 or earlier gives no permits. This node then grants the permit itself, if the request is recent
+(old_requesters.py).
 """
 
 from __future__ import annotations
@@ -41,12 +43,15 @@ if TYPE_CHECKING:
 K = TypeVar("K")
 V = TypeVar("V")
 RequestId = tuple[NodeId, int, int, bool]
-"""(requester, run, seq, whether the request has a selection)."""
+"""Identifies a request by (requester, run, seq, whether it is a request to selected members)."""
 
 STARTING_S = 5.0
 """For how long after the start of a node its responders may still be reconnecting."""
 SHUTDOWN_S = 1.0
-"""How long a responder's disconnection is kept from the requester, in case it is this node that is stopping."""
+"""How long this node waits before it reports a responder's disconnection to the sender of a plain request.
+
+The cause may be that this node is stopping, and the responder can still answer after the restart.
+"""
 TOO_LATE = "not started: the request came late, and its node is too old to confirm that it is still open"
 
 
@@ -62,7 +67,10 @@ class SendClaim(Input, frozen=True):
 
 
 class Unconfirmed(msgspec.Struct):
-    """A message that is repeated until the requester responds. `ref` is None if no client waits for that."""
+    """A responder's message that is repeated until the requester responds.
+
+    `ref` identifies the client that waits for the response, and is None if no client waits.
+    """
 
     ref: object
     message: PermitRequest | Answer
@@ -77,9 +85,10 @@ class Unconfirmed(msgspec.Struct):
 
 
 class Deliveries(Component):
-    """The requests that local responders with permits have been given. `me` is this node's id and run.
+    """Tracks the requests that were handed to local responders that take permits.
 
-    Deliveries are numbered from `first_number`, which must be random if another machine may have the same id and run.
+    `me` is this node's id and run. Deliveries are numbered from `first_number`, which must be random if another
+    machine may have the same id and run.
     """
 
     def __init__(
@@ -96,7 +105,7 @@ class Deliveries(Component):
         """When this node got its first link."""
         self._numbers = count(first_number)
         self._claims: dict[RequestId, dict[object, Claim]] = {}
-        """For each request, the responders that have not answered."""
+        """For each request, the claims of the responders that have not answered yet."""
         self._outbox: dict[tuple[NodeId, Claim], Unconfirmed] = {}
         self._outbox_bytes = 0
         self._due_s = inf
@@ -123,7 +132,7 @@ class Deliveries(Component):
         self._resend_soon(turn, link.peer, 0.0)
 
     def on_uplink_up(self, turn: Turn) -> None:
-        """Called on a leaf, whose one link leads to all requesters."""
+        """On a leaf, repeat all unconfirmed messages, because its only link, the path to all requesters, is up."""
         self._started_s = min(self._started_s, turn.now.mono_s)
         for requester in {requester for requester, _ in self._outbox}:
             self._resend_soon(turn, requester, 0.0)
@@ -138,7 +147,10 @@ class Deliveries(Component):
         return self._claims.get(_id_of(event), {}).get(responder)
 
     def deliver(self, event: BufferedEvent, responders: list[EventCursor], total: int) -> None:
-        """Give each responder a claim. `total` also counts the responders that take no permits."""
+        """Give each of the `responders` a claim to a request.
+
+        `total` is the number of all local responders to the request, including those that take no permits.
+        """
         _, run, seq, is_selected = request = _id_of(event)
         delivery = (self._me[1], next(self._numbers))
         claims: dict[object, Claim] = {
@@ -208,7 +220,11 @@ class Deliveries(Component):
         return is_passed or self._cluster.has_later_run((requester, claim.run))
 
     def _stand_in_for(self, turn: Turn, requester: NodeId, message: PermitRequest | Answer) -> None:
-        """Decide on a permit for a requester that gives none, or send it an answer in the form that it knows."""
+        """Handle a responder's message to a requester that is too old to give permits.
+
+        A request for a permit is granted here if the request is recent, and otherwise becomes a failure reply. An
+        answer is sent in the older form of a reply.
+        """
         claim = message.claim
         if isinstance(message, PermitRequest):
             if valid_ms := self.old_requesters.valid_ms(turn, (requester, claim.run, claim.seq)):

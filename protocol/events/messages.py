@@ -135,10 +135,11 @@ class OfferStatus(Payload, frozen=True):
 
 
 class Claim(Payload, frozen=True):
-    """One responder's copy of the request (`run`, `seq`). It is number `index` of the `count` on its node.
+    """One responder's claim to handle the request that `run` and `seq` identify at the requester.
 
-    `delivery` is the run of that node, and a number that is new each time that it hands out a request. The
-    responder's rights are checked against `topic`, so the requester checks that it is the request's.
+    The responder is number `index` of the `count` responders on its node. `delivery` is the run of that node, and a
+    number that is new each time that the node hands out a request. The responder's rights are checked against
+    `topic`, so the requester verifies that this is the topic of the request.
     """
 
     run: Counter
@@ -151,7 +152,10 @@ class Claim(Payload, frozen=True):
 
 
 class PermitRequest(Payload, frozen=True):
-    """Asks whether a responder may start a request now. `attempt` tells it to which question a permit belongs."""
+    """Asks whether a responder may start a request now.
+
+    `attempt` lets the responder match a permit to the `PermitRequest` that it answers.
+    """
 
     claim: Claim
     attempt: Counter
@@ -160,8 +164,8 @@ class PermitRequest(Payload, frozen=True):
 class Permit(Payload, frozen=True):
     """Lets a responder start within `valid_ms` of the moment at which it asked.
 
-    If `valid_ms` is 0, the requester wants nothing more for this claim, which also acknowledges an `Answer`. The
-    sender's plain requests below the event number `open_from` have ended.
+    If `valid_ms` is 0, the requester wants nothing more for this claim. Such a permit also serves to acknowledge an
+    `Answer`. All requests that the sender has gossiped with an event number below `open_from` have ended.
     """
 
     claim: Claim

@@ -1,8 +1,8 @@
 """Estimates whether a request of a node without permits (0.4 or earlier) is recent enough to start.
 
-Such a request has neither a deadline nor the time at which it was sent. It can only be late, though, if it arrives by
-replay, or as a long loss of contact with its author ends, which includes a pause or suspend of this node. Any other
-request may start for `OLD_REQUEST_AGE_S_MAX` after its arrival.
+Such a request has neither a deadline nor the time at which it was sent. It can be late in only two cases, though: if
+it arrives by replay, or if it arrives just after a long loss of contact with its author. A pause or suspend of this
+node counts as a loss of contact. Any other request may start for `OLD_REQUEST_AGE_S_MAX` after its arrival.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from .messages import EventBatch
 from .replay_buffer import StreamId
 
 SAMPLE_S = OLD_REQUEST_AGE_S_MAX / 6
-"""How often the contact with the members is noted."""
+"""How often this node records whether it can hear each member that gives no permits."""
 BACKLOG_S = 10.0
 """For how long after a loss of contact delayed messages may still arrive."""
 
 
 class OldRequesters:
-    """The contact with each member that gives no permits, and the times until which its requests may start."""
+    """Tracks the contact with each member that gives no permits, and until when each of its requests may start."""
 
     def __init__(self, cluster: ClusterView) -> None:
         self._cluster = cluster
         self._contact: dict[NodeId, tuple[float, float]] = {}
-        """For each such member, the last contact, and until when its messages may be a backlog."""
+        """For each member without permits: when it was last heard, and until when delayed messages may arrive."""
         self._until_s: dict[tuple[NodeId, int, int], float] = {}
         self._sampled_s = -inf
 
@@ -44,7 +44,7 @@ class OldRequesters:
             self._contact = {node: self._sample(turn, node) for node in nodes}
 
     def on_events(self, turn: Turn, stream: StreamId, batch: EventBatch) -> None:
-        """Note the requests that have arrived by gossip."""
+        """Record the time until which each request in a gossiped batch may start, if its author gives no permits."""
         if not self._cluster.is_below(stream[0], PERMITS_SINCE):
             return
         now_s = turn.now.mono_s

@@ -1,13 +1,14 @@
 """The requester's side of permits, which keep a responder from starting a request after its end, or twice.
 
-A deadline in the request could not do that, because the responder's clock may be wrong. So the responder asks for a
-permit just before it starts, and only the run of the node that holds the open request gives one. As with a lease
-(Gray and Cheriton, 1989), the permit is a duration, which the responder counts from the moment at which it asked. It
-thus expires before the request's timeout, however long the messages took.
+A deadline in the request could not prevent a late start, because the responder's clock may be wrong. So the responder
+asks for a permit just before it starts, and only the run of the node that holds the open request gives one. As with a
+lease (Gray and Cheriton, 1989), the permit is a duration, which the responder counts from the moment at which it
+asked. It thus expires before the request's timeout, however long the messages took.
 
-A member's node may hand a request to its responders more than once, for example after a restart. Only the *delivery*
-that asks first gets permits. A responder that has not started may ask again under the same `Claim`, and gets the same
-permit with a new duration, so a lost message loses nothing. The responder itself uses each claim once.
+A member's node may hand a request to its responders more than once, for example after a restart. Each time is a
+*delivery*, and only the delivery that asks first gets permits. A responder that has not started may ask again under
+the same `Claim`, and gets the same permit with a new duration, so a lost message loses nothing. The responder itself
+uses each claim once.
 """
 
 from __future__ import annotations
@@ -53,9 +54,12 @@ class PermitIssuer:
     def __init__(self, run: int, courier: Courier) -> None:
         self._run, self._courier = run, courier
         self.plain: dict[int, OpenRequest] = {}
-        """The open plain requests by their event's number, oldest first. Removing one ends its permits."""
+        """The open requests that were gossiped to all members, by event number, oldest first.
+
+        A request that is removed from here gets no more permits.
+        """
         self.selected: dict[int, OpenRequest] = {}
-        """The same for requests to selected members, which have their own numbers."""
+        """The open requests to selected members, by request number. They are numbered separately from events."""
         courier.receivers |= {PermitRequest: self._respond, Answer: self._respond}
 
     def decide(self, turn: Turn, node: NodeId, message: PermitRequest | Answer) -> Permit:

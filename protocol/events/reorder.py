@@ -242,7 +242,10 @@ class ReorderBuffer:
             self._query_next_peer(turn)
 
     def _on_evicted(self, turn: Turn, stream: StreamId, evicted_seq: int) -> None:
-        """Note that a peer no longer has a stream's events up to `evicted_seq`. No later event may reveal the gap."""
+        """Record that a peer can no longer replay a stream's events up to `evicted_seq`.
+
+        The gap is tracked at once, because there may be no later event that would reveal it.
+        """
         if self._predates_start(turn, stream):
             self._start_after(turn, stream, evicted_seq)
         elif (

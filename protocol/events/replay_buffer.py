@@ -36,7 +36,10 @@ class BufferedEvent(msgspec.Struct, frozen=True, gc=False):
     body: EventBody
     is_past: bool = False
     offer_seq: int = 0
-    """The number of a request for which this node was selected. Only responders that take permits get it."""
+    """If this is a request to selected members, its number at the requester, and otherwise 0.
+
+    Only responders that take permits receive such a request.
+    """
 
     @property
     def stream(self) -> StreamId:

@@ -200,7 +200,10 @@ class RequestTracker:
     # Incoming requests
 
     def on_request(self, turn: Turn, event: BufferedEvent, responders: list[EventCursor], total: int) -> None:
-        """Track a request event until the `responders` without permits reply, or report that the `total` is 0."""
+        """Track a request event until `responders`, the local responders that take no permits, have replied.
+
+        `total` is the number of all local responders. If it is 0, the requester is told so at once.
+        """
         if len(self._incoming) >= REQUESTS_INCOMING_MAX:
             del self._incoming[next(iter(self._incoming))]
         if responders:

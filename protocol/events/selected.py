@@ -1,8 +1,8 @@
-"""Requests to selected members, each of which gets a verdict.
+"""Sends a request to selected members, and reports a `Verdict` for each of them.
 
 Such a request is not an event. It is offered to each member on a link, so that other members, and released versions,
-never see it. The offer is repeated on every new link until the member holds a permit (permits.py). A verdict that
-says that the request did not run is given only to a member without a permit, and that member gets none afterwards.
+never see it. The offer is repeated on every new link until the member holds a permit (permits.py). The request is
+reported as not run only for a member that has got no permit, and that member gets no permit afterwards.
 
 A leaf counts as a member here, except that its member forwards its messages (leaves/requests.py).
 """
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from ..links.peer import PeerLink
 
 DIALS_MAX = NEEDED_LINKS_MAX // 2
-"""The links that one request demands at a time. More would displace each other in a large cluster."""
+"""How many links one request may ask for at a time. In a large cluster, more would displace each other."""
 REFUSALS = {OfferOutcome.NO_RESPONDER: Verdict.NO_RESPONDER, OfferOutcome.TOO_OLD: Verdict.TOO_OLD}
 AWAY = "the leaf is away"
 
@@ -64,21 +64,24 @@ class RequestMembers(Input, frozen=True):
 
 
 class LeafPlace(NamedTuple):
-    """A link of a leaf: its member, and the timestamp at which it was opened."""
+    """Where a leaf is connected: the member that serves it, and the timestamp at which their link was opened."""
 
     member: NodeId
     opened: int
 
 
 class Target(msgspec.Struct):
-    """The progress of one member: when the request is offered to it next, and what it has said so far."""
+    """The state of a request for one selected member: when it is offered next, and what the member has responded."""
 
     due_s: float = 0.0
     sent_count: int = 0
     refusal: Verdict | None = None
     result: MemberResult | None = None
     path: tuple[LeafPlace, LinkId | None] | None = None
-    """For a leaf that is connected: its link, and the one to its member. If either changes, an offer is due."""
+    """For a connected leaf: where it is connected, and this node's link to that member.
+
+    The request is offered again when either changes.
+    """
 
 
 class Batch(msgspec.Struct):

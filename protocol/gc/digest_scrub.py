@@ -50,7 +50,10 @@ class Scrubber(Component):
         """When the next scrub is due."""
         self._has_new_damage = False
         self.marks_vanished_rows = True
-        """False on a witness, which compares no digests, and so could never clear the mark."""
+        """Whether a scrub that finds a discrepancy records that rows have vanished from the disk.
+
+        It is False on a witness, which compares no digests and so could never clear that record.
+        """
 
     @property
     def is_at_rest(self) -> bool:

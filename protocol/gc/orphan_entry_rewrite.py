@@ -25,7 +25,7 @@ from ..replica.write_provenance import orphan_source
 class OrphanRewriter:
     """The GC task that rewrites entries stranded after a permanent sequence gap as local writes.
 
-    `must_keep_author` is `CounterReset.awaits_increments`.
+    `must_keep_author` returns whether an entry must not be rewritten yet. It is `CounterReset.awaits_increments`.
     """
 
     interval_ages = 1.0
@@ -38,7 +38,10 @@ class OrphanRewriter:
         self._cluster = cluster
         self._must_keep_author = must_keep_author
         self._read_seqs: dict[Origin, int] = {}
-        """How far the running pass has read each origin. Entries that cannot be rewritten must not hold it up."""
+        """For each origin, the sequence number up to which the running pass has read.
+
+        The pass continues from there, so that entries that cannot be rewritten do not hold it up.
+        """
 
     def step(self, turn: Turn, cutoff_ms: int, rows_max: int) -> bool:
         replica = self._replica

@@ -67,9 +67,10 @@ class VotedTombstones:
         )
 
     def on_purged(self, turn: Turn, tombstone: Entry) -> None:
-        """Put the peers that lack a stranded tombstone behind the GC horizon.
+        """Record the purge of a tombstone, so that the deleted value cannot return.
 
-        Make a witness refuse the transactions on which a full voter may have voted before it had the delete.
+        If the tombstone was stranded, the peers that lack it are put behind the GC horizon. A witness also starts to
+        refuse the transactions on which a full voter may have voted before it had the delete.
         """
         if not self._replica.is_durable(tombstone):
             stand_ins, origin = self._replica.stand_ins, tombstone.origin

@@ -54,9 +54,12 @@ SIGNING_KEY_DOMAIN = b"peernode/ticket-key/v1\0"
 GRANT_KEY_DOMAIN = b"peernode/ticket-grant/v1\0"
 CLIENT_TICKET_ERROR = "this ticket is for a remote client; to create one for a node: peernode invite"
 NODE_TICKET_ERROR = "this ticket is for a node; to create one for a remote client: peernode invite --client"
-"""A leaf looks for the first words, because members of every version refuse with them."""
+"""The refusal of a node's ticket that is presented as a client's.
+
+A leaf recognizes the refusal by its first words, which are the same in every version.
+"""
 NO_SUCH_TICKET = "no such ticket"
-"""A joiner of version 0.4 or earlier looks for these words in a refusal."""
+"""The refusal of an unknown ticket. A joiner of version 0.4 or earlier recognizes it by these words."""
 TICKET_UNKNOWN = RequestError(
     "not_allowed",
     f"{NO_SUCH_TICKET} on this member: it was revoked, or has not reached this member",
@@ -148,7 +151,10 @@ class JoinDenied(msgspec.Struct, frozen=True, array_like=True, tag="refused"):
     code: Text
     message: Text
     lacks_ticket: bool | None = None
-    """Whether the member does not know the ticket, and so cannot speak for the others. Older members omit it."""
+    """Whether the refusing member does not know the ticket, so that another member may still accept it.
+
+    Older members omit this field.
+    """
 
 
 class TicketRow(msgspec.Struct, frozen=True, array_like=True):

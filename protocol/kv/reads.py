@@ -150,7 +150,11 @@ class KeyReader(Component):
         return self._token_heads
 
     def token_heads_for(self, seqs: Mapping[Origin, int]) -> dict[Origin, int]:
-        """Return heads that stand for the entries up to `seqs`, and that every node can reach despite a gap."""
+        """Return the heads for a session token that includes the entries up to `seqs`.
+
+        An entry beyond a gap is represented by the head of a stand-in origin (replica/stand_ins.py), because no node
+        may ever reach its own sequence number.
+        """
         versions, heads = self._replica.versions, dict[Origin, int]()
         for origin, seq in seqs.items():
             is_beyond_gap = versions.staged_head(origin) < seq <= versions.max_seqs.get(origin, 0)

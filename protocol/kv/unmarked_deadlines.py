@@ -19,7 +19,10 @@ from ..types import FullKey
 
 
 class UnmarkedDeadlines:
-    """The deadlines of one store. Each is kept for at most as long as two clocks may differ."""
+    """The expiry times of one store's collections that their headers no longer show.
+
+    Each is kept for at most as long as two clocks may differ.
+    """
 
     def __init__(self, reader: CollectionReader) -> None:
         self._reader = reader
@@ -35,7 +38,10 @@ class UnmarkedDeadlines:
                     self._deadlines_ms[full_key] = deadline_ms
 
     def take_passed(self, time_ms: int) -> list[Entry]:
-        """Return the headers of the collections whose deadlines have passed, unless those headers show them."""
+        """Forget the deadlines that have passed, and return the headers of their collections.
+
+        A header that shows the deadline by now is left out, because the change feed finds that expiry by itself.
+        """
         headers = []
         for full_key in [key for key, deadline_ms in self._deadlines_ms.items() if deadline_ms <= time_ms]:
             deadline_ms = self._deadlines_ms.pop(full_key)

@@ -63,7 +63,10 @@ class WatchCursor(msgspec.Struct, frozen=True):
         return self.heads | self.extra_seqs
 
     def for_token(self, reader: KeyReader) -> WatchCursor:
-        """Return the cursor with stand-ins for the entries beyond a gap, which may never close."""
+        """Return the cursor in the form for a resume token, in which stand-in heads replace the entries beyond a gap.
+
+        The gap may never close, so another node could wait forever for the real sequence numbers.
+        """
         if not self.extra_seqs:
             return self
         return msgspec.structs.replace(self, extra_seqs=reader.token_heads_for(self.extra_seqs))

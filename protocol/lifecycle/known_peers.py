@@ -54,7 +54,10 @@ class KnownPeers(Component):
         self._resolved: set[str] = set()
         """The addresses that are dialed only because a seed's name resolves to them. They are not stored."""
         self._aliases: dict[str, NodeId] = {}
-        """The addresses that are dialed only because they are a member's alias. They are stored with its record."""
+        """The addresses that are dialed only because they are aliases, each with its member.
+
+        They are not stored as seeds, because the member's record has them.
+        """
         self._aliases_digest = b""
         """The digest of the member table from which `_aliases` was taken."""
         self._start_seeds: tuple[str, ...] = ()
@@ -197,7 +200,11 @@ class KnownPeers(Component):
         self._seed_ips = resolved.addresses
 
     def _update_aliases(self, turn: Turn) -> None:
-        """Dial new aliases, and drop replaced ones. A restarted member lists none until it has been reached again."""
+        """Start dialing the members' new public aliases, and stop dialing those that were replaced.
+
+        A member that lists no aliases keeps its old ones, because after a restart it lists none until a peer has
+        reached it again.
+        """
         table, dialer = self._membership.table, self._membership.dialer
         for address, node in list(self._aliases.items()):
             member = table.find(node)

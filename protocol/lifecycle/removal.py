@@ -12,8 +12,9 @@ a ticket that this key has used. They stay in the member list as `left`. Their e
 replicating, because the members that relay stored entries vouch for them. Their gossip that is still in flight is
 dropped.
 
-Both are gossiped, but gossip is kept only in memory. A node therefore sends all that it knows on each new link, and
-the receiver passes on what is news to it, because some members never get a link to the sender.
+Revocations and forgotten members are gossiped, but gossip is kept only in memory. A node therefore sends all that it
+knows of on each new link, and the receiver passes on those that are new to it, because some members never get a link
+to the sender.
 
 The revoked node is sent its own revocation. It verifies the signature and halts.
 """
@@ -212,7 +213,7 @@ class MemberRemoval(Component):
         return member if isinstance(member, RequestError) else member.node
 
     def _find_unlisted(self, text: str) -> NodeId | RequestError:
-        """Find a member that only the roster still has."""
+        """Return the id of the member that `text` names, among those on the roster but not in the member table."""
         unlisted = [
             VoterCandidate(entry.name, VoterId(node, b""), False, "", False, True, False)
             for node, entry in sorted(self._roster.unlisted().items())
@@ -309,9 +310,10 @@ class MemberRemoval(Component):
             turn.broadcast(self._membership.dialer.links(), forgotten)
 
     def on_forgotten(self, turn: Turn, link: LinkId, forgotten: Forgotten) -> None:
-        """Forget members that another node has forgotten, and pass that on unless gossip does.
+        """Forget the members that another node has forgotten, and tell the other peers unless gossip does.
 
-        A member that this node reaches is kept. It is told instead, so that it publishes a newer record.
+        A member that this node can reach is kept. It is told that it was forgotten, so that it publishes a newer
+        record.
         """
         membership, dialer = self._membership, self._membership.dialer
         news: defaultdict[LinkId, list[Head]] = defaultdict(list)

@@ -10,8 +10,8 @@ or goes. In between, one small checkpoint is written.
 
 A node that hears no member cannot know whose fault that is. A site, or a node that has lost several members that it
 can dial, takes itself for *cut off*, and lists itself as away instead of the others. A hub of sites and one of two
-nodes keep counting, or the failure of all sites would raise no alarm. They take that time back if the first member
-to return turns out to have been running.
+nodes keep counting, or the failure of all sites would raise no alarm. If the first member to return turns out to have
+been running all along, they subtract the time that they were alone.
 """
 
 from __future__ import annotations
@@ -43,11 +43,14 @@ from ..wire.fields import Head
 ROSTER_RECORD, CHECKPOINT_KEY = "roster", b"checkpoint"
 
 SCAN_MIN_S, SCAN_MAX_S = 1.0, 5.0
-"""The range of the interval between scans of the members. Within it, a scan uses the tick of another timer."""
+"""The shortest and the longest interval between scans of the members.
+
+Within this range, a scan runs whenever another timer wakes the node, which saves a wake-up of its own.
+"""
 PAUSE_S = 2.0
 """How late a scan must be to show that this node was paused or asleep."""
 SETTLE_S = longest_redial_s(inf)
-"""How long the failure detector may need after a start or a pause of this node, to find out whom it hears."""
+"""How long the failure detector may need, after a start or a pause of this node, to learn which members it hears."""
 SAVE_GAP_S = 5.0
 """The shortest interval between writes, so that members that come and go together share one."""
 
@@ -63,11 +66,14 @@ class RosterEntry(msgspec.Struct, frozen=True, array_like=True):
     has_stopped: bool
     is_present: bool = False
     last_seen_ms: int | None = None
-    """The cluster time at which it was last heard. None if it is present, or was never heard."""
+    """The cluster time at which the member was last heard. None if it is present, or was never heard."""
     away_from_s: float | None = None
-    """The observed time at which its absence began, or None if it is not known to be away."""
+    """The observed time at which the member's absence began, or None if it is not known to be away."""
     removed_s: float | None = None
-    """The observed time at which it was removed. The entry is then a tombstone, for peers that have missed that."""
+    """The observed time at which the member was removed from the roster, or None if it is still on it.
+
+    The entry of a removed member is kept as a tombstone, for peers that have missed the removal.
+    """
 
     @property
     def was_heard(self) -> bool:
@@ -75,7 +81,11 @@ class RosterEntry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Checkpoint(msgspec.Struct, array_like=True):
-    """The clocks of the roster. `time_ms` is the cluster time of the last scan, which heard the present members."""
+    """The stored times of the roster, from which it continues after a restart.
+
+    `time_ms` is the cluster time of the last scan, and so the time at which the present members were last heard.
+    `observed_s` is the observed time that this node has accumulated.
+    """
 
     time_ms: int = 0
     observed_s: float = 0.0
@@ -123,7 +133,10 @@ class Roster(Component):
                 entry = replace(entry, is_present=False, last_seen_ms=self._clocks.time_ms)
             self._entries[NodeId(key)] = entry
         self._heard_s: dict[NodeId, float] = {}
-        """When this run last heard each member, in monotonic time, so that a corrected clock corrects the date."""
+        """When this run last heard each member.
+
+        The times are monotonic, so that the dates derived from them become right when the clock is corrected.
+        """
         self._scanned_s = now.mono_s
         self._resumed_s, self._woke_s = now.mono_s, -inf
         """When this node last started or was cut off, and when its last pause ended."""
@@ -162,7 +175,7 @@ class Roster(Component):
         return {node: it for node, it in entries if it.removed_s is None and node not in self._table.members}
 
     def dismiss(self, turn: Turn, member: Head) -> None:
-        """Remove a member from the rosters of all nodes, unless it has a newer record than this one."""
+        """Remove a member from the rosters of all nodes, unless it has a newer record than `member` names."""
         self._on_dismissed(turn, None, Dismissed([member]))
 
     def tick(self, turn: Turn) -> None:
@@ -172,7 +185,7 @@ class Roster(Component):
                 self._save(turn)
 
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
-        """Tell a peer of the removed members whose records it can no longer get."""
+        """Tell a new peer which members were removed from the roster and are no longer in the member table."""
         removed: list[Head] = [
             (node, *entry.record_version)
             for node, entry in self._entries.items()
@@ -193,7 +206,10 @@ class Roster(Component):
         self._stored = dict.fromkeys(self._stored)
 
     def _on_dismissed(self, turn: Turn, source: LinkId | None, dismissed: Dismissed) -> None:
-        """Remove the members that this node does not hear, and pass on what is news."""
+        """Remove the dismissed members from the roster, and tell the other peers of each new removal.
+
+        `source` is None for a request on this node. A peer's message does not remove a member that this node hears.
+        """
         heard = self._membership.heard_members(turn.now)
         entries, news = self._current_entries(heard), list[Head]()
         for key, run, incarnation in dismissed.members:
@@ -324,9 +340,10 @@ class Roster(Component):
                     self._entries[node] = replace(entry, away_from_s=None)
 
     def _is_missing(self, node: NodeId, now: Instant, *, is_chain: bool) -> bool:
-        """Return whether this node would hear a member by now, if that were running and connected.
+        """Return whether an unheard member counts as away, because this node would have heard it by now.
 
-        `is_chain` is whether some members are heard only through peers. Others may then be beyond those.
+        `is_chain` is whether some members are heard only through peers. A suspect member that was never heard may
+        then be running even further away, and does not count.
         """
         member = self._table.members.get(node)
         if member is None or member.state is MemberState.LEFT:
@@ -364,7 +381,12 @@ class Roster(Component):
     # Storage
 
     def _is_save_due(self, now_s: float) -> bool:
-        """A change is saved soon. During an absence, the interval between checkpoints then doubles each time."""
+        """Return whether the roster should be written to the store now.
+
+        A change is saved as soon as `SAVE_GAP_S` has passed since the last write. While a member is absent,
+        checkpoints follow at intervals that double, up to `ROSTER_SAVE_S`. Nothing is saved while the disk is
+        unwritable.
+        """
         if now_s < self._saved_s + SAVE_GAP_S or self._disk.state.unwritable_reason:
             return False
         if self._entries != self._stored:

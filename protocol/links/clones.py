@@ -49,14 +49,17 @@ ROUTES = (MessageRoute(110, RivalSeen, MessageStream.LINK, since=RIVALS_SINCE), 
 
 
 class Rival(msgspec.Struct):
-    """A run that first connected at `since_s`. `proof` is the incumbent's `StillRunning`, once it has arrived."""
+    """Another run with a member's key, which first connected to this node at `since_s`.
+
+    `proof` is the signed `StillRunning` of the member's known run, once it has arrived.
+    """
 
     since_s: float
     proof: bytes = b""
 
 
 class Contest(msgspec.Struct):
-    """The latest rivals of a member's run, by their runs, and when that run last answered one of them."""
+    """The recent rivals of one run of a member, by run id, and when that run last answered one of them."""
 
     incumbent_run: int
     rivals: dict[int, Rival] = {}
@@ -64,7 +67,7 @@ class Contest(msgspec.Struct):
 
 
 class CloneGuard(Component):
-    """Refuses the rivals of other members, and answers for this node's own `run`."""
+    """Refuses links from clones of other members, and confirms to peers that this node's `run` is still alive."""
 
     def __init__(
         self,
@@ -79,7 +82,7 @@ class CloneGuard(Component):
         self._membership, self._links = membership, links
         self._contests: dict[NodeId, Contest] = {}
         self._own_rival_s = -inf
-        """When this node last heard of a rival of its own."""
+        """When a peer last reported that another process is using this node's key."""
 
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
         return {RivalSeen: self._on_rival_seen, StillRunning: self._on_still_running}
@@ -90,7 +93,7 @@ class CloneGuard(Component):
         return own + [node for node in sorted(self._contests) if self._cloned_member(node, now_s)]
 
     def refuse_rival(self, turn: Turn, link: LinkId, established: EstablishedLink) -> bool:
-        """Close a new link if it leads to a later run that must not replace the known one. Return whether it does."""
+        """Close a new link if it leads to a later run that must not replace the known one. Return True if so."""
         node, now_s = established.peer, turn.now.mono_s
         incumbent_run = self._incumbent_run(node)
         if not incumbent_run or incumbent_run == established.run:
@@ -165,7 +168,10 @@ class CloneGuard(Component):
         return rival
 
     def _may_be_running(self, node: NodeId, rival: Rival, now_s: float) -> bool:
-        """Return whether the incumbent may still answer. One that has had a clone keeps its place in an outage."""
+        """Return whether the known run of a member may still answer, so that its rival must be refused for now.
+
+        If that run has recently had a clone, it is also awaited during an outage that the member tolerates.
+        """
         dialer, patience_s = self._membership.dialer, self._config.unlinked_s
         cloned = self._cloned_member(node, now_s)
         if cloned is not None and now_s < rival.since_s + patience_s + cloned.record.dead_after_s:

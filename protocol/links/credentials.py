@@ -16,13 +16,17 @@ KEY_PREFIXES = (
     node_tickets.TICKET_PREFIX,
     node_tickets.USE_PREFIX,
 )
-"""How the keys of users' and tickets' rows begin. Every message that carries a row has its key verbatim."""
+"""The key prefixes of the rows of users and tickets. Every message that carries a row contains its key verbatim."""
 MESSAGE_TYPES = frozenset(
     number
     for number, route in build_registry().routes.items()
     if route.payload in (Forward, RelayOffer, RelayCallback)
 )
-"""A forwarded request names its user's password by the start of its hash. The other two carry a relay's token."""
+"""The types of the messages that carry credentials outside rows.
+
+A forwarded request identifies its user's password by the start of the password's hash. The other two types carry a
+relay's token.
+"""
 
 
 def may_hold_credentials(frame: bytes) -> bool:

@@ -125,7 +125,10 @@ class LinkManager:
         )
 
     def _halt_as_clone(self, turn: Turn, event: LinkDown) -> None:
-        """Stop, and count as an old copy from now on, because the other process writes and votes as this node."""
+        """Halt this node because another process uses its key, and treat its data directory as an old copy.
+
+        The data is outdated from now on, because the other process writes and votes under this node's identity.
+        """
         link = self._links.get(event.link)
         self._components.write_gate.on_rollback_detected(
             turn, link.peer if link else self._components.keys.node_id

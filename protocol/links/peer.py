@@ -18,11 +18,14 @@ from ..wire.hello import EstablishedLink
 
 
 class TransferClock(msgspec.Struct):
-    """Measures the time that a link has spent in the middle of incoming messages, during which others had to wait."""
+    """Measures the total time during which a link had received only a part of a message.
+
+    No other message could arrive during that time, so timeouts can leave it out.
+    """
 
     total_s: float = 0.0
     partial_at_s: float = inf
-    """When bytes last arrived, if they completed no message."""
+    """When the latest bytes arrived, if they left a message incomplete. Otherwise infinity."""
 
     @property
     def is_running(self) -> bool:

@@ -19,7 +19,10 @@ from .topology.dialer import Dialer
 PRIVATE_NETWORKS = tuple(
     map(ip_network, ("10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7"))
 )
-"""The ranges of RFC 1918, 6598 and 4193. `ipaddress` counts others as private, which vary with its version."""
+"""The private address ranges of RFC 1918, 6598 and 4193.
+
+`ipaddress` is not asked, because it counts further ranges as private, and these vary with the Python version.
+"""
 
 
 def is_private(host: str) -> bool:
@@ -37,7 +40,7 @@ def host_of(address: str) -> str:
 
 
 def public_first(*addresses: str) -> list[str]:
-    """Order addresses for a machine that may be in any network, and drop duplicates."""
+    """Return the addresses without duplicates, with the public ones first, since those work from any network."""
     return sorted(dict.fromkeys(addresses), key=lambda it: is_private(host_of(it)))
 
 

@@ -51,7 +51,7 @@ class ClusterView:
         return link is not None and self._stored_runs.get(node, link.run) != link.run
 
     def request_silence_timeout(self, silence_s: int) -> None:
-        """Ping often enough that peers can hide a key of this node after `silence_s` without a sign of life."""
+        """Make this node ping often enough for an ephemeral key that peers hide after `silence_s` of its silence."""
         self._membership.requested_silence_s = min(self._membership.requested_silence_s, silence_s)
 
     def is_only_holder(self) -> bool:
@@ -128,7 +128,7 @@ class ClusterView:
         return run <= latest or self.needs_relay()
 
     def has_later_run(self, stream: tuple[NodeId, int]) -> bool:
-        """Return whether the node of an (author, run id) is known to have restarted since."""
+        """Return whether the node of `stream`, which is (author, run id), is known to have started a later run."""
         author, run = stream
         member = self._table.find(author)
         return run < (self._run if author == self._me else member.run if member is not None else run)
@@ -171,7 +171,10 @@ class ClusterView:
         return [active.link for _, active in self._membership.dialer.linked() if active.via is None]
 
     def broadcast(self, turn: Turn, payload: Payload) -> None:
-        """Gossip a message, even without a link. Only a node without other members saves the signature."""
+        """Gossip a message. Without links, it is retained so that members can request it later.
+
+        Only a node that has no other members drops the message, which saves the cost of signing it.
+        """
         if (links := self.links()) or not self._table.is_alone():
             turn.broadcast(links, payload)
 
@@ -196,7 +199,10 @@ class ClusterView:
         return active.link if active is not None and self._membership.has_live_link(node, now_s) else None
 
     def demand_link(self, node: NodeId, now_s: float) -> None:
-        """Have a link to a member opened, through a relay if necessary, or keep it open. A dead one is not dialed."""
+        """Request a link to a member, through a relay if necessary, or keep the existing one open.
+
+        A member that is dead or has left is not dialed.
+        """
         if not self.is_gone(node):
             self._membership.dialer.link_for(node, now_s)
 
@@ -245,6 +251,10 @@ class ClusterView:
         return sorted(public_first(*addresses), key=lambda it: it not in of_hubs)
 
     def _addresses_of(self, member: Member) -> list[str]:
-        """A member of 0.4 publishes no aliases, so the one that this node has dialed is added."""
+        """Return a member's advertised address and its aliases, with the public ones first.
+
+        The alias at which this node has reached the member is included, because a member of version 0.4 publishes
+        none.
+        """
         dialed = dialed_alias(self._membership.dialer, member) or member.record.address
         return public_first(member.record.address, dialed, *member.record.aliases)

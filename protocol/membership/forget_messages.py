@@ -27,9 +27,10 @@ class Forgotten(Payload, frozen=True):
 
 
 class ForgottenBefore(Forgotten, frozen=True):
-    """Members that were dropped from the member list, for a peer that may have missed that, or is one of them.
+    """Lists members that were dropped from the member list earlier.
 
-    Every sync of member tables lists all that the sender remembers. The receiver passes on those that are news.
+    It is sent to a peer that may have missed their removal, or that is one of them. Every sync of member tables lists
+    all that the sender remembers, and the receiver passes on those that are new to it.
     """
 
 

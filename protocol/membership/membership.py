@@ -178,7 +178,7 @@ class Membership(Component):
             self._detector.on_local_pause(lag_s, now_s)
 
     def on_wake(self, turn: Turn, slept_s: float) -> None:
-        """Suspect the members after a suspend of this machine, as after a start, and dial them at once."""
+        """After a suspend of this machine, suspect the members as after a start, and dial them at once."""
         now_s, reason = turn.now.mono_s, "the member was not reached since this machine was suspended"
         for member in self._overlay.subjects(self.table.members):
             if member.state is MemberState.ALIVE:
@@ -331,7 +331,10 @@ class Membership(Component):
         return inf if active is None else self._last_ping_s(member, active.last_rx_s)
 
     def _last_ping_s(self, member: Member, last_seen_s: float) -> float:
-        """Undo the dating of a sign of life into the future, for a member that has promised frequent ones."""
+        """Return when a member's last sign of life really arrived, or infinity if it has no silence timeout.
+
+        `last_seen_s` lies later than the arrival, because it includes the time for which the member may stay quiet.
+        """
         if not member.record.silence_s:
             return inf
         dead_after_s = max(self._record.dead_after_s, member.record.dead_after_s)
@@ -349,7 +352,10 @@ class Membership(Component):
         return self.has_live_link(node, now_s)
 
     def heard_members(self, now: Instant) -> set[NodeId]:
-        """Return the members that this node or a peer hears. A record that a peer has relayed may be old."""
+        """Return the members that this node or one of its peers is in contact with.
+
+        A member's state alone does not show that, because it may come from an old record that a peer has relayed.
+        """
         linked, others = set(), []
         for node, member in self.table.members.items():
             if member.state in (MemberState.ALIVE, MemberState.SUSPECT):
@@ -456,7 +462,10 @@ class Membership(Component):
             self._detector.request_evaluation()
 
     def _ask_for_record(self, turn: Turn, link: LinkId, member: Member) -> None:
-        """Make a member publish a newer record, which ends a verdict also on the nodes that cannot hear it."""
+        """Make a member that was declared dead publish a newer record.
+
+        The new record also revives the member on the nodes that cannot hear it.
+        """
         turn.send((link,), ForgottenBefore([(member.node, *member.record_version)]))
 
     def _on_dialed_at(self, turn: Turn, node: NodeId, message: DialedAt) -> None:
@@ -610,7 +619,10 @@ class Membership(Component):
             self._observer.probe_address(turn, member)
 
     def _replace_outdated_link(self, turn: Turn, member: Member, run: int, record: MemberRecord) -> None:
-        """Dial a member that has restarted without closing its link, because it may be unable to dial this node."""
+        """On a node behind NAT, dial a member whose link still belongs to an earlier run.
+
+        The member has restarted without closing that link, and may be unable to dial this node.
+        """
         active = self.dialer.direct_link(member.node)
         if active is not None and active.run < run and self.routes.is_behind_nat:
             turn.emit(

@@ -30,7 +30,7 @@ LivenessByNode = dict[NodeId, int]
 """For each live node, its run id and its seconds of silence, packed into one integer."""
 
 SILENCE_REVIEW_S = 30.0
-"""How often a node that pings for its silence timeouts checks whether their keys still exist."""
+"""How often a node that pings more often for its ephemeral keys checks whether those keys still exist."""
 
 
 class EphemeralOwners(Component):

@@ -96,13 +96,13 @@ class MemberRecord(Payload, frozen=True):
     departed: bool = False
     """With `left`, whether the member has left on purpose. Otherwise it was only stopped, and is expected back."""
     is_behind_nat: bool = False
-    """Whether a member that it has dialed cannot dial it back. relays/routes.py has the exception for hubs."""
+    """Whether a peer that the member has dialed cannot dial it back. For hubs, see relays/routes.py."""
     network: Text = ""
     """The name of the member's network profile, or empty for `lan`."""
     dead_after_ms: Counter = 0
     """The longest outage of the member that is not a death, or 0 for the failure detector's own timeouts."""
     aliases: Annotated[tuple[Address, ...], msgspec.Meta(max_length=ALIASES_MAX)] = ()
-    """The addresses at which peers reach the member that cannot reach `address`, newest first. See aliases.py."""
+    """Other addresses of the member, newest first, for peers that cannot reach `address`. See aliases.py."""
     silence_s: Counter = 0
     """The shortest silence timeout of the member's ephemeral keys, or 0. The member pings often enough for it."""
 
@@ -213,7 +213,7 @@ class HeartbeatPayload(msgspec.Struct, frozen=True):
     is_busy: bool
     """Whether background work advances with each round, so that rounds must keep the full rate."""
     is_pressing: bool = False
-    """Whether even metered peers must hear of `heads` at once."""
+    """Whether peers must be told of `heads` at once, even on metered links."""
 
 
 class LeaveAck(Payload, frozen=True):

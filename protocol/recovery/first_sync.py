@@ -34,7 +34,10 @@ FIRST_SYNC_META_KEY = "first_sync"
 COMPARED_META_KEY = "compared"
 """Holds the `RunIdentity.copy_id` under which a store last became complete."""
 ROLLED_BACK_ROW = MetaRow(COMPARED_META_KEY, b"rolled back")
-"""Makes a store count as a copy until it next becomes complete, because the value is no `copy_id`."""
+"""The metadata row that makes a store count as a copy until it is complete again.
+
+It has that effect because its value equals no `copy_id`.
+"""
 
 
 class FirstSyncCause(Enum):

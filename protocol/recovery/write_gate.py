@@ -193,7 +193,10 @@ class WriteGate(Component):
         self._reported_peers: set[NodeId] = set()
         """The peers that have told this run which of this node's sequence numbers they know."""
         self._restarted_peers: set[NodeId] = set()
-        """Those of them that have restarted too, and so may have been rolled back to before a member joined."""
+        """The peers in `_reported_peers` that have restarted too.
+
+        Such a peer may itself have been rolled back, to a time before some member joined.
+        """
         self._is_rolled_back = False
         """Whether a peer has shown that the data directory was rolled back before this run."""
         self._is_store_id_durable = True
@@ -227,7 +230,7 @@ class WriteGate(Component):
 
     @property
     def awaits_clocks(self) -> bool:
-        """Whether a peer whose clock has not been measured yet may show that cluster time is stale."""
+        """Whether a peer's clock has yet to be measured, and might show that this node's cluster time is wrong."""
         return self._time.awaits_clocks(self._cluster.expected_count())
 
     def start(self, turn: Turn, *, alone: bool) -> None:

@@ -213,7 +213,11 @@ class StoreDigests:
 
     @property
     def can_check_manifest(self) -> bool:
-        """Whether the sequence sum is known, and no running scrub has to explain why a manifest has missed it."""
+        """Whether a manifest can be verified against the sum of the stored sequence numbers.
+
+        This needs the sum to be known. If an earlier manifest did not match it, the scrub that this has caused must
+        also have finished.
+        """
         return self.has_seq_sum and (self._scrub.is_complete or not self._scrub.suspects_loss)
 
     @property

@@ -33,7 +33,11 @@ FLOORS_META_KEY = "floors"
 
 
 class StoredFloors(msgspec.Struct, frozen=True, array_like=True):
-    """By keyspace: the floor from each epoch, the timestamp closed as a voter, and the floor that is reached."""
+    """The stored form of a store's floors. Each field is keyed by keyspace.
+
+    `floors` has the floor from each epoch. `closed` has the timestamp that this node has closed as a voter. `reached`
+    has the floor up to which this node has applied every delete.
+    """
 
     floors: dict[int, dict[int, int]] = {}
     closed: dict[int, int] = {}
@@ -76,9 +80,10 @@ class Floors(Component):
         return max([promised, *(floor_at(ms) for it, ms in forced.items() if it <= epoch)])
 
     def covers(self, full_key: FullKey, timestamp: int) -> bool:
-        """Return whether a write precedes the floor, and may have been deleted since.
+        """Return whether a write to a key at `timestamp` is at or below the floor, and may have been deleted since.
 
-        An entry of the key refutes that only once the floor is reached, because a manifest may be about to remove it.
+        If the key has an entry, the result is False, but only once the floor is reached. Until then, a manifest may
+        be about to remove that entry.
         """
         if timestamp > self.of(full_key[0]):
             return False

@@ -70,7 +70,10 @@ def is_before_horizon(entry: Entry, horizons: Mapping[int, Horizon]) -> bool:
 
 
 def is_original_reset(entry: Entry) -> bool:
-    """Return whether `entry` is a reset row, whose key is that of an increment row and one byte, and not a copy."""
+    """Return whether `entry` is a counter's reset row as its author wrote it, and not a copy.
+
+    A reset row is recognized by its key, which is one byte longer than the key of an increment row.
+    """
     is_row = entry.keyspace == COUNTERS_KEYSPACE and entry.value is not None
     return is_row and len(entry.key) % 2 == 1 and not entry.source
 

@@ -1,8 +1,9 @@
 """Tells the sender of a sync session which entries beyond its heads the receiver holds, so that it leaves them out.
 
 No version vector shows the rows of an upload that has broken off. Without this list, every session would carry them
-again for as long as their writer stays away. For each origin, it has the *bounds* of the ranges of stored sequence
-numbers: the first number of a range, then the first one after it, and so on. They are encoded like a manifest.
+again for as long as their writer stays away. For each origin, the list has the *bounds* of the ranges of stored
+sequence numbers: the first number of a range, then the first one after it, and so on. They are encoded like a
+manifest.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ from .store import Origin, Store
 ORIGIN_COST_SEQS = 20
 """The overhead of one origin in a manifest, in time and space, as an equivalent count of sequence numbers."""
 SAME_SEQ_MAX = 64
-"""More entries than can share a sequence number, each of which takes a rollback of their writer."""
+"""An upper bound on the entries that share one sequence number. Each repeat takes a rollback of their writer."""
 
 
 class ManifestBuilder:
@@ -49,7 +49,7 @@ class ManifestBuilder:
         return check
 
     def on_changed(self, added: Iterable[Entry] = (), removed: Iterable[Entry] = ()) -> None:
-        """Leave the entries that a commit adds or removes out of the check, unless their place has been read."""
+        """Exclude the entries that a commit adds or removes from the check, unless the manifest has passed them."""
         if self.check is not None:
             self.check.ignore(filter(self._is_unread, removed), was_stored=True)
             self.check.ignore(filter(self._is_unread, added), was_stored=False)
@@ -123,7 +123,10 @@ class ManifestCheck:
 
 
 def _with_repeats(store: Store, origin: Origin, seqs: list[int]) -> list[int]:
-    """Return a page of sequence numbers with all repeats of the last one, which the next page starts after."""
+    """Return the page `seqs`, extended by all further entries that have the same sequence number as its last one.
+
+    The next page starts after that number, and would miss them.
+    """
     last = seqs[-1]
     following = store.seqs(origin, last - 1, SAME_SEQ_MAX)
     return seqs[: bisect_left(seqs, last)] + following[: bisect_right(following, last)]

@@ -28,7 +28,7 @@ class RecordTable:
         self._on_deleted = on_deleted
         self._store, self._kind, self._is_obsolete = store, kind, is_obsolete
         self.is_empty = not store.records_after(kind, b"", 1)
-        """True only if the table has no record, so that a lookup can be skipped."""
+        """True if the table certainly has no record, so that a lookup can be skipped."""
         self._unstaged: dict[bytes, bytes] = {}
         self._staged: dict[CommitNumber, dict[bytes, bytes]] = {}
         self._after = b""

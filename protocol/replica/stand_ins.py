@@ -35,7 +35,7 @@ class StandIns:
         node, lineage = versions.origin
         self._holder = node + lineage.to_bytes(8, "big")
         self.unannounced: dict[Origin, set[int] | None] = dict.fromkeys(versions.origins_ahead)
-        """For each origin with such entries, the keyspaces that they are in, or None if those are unknown."""
+        """For each origin with unannounced entries beyond a gap, their keyspaces, or None if those are unknown."""
         self.is_awaited = False
         """Whether a request is waiting for the next announcement."""
         self.promised: set[Origin] = set()
@@ -56,7 +56,7 @@ class StandIns:
         return max(head + 1, self._versions.max_seqs.get(origin, 0)) if origin in self.unannounced else head
 
     def promise(self, origin: Origin) -> None:
-        """Record that a session token names `head_for(origin)`, so that a slow upload must not delay that head."""
+        """Record that a session token names `head_for(origin)`, so that it is announced even during a slow upload."""
         if origin in self.unannounced:
             self.promised.add(origin)
 
@@ -97,7 +97,10 @@ class StandIns:
         return resolved
 
     def on_staged(self, pending: PendingCommit, *, has_blocks: bool) -> None:
-        """Record the entries of a commit that lie beyond their heads. `pending` does not list snapshot blocks."""
+        """Record the origins and keyspaces of a commit's entries that lie beyond a gap, as unannounced.
+
+        With `has_blocks`, the keyspaces are unknown, because `pending` does not list the entries of snapshot blocks.
+        """
         for origin, seq in pending.max_seqs.items():
             if seq > self._versions.staged_head(origin):
                 touched = self.unannounced.setdefault(origin, set())
@@ -107,7 +110,10 @@ class StandIns:
                     touched.update({entry.keyspace for entry in pending.entries})
 
     def on_gap_closed(self, origin: Origin) -> None:
-        """Cancel an announcement, unless a token may name a higher head than the real origin has."""
+        """Drop the pending announcement for an origin whose gap has closed.
+
+        It is kept if a session token may name a higher head than the real origin has reached.
+        """
         if origin in self.unannounced and self.head_for(origin) <= self._versions.vector[origin]:
             del self.unannounced[origin]
             self.promised.discard(origin)

@@ -28,7 +28,10 @@ UNCOVERED_WRITE_RECORD = "uncovered"
 
 
 class UncoveredWrites(MergeObserver):
-    """The packed dots of such writes to the `lww` keys, the collections and the placeholders of one store."""
+    """Stores the dots of the writes that one store has replaced before its version vector covered them.
+
+    It tracks the writes to `lww` keys, to collections and to the placeholders of keys with siblings.
+    """
 
     def __init__(
         self, store: Store, versions: VersionVector, horizons: GcHorizons, is_lww: Callable[[int], bool]
@@ -42,8 +45,8 @@ class UncoveredWrites(MergeObserver):
     def includes(self, entry: Entry) -> bool:
         """Return whether this store has replaced the write whose value `entry` carries, without covering it.
 
-        A counter that only increments have created is no write of its own (see kv/counters/stranded.py). Only a
-        copy of it counts, and does so even if it is covered, as no other rule detects it.
+        A counter that was created by increments alone does not count as a write (see kv/counters/stranded.py). A copy
+        of such a counter does count, even if its write is covered, because no other rule detects that copy.
         """
         if entry.refreshed_hlc and is_zero_based_counter(entry):
             dot = original_dot(entry) if is_copy(entry) else b""
@@ -81,6 +84,10 @@ class UncoveredWrites(MergeObserver):
 
 
 def _dot_of(entry: Entry) -> bytes:
-    """The source of a TTL row or a converted row is a write of another key, which this store may never have had."""
+    """Return the packed dot under which the write of `entry` is remembered.
+
+    That is the dot of the client's original write. A TTL row or a converted row uses its own dot instead, because its
+    source is a write to another key, which this store may never have had.
+    """
     is_derived = entry.keyspace == MEMBERS_KEYSPACE and (row_kind(entry.key) is None or is_converted(entry))
     return pack_source(entry.origin, entry.seq) if is_derived else original_dot(entry)

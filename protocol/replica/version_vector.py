@@ -57,7 +57,11 @@ class VersionVector:
             self.next_seq = max(self.next_seq, self._reserved.seq + 1)
             clock.observe(self._reserved.hlc)
         self.has_lost_reservation = self._reserved.lineage > self.lineage
-        """Whether the last run failed to store a new lineage, whose reservation then replaced that of this one."""
+        """Whether the record of the sequence numbers that were reserved for the current lineage is lost.
+
+        This happens if the last run has replaced it with the reservation for a new lineage, and then failed to store
+        that lineage.
+        """
         self._skipped = (self.origin, self.own_head, self.next_seq)
         """(origin, head, next sequence number) at startup.
 

@@ -29,7 +29,7 @@ def is_zero_based_counter(entry: Entry) -> bool:
 
 
 def is_copy(entry: Entry) -> bool:
-    """Return whether a node has lifted the entry or has rewritten it as an orphan, and no client has written it."""
+    """Return whether a node, and not a client, has written this entry, by lifting it or rewriting it as an orphan."""
     return entry.is_lifted or len(entry.source) > DOT_BYTES_MAX
 
 
@@ -51,7 +51,10 @@ def source_of(entry: Entry) -> bytes:
 
 
 def original_dot(entry: Entry) -> bytes:
-    """Return the packed dot of the client's write alone, in one form for all entries that carry its value."""
+    """Return the packed dot of the client's write whose value `entry` carries, or b"" if it is unknown.
+
+    The dot is padded, so that all entries that carry the same value yield the same bytes.
+    """
     first = source_of(entry)[:DOT_BYTES_MAX]
     return first and first[:TAG_BYTES] + first[TAG_BYTES:].rjust(8, b"\0")
 

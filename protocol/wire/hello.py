@@ -31,7 +31,7 @@ HELLO_FIELDS_MIN = 9
 
 
 class Compression(IntEnum):
-    """One end's wish. A link is compressed if one end wants it and the other does not refuse."""
+    """Whether one end wants a link compressed. It is compressed if one end wants it and the other allows it."""
 
     REFUSED = 0
     ACCEPTED = 1

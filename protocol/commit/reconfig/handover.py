@@ -2,8 +2,9 @@
 
 Up to version 0.4, a voter does not answer a `StateRequest` while it holds more entries beyond its heads than fit into
 a response. A writer that dies in the middle of an upload leaves such entries for good. If the new voters needed that
-answer, the old epoch would end and the new one never begin. Stranded entries reach all members, so this node judges
-by its own. It neither proposes such a change nor votes for it, because the older voter proposes changes too.
+answer, the old epoch would end and the new one never begin. Such entries spread to all members, so this node counts
+its own to estimate those of the older voter. It does not propose such a change. It does not vote for one either,
+because the older voter may propose it.
 """
 
 from __future__ import annotations

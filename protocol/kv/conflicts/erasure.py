@@ -24,7 +24,7 @@ from .siblings import KeyVersion, KeyVersions, encode, version_prefix
 
 
 class ValueEraser:
-    """Erases superseded values. It is also the GC task that does so for the keys that this node has overwritten."""
+    """Erases superseded values. As a GC task, it does so for the keys that this node has overwritten."""
 
     interval_ages = 0.01
 

@@ -1,8 +1,9 @@
 """GC tasks (see gc/collector.py) that purge the deleted keys of `fww` and `manual` keyspaces.
 
-A key is *dead* if it has no live sibling. Once its delete is old, a node replaces all its rows with tombstones
-in one commit, provided that it has had every write that their contexts name. One that it has not had would become
-a sibling on arrival. If its author is gone, the purge goes ahead, and the write is remembered (superseded.py).
+A key is *dead* if it has no live sibling. Once its delete is old, a node replaces all its rows with tombstones in one
+commit, provided that it has had every write that their contexts name. A named write that the node has not had would
+become a sibling when it arrives. If the author of that write is gone, the purge goes ahead, and the write is
+remembered (superseded.py).
 
 Tombstones are then purged by each node on its own, and a manifest removes the rows from a node that has missed them.
 A version that no context names is concurrent with the delete, and survives as it would without garbage collection. No

@@ -1,7 +1,8 @@
 """Tells whether a store can explain why a version of a key with siblings is gone.
 
 Rows arrive in any order, and a sync may never finish. A store can therefore have the removal of a version without the
-writes that led to it. A client that would write the version again, as a bridge does, must know that.
+writes that led to it. A client that would write a missing version again, as a bridge does, must be able to detect
+this state.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from .siblings import KeyVersion, KeyVersions, parse_context, version_prefix
 
 
 def is_unexplained(replica: Replica, store: Store, full_key: FullKey, context: str) -> bool:
-    """Return whether replication may have removed the writes in `context`, without the store having the cause.
+    """Return whether replication may have removed the writes in `context` before the store received the cause.
 
     The cause is a sibling that supersedes them, together with all earlier writes of that sibling's origin. `context`
     is a version or a causal context.

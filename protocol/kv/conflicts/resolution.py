@@ -133,8 +133,8 @@ class SiblingWrites(Component):
     def duplicate_if_reused(self, turn: Turn, row: Entry) -> None:
         """Copy a live version that clock repair has rewritten into a new row, if its row has had an earlier version.
 
-        A peer may have deleted or erased that one. Such an entry ranks by the retracted timestamp, so it can replace
-        the rewritten version.
+        A peer may have deleted or erased the earlier version. The peer's entry ranks by the timestamp that the repair
+        has retracted, so it can replace the rewritten version in the old row.
         """
         if row.keyspace != SIBLINGS_KEYSPACE or (placeholder := user_entry_of_version(row)) is None:
             return

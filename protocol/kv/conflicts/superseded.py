@@ -2,14 +2,15 @@
 
 A covered write is never merged again, and a manifest removes it from a node that still has it. Neither holds for a
 write whose author has disappeared before this node had all its writes. If that author returned after the key was
-purged, the version would be a sibling again. Such a version is therefore deleted when it arrives. So is the erased
-form of a covered version (erasure.py), which has a sequence number of its own.
+purged, the version would be a sibling again. Such a version is therefore deleted when it arrives. The same is done
+with the erased form of a covered version (erasure.py), which has a sequence number of its own.
 
     key   = the key of the version row
     value = u64, the highest counter of that row that is superseded, and u64, its rank, if this store has had it
 
-This store may come to cover a version that it has had without receiving it again, while a peer that never had it
-takes it for new. When the record is deleted, a tombstone for the row is therefore written once more.
+This store's version vector may come to cover such a version without the version arriving here again. A peer that has
+never had the version would still take it for new. When the record is deleted, a tombstone for the row is therefore
+written once more.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ SUPERSEDED_VERSION_RECORD = "superseded"
 
 
 class SupersededVersions(Component):
-    """The superseded versions of one store that no row names any more, and that may still arrive."""
+    """Remembers the superseded versions that may still arrive at one store after their key's rows are gone."""
 
     def __init__(self, replica: Replica, store: Store) -> None:
         self._replica = replica
@@ -93,7 +94,10 @@ class SupersededVersions(Component):
             self._replica.put(turn, full_key, None, 0, rank)
 
     def _is_covered(self, name: bytes, counter: int, *, if_unknown: bool) -> bool:
-        """`if_unknown` is the result for a name without a known author, such as one from before version 0.4."""
+        """Return whether the version vector covers the version with this row name and counter.
+
+        `if_unknown` is the result for a name without a known author, such as one from before version 0.4.
+        """
         vector = self._replica.versions.vector
         authors = self._authors.of(name, vector)
         return all(counter <= vector[it] for it in authors) if authors else if_unknown

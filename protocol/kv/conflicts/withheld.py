@@ -4,12 +4,12 @@ A key that is written again after its delete was purged starts with an empty cau
 the delete, the new version is a sibling of the deleted one until a tombstone or the manifest removes that. Such a
 version is *withheld*: reads, watchers and writes treat the key as if it had not arrived, so no write supersedes it.
 
-It appears when its rivals are gone, when the head of its origin reaches it, or when the store stops waiting for that
-(antientropy/half_syncs.py).
+The live versions with which it conflicts are its *rivals*. A withheld version appears when its rivals are gone, when
+the version vector covers it, or when the store stops waiting for the rest of the sync (antientropy/half_syncs.py).
 
-Only `WITHHELD_VERSIONS_MAX` versions are listed with their rivals. Of the others, a range of sequence numbers is kept
-for each origin. Every version outside those ranges is their rival. They appear at once, and are then
-reported to the watchers a few at a time.
+Only `WITHHELD_VERSIONS_MAX` versions are listed with their rivals. The others are *unlisted*: only a range of their
+sequence numbers is kept for each origin, and every version outside those ranges counts as their rival. All versions
+in a range appear together, and are then reported to the watchers a few at a time.
 """
 
 from __future__ import annotations
@@ -57,12 +57,15 @@ class WithheldVersions(Component):
             self._withheld.unlisted[origin] = seqs
             self._unlisted_keyspaces.update(keyspaces)
         self._unreported: deque[tuple[Origin, SeqRange]] = deque()
-        """The released ranges that watchers have yet to be told of. One that resumes later has to resync."""
+        """The ranges of versions that are no longer withheld, and have yet to be reported to watchers.
+
+        A watcher that resumes later has to resync.
+        """
         self._withheld.find_unlisted = self._find_unlisted
         self._release()
 
     def withhold(self, session: PullSession, row: Entry) -> bool:
-        """Withhold a staged version if it conflicts with one that its sender has had. Return whether it does."""
+        """Hide a staged version if it conflicts with one that the sender has had. Return whether it is hidden."""
         if row.value is None:
             return False
         prefix, name = row.key[:ROW_PREFIX_BYTES], row.key[ROW_PREFIX_BYTES:]
@@ -88,9 +91,10 @@ class WithheldVersions(Component):
         return True
 
     def has_rival(self, row: Entry) -> bool:
-        """Return whether an entry is a version that conflicts with one that its writer may have purged.
+        """Return whether `row` is a version that conflicts with a local one that the writer of `row` may have purged.
 
-        A row that the version's context names was not purged, so a conflict with its later write is real.
+        If the context of `row` names the local version's row, the writer had not purged that row, so the conflict is
+        real and does not count here.
         """
         live, name = self._live_with(row), row.key[ROW_PREFIX_BYTES:]
         version = next((it for it in live if it.name == name), None)
@@ -119,13 +123,16 @@ class WithheldVersions(Component):
             self._stage_unlisted(turn)
 
     def _live_with(self, row: Entry) -> list[KeyVersion]:
-        """Return the live versions that a key has with this version row, or none for any other entry."""
+        """Return the live versions that a key would have with `row` stored, or [] if `row` holds no version."""
         if row.keyspace != SIBLINGS_KEYSPACE or row.value is None:
             return []
         return KeyVersions([row, *(it for it in self.rows_of_key(row) if it.key != row.key)]).live
 
     def _find_unlisted(self, key: bytes) -> WithheldVersion | None:
-        """Describe a row if it is unlisted. The caller may be reading the stored rows or the staged ones."""
+        """Return the dot and the rivals of the row with this key, or None unless it lies in an unlisted range.
+
+        Both stored and staged rows are searched, because the caller may be reading either.
+        """
         prefix = key[:ROW_PREFIX_BYTES]
         stored = self._store.scan(SIBLINGS_KEYSPACE, prefix, None, [])
         rows = [*stored, *self._replica.staging.rows_with_prefix(SIBLINGS_KEYSPACE, prefix).values()]
@@ -155,7 +162,10 @@ class WithheldVersions(Component):
             self._unlisted_keyspaces.clear()
 
     def _report_released(self, turn: Turn) -> None:
-        """Pass some released rows to the change feed. It runs only after a commit, so cause another."""
+        """Pass some of the rows that are no longer withheld to the change feed.
+
+        This method runs only after a commit, so it requests another commit if rows remain.
+        """
         origin, (first, last) = self._unreported.popleft()
         stored = takewhile(lambda it: it.seq <= last, self._store.by_origin(origin, first - 1, []))
         rows = list(islice(stored, WITHHELD_REPORTED_MAX))

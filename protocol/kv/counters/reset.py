@@ -174,10 +174,11 @@ class CounterReset(Component, MergeObserver):
     def delete_row(self, turn: Turn, row: Entry) -> None:
         """Delete this version of an increment row or reset row. A later version wins against the delete.
 
-        A reset row must therefore stay while a later version of its increment row can arrive, and only the
-        increment row's author knows that none will. Unless that author has left, other nodes keep both rows, and
-        reset the remaining amount instead. They do the same for an increment that they do not cover: after a purge
-        of its delete, the author would send it again to some nodes, and resume past it with others.
+        A reset row must therefore stay while a later version of its increment row can arrive, and only the increment
+        row's author knows that none will. Unless that author has left, other nodes keep both rows, and reset the
+        remaining amount instead. They do the same for an increment that their version vector does not cover. Once its
+        delete was purged, the author would send that increment again to some nodes, but not to those whose sync
+        resumes after it.
         """
         if self.awaits_increments(row):
             return

@@ -20,7 +20,7 @@ from .reset import CounterReset
 
 
 class StrandedCounters:
-    """Decides which tombstones of `lww` keys must stay for that reason."""
+    """Decides which `lww` tombstones must be kept, because they delete a counter with uncovered increments."""
 
     def __init__(
         self,
@@ -34,7 +34,7 @@ class StrandedCounters:
         self._cluster, self._peer_heads = cluster, peer_heads
 
     def without_needed(self, tombstones: list[Entry]) -> list[Entry]:
-        """Return those of the tombstones of one keyspace that hide no such increments."""
+        """Return those of a keyspace's `tombstones` that can be purged without letting a deleted counter return."""
         if not (tombstones and self._replica.keyspaces.is_lww(tombstones[0].keyspace)):
             return tombstones
         if not any(self._store.scan_present(COUNTERS_KEYSPACE, b"", None, 0, [])):
@@ -64,5 +64,5 @@ class StrandedCounters:
 
 
 def _follows(dot: tuple[Origin, int], earlier: tuple[Origin, int]) -> bool:
-    """Return whether one node has written both dots, and `dot` last."""
+    """Return whether one node has made both writes, and has made `dot` after `earlier`."""
     return dot[0][0] == earlier[0][0] and dot > earlier

@@ -47,7 +47,10 @@ RETRY_INTERVAL_S = 2.0
 """The interval between attempts to find a member that can issue a shorter certificate chain."""
 
 RETRY_INTERVAL_MAX_S = 3600.0
-"""The longest pause between requests on one link. The pause doubles, and ends when there is a better link."""
+"""The longest pause between renewal requests on one link.
+
+The pause doubles up to this length, and is cut short when a better link is available.
+"""
 
 Chain = Annotated[list[Certificate], msgspec.Meta(max_length=CREDENTIAL_CERTIFICATES_MAX)]
 

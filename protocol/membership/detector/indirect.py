@@ -12,11 +12,13 @@ for one that this node does not observe. For any other member they only add a wa
   count, or two nodes of a site that has lost power would protect each other for ever.
 - suspect: otherwise.
 
-A member's `dead_after_s` replaces `unlinked_s` if it is longer. For this node's own verdict, so does its own, because
-the silence may be an outage of its own link. Time without a majority does not count (reprieves.py).
+A member's `dead_after_s` replaces `unlinked_s` if it is longer. When this node is the one to declare the member dead,
+its own `dead_after_s` applies too, because the silence may be an outage of its own link. Time without a majority does
+not count (reprieves.py).
 
-A verdict spreads to nodes that can never hear the member, and only a newer record ends it there. A member that
-returns is therefore asked for one, by each node that has a link to it and knows of the verdict.
+The *verdict* that a member is dead spreads to nodes that can never hear the member, and only a newer member record
+ends it there. A member that returns is therefore asked to publish a newer record, by each node that has a link to it
+and knows of the verdict.
 
 A node that has lost its relay observes no member behind it, and so declares none of them dead.
 """
@@ -46,7 +48,7 @@ class IndirectRules:
         self._majority_since_s, self._majority_until_s = inf, -inf
         self._alive_count = 0
         self._is_hub = False
-        """Whether a member behind NAT has dialed this node, and any other can be expected to."""
+        """Whether a member behind NAT has dialed this node, so that all such members can be expected to."""
         self._chain_until_s = -inf
         self.deadline_s = inf
 
@@ -75,7 +77,7 @@ class IndirectRules:
         self._reprieves.on_local_pause(lag_s, now_s)
 
     def was_declared_dead(self, member: Member) -> bool:
-        """Return whether a verdict against the member's current run may have spread beyond its observers."""
+        """Return whether the member's current run was declared dead, and non-observers may have heard of that."""
         is_dead = member.state is MemberState.DEAD or member.declared_dead == member.record_version
         return self._routes.has_nat and (
             is_dead or Contact.DEAD in self._routes.contacts_with(member).values()
@@ -118,7 +120,7 @@ class IndirectRules:
         return Contact.LOST if is_waiting else None
 
     def _can_judge(self, member: Member) -> bool:
-        """Return whether the member's silence is evidence on this node.
+        """Return whether this node may take the member's silence as evidence that it has failed.
 
         A hub that has restarted has had no link to a member that died meanwhile, but a live one would dial it. That
         does not hold in a chain, where a live member may have links only to members that this node has none to.
@@ -126,9 +128,10 @@ class IndirectRules:
         return member.direct_run == member.run or (self._is_hub and member.heard_until_s == -inf)
 
     def _may_hide_members(self, member: Member) -> bool:
-        """Return whether only peers have heard a member, so that this node does not learn of its contacts.
+        """Return whether further members may be reachable through `member` without this node knowing of them.
 
-        The sites of such a hub remain while it is down.
+        This is so if only peers have heard the member, because this node then does not learn of its contacts. A hub
+        counts even while it is down, because its sites are still there.
         """
         is_gone = member.state in GONE_STATES if member.record.is_behind_nat else member.record.departed
         return member.heard_until_s > -inf and not member.direct_run and not is_gone

@@ -64,7 +64,10 @@ SILENT_ANSWERS_MAX = 4
 After that, it gets a new link only when the old one is closed.
 """
 STALLED_PROBES_MIN = 4
-"""From which probe of a healthy member's address an unanswered handshake is a failure. Before, it may be busy."""
+"""The number of probes of a healthy member's address after which an unanswered handshake counts as a failure.
+
+With fewer probes, the member may only be busy.
+"""
 STILL_ACKING_REASON = "the member's process sends nothing, but its machine still acknowledges TCP packets"
 
 
@@ -82,7 +85,7 @@ class Observer:
         self._proxied: set[NodeId] = set()
         """The peers whose last direct link may have led through a TCP proxy."""
         self._proxied_addresses: set[NodeId] = set()
-        """The peers for which that holds of the last connection that this node has dialed, a link or a probe."""
+        """The peers whose last connection dialed by this node, a link or a probe, may have led through a proxy."""
         self.is_reported_failed: Callable[[NodeId], bool] = lambda node: False
         """Returns whether a peer that this node does not suspect reports a member as failed."""
 
@@ -128,7 +131,7 @@ class Observer:
             member.refuted_s = now_s
 
     def note_path(self, node: NodeId, *, may_be_proxied: bool, is_link: bool, is_dialed: bool) -> None:
-        """Remember whether the TCP connection of a new direct link or of a probe ends at the peer's machine."""
+        """Record whether a new direct link or a probe may end at a TCP proxy instead of the peer's machine."""
         for peers, applies in ((self._proxied, is_link), (self._proxied_addresses, is_dialed)):
             if applies and may_be_proxied:
                 peers &= {it for it in peers if it in self._table.members or self._dialer.active_link(it)}
@@ -260,7 +263,11 @@ class Observer:
         return has_new
 
     def _close_s(self, member: Member | None, active: ActiveLink, now_s: float) -> float:
-        """Return when to close a silent link. It is the only sign of a paused member that cannot be dialed."""
+        """Return when to close a silent link, or infinity to keep it open.
+
+        A link to a member that cannot be dialed stays open while the member's kernel acknowledges data, unless it may
+        lead through a proxy. Those acknowledgments are the only sign that the member is paused and not dead.
+        """
         close_s = active.last_rx_s + self._config.silent_link_close_s
         if now_s < close_s or member is None or member.node in self._proxied:
             return close_s

@@ -2,7 +2,8 @@
 
 A node is *away* while it is stopped, paused, or without a majority of the members. That time does not count toward a
 member's tolerated outage, and afterwards the member gets the time to dial again. A member whose tolerated outage is
-over gets no further time to dial, so a link that keeps failing delays another member's death, but cannot prevent it.
+over gets no further time to dial. If this node's own link keeps failing, that delays another member's death, but
+cannot prevent it.
 """
 
 from __future__ import annotations
@@ -36,22 +37,26 @@ class Reprieves:
         return self._current(member, self.silent_since_s(member)).due_s
 
     def silent_since_s(self, member: Member) -> float:
-        """Return the time of a member's last sign of life. A peer's contact outlasts that by `silence_s`."""
+        """Return the time of a member's last sign of life, whether this node or a peer has received it.
+
+        A peer keeps reporting contact for `silence_s` after the last sign of life, so that time is subtracted.
+        """
         return max(member.last_seen_s, member.heard_until_s - self._config.silence_s)
 
     def tolerated_s(self, member: Member) -> float:
         return max(self._config.unlinked_s, member.record.dead_after_s)
 
     def on_return(self, away_since_s: float, now_s: float) -> None:
-        """Extend the deadlines, because members have reached this node again."""
+        """Extend all members' deadlines after an outage of this node that began at `away_since_s`."""
         self._granted = {
             node: self._extend(member, away_since_s, now_s) for node, member in self._table.members.items()
         }
 
     def on_local_pause(self, lag_s: float, now_s: float) -> None:
-        """Extend the deadlines by a pause. If peers have closed their links meanwhile, they must dial again.
+        """Extend the members' deadlines by `lag_s`, the length of a pause of this process.
 
-        What is read right after such a pause was sent before, so it does not end a reprieve.
+        If the pause was so long that peers have closed their links, they also get the time to dial again. Data that
+        is read right after such a pause was sent before it, and so does not end a reprieve.
         """
         self._granted = {
             node: Reprieve(it.granted_s + lag_s, it.tolerated_until_s + lag_s, it.due_s + lag_s)
@@ -81,9 +86,10 @@ class Reprieves:
         return Reprieve(max(now_s, before.granted_s), until_s, max(before.due_s + excused_s, redialed_s))
 
     def _redial_s(self, member: Member, away_s: float) -> float:
-        """Return how long a member may take to dial this node after it has been away for `away_s`.
+        """Return how long a member may take to dial this node, after this node has been away for `away_s`.
 
-        After a short time, the member has not slowed its dials yet. A node that starts cannot know the time.
+        After a short absence, the member has not slowed its dials yet. A node that has just started cannot know how
+        long it was away, and has to assume a long absence.
         """
         config = self._config
         if away_s + config.silence_s < config.silent_link_close_s:

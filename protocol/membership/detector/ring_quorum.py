@@ -219,7 +219,11 @@ class RingDetector(QuorumDetector):
         return any(it.evidence in FAILURE_EVIDENCE for author, it in reports.items() if author != self._me)
 
     def heard_by_peers(self, members: list[Member], now: Instant) -> list[Member]:
-        """Observers report only failures, so a member counts as heard once their reports could have arrived."""
+        """Return those of `members` that can be assumed to be in contact with their observers.
+
+        Observers report only failures. A member therefore counts as heard if it is alive or not reported as failed,
+        and there has been enough time for a report to arrive.
+        """
         links = [it for node, it in self._dialer.linked() if self._dialer.is_link_live(node, now.mono_s)]
         delay_s = self._config.unlinked_s
         if not any(now.mono_s >= it.since_s + delay_s for it in links):

@@ -22,7 +22,7 @@ KEEP_MAPPING_S = 55.0
 
 
 class LinkPace:
-    """The pace of the link to one peer. `version` is that of its protocol."""
+    """The timing of the pings and heartbeats on the link to one peer. `version` is the link's protocol version."""
 
     def __init__(self, config: Config, node: NodeId, active: ActiveLink, version: int) -> None:
         self._config, self.node, self.active = config, node, active
@@ -31,7 +31,10 @@ class LinkPace:
         self.is_metered = self.is_watched = self.is_chosen_by_peer = False
         self.ping_s, self.heartbeat_s, self._slack_s = PING_S, QUIET_HEARTBEAT_S, 0.0
         self.own_ping_s = PING_S
-        """The interval between this node's pings. A short silence timeout of its keys puts it below `ping_s`."""
+        """The interval between this node's pings.
+
+        It is shorter than `ping_s` if this node has ephemeral keys with a short silence timeout.
+        """
         self.credit_s = 0.0
         """How much later than at the full rate the next sign of life is due."""
         self.sent_s = self.heartbeat_sent_s = self.asked_s = -inf
@@ -67,7 +70,7 @@ class LinkPace:
         return self.active.last_rx_s + 2 * self._config.heartbeat_s
 
     def is_spared(self, now_s: float) -> bool:
-        """Return whether the writes that this link has carried need no heartbeat after them."""
+        """Return whether this link is metered, and may omit the heartbeats that would otherwise follow writes."""
         return self.is_metered and now_s >= self.spared_from_s
 
     def suspects(self, node: NodeId) -> bool:

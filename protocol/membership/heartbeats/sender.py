@@ -1,11 +1,11 @@
 """Sends heartbeats at the full rate while a node has doubts, and little more than pings otherwise.
 
 A *quiet* node pings its two neighbors (neighbors.py) and the peers that have chosen it. These links are *watched*.
-Any other link carries a rare heartbeat. Both ends know the interval, and date each sign of life into the future by
-it (link_pace.py), so the failure detector's timeouts mean the same at any rate.
+Any other link carries a rare heartbeat. Both ends know the interval, and add it to the time of each sign of life
+(link_pace.py), so the failure detector's timeouts mean the same at any rate.
 
-A heartbeat can *ask* for an answer. Its sender then withdraws the peer's credit, and the usual timeouts apply from
-that moment. A node asks:
+A heartbeat can *ask* for an answer. Its sender then stops granting the peer that extra time, and the usual timeouts
+apply from that moment. A node asks:
 
 - on all links, when something has changed that peers rely on: its links, suspicions, reports or member table;
 - on one link, when the peer is overdue, is suspected or reported by another, or has not responded to a message;
@@ -21,8 +21,8 @@ Heads and gossip streams that have advanced are announced at once on watched lin
 costs each node a constant number of messages. The other peers are told later, in a batch.
 
 A metered link is *spared* these announcements until its next heartbeat, and TCP's acknowledgment stands for the
-response to a message. That ends whenever the peer may lack a write: one that a pull has brought, one whose author
-does not reach the peer, or one that a full send queue has dropped.
+response to a message. The link stops being spared whenever the peer may lack a write: one that a pull has brought,
+one whose author does not reach the peer, or one that a full send queue has dropped.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ NEW_LINK_S = 2.5
 RESPONSE_S = 0.5
 """How long a message on an idle link may go without any response before the link is checked."""
 DROPPING_S = 60.0
-"""How long a link is not spared after its send queue has dropped a frame."""
+"""How long a metered link gets a heartbeat after each write again, once its send queue has dropped a frame."""
 
 
 class HeartbeatSource(Protocol):
@@ -68,7 +68,7 @@ class HeartbeatSource(Protocol):
         """Return the data for the heartbeats of one round."""
 
     def is_pushed(self, author: NodeId, peer: NodeId, link: LinkId) -> bool:
-        """Return whether the routes let an author's broadcasts reach a peer without a request."""
+        """Return whether an author's broadcasts are forwarded to a peer without the peer having to request them."""
 
     def announce_heads(self, turn: Turn, links: list[LinkId], origins: Iterable[tuple[NodeId, int]]) -> None:
         """Send the current heads of `origins` in a message of their own."""
@@ -159,13 +159,13 @@ class HeartbeatSender:
             (self.timer.expedite if at_once else self.timer.hurry)(now_s)
 
     def ask_if_spared(self, node: NodeId, now_s: float) -> None:
-        """Get a heartbeat from a peer that would not announce by itself which writes it has received."""
+        """Ask a peer on a metered link for a heartbeat, since it does not announce the writes that it receives."""
         active = self._dialer.active_link(node)
         if active is not None and (pace := self.links.get(active.link)) is not None and pace.is_metered:
             self.ask(node, now_s)
 
     def on_frame_dropped(self, link: LinkId, now_s: float) -> None:
-        """Let heartbeats show the peer what it lacks."""
+        """On a metered link, resume heartbeats for `DROPPING_S`, so that the peer learns which writes it lacks."""
         if (pace := self.links.get(link)) is not None and pace.is_metered:
             pace.spared_from_s, pace.owes_answer = max(pace.spared_from_s, now_s + DROPPING_S), True
             self.timer.hurry(now_s)

@@ -66,7 +66,7 @@ class SharedClocks(Component):
             self._forget(link.peer)
 
     def review(self, turn: Turn) -> None:
-        """Look for a jump of this node's clock and for changed ranks, and tell the peers."""
+        """Check for a jump of this node's clock and for changed clock ranks, and tell the peers of any change."""
         if has_jumped := self._time.check_for_jump(turn.now):
             note = "write timestamps follow cluster time, the median of the members' best clocks"
             turn.log("clock.jumped", by_ms=str(self._time.jump_ms), note=note)
@@ -83,7 +83,7 @@ class SharedClocks(Component):
             self._membership.heartbeats.alert(turn.now.mono_s)
 
     def on_sample(self, turn: Turn, peer: NodeId) -> None:
-        """Use the offsets of a direct peer whose clock has just been measured."""
+        """After a direct peer's clock was measured, apply the offsets that it has listed, and pass the results on."""
         if self._routes.has_nat:
             self._membership.share_clock(peer, self._time.advertised_offset_ms(peer))
         elif self._is_mesh:
@@ -95,7 +95,7 @@ class SharedClocks(Component):
         self._pass_on(turn, sources)
 
     def on_jump(self, turn: Turn) -> None:
-        """Correct the offsets that peers hold, because this node's clock or a rank may have changed."""
+        """Send corrected clock offsets to the peers, because this node's clock or a rank may have changed."""
         for node, member in self._table.members.items():
             if member.clock_ms is not None:
                 self._membership.share_clock(node, self._time.advertised_offset_ms(node))
@@ -106,9 +106,10 @@ class SharedClocks(Component):
             self._received[peer] = {NodeId(clock.node): clock for clock in message.clocks}
 
     def _is_absent(self, node: NodeId) -> bool:
-        """A member of which a peer reports is not absent: that peer lowers its rank when it loses contact.
+        """Return whether a member's clock can no longer be measured, so that its rank must be lowered.
 
-        Without a mesh, a live member may never be measured again.
+        A member whose clock a peer reports is not absent, because that peer lowers the rank when it loses contact. An
+        alive member is not absent either, except without a mesh, where it may never be measured again.
         """
         member = self._table.members.get(node)
         is_expected = self._is_mesh and member is not None and member.state is MemberState.ALIVE
@@ -130,7 +131,11 @@ class SharedClocks(Component):
         }
 
     def _sources(self, node: NodeId) -> Iterator[ClockSource]:
-        """A peer that has lost its link to the member comes last, because the clock may have changed since."""
+        """Yield the offsets of a member's clock that direct peers have reported.
+
+        An offset from a peer that has lost its link to the member gets the most hops, so that it sorts last. The
+        clock may have changed since that peer measured it.
+        """
         for peer, contacts in self._routes.peer_contacts.items() if self._is_mesh else ():
             if (neighbor := contacts.members.get(node)) is not None and neighbor.clock_ms is not None:
                 hops = 1 if neighbor.contact == Contact.LINKED else HOPS_MAX + 1
@@ -161,7 +166,10 @@ class SharedClocks(Component):
                 self._membership.heartbeats.ask(peer, turn.now.mono_s)
 
     def _nearest_synchronized(self, hops: dict[NodeId, int]) -> dict[NodeId, int]:
-        """Return the item of `hops` that is worth passing on without a mesh, if any."""
+        """Return the item of `hops` for the nearest synchronized clock. Without a mesh, only it is passed on.
+
+        The result is empty if there is none, or if this node's own clock is synchronized.
+        """
         if self._time.is_synchronized():
             return {}
         ranked = sorted((count, node) for node, count in hops.items() if self._time.is_synchronized(node))

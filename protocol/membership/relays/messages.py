@@ -48,7 +48,8 @@ class Neighbor(msgspec.Struct, frozen=True, array_like=True):
 class Neighbors(Payload, frozen=True):
     """The sender's contacts, which replace its earlier list. `relays` is whether it offers relayed connections.
 
-    `unserved` are the contacts for which it does not, because they can neither dial it nor ask for a callback.
+    `unserved` are the contacts for which the sender cannot relay, because they can neither dial it nor ask for a
+    callback.
     """
 
     members: Annotated[list[Neighbor], msgspec.Meta(max_length=NEIGHBORS_MAX)]
@@ -122,7 +123,10 @@ class OpenRelay(Effect, frozen=True):
 
 
 class DialRelayEnd(Effect, frozen=True):
-    """Open the connection of a stream's end to `address`, if `token` is the unused one of the peer of `link`."""
+    """As a relay, dial one end of a relayed connection at `address`, because that end cannot dial this node.
+
+    The dial is made only if `token` is the unused token that was given to the peer of `link`.
+    """
 
     link: LinkId
     address: str

@@ -128,9 +128,10 @@ class RelayedLinks(Component):
         return self._overlay.needed_routes(turn.now.mono_s) | self._ring_neighbors()
 
     def _ring_neighbors(self) -> set[NodeId]:
-        """Return the indirect peers to sync with, because a relay cannot stand in for them.
+        """Return the indirect peers with which this node must sync itself, because a relay does not pass on writes.
 
-        A member that does not pass on writes would break the ring, but may hold writes of its own, so it comes last.
+        They are chosen from the next two members in the order of ids. A member that does not pass on writes would
+        break this ring, but may hold writes of its own, so it sorts last.
         """
         members, me, routes = self._membership.table.members, self._keys.node_id, self._overlay.routes
         if self._config.is_witness or all(members[it].record.passes_on_writes for it in routes.values()):

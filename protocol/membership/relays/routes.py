@@ -50,11 +50,14 @@ class Routes:
         self.peer_contacts: dict[NodeId, PeerContacts] = {}
         self._sent: dict[LinkId, Neighbors] = {}
         self._cannot_dial_back: dict[NodeId, set[NodeId]] = {}
-        """The peers that have failed to dial this node, each with its contacts. They stay when their link is down."""
+        """The peers that have failed to dial this node, each with the members that it is in contact with.
+
+        A peer stays listed while its link is down.
+        """
         self._sites: set[NodeId] = set()
         """The members that have dialed this node, and that it cannot dial. They stay when their link is down."""
         self.is_behind_nat = False
-        """What this node's record must say, as of the last `refresh`."""
+        """The value for `MemberRecord.is_behind_nat` in this node's record, as of the last `refresh`."""
         self.has_nat = False
         """Whether this node or another member was behind NAT at the last `refresh`."""
 
@@ -116,7 +119,10 @@ class Routes:
         }
 
     def has_link(self, peer: NodeId, other: NodeId) -> bool:
-        """Return whether a peer says that it has a direct link to another member. Without NAT, all should."""
+        """Return whether a peer reports a direct link to the member `other`.
+
+        In a cluster without NAT, peers report no links, and the result is always True.
+        """
         neighbor = self.peer_contacts[peer].members.get(other) if peer in self.peer_contacts else None
         return not self.has_nat or (neighbor is not None and neighbor.contact == Contact.LINKED)
 
@@ -180,7 +186,7 @@ class Routes:
     def share_clock(self, node: NodeId, offset_ms: int | None) -> bool:
         """Record a direct peer's clock offset for `Neighbors`, and return whether it has changed enough to send.
 
-        A site adds no offsets, but corrects those that it has listed before it knew that it is one.
+        A site lists no new offsets. It only corrects those that it listed before it found out that it is a site.
         """
         member = self._table.members.get(node)
         if member is None or offset_ms is None or (member.clock_ms is None and not self.accepts_links):
@@ -208,7 +214,11 @@ class Routes:
         return self.has_nat and self._dialer.by_link.get(link) != author
 
     def _update_sites(self) -> None:
-        """A record that says behind NAT counts until the first probe, so that a restarted hub relays at once."""
+        """Update `_sites` from the results of probing the directly linked members.
+
+        Until a member has been probed, it counts as a site if its record says that it is behind NAT. A restarted hub
+        therefore relays at once.
+        """
         for node, active in self._dialer.linked():
             if (member := self._table.members.get(node)) is None or active.via is not None:
                 continue
@@ -219,9 +229,11 @@ class Routes:
         self._sites = set(filter(self._is_member, self._sites))
 
     def _update_is_behind_nat(self) -> None:
-        """A peer's failure to dial this node counts while it is a member, or one of its contacts needs a relay.
+        """Decide whether this node's record says that it is behind NAT.
 
-        Without the second rule, sites whose only hub was removed would declare each other dead.
+        It does if this node has no sites, and a peer that is still a member has failed to dial it. It also does if a
+        peer that has failed to dial it, even a removed one, was in contact with a member that this node has never had
+        a direct link to. Without the second rule, sites whose only hub was removed would declare each other dead.
         """
         self.is_behind_nat = False
         for peer, contacts in list(self._cannot_dial_back.items()):

@@ -61,7 +61,7 @@ CONNECT_SLACK_S = 0.5
 """What a profile adds to the connect timeout unless round trips are known to be slow. More would cost SYNs."""
 
 EAGER_SEED_DIALS = 100
-"""How many dials to a seed, about two minutes' worth, a member without a profile makes at the full rate."""
+"""How many times a member without a network profile dials a seed at the full rate. They take about two minutes."""
 
 DEAD_DIAL_GAP_S = 0.02
 """The minimum average interval between dials across all dead members. A cluster with high churn has many of them."""
@@ -133,7 +133,10 @@ class Dialer:
         self.own_address = config.address
         """This node's current advertised address."""
         self.was_behind_nat = False
-        """Whether this node's record has said so in this run. It may stop doing so when the only hub leaves."""
+        """Whether this node's record has said that it is behind NAT at any time in this run.
+
+        The record may stop saying so when the only hub leaves.
+        """
         self._prefix = me[:PREFIX_BYTES]
         self.overlay = Overlay(config, me)
         self.throttle = DialThrottle(config, self.overlay)
@@ -152,7 +155,7 @@ class Dialer:
         self._is_throttled = False
         """Whether the throttle is holding back due dials until another dial finishes."""
         self._probers: set[NodeId] = set()
-        """The members that were linked for long enough to tell this node if they cannot dial it."""
+        """The members that were linked for long enough to have probed this node and reported a failure."""
         self._flap_counts: dict[NodeId, int] = {}
         """For each node, the number of consecutive short-lived links to it."""
 
@@ -375,7 +378,7 @@ class Dialer:
         return self._config.network is Network.METERED and not (self.by_link and member.node in self._probers)
 
     def must_search_seed(self, seed: Seed, table: MemberTable) -> bool:
-        """Return whether a seed may be such a hub."""
+        """Return whether a seed may be a hub that this node needs, and that cannot dial it (see `must_search`)."""
         has_joined = bool(table.members or table.forgotten)
         return has_joined and self.must_search(table.find(seed.node) if seed.node else None, table)
 

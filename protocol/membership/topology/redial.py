@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from random import Random
 
 REJECTIONS = (DialOutcome.FAULT, DialOutcome.UNEXPECTED_PEER)
-"""The outcomes of dials that have paid for a handshake."""
+"""The outcomes of dials that failed only after the traffic for a handshake was spent."""
 
 
 class RedialPolicy:
@@ -58,7 +58,10 @@ class RedialPolicy:
             dialer.schedule_dead_redial(node, now_s, dialer.overlay.dialer_count(node), pause_s)
 
     def start_search(self, now_s: float) -> None:
-        """Bring forward the rare dials that were scheduled while this node still reached a hub."""
+        """Move the next dial to each possible hub forward, because this node no longer reaches any hub.
+
+        Dials that were scheduled while it still reached one may lie far in the future.
+        """
         dialer, due_s = self._dialer, now_s + HUB_PAUSE_S[1]
         for node, contact in dialer.by_node.items():
             if isinstance(contact, ScheduledDial) and contact.dial_s > due_s:
@@ -71,7 +74,7 @@ class RedialPolicy:
                 seed.contact = ScheduledDial(due_s, seed.contact.attempts)
 
     def _search(self, hub: Member, now_s: float, backoff_max_s: float) -> None:
-        """Dial a hub soon while it may be restarting, and later within `HUB_REDIAL_S`."""
+        """Schedule the next dial to a hub: soon while it may only be restarting, and later within `HUB_REDIAL_S`."""
         dialer, contact = self._dialer, self._dialer.by_node.get(hub.node)
         tolerated_s = max(self._config.outage_s, hub.record.dead_after_s, DEAD_AFTER_S[Network.METERED])
         gap_s = 0.0 if self._table.is_expected(hub.node) else DEAD_DIAL_GAP_S * len(dialer.by_node)
@@ -105,7 +108,11 @@ class RedialPolicy:
 
 
 def _is_cheap(outcome: DialOutcome, hub: Member) -> bool:
-    """Return whether a search can afford this failure. Knocks do not help if the hub rejects us or ignores them."""
+    """Return whether a dial that failed with `outcome` may be repeated at the rate of a search for a hub.
+
+    It may not if each repetition would cost a full handshake. That is the case if the hub rejects this node, or if
+    another node answers at the address of a hub that is too old to answer knocks.
+    """
     if outcome is DialOutcome.UNEXPECTED_PEER:
         return hub.record.protocol_max >= KNOCKS_SINCE
     return outcome is not DialOutcome.FAULT

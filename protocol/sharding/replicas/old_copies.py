@@ -1,11 +1,12 @@
 """Keeps an old copy of a shard replica from serving clients if the replica has since been given away.
 
-A replica from a copy of a data directory normally serves the keys that it has. If the shard has moved on, the copy
-is none of its replicas, and would hide that all of them are unreachable. It is then *withheld*: it serves no client,
-and is published as filling. It keeps its rows and syncs as any copy does, so that a wholly restored cluster recovers.
+A replica from a copy of a data directory normally serves the keys that it has. If other members have taken over the
+shard since, the copy is not one of the shard's replicas any more, and its answers would hide that all real replicas
+are unreachable. The copy is then *withheld*: it serves no client, and is published as filling. It keeps its rows and
+syncs as any copy does, so that a wholly restored cluster recovers.
 
-Forgetting the members that took its place does not make the copy complete. They are told from the members that were
-lost before the copy was made, because a replica stores which forgotten holders it has *outlived*.
+Forgetting the members that took its place does not make the copy complete. To distinguish them from members that were
+lost before the copy was made, a complete replica stores which forgotten holders it has *outlived*.
 """
 
 from __future__ import annotations
@@ -33,7 +34,10 @@ class OldCopies:
     def __init__(self, host: ShardHost, local: LocalReplicas) -> None:
         self._root, self._map, self._local = host.root, host.map, local
         self.given_away: set[ShardId] = set()
-        """The shards whose copy stays withheld until it has compared, whatever the shard map says later."""
+        """The shards that other members have taken over from this node's old copy.
+
+        Such a copy stays withheld until it has synced with the other replicas, whatever the shard map says later.
+        """
         self._has_compared = False
         self._rollbacks = 0
 
@@ -67,7 +71,10 @@ class OldCopies:
             replica.is_withheld = is_withheld
 
     def store_outlived(self, turn: Turn) -> None:
-        """Record the forgotten holders of each shard whose replica is complete all the same."""
+        """For each complete replica, store which holders of its shard have been forgotten so far.
+
+        If the data directory is copied later, those holders are then not mistaken for successors of the copy.
+        """
         if self.awaits_directory():
             return
         for replica in self._local.replicas.values():
@@ -76,7 +83,7 @@ class OldCopies:
                 turn.stage(ShardRows(replica.row.number, (MetaRow(OUTLIVED_META_KEY, outlived),)))
 
     def lost_successors(self, replica: ShardReplica) -> set[NodeId]:
-        """Return the forgotten members that held the shard in place of a copy, which has yet to compare with them."""
+        """Return the forgotten members that took over the shard from an old copy that has not synced with them."""
         return self._newly_forgotten(replica) if self._is_given_away(replica) else set()
 
     def _is_given_away(self, replica: ShardReplica) -> bool:

@@ -46,7 +46,7 @@ class ShardPeers(ClusterView):
         self._root = root
         self.connected: dict[NodeId, ShardPeer] = {}
         self.lost_successors: Callable[[], set[NodeId]] = set
-        """Returns the forgotten members that an old copy was given away to (see old_copies.py)."""
+        """Returns the forgotten members that took over the shard from this old copy (see old_copies.py)."""
 
     def links(self) -> list[LinkId]:
         return [peer.link.id for peer in self.connected.values()]

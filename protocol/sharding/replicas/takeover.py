@@ -36,7 +36,7 @@ class PrimaryRole:
         """The peers that the takeover waits for, each with the version vector that it yielded, if it has."""
         self._successors: dict[NodeId, int] = {}
         self._redialed: tuple[Sequence[NodeId], float] = (), -inf
-        """The replicas that this node has dialed again after a suspend, and until when a takeover waits for them."""
+        """The replicas that this node is dialing again after a suspend, and until when a takeover waits for them."""
 
     @property
     def is_acting(self) -> bool:
@@ -52,7 +52,10 @@ class PrimaryRole:
         self.deadline_s = turn.now.mono_s + self._wait_s
 
     def on_wake(self, turn: Turn, others: Sequence[NodeId]) -> None:
-        """Wait for the replicas `others` after a suspend, although they have no link: one may have taken over."""
+        """After a suspend, wait for the replicas `others` before acting as primary, although they have no link yet.
+
+        One of them may have taken over in the meantime.
+        """
         self._redialed = others, turn.now.mono_s + self._wait_s
         if self.is_preferred:
             self.take_over(turn, ())
