@@ -236,9 +236,12 @@ DASHBOARD_EPHEMERAL_KEYS_MAX = 2000
 DASHBOARD_BRIDGES_MAX = 512
 """Bridges that the dashboard lists and remembers: eight on each member of the largest cluster with relays."""
 STOPPED_BRIDGE_KEPT_S = 7 * 86400
-"""How long the dashboard lists a bridge that has stopped on a live member. By then it was stopped on purpose."""
+"""How long the dashboard lists a bridge that has stopped on a live member. Later, the stop counts as intended."""
 WATCH_BYTES_PER_DAY = 750_000
-"""What a metered member pays for answering all dashboards and `top` commands, and again for feeding its own."""
+"""The daily traffic of a metered member for answering all dashboards and `top` commands in the cluster.
+
+Its own dashboard and `top` commands may use the same amount again.
+"""
 DASHBOARD_PATHS_MAX = 10
 """Paths in each list that the dashboard shows for a synchronized directory, such as that of the skipped files."""
 DASHBOARD_PREVIEW_BYTES = 400
@@ -276,7 +279,10 @@ REMOTE_REFUSALS_MAX = 8
 LEAVES_MAX = 2048
 """Leaf links of one member. A further one replaces a link of the user that has the most, or is refused."""
 LEAF_LINKS_MAX = 4
-"""Links with one leaf's identity, for clones and for links that the leaf has given up. The oldest gives way."""
+"""Simultaneous links with one leaf's identity. Beyond this number, the oldest is closed.
+
+There can be several because of clones, and because of links that the leaf has abandoned.
+"""
 LEAF_HANDSHAKES_MAX = 1024
 """Leaves that wait for their handshake, up to an eighth of the file descriptors."""
 LEAF_HANDSHAKES_PER_S = 100
@@ -288,23 +294,29 @@ LEAF_HANDSHAKE_WAIT_S = 15.0
 LEAF_TURNS_MAX = 32
 """The payloads of leaf links that one pass of the event loop handles. With one, a busy client starves the leaves."""
 LEAF_WORK_S, LEAF_WORK_SHARE = 0.01, 0.8
-"""After this much work for leaf links, a daemon pauses that work, so that it takes at most this share of the time."""
+"""After `LEAF_WORK_S` of work for leaf links, a daemon pauses that work.
+
+The pause is long enough that such work takes at most `LEAF_WORK_SHARE` of the time.
+"""
 LEAF_PART_BYTES = 16_000
 """The part of a payload in one frame of a leaf link. The frame fits into one TLS record."""
 LEAF_WINDOW_BITS = 12
-"""The compression window of a leaf link is 4 KiB, as a power of two. That takes 44 kB of memory at each end."""
+"""The base-2 logarithm of a leaf link's compression window. These 4 KiB take 44 kB of memory at each end."""
 LEAF_QUEUE_BYTES_MAX = 32 << 20
 """Unsent payloads of one leaf link. Each channel limits its own, so only a faulty peer is disconnected by this."""
 LEAF_BUFFERS_BYTES_MAX = 256 << 20
 """Unsent and partly received payloads of all leaf links together. Beyond it, the links with the most are closed."""
 LEAF_ANSWER_BYTES_PER_S, LEAF_ANSWER_BURST_BYTES = 64 << 10, 1 << 20
-"""What a member forwards from one leaf link to requesters, besides an answer to each request that it has offered."""
+"""The rate and the burst size of the messages that a member forwards from one leaf link to requesters.
+
+The member also allows for one answer to each request that it has offered to the leaf.
+"""
 LEAF_TRANSFERS_MAX = 128
-"""Users whose leaves send a blob to a member at the same time, and those that are being sent a chunk."""
+"""A member's simultaneous blob transfers with leaves, in each direction. Each user has at most one."""
 LEAF_BLOB_BYTES_PER_S = 20 << 20
 """The rate at which a member exchanges the content of blobs with the leaves of one user, in each direction."""
 LEAF_CHUNK_COST_BYTES = 256 << 10
-"""A smaller chunk counts as this much in that rate, because it takes a file and a sync."""
+"""The least size that a chunk counts as in `LEAF_BLOB_BYTES_PER_S`, because each needs a file and a sync."""
 LEAF_CHUNK_WAIT_S = 2.0
 """How long a request on a leaf link waits for a chunk that the daemon has yet to fetch or repair."""
 LEAF_BLOB_RESUME_S = 3600.0
@@ -312,13 +324,13 @@ LEAF_BLOB_RESUME_S = 3600.0
 LEAF_BLOB_RETRY_MAX_S = 300.0
 """The longest delay before a leaf asks again for chunks that its member lacks. Each attempt costs traffic."""
 LEAF_BASE_CANDIDATES_MAX = 64
-"""The latest keys with blobs among which a member looks for the base of a leaf's new key."""
+"""How many recent keys with blobs a member examines to find a similar blob for a leaf's new key."""
 LEAF_STANDING_S = 3.0
-"""How long a claim on a leaf waits for the member's answer, beyond the time of the member's own survey."""
+"""How long a leaf waits for its member's answer about a claim such as health, beyond the member's own survey."""
 LEAF_REDIAL_S = 1.0
 """A leaf's first pause between dials, which doubles."""
 LEAF_STABLE_S = 60.0
-"""How long a leaf's link must have lasted for its pauses to start from the beginning again."""
+"""How long a leaf's link must have lasted for the pause between dials to return to `LEAF_REDIAL_S`."""
 LEAF_REFUSED_PAUSE_MAX_S = 3600.0
 """The longest pause before a leaf dials a member again that has refused it, or whose version has no leaves."""
 LEAF_MOVE_S = 86_400.0
@@ -402,13 +414,16 @@ FILES_SCRUBBED_PER_S = 20
 BATCH_SYNC_FILES_MIN = 16
 """From this number of changed files on, `peernode files` syncs their file system once instead of each file."""
 BATCH_SYNC_FILES_MAX = 512
-"""The files that one such sync covers. They are all open at once, and a process can usually open 1,024."""
+"""The files that one sync of the file system covers. All are open at once, and the usual limit is 1,024."""
 BATCH_SYNC_DIRTY_BYTES_PER_FILE = 256 * 1024
-"""The machine's unwritten data that such a sync may have to wait for, for each file that it covers."""
+"""How much unwritten data the machine may have, for each changed file, if the whole file system is to be synced.
+
+Such a sync has to wait for all of that data.
+"""
 LARGE_FILES_SCRUB_S = 86_400
 """How often a running `peernode files` begins to read all large files."""
 LARGE_FILES_SCRUB_SAVE_S = 60.0
-"""How often it records how far it has read them, so that it can continue after a restart."""
+"""How often `peernode files` records how far it has read the large files, to continue there after a restart."""
 CHUNKS_SCRUBBED_PER_S = 2
 """Chunks of large files that a running `peernode files` reads per second, to find changes that it was not notified
 of."""
@@ -498,9 +513,15 @@ compares all pages."""
 PAGE_LOG_CHUNKS_KEPT = 10_000
 """Entries in the log of changed pages. This covers minutes of a busy file."""
 SENT_FILE_BYTES_MAX = 2 * KEPT_FILE_BYTES_MAX
-"""The size to which a file under `sql keep --send-only` may grow. It bounds what a sender makes a copy allocate."""
+"""The size to which a file under `sql keep --send-only` may grow.
+
+It bounds the space that a sender can make a receiver allocate.
+"""
 SENT_LOG_BYTES_MIN = 64 << 10
-"""The size of a sender's log, or that of its base image if that is more. A full log is replaced by a new image."""
+"""The log of `sql keep --send-only` may grow to this size, or to that of its base image if that is larger.
+
+A full log is replaced by a new image.
+"""
 SENT_LOG_RECORDS_MAX = 100_000
 """Records in a sender's log, all of which a copy reads when it starts."""
 SENT_RECORD_BYTES_MAX = 192 << 10
@@ -565,7 +586,9 @@ commit's share of the capacity, times the time that SQLite has spent on the othe
 only if SQLite is some fifty times slower than the writers."""
 JOURNAL_AGE_MAX_S = 120.0
 """How long after its first commit a journal file is applied to the database and emptied, even if it is not full.
-That writes about 70 kB, which rare commits share."""
+
+Applying it writes about 70 kB, so the delay lets infrequent commits share that cost.
+"""
 JOURNAL_DELETE_DELAY_S = 5.0
 """How long a delete or a value with a TTL stays in the journal, so that dead values do not linger on the disk."""
 JOURNAL_DELETES_MAX = 8192
@@ -655,10 +678,12 @@ LINK_CONTROL_BYTES_MAX = 2 << 20
 LINK_ORDERED_BYTES_MAX = 16 * 1024
 """The size of a link's send queue up to which control messages do not overtake bulk messages."""
 SEND_BYTES_MAX = 32 * 1024
-"""One write to a link, and one part of a large bulk message. Control messages cannot overtake it, and it takes 0.2 s
-at 1.5 Mbit/s."""
+"""The size of one write to a link, and of one part of a large bulk message.
+
+A control message may have to wait for one such write, which takes 0.2 s at 1.5 Mbit/s.
+"""
 LINK_WINDOW_BITS = 14
-"""The compression window of a link is 16 KiB, as a power of two. That takes 130 kB of memory at each end."""
+"""The base-2 logarithm of a link's compression window. These 16 KiB take 130 kB of memory at each end."""
 RECEIVE_BYTES_MAX = 64 * 1024
 """One read from a link or a client."""
 COMPRESSED_RECEIVE_BYTES_MAX = 4 * 1024
@@ -692,7 +717,10 @@ FOREIGN_DIALS_MIN = 3
 FOREIGN_DIAL_GAP_S = 0.5
 """Connections from another cluster within this time count as one, such as those that queue while a node is paused."""
 FOREIGN_DIALS_WINDOW_S = 90.0
-"""How long a connection from another cluster counts. A site dials a missing hub at least every 30 s."""
+"""How long a connection from another cluster is taken into account.
+
+A site dials a missing hub at least every 30 s, so its dials fall within this window.
+"""
 FOREIGN_LOG_INTERVAL_S = 600.0
 """The minimum interval between log warnings about another cluster, which anyone can provoke."""
 CLOSE_S = 1.0
@@ -862,7 +890,7 @@ BLOB_RETRY_MAX_S = 5.0
 BLOB_STALLED_S = 3.0
 """A blob whose chunks no member has supplied for this long is reported as stuck."""
 BLOB_HUB_WAIT_S = 120.0
-"""How long members wait for one that fetches a blob from a metered member for them, while it makes no progress."""
+"""How long a node leaves it to another member to fetch a blob from a metered one, without any progress."""
 BLOB_WAITS_MAX = 4096
 """Requests that wait for blobs at a time. A further one is answered without waiting, and its client repeats it."""
 BLOB_RESUMABLE_CHUNKS_MAX = 100_000

@@ -101,7 +101,10 @@ class NotificationSink:
         self.on_request: Callable[[], None] | None = None
         """Called before each method call on this connection."""
         self.on_hang_up: dict[object, Callable[[], object]] = {}
-        """Ends the requests that must not outlive their client. Each removes itself when it ends."""
+        """For each open request that must not outlive its client, the function that ends it.
+
+        A request removes its item when it ends.
+        """
         self.account: Account | None = None
         """The memory of a connection that can hold more than one request or subscription."""
 

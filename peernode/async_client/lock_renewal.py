@@ -28,7 +28,7 @@ async def auto_renew(channel: AsyncChannel, lease: Lease) -> AsyncIterator[None]
 
 
 async def cancel_at_expiry(lease: Lease, scope: anyio.CancelScope) -> None:
-    """Cancel `scope` when `lease` expires, whatever its renewal is waiting for."""
+    """Cancel `scope` when `lease` expires, even if a renewal is still in progress."""
     while lease.left_s > 0:
         await sleep(lease, lease.left_s)
     scope.cancel()

@@ -57,7 +57,7 @@ class AsyncSubscription(AsyncChannel):
                 await self.await_daemon()
 
     async def next_notice(self) -> Notice:
-        """Like `receive`, but raise `NoDaemon` instead of resubscribing."""
+        """Return the next notification. If the connection is lost, raise `NoDaemon` instead of resubscribing."""
         self.check_usable()
         while not self._notices:
             await self._read()

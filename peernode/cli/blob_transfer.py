@@ -132,12 +132,15 @@ class KeyspaceSaver:
 
 
 class KeyInterceptor(Protocol):
-    """Handles some keys of a transfer itself. If it `rolls_back`, it needs the blobs of existing keys too."""
+    """Takes over the writing of some keys of a transfer.
+
+    If `rolls_back` is set, the blobs of keys that exist already must be uploaded too.
+    """
 
     rolls_back: bool
 
     def remaining(self, items: Iterable[NewItem]) -> Iterator[NewItem]:
-        """Yield the items that are still to be written."""
+        """Handle some of `items`, and yield the others, which the caller must write."""
 
 
 class BlobLoader:

@@ -78,9 +78,10 @@ class Duration(NumberType):
 
 
 def read_time(context: Context, option: str, text: str, now_ms: int) -> int:
-    """Return the Unix milliseconds that an option names, and say which instant that is. Raises BadParameter.
+    """Parse an option's point in time into Unix milliseconds, and print how it was read. Raises BadParameter.
 
-    This is no click type, because an age counts back from `now_ms`, which is cluster time if a daemon runs.
+    This is not a click parameter type, because an age counts back from `now_ms`, which is cluster time if a daemon
+    runs.
     """
     try:
         at_ms = parse_time(text, now_ms)

@@ -102,7 +102,10 @@ def save_node(context: Context, target: str, *, is_partial: bool) -> int:
 
 
 def keep_private(file: BinaryIO, report: TransferSummary) -> None:
-    """Refuse a terminal, and restrict a regular file to its owner, even one that the shell has created."""
+    """Make sure that only the owner can read `file`, even if the shell has created it. Refuse a terminal.
+
+    If the mode of the file cannot be changed, a warning is added to `report`.
+    """
     if os.isatty(descriptor := file.fileno()):
         hint = "name a file, or use a pipe"
         raise PeernodeError("private keys are not written to a terminal", code="invalid", hint=hint)
@@ -147,7 +150,10 @@ def verify_rows(reader: StoreReader, report: TransferSummary) -> None:
 def add_chunks(
     archive: ArchiveWriter, files: ChunkFiles, reader: StoreReader, report: TransferSummary
 ) -> None:
-    """Add all intact chunks, because an undecided transaction may need some that no entry names yet."""
+    """Add all intact chunks to the archive, and report the keys whose blobs are incomplete.
+
+    Chunks that no entry names are included, because an undecided transaction may need them.
+    """
     saved: set[tuple[int, bytes]] = set()
     for keyspace in files.keyspaces():
         for chunk_hash in files.hashes(keyspace):

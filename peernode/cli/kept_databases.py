@@ -55,10 +55,10 @@ def save_version(page_store: PageStore, saver: KeyspaceSaver) -> str:
 
 
 def save_sent_database(node: Client, keyspace: str, saver: KeyspaceSaver, report: TransferSummary) -> bool:
-    """Save the version of a `sql keep --send-only` that this node holds whole. Return False if there is no sender.
+    """Save the latest version of a `sql keep --send-only` database that this node holds completely.
 
-    The caller must have pinned all blobs. The sender may delete the epoch while its log is being read, and the next
-    one is then saved too.
+    Returns False if the keyspace has no such database. The caller must have pinned all blobs. If the sender replaces
+    its base image while the log is being read, the new image and its log are saved too.
     """
     try:
         first = next(iter(node.scan(IMAGE_PREFIX, keyspace=keyspace, page=1, damaged=[])), None)
@@ -82,7 +82,7 @@ def save_sent_database(node: Client, keyspace: str, saver: KeyspaceSaver, report
 
 
 def sender_conflict(node: Client, keyspace: str) -> str:
-    """Return why the keys of a sender's database must not be written, or ""."""
+    """Return why a restore must not write the keys of a `sql keep --send-only` database, or "" if it may."""
     definition = node.keyspace(keyspace)
     if definition["policy"] != "lww" or definition.get("placement"):
         return ""

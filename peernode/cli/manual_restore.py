@@ -1,4 +1,4 @@
-"""Restores the keys of a `manual` keyspace that a plain write would not: files, rows and keys in conflict."""
+"""Restores the keys of a `manual` keyspace for which a plain write is not enough: files, rows and conflicts."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from .transfer_summary import TransferSummary
 
 
 class ManualRestore:
-    """Writes or withholds the special keys of one keyspace, and leaves the others to a plain restore.
+    """Restores the files, rows and conflicting keys of one `manual` keyspace, and leaves other keys to the caller.
 
-    Files and rows are rolled back only if `selection` names the keyspace. `withheld` counts those that differ from
-    the backup for that reason, and `settled` the keys that need no restore. `made_ms` is the time of the backup, if
-    it is known.
+    Files and rows are rolled back only if `selection` names the keyspace. `withheld` counts those that were left
+    unchanged for that reason, and `settled` counts the keys that need no restore. `made_ms` is the time of the
+    backup, if it is known.
     """
 
     def __init__(
@@ -49,7 +49,10 @@ class ManualRestore:
         self.withheld = self.settled = self.failed = 0
 
     def remaining(self, items: Iterable[NewItem]) -> Iterator[NewItem]:
-        """Restore the special keys among `items`, and yield the others. The blobs that they name must be uploaded."""
+        """Restore the files, rows and conflicting keys among `items`, and yield the others for a plain write.
+
+        The blobs that the items name must have been uploaded.
+        """
         for batch in batches(items):
             saved = {it: parse_saved(it.key, it.value) for it in batch.items}
             yield from self._restore_others([item for item, it in saved.items() if not it])
@@ -59,7 +62,11 @@ class ManualRestore:
             yield from self._restore_versions(self._rows, {k: v for k, v in saved.items() if v and v.table})
 
     def _restore_others(self, items: list[NewItem]) -> Iterator[NewItem]:
-        """Resolve conflicts, which refuse a plain write. A horizon is never replaced, because it must not fall."""
+        """Handle the items that are neither files nor rows, and yield those that need only a plain write.
+
+        With --overwrite, a key in conflict is written with its context, because a plain write would be refused. A
+        bridge's existing horizon key is never replaced, because the horizon must not move back.
+        """
         reads = (("kv.get", {"key": it.key, "keyspace": self._keyspace}) for it in items)
         for item, response in zip(items, self._node.call_many(reads), strict=True):
             if is_horizon(item.key, item.value) and isinstance(response, dict | Conflict):
@@ -98,7 +105,7 @@ class ManualRestore:
         return any(it.at_ms >= (self._made_ms or saved.version.at_ms) for it in horizon.versions)
 
     def _version_to_write(self, saved: SavedVersion, stored: StoredVersions) -> ItemVersion | None:
-        """Return the version that restores `saved`, or count the reason why there is none."""
+        """Return the version to write in order to restore `saved`, or None if the key is left unchanged."""
         current = saved.current(stored)
         is_missing = current is None or current.is_delete
         is_later = current and stored.is_before(saved.version.change, saved.version.past)

@@ -19,7 +19,10 @@ NAMES_LISTED_MAX = 20
 
 
 class Selection:
-    """A keyspace, or None for all, and a prefix. For files and rows, the prefix is a whole path or a table."""
+    """The part of a backup to restore: one keyspace, or all if it is None, and a key prefix.
+
+    For files and rows, the prefix must be a whole path or the name of a table.
+    """
 
     def __init__(self, node: Client, keyspace: str | None, prefix: str) -> None:
         self.keyspace = None if keyspace is None else normalize("NFC", keyspace).strip()

@@ -18,7 +18,10 @@ HEADER_START = b"# Save as "
 
 
 def ticket_file(name: str) -> Path:
-    """Return a unit's `EnvironmentFile=`. All users could read `Environment=`, even of a private drop-in file."""
+    """Return the path of the `EnvironmentFile=` that holds a unit's ticket.
+
+    `Environment=` is not used, because all users can read it, even if it is set in a private drop-in file.
+    """
     return DIRECTORY / f"{name}.env"
 
 

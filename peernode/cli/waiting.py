@@ -54,7 +54,10 @@ AFTER_INTERRUPT = {
     "event.subscribe": "",
     "lock.acquire": "if the lock is still granted, it is free again after its --ttl",
 }
-"""What continues of an interrupted request, if that does not follow from whether its method is read-only."""
+"""By method, the text that tells the user what still goes on after Ctrl-C has interrupted a request.
+
+For other methods, the text depends on whether the method is read-only.
+"""
 
 
 class WaitReporter(WaitObserver):
@@ -81,7 +84,7 @@ class WaitReporter(WaitObserver):
 
     @contextmanager
     def waiting(self, outcome: str = "") -> Iterator[None]:
-        """Mark a block that waits by polling. `outcome` says what continues after Ctrl-C, if anything does."""
+        """Mark a block that waits by polling. `outcome` tells the user what still goes on if Ctrl-C interrupts it."""
         try:
             yield
         except KeyboardInterrupt:

@@ -182,8 +182,8 @@ class MemberResult(NamedTuple):
     """What has become of a request on one selected member.
 
     `status` is "ok", "failed", "no_responder", "too_old", "not_delivered" (it has not run and never will) or
-    "no_answer" (it may still be running). Only "ok" has `data`, which is `truncated` if it exceeds the member's
-    share.
+    "no_answer" (it may still be running). Only "ok" has `data`, which is `truncated` if it exceeds the member's share
+    of the size limit for all results.
     """
 
     member: str

@@ -323,9 +323,10 @@ class Client(DataCalls, ClusterCalls, BlockingCaller):
     ) -> list[MemberResult]:
         """Send a request to the members that are named in `to`, that have all `tags`, or to `all`.
 
-        Returns a result for each, even if it is stopped or dead. With `batch`, that many run at a time, until a batch
-        has one that does not succeed. `timeout_s` applies to each batch, and `on_result` gets each result as soon
-        as it is known. Leaves count as members if their users may read the topic.
+        Returns a result for each selected member, even one that is stopped or dead. With `batch`, that many members
+        run the request at a time, and no further batch starts once a member has not succeeded. `timeout_s` applies to
+        each batch, and `on_result` gets each result as soon as it is known. Leaves count as members if their users
+        may read the topic.
         """
         state = SelectionState(topic, data, to, tags, all, batch, self.timeout_s)
         notices: list[Notice] = []

@@ -34,9 +34,10 @@ def collect_reports(node: Client, about: str, **params: object) -> list[tuple[Me
 
 
 def watch_reports(node: Client, ask: Sequence[str]) -> list[tuple[Member, Any]]:
-    """Return the `figures` like `collect_reports`, but with older ones of the metered members that `ask` omits.
+    """Return each member with its `figures` report, without causing traffic for each call on metered links.
 
-    Each report has `age_ms`, which is None if it is new.
+    A metered member gets an older report, unless `ask` names it. Each report has `age_ms`, which is None if the
+    report is new. A daemon of version 0.4 or earlier asks all members, as `collect_reports` does.
     """
     try:
         response = node.call("members.reports", ask=list(ask), timeout_ms=server_timeout_ms(node.timeout_s))

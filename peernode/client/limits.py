@@ -20,6 +20,9 @@ CHUNKS_IN_FLIGHT_MAX = 4
 OFFERED_CHUNKS_MAX = 32
 """The chunks in one `blob.offer`. The daemon verifies those that it has before it responds."""
 RESPONDER_REQUESTS_MAX = 10_000
-"""The requests that a responder queues for their permits. A further one displaces the oldest of the longest queue."""
+"""The requests that a responder queues while they wait for permits.
+
+Beyond this number, the oldest request of the requester with the longest queue is dropped.
+"""
 RESPONDER_BYTES_MAX = 64 << 20
-"""The data of those requests, and also of the answers that a responder keeps until their requesters have them."""
+"""The total data of a responder's queued requests, and separately of the answers that are not yet confirmed."""

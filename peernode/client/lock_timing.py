@@ -56,7 +56,10 @@ class Lease:
 
 
 def lease_wait_steps(lease: Lease, delay_s: float) -> Iterator[float]:
-    """Yield the timeouts of short waits that last `delay_s` in all, but end with `lease`, also after a suspend."""
+    """Yield the timeouts for a series of short waits that ends after `delay_s`, or when `lease` expires.
+
+    The waits are short so that the end is noticed soon after a suspend of the machine.
+    """
     return wait_steps(min(boot_time_s() + delay_s, lease.until_s))
 
 

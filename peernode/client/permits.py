@@ -24,7 +24,7 @@ Requester = tuple[str, int]
 
 
 class Question(NamedTuple):
-    """The latest question for a permit. `valid_until_s` is 0 until the permit has come."""
+    """A responder's latest call of `event.permit` for a request. `valid_until_s` is 0 until the permit arrives."""
 
     attempt: int
     asked_s: float
@@ -50,7 +50,7 @@ class ResponderState:
         self._has_reconnected = False
 
     def add(self, request: Event) -> None:
-        """Queue a request that needs a permit. Beyond the limits, the longest queue loses its oldest."""
+        """Queue a request that needs a permit. Beyond the limits, drop the oldest request of the longest queue."""
         with self._lock:
             self._queues.setdefault((request.origin, request.run), deque()).append(request)
             self._queued += 1
@@ -59,7 +59,7 @@ class ResponderState:
                 self._pop(max(self._queues.values(), key=len)[0])
 
     def on_notification(self, notice: Notice) -> None:
-        """Handle a `permit`, or the `responding` with which the daemon begins each connection."""
+        """Handle a `permit` notification, or the `responding` notification that begins each connection."""
         params = notice.params
         with self._lock:
             if notice.method == "responding":
@@ -92,9 +92,10 @@ class ResponderState:
 
     @contextmanager
     def calling(self, now_s: float) -> Iterator[list[RpcRequest[object]]]:
-        """Yield the calls to make before waiting, after `take` has returned None.
+        """Yield the RPC calls that the client must make before it waits, after `take` has returned None.
 
-        They are due again after a failure. One that only means that the daemon is away is not raised.
+        If the block fails, the calls become due again. The error is suppressed if it means only that the daemon is
+        unavailable.
         """
         calls = self._due_calls(now_s)
         try:
@@ -136,7 +137,11 @@ class ResponderState:
 
     @contextmanager
     def replying(self, request: Event) -> Iterator[None]:
-        """Wrap the call of `reply`. If that is rejected, the application may reply again."""
+        """Wrap the RPC call that `reply` has returned, and mark the request as answered if it succeeds.
+
+        If the daemon rejects the call, the error is raised and the application may reply again. If the daemon is only
+        unavailable, a kept answer is sent later, and no error is raised.
+        """
         try:
             yield
         except (PeernodeError, TypeError) as failure:

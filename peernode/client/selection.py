@@ -1,4 +1,7 @@
-"""A request to selected members, as both clients send it: on its own connection, which ends the request if closed."""
+"""The state of a request to selected members, which the blocking and the async client share.
+
+The request has its own connection, and closing that connection ends the request.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from .errors import NoDaemon, PeernodeError, TimedOut
 
 
 class SelectionState:
-    """The results so far, and the members that still lack one. `wait_s` is how long the next one may take."""
+    """The results of a request so far, and the members that lack one. `wait_s` is the timeout for the next result."""
 
     needs_peer_replay = False
 

@@ -84,7 +84,10 @@ class SubscriptionChannel(Channel):
         raise NoDaemon(f"this subscription lost its connection to {self.path}", hint="subscribe again")
 
     def deliver_next(self, handle: Callable[[Notice], None], deadline_s: float) -> bool:
-        """Like `receive`, but raise `NoDaemon` instead of resubscribing."""
+        """Pass the next notification to `handle`, or return False at `deadline_s`.
+
+        If the connection is lost, this raises `NoDaemon` instead of resubscribing.
+        """
         notices = self._connection.notices
         while self._connection.wait(lambda: bool(notices), deadline_s):
             if notices:  # another thread may have taken it

@@ -191,8 +191,9 @@ async def join_cluster(
 ) -> None:
     """Redeem the ticket at the first member that accepts it, and save the certificates in the data directory.
 
-    If none does at `addresses`, members that knock at `listener` are asked too: sites that have lost their hub cannot
-    be dialed. `seeds` are saved for later starts. Raises `JoinRefused` if the ticket is refused.
+    If no member at `addresses` accepts it, members that knock at `listener` (net/knock.py) are asked too, because
+    sites that have lost their hub cannot be dialed. `seeds` are saved for later starts. Raises `JoinRefused` if the
+    ticket is refused.
     """
     key = data_dir.node_key(environment.entropy(32))
     outcomes: list[tuple[str, JoinResult] | JoinRefused] = []

@@ -87,7 +87,7 @@ class DaemonSetup:
     address: str
     listener: trio.socket.SocketType | None
     uplink: Credential | None = None
-    """On a leaf, which has no `listener`: the certificate with which it connects to members."""
+    """On a leaf, the credential with which it connects to members. A leaf has no `listener`. None on a member."""
     local: sockets.socket | None = None
     local_path: str = ""
     seeds: tuple[str, ...] = ()

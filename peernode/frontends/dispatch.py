@@ -79,7 +79,10 @@ METHODS = {name: method for name, method in METHODS_WITH_FAULTS.items() if name 
 ANONYMOUS_METHODS = frozenset(name for name, spec in METHOD_TABLE.items() if spec.is_anonymous)
 
 DATA_METHODS = frozenset(name for name, spec in METHOD_TABLE.items() if spec.is_shared and spec.needs_keys)
-"""The methods that use keys. None needs `admin`, so their needs are computed only for users and on leaves."""
+"""The methods that read or write keys.
+
+None of them needs `admin`, so their required permissions are computed only for users and on leaves.
+"""
 
 WITNESS_ERROR = RequestError(
     "unavailable",

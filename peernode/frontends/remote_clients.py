@@ -36,7 +36,7 @@ async def serve_remote_client(runtime: Runtime, stream: TlsStream, client: Clien
         scope.cancel()
 
     def end_relay() -> None:
-        """Limit the time for the last output, or a client that does not read would keep its descriptors."""
+        """Allow `CLOSE_S` for the last output, so that a client that does not read cannot hold descriptors."""
         scope.relative_deadline = CLOSE_S
 
     error, name = None, node_text(client.id)[:8]

@@ -60,9 +60,9 @@ async def connect(
 ) -> trio.socket.SocketType:
     """Open a TCP connection to `host:port`, resolving the host name again on every call. Raises `DialError`.
 
-    `timeout_s` does not include the wait for a name server, which has `lookup_s`. Neither does the deadline of the
-    caller's scope `extends`. During a slow lookup, the name's previous addresses are tried. `on_socket` is called
-    with each socket before it connects.
+    The wait for a name server is limited by `lookup_s`, and does not count toward `timeout_s`. The deadline of the
+    caller's cancel scope `extends` is postponed by that wait. During a slow lookup, the name's previous addresses are
+    tried. `on_socket` is called with each socket before it connects.
     """
     tried: list[Target] = []
     failure: DialError | None = None

@@ -1,4 +1,4 @@
-"""The advice for a member that other networks can reach only at an address that it does not know."""
+"""Builds the advice to use --advertise, for a member whose own address does not work from other networks."""
 
 from __future__ import annotations
 

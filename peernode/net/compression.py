@@ -16,9 +16,15 @@ FLUSH_MARK = b"\0\0\xff\xff"
 PLAIN_BYTES_MIN = 32
 """The length below which compression cannot pay for its header."""
 PRIMER_BYTES_MAX = 1024
-"""The length up to which data enters the window even if it grows by that, because later frames will refer to it."""
+"""The length up to which data is sent compressed even if that makes it longer.
+
+It then enters the compression window, where later frames can refer to it.
+"""
 SAMPLE_BYTES = 1024
-"""How much of a large write is tried first if the previous one did not compress. A full attempt takes 1 ms."""
+"""The size of the sample that is compressed first, if the previous large write did not shrink.
+
+If the sample does not shrink either, the attempt on the whole write, which takes 1 ms, is skipped.
+"""
 
 
 class FrameCompression:
@@ -35,7 +41,10 @@ class FrameCompression:
         self._has_failed = False
 
     def pack(self, frames: bytes) -> bytes:
-        """Return whole frames as one COMPRESSED frame, or unchanged if that saves nothing. Send results in order."""
+        """Compress a run of whole frames into one COMPRESSED frame, or return them unchanged if that saves nothing.
+
+        The results must be sent in the order of the calls.
+        """
         if not PLAIN_BYTES_MIN <= len(frames) <= self._plain_bytes_max:
             return frames
         if self._has_failed and len(frames) > 8 * SAMPLE_BYTES and not _sample_shrinks(frames):

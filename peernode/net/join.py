@@ -167,7 +167,7 @@ async def _request_grant(
 
 
 def has_judged_ticket(denial: JoinDenied) -> bool:
-    """Return whether a refusal holds for all members, because this one knows the ticket."""
+    """Return whether the refusing member knows the ticket, so that asking another member is pointless."""
     lacks_ticket = legacy.lacks_ticket(denial.message) if denial.lacks_ticket is None else denial.lacks_ticket
     return denial.code == "not_allowed" and not lacks_ticket
 

@@ -197,7 +197,10 @@ class Link:
         receive(self.id, tuple(envelopes))  # even without a complete message, the bytes are a sign of life
 
     def _unwrap(self, frames: Iterable[tuple[FrameKind, bytes]]) -> Iterator[tuple[FrameKind, bytes]]:
-        """Decompress frames, and then join parts. Any other nesting is passed on, and counts as a violation."""
+        """Yield the frames inside COMPRESSED frames, and the large frames that PART frames add up to.
+
+        Any other nesting is yielded as it is, and the caller treats it as a protocol violation.
+        """
         for outer in frames:
             inner = [outer]
             if outer[0] is FrameKind.COMPRESSED and self._compression is not None:

@@ -1,8 +1,9 @@
 """Accepts connections on the peer port. The first byte distinguishes links, other connections, joiners and knocks.
 
 A connection is unauthenticated until its handshake completes, which must happen within `HANDSHAKE_S`. At most
-`UNAUTHENTICATED_MAX` such connections are open: a new one evicts the oldest from the host that has the most. Those
-that have sent nothing are counted apart from those that have begun, so a flood of either kind evicts only its own.
+`UNAUTHENTICATED_MAX` such connections are open: a new one evicts the oldest from the host that has the most.
+Connections that have sent nothing are counted separately from those that have begun a handshake, so a flood of one
+kind does not evict the other kind.
 """
 
 from __future__ import annotations

@@ -26,7 +26,10 @@ QueuedFrame = tuple[bytes, bool]
 
 
 class Outbox:
-    """The control and bulk frames that are queued for sending on one link. `cuts` is whether the peer reads parts."""
+    """The control and bulk frames that are queued for sending on one link.
+
+    `cuts` is whether the peer accepts large frames in parts.
+    """
 
     def __init__(self, compression: FrameCompression | None = None, *, cuts: bool = False) -> None:
         self._compression, self._cuts = compression, cuts

@@ -25,7 +25,10 @@ from .tcp_info import enable_keepalive, read_ack_state
 ACK_TIMEOUT_KEEPALIVES = 3.5
 """The time without a TCP acknowledgement after which the remote machine may be down, in keepalive intervals."""
 EAGER_KEEPALIVE_S = 120.0
-"""How long a site checks a stalled hub's machine at the rate of a link's pings, which costs up to 9 MB a day."""
+"""How long a connection to a stalled hub sends keepalives as often as a link sends pings.
+
+That rate costs up to 9 MB a day, so `economize` lowers it afterwards.
+"""
 
 
 @dataclass
@@ -75,12 +78,12 @@ class StalledDials:
         return acks is not None and acks.since_ack_s < held.timeout_s
 
     def economize(self, address: str) -> None:
-        """Slow the keepalives of a connection that has been held for long, so that a search stays cheap."""
+        """Send keepalives less often on a connection that has been held for `EAGER_KEEPALIVE_S`, to save traffic."""
         held = self._socks.get(address)
         if held is not None and trio.current_time() >= held.since_s + EAGER_KEEPALIVE_S:
             held.keep_alive(int(PING_MAX_S))
 
     def release(self, address: str) -> None:
-        """Close the connection to an address that has responded on another one."""
+        """Close the held connection to `address`, because the peer has responded on another connection."""
         if (held := self._socks.pop(address, None)) is not None:
             held.sock.close()

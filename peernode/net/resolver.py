@@ -74,7 +74,10 @@ _RESOLVER = trio.lowlevel.RunVar[Resolver | None]("resolver", None)
 
 
 async def start_lookup(host: str, port: int) -> Lookup:
-    """Start to resolve a host name. An IP address waits for no other lookup. Raises `OSError` or `ValueError`."""
+    """Start to resolve a host name, and return the lookup. Raises `OSError` or `ValueError`.
+
+    For an IP address, the lookup is complete at once, and never waits behind other lookups.
+    """
     if _is_numeric(host):
         lookup = Lookup(await _getaddrinfo(host, port))
         lookup.done.set()

@@ -118,9 +118,10 @@ class TlsStream:
     async def receive_all(
         self, read_loop: ReadLoop, on_chunk: Callable[[bytes], None], on_input: Callable[[], None]
     ) -> None:
-        """Pass all received plaintext to `on_chunk`, and b"" at the end of the stream, until it raises.
+        """Pass all received plaintext to `on_chunk`, and b"" at the end of the stream, until `on_chunk` raises.
 
-        `on_input` is called for bytes that complete no TLS record. A record can take seconds on a slow link.
+        `on_input` is called when bytes arrive that do not complete a TLS record. It shows that the peer is alive on a
+        slow link, where one record can take seconds.
         """
         while True:
             on_chunk(await self.receive_some())

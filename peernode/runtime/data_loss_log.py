@@ -35,7 +35,7 @@ class Incident(msgspec.Struct, frozen=True):
     line: str
     description: str
     is_rollback: bool
-    """Whether the store has returned to an earlier state, as an incomplete copy has."""
+    """Whether the store has returned to an earlier state, as when an older copy has replaced the database."""
     is_recoverable: bool
     """Whether peers may hold the data, so that the next completed sync clears the incident."""
 

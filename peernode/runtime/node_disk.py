@@ -42,7 +42,7 @@ APPLIED_POLL_S = 0.02
 
 
 class WriteAccess(NamedTuple):
-    """What a node needs to change its database. A node that has started on a full disk runs without it."""
+    """The parts that a node needs in order to write its database. A node that starts on a full disk lacks them."""
 
     start_committer: Callable[[Callable[[CommitOutcome], None], trio.Nursery], Committer]
     """Starts a committer that calls its first argument in the main thread, with the outcome of each commit."""
@@ -85,9 +85,9 @@ class NodeDisk:
         ]
         """Called when rows have become durable, before the core is notified."""
         self.integrity_checker: IntegrityChecker | None = None
-        """None without write access."""
+        """Runs the integrity checks of the database. It is None without write access."""
         self.committer: Committer | None = None
-        """None without write access, and after `close`."""
+        """Writes the commits to the store. It is None without write access, and after `close`."""
         if write_access is not None:
             self.integrity_checker = write_access.integrity_checker
             self.integrity_checker.apply_journal = self.apply_journal
@@ -181,7 +181,10 @@ class NodeDisk:
         return total_bytes - used_bytes
 
     async def apply_journal(self) -> bool:
-        """Wait until the database has the commits so far. Return False if the disk is full or stuck."""
+        """Wait until all commits so far have moved from the journal to the database.
+
+        Returns False if that takes longer than `DISK_STUCK_S`, because the disk is full or stuck.
+        """
         assert self.committer is not None
         segments = self._reader.journaled_segments()
         self.committer.hurry_journal()

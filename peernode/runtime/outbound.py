@@ -79,7 +79,10 @@ class FailedHandshakes(NamedTuple):
     failure: DialFailure
 
     def is_due(self, now_s: float, interval_max_s: float) -> bool:
-        """Return whether to try another without an answer to a knock, which 0.4 never gives. The pause doubles."""
+        """Return whether to try another handshake although knocks get no answer. A hub of version 0.4 never answers.
+
+        The pause between handshakes doubles, up to `interval_max_s`.
+        """
         return now_s >= self.last_s + min(self.last_s - self.first_s, interval_max_s)
 
 
@@ -180,7 +183,8 @@ class OutboundConnector:
 
         Return the earlier failure if another handshake is not worthwhile. Raises `DialError`.
 
-        A stalled connection is no reason not to knock, because a proxy may keep it open after its backend is gone.
+        An address with a stalled connection gets a knock too, because a proxy may keep that connection open after its
+        backend is gone.
         """
         address, stalled = effect.address, self.stalled_dials
         failed = self._failed_handshakes.get(address)
@@ -214,7 +218,7 @@ class OutboundConnector:
         return False
 
     def _note_failure(self, effect: Dial, failure: DialFailure) -> None:
-        """Remember a dial in search of a hub that has failed after its connect."""
+        """Record that a dial in search of a hub has failed after connecting, so that the next dial knocks."""
         if not effect.knock_s or failure.outcome in NOT_CONNECTED:
             return
         now_s, earlier = trio.current_time(), self._failed_handshakes.pop(effect.address, None)
@@ -316,7 +320,7 @@ class OutboundConnector:
 
 
 def _classify_error(error: Exception, effect: Dial) -> DialFailure:
-    """Translate one of `DIAL_ERRORS`."""
+    """Convert an exception of one of the types in `DIAL_ERRORS` to a `DialFailure`."""
     if isinstance(error, LookupUnanswered):
         return DialFailure(DialOutcome.UNRESOLVED, error.detail)
     if isinstance(error, DialError):

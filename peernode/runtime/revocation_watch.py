@@ -10,13 +10,13 @@ from peernode.protocol.types import NodeId
 
 
 class RevocationWatch:
-    """Checks all watched certificates after a new revocation. Other turns cost one comparison for all of them."""
+    """Checks all watched certificates after each new revocation. A turn without one costs a single comparison."""
 
     def __init__(self, node: NodeQueries, after_turn: list[Callable[[], None]]) -> None:
         self._node, self._after_turn = node, after_turn
         self._checked_count = 0
         self.listeners: list[Callable[[], None]] = []
-        """Called after each new revocation, from the first use of `watching` on."""
+        """The functions that are called after each new revocation, once `watching` has first been used."""
 
     @contextmanager
     def watching(

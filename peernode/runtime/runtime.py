@@ -109,7 +109,10 @@ AttachRemoteClient = Callable[
     [socket.socket, tuple[int, ...], ClientIdentity, str, Callable[[], None]],
     RequestError | Callable[[], bool],
 ]
-"""Returns a refusal, or a function that tells whether the connection owns ephemeral keys."""
+"""Hands a remote client's connection to the frontend that serves it.
+
+Returns a refusal, or a function that tells whether the connection owns ephemeral keys.
+"""
 
 PLAIN_WRITES = frozenset((WriteKeys, WriteMembers, Increment, SetExpiry, ExpireCollection, WaitUntilDurable))
 """The inputs that set no timer which matters before their commit has ended."""
@@ -168,7 +171,7 @@ class Runtime:
         self.first_sync = trio.Event()
         """Set when the first sync session of this run is complete."""
         self.first_sync_from: NodeId | None = None
-        """The peer of that session."""
+        """The peer with which the first sync session of this run was completed."""
 
         self.batch = InputBatch(self.notice_suspend, self._end_turn, environment.now)
         self.last_turn_s = 0.0
@@ -176,7 +179,7 @@ class Runtime:
         self.lag_ms = 0.0
         """How late the event loop has recently been for the core's deadline."""
         self._woke_s = 0.0
-        """When the last suspend was noticed. A suspend is no lag."""
+        """When the last suspend of the machine was noticed, so that it is not counted in `lag_ms`."""
         self._turn: Turn | None = None
         self._is_busy = False
         """Whether the core is handling an input or effects are being performed. New inputs are queued meanwhile.

@@ -60,7 +60,11 @@ class RealEnvironment:
         self._is_synchronized, self._next_poll_s = False, -inf
 
     def now(self) -> Instant:
-        """The kernel is asked before the clock is read, so that a time from before a step never counts as right."""
+        """Return the monotonic time, the wall time, and whether the wall clock is synchronized.
+
+        The kernel is asked about synchronization before the wall clock is read. A reading from before a time service
+        stepped the clock therefore never counts as synchronized.
+        """
         if (mono_s := trio.current_time()) >= self._next_poll_s:
             self._is_synchronized = clock_sync.is_synchronized()
             self._next_poll_s = mono_s + CLOCK_SYNC_POLL_S

@@ -13,7 +13,11 @@ from .schema import open_reader, row_checksum
 
 PAGES_PER_STEP = 1024
 NO_LOCATION = b"backup"
-"""Matches no `DataDir.location_id`, so the copy counts as one even if its files get the inodes of the original."""
+"""The location that is recorded in the copy.
+
+It matches no `DataDir.location_id`, so a node recognizes the copy as a copy even if its files get the inodes of the
+original.
+"""
 
 
 def copy_database(database: Path, copy: Path, check_cancelled: Callable[[], None]) -> None:

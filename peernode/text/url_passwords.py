@@ -1,4 +1,4 @@
-"""Finds the passwords of URLs in a text, so that it can be kept out of messages and public files."""
+"""Finds the passwords of URLs in a text, so that they can be kept out of messages and public files."""
 
 from __future__ import annotations
 

@@ -65,7 +65,10 @@ def audited(
 
 
 def log_request(api: Api, sink: NotificationSink, topic: str, members: str) -> None:
-    """Log who sends a request, and to which `members` if it has a selection. Its data is never logged."""
+    """Write the sender and the topic of a request to the audit log, with the `members` that it selects, if any.
+
+    The request's data is never logged.
+    """
     caller = _caller_of(sink, is_owner=sink.connection is not None and sink.connection.is_owner)
     log = (CHANGES if members else PLAIN_REQUESTS).get(api)
     log.audit("audit.request", **caller, topic=topic, members=members[:PARAMS_CHARS_MAX])

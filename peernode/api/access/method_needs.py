@@ -136,7 +136,10 @@ def _request(api: Api, params: EventRequest) -> Needs:
 
 
 def _claim(api: Api, params: ClaimParams) -> Needs:
-    """Require what a responder's subscription does. The requester checks that the topic is that of its request."""
+    """Require the right to respond on the claim's topic, which is the right that a responder's subscription needs.
+
+    The client supplies that topic, so the requester's node checks that it is really the topic of its request.
+    """
     parsed = parse_claim(params.request)
     return [Permission(WRITE, Scope.TOPICS, prefix=parsed[1].topic.encode() if parsed else b"")]
 

@@ -1,4 +1,4 @@
-"""Removes from a user's responses what the needs of the method do not cover: key names and member tags.
+"""Removes key names and member tags from the responses to a user whose grants do not allow seeing them.
 
 Diagnostics mention keys in passing, but a grant of `--status` does not include any. A finding is therefore replaced
 by its summary unless it is declared public (see diagnostics/findings.py). Reports may come from members of older
@@ -109,4 +109,4 @@ REDACTIONS: dict[str, Redaction] = {
     "txn.status": _transaction,
     "txn.list": lambda login, statuses: [_transaction(login, it) for it in statuses],
 }
-"""The function that is applied to a successful response, by method. `node.health` redacts its own."""
+"""For each method, the function that redacts a successful response. `node.health` redacts its response itself."""

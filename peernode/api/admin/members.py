@@ -75,7 +75,7 @@ class SignedRevocation(TypedDict):
 
 
 def revocations(api: Api, params: MembersRevocations, respond: Responder[list[SignedRevocation]]) -> None:
-    """Respond with all revocations, or with none if the client's digest shows that it has the same."""
+    """Respond with all revocations, or with none if the client's digest shows that it has them all already."""
     known = api.node.revocations
     missing = [] if params.digest == digest_of(known) else known
     respond([{"statement": it.statement, "signature": it.signature} for it in missing])

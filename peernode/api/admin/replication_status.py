@@ -43,7 +43,10 @@ HeldBlobs = dict[NodeId, set[NamedBlob]]
 
 
 class SyncStatusParams(Params, frozen=True):
-    """With `passive`, no member is surveyed if that would use a metered link, or keep relayed links open."""
+    """Parameters of `sync.status`.
+
+    With `passive`, no member is surveyed if that would use a metered link, or keep relayed links open.
+    """
 
     passive: bool = False
 
@@ -91,7 +94,10 @@ def status(api: Api, params: SyncStatusParams, respond: Responder[SyncStatus]) -
 
 
 def unconfirmed_peers(api: Api) -> set[NodeId]:
-    """Return the peers on healthy metered links that have not confirmed all writes. They rarely do unless asked."""
+    """Return the alive peers on metered links that have not confirmed all writes.
+
+    Such peers rarely confirm writes unless they are asked.
+    """
     return {
         node
         for node, member in api.node.members.items()
@@ -209,7 +215,10 @@ def keys(api: Api, params: SyncKeys, respond: Responder[SyncKeysResponse]) -> No
 
 
 def with_upload_state(api: Api, keyspace: str, record: KeySyncState) -> KeySyncState:
-    """On a leaf, a key is synced if a member holds it. One that stays at the site never is."""
+    """On a leaf, return a key's sync state with the leaf's member added as a holder or as missing the key.
+
+    A key is synced once a member holds it. A key that is never uploaded is therefore never synced.
+    """
     assert api.node.uplink is not None
     keyspace, uplink = api.node.canonical_keyspace_name(keyspace), api.node.uplink
     is_local, member = stays_at_site(keyspace, record["key"]), leaves.member_name(api)
@@ -257,7 +266,7 @@ def key_sync_view(
 
 
 def skip(api: Api, _: NoParams, respond: Responder[EmptyResponse]) -> None:
-    """Stop waiting for the initial sync and for the rest of broken ones, and proceed with what this node has.
+    """Stop waiting for the initial sync and for interrupted syncs, and proceed with the data that this node has.
 
     This has no effect if the node is not waiting.
     """

@@ -21,7 +21,7 @@ from ..rpc_types import NoParams, Responder
 from ..subscriptions import NotificationSink
 
 COPY_LOCK = FeatureState(lambda api: trio.Lock())
-"""Held while the copy exists, so that the disk never has more than one."""
+"""The lock that is held while a copy of the database exists, so that the disk never has more than one."""
 COPY_LOCK_WAIT_S = 2.0
 """How long a request waits for the previous copy to be deleted."""
 
@@ -38,7 +38,10 @@ ON_LEAF = RequestError("invalid", "a leaf's identity cannot replace a hub", "tak
 
 
 def copy(api: Api, _: NoParams, respond: Responder[StoreCopy], sink: NotificationSink) -> None:
-    """Copy the database with all acknowledged writes. Keep it and its blobs until the connection closes."""
+    """Copy the database, including all acknowledged writes, and respond with the path of the copy.
+
+    The copy and the blobs that it names are kept until the client's connection closes.
+    """
     lock, data_dir, scope = COPY_LOCK.get(api), api.runtime.data_dir, trio.CancelScope()
 
     async def hold_copy() -> None:

@@ -3,8 +3,8 @@
 It scans like `kv.scan`. So it hides the instances of dead and silent members, and refuses whenever a listing would
 be incomplete. The format of the keys is in service_keys.py.
 
-A node whose disk stores nothing can neither receive nor publish a failure, so its copy of a state is no evidence.
-An instance is offered only where its address leads to it (reachability.py).
+A node whose disk stores nothing can neither receive nor publish a failure, so the state that it has for an instance
+may be outdated. An instance is offered only by the nodes from which its address is reachable (reachability.py).
 """
 
 from __future__ import annotations

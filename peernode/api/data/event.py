@@ -102,7 +102,10 @@ class EventRequest(Params, frozen=True):
 
 
 class ClaimParams(Params, frozen=True):
-    """`request` is the id that was delivered with a request that needs a permit. It outlives the connection."""
+    """The parameters that `event.permit` and `event.answer` share.
+
+    `request` is the id that was delivered with a request that needs a permit. It stays valid on a new connection.
+    """
 
     request: str
 

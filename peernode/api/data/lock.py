@@ -167,7 +167,10 @@ class Acquisition:
         ensure_keyspace(self._api, self._read_locally, self._respond)
 
     def _read_locally(self) -> None:
-        """Skip the quorum read if the local replica shows a free lock. If it was stale, read after the conflict."""
+        """Try to acquire the lock without a quorum read if the local replica shows it as free.
+
+        Otherwise, or if the write conflicts because the replica was outdated, continue with the quorum read.
+        """
         if local := local_lock(self._api, self._name, self._login):
             current, lease = local
             if not lease.holder:
@@ -213,9 +216,10 @@ class Acquisition:
         self._respond({"fence": lease.fence})
 
     def _raise_fence(self, lease: LockValue, timestamp: int) -> None:
-        """Replace a token that may not exceed those of deleted locks, because of a delay or a clock that is behind.
+        """Commit a higher fencing token for the lock that was just taken, and then respond with it.
 
-        The lock is already taken, so a failure must not be reported as a refusal.
+        After a delay, or with a clock that is behind, the first token might not exceed those of deleted locks. The
+        lock is already taken, so a failure must not be reported as a refusal.
         """
 
         def on_failure(error: object) -> None:
@@ -274,7 +278,7 @@ class LeaseChange:
         self._login = login
 
     def start(self) -> None:
-        """Skip the quorum read if the local replica shows the lock as held with the expected token."""
+        """Change the lease, without a quorum read if the local replica shows it as held with the right token."""
         if local := local_lock(self._api, self._name, self._login):
             current, lease = local
             if self._is_held(lease):
@@ -355,9 +359,10 @@ def time_left_s(api: Api, name: bytes, claim: LockClaim) -> float:
 
 
 def holder_left_ms(api: Api, name: bytes, timestamp: int, lease: LockValue) -> int:
-    """Estimate for how much longer the holder of a version of a lock has its lease. No takeover depends on this.
+    """Estimate how long the holder's lease on a version of a lock still lasts. No takeover depends on this.
 
-    The timestamp is too recent if a clock has been set back, and this node's observation if that was late.
+    The age of the version is the larger of two estimates, each of which can be too small: the age of its timestamp,
+    if a clock has been set back, and the time since this node first saw it, if it saw it late.
     """
     now = api.now()
     observed_ms = round(1000 * LEASES.get(api).age_s((CURRENT_KEYSPACE, name), timestamp, now.mono_s))

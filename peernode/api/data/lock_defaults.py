@@ -1,4 +1,4 @@
-"""The default lease of a lock, which follows the network profiles of this node, the locks' voters and relays."""
+"""Chooses the default lease of a lock from the network profiles of this node, the voters and their relays."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The file `leases`, which passes the observations of held locks to the next run of the daemon in the same boot.
+"""The file `leases`, which tells the daemon's next run in the same boot since when each held lock is known.
 
 Without the file, leases are counted from the daemon's start, which is always safe. It is therefore never synced, and
 is ignored in case of any doubt:
@@ -44,7 +44,7 @@ class SavedLeases(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LeaseFile:
-    """Reads what the previous run has saved in a data directory, and saves for the run `identity`."""
+    """The file `leases` of one data directory. `identity` describes the current run of the daemon."""
 
     def __init__(self, directory: Path, identity: RunIdentity) -> None:
         self._path = directory / "leases"
@@ -72,7 +72,10 @@ class LeaseFile:
         return checksum_of(body) + body
 
     def save(self, content: bytes) -> None:
-        """Overwrite the file in place, because file systems write a renamed or emptied file to the disk at once."""
+        """Write `content` to the file, and ignore a failure.
+
+        The file is overwritten in place, because file systems flush a renamed or emptied file to the disk at once.
+        """
         with suppress(OSError):  # a full disk
             handle = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
             with os.fdopen(handle, "wb") as file:

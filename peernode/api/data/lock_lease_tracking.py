@@ -38,7 +38,7 @@ SCAN_PAGE_ROWS = 500
 """How many stored locks are observed in one pass of the event loop, which takes a few milliseconds."""
 SAVE_PAUSE_S = 0.1
 SAVE_PAUSE_PER_LOCK_S = 0.0002
-"""The pause between two saves grows with the number of held locks, so that saving takes about 0.5% of a core."""
+"""What each held lock adds to the pause between two saves, so that saving takes about 0.5% of a core."""
 
 LockFullKey = tuple[int, bytes]
 """(keyspace id, lock name). After a network partition, one lock can have leases in several keyspaces."""
@@ -62,7 +62,7 @@ class LockTracker:
         return ttl_s * (1 + LOCK_GRACE_FRACTION) - self.age_s(full_key, timestamp, now_s)
 
     def age_s(self, full_key: LockFullKey, timestamp: int, now_s: float) -> float:
-        """Return for how long this node has known a version of a held lock. A new version starts the timer."""
+        """Return how long this node has known a version of a held lock. For a new version, start counting now."""
         digest = digest_of(full_key)
         observation = self.observations.get(digest)
         if observation is None or observation.timestamp != timestamp:
@@ -71,7 +71,11 @@ class LockTracker:
         return now_s - observation.since_s
 
     def observe(self, full_key: LockFullKey, timestamp: int, value: bytes | None, now_s: float) -> None:
-        """Note a stored version of a lock. Unlike a request, this never evicts a lock that a client may wait for."""
+        """Start timing a stored version of a lock, or stop if the lock is free.
+
+        If the table is full, a new lock is not added. Only a request evicts another lock, for which a client may be
+        waiting.
+        """
         lease, digest = decode_lock(value), digest_of(full_key)
         if lease is None or not lease.holder:
             self.observations.pop(digest, None)
@@ -87,7 +91,7 @@ class LockTracker:
 
 
 class LeaseObserver:
-    """Shows the tracker every lock that the local replica stores, and keeps its observations for the next run."""
+    """Reports every lock in the local replica to the lease tracker, and saves its observations for the next run."""
 
     def __init__(self, api: Api) -> None:
         self._api = api
@@ -95,11 +99,14 @@ class LeaseObserver:
         self._file = LeaseFile(api.runtime.data_dir.path, api.node.identity)
         self._tracker.observations.update(self._file.load(api.now()))
         self._keyspaces: dict[int, int] = {}
-        """The id of each keyspace named `locks`, with the id under which the tracker knows it."""
+        """Maps the id of each keyspace named `locks` to the id that the tracker uses for it.
+
+        The tracker uses `CURRENT_KEYSPACE` for the current one, and the real ids for superseded ones.
+        """
         self._has_changed = trio.Event()
 
     def on_durable(self, stages: Iterable[Stage]) -> None:
-        """Observe the locks among committed rows. This runs for every row, so it does little for the others."""
+        """Observe the locks among newly committed rows. This sees every row, so it must be cheap for the others."""
         keyspaces = self._keyspaces
         for stage in stages:
             for row in stage.rows:
@@ -115,7 +122,7 @@ class LeaseObserver:
                         self._observe(entry.keyspace, entry.key, entry.hlc, entry.value)
 
     async def run(self) -> None:
-        """Observe the stored locks of each new keyspace `locks`, and save after changes and at shutdown."""
+        """Scan each new keyspace named `locks`, and save the observations after each change and at shutdown."""
         observations = self._tracker.observations
         try:
             while True:

@@ -61,7 +61,7 @@ class EventPermit(ClaimParams, frozen=True):
 
 
 class EventAnswer(ClaimParams, frozen=True):
-    """Parameters of `event.answer`. `error` reports a failure instead of `data`, and the others describe it."""
+    """Parameters of `event.answer`. A failure has `error` instead of `data`, with `exit_code` and `stderr`."""
 
     data: bytes = b""
     error: str | None = None
@@ -87,7 +87,10 @@ class ResultView(TypedDict):
 
 
 class EventRequestResponse(TypedDict, total=False):
-    """Response to `event.request`. A plain request has the first three fields, and `stderr` parallels `replies`."""
+    """Response to `event.request`.
+
+    A request without a selection gets the first three fields. `stderr` has one item for each item of `replies`.
+    """
 
     replies: list[ReplyView]
     stderr: list[str]
@@ -266,7 +269,10 @@ def result_view(name: str, result: MemberResult) -> ResultView:
 
 
 def candidates(api: Api) -> list[Candidate]:
-    """Return the members that owe an answer, by name. This node is last, because the request may restart it."""
+    """Return the members that a request can select, including absent ones, sorted by name.
+
+    This node comes last, because the request may restart it.
+    """
     roster = api.node.attendance(api.now()).items()
     members = {node: Candidate(it.entry.name, node, dict(it.entry.tags)) for node, it in roster}
     for node, member in api.node.members.items():
@@ -278,7 +284,11 @@ def candidates(api: Api) -> list[Candidate]:
 
 
 def leaf_candidates(api: Api, members: list[Candidate]) -> list[Candidate]:
-    """Return the leaves by name. One whose user is named like a member is marked, so that it cannot pass for that."""
+    """Return the leaves that a request can select, sorted by name.
+
+    A leaf is named after its user. If a member has that name, the leaf gets the prefix `leaf:`, so that it cannot be
+    mistaken for the member.
+    """
     names, ids = {member.name for member in members}, {member.node for member in members}
     return sorted(
         Candidate(f"leaf:{user}" if user in names else user, leaf, tags, is_leaf=True)
@@ -312,7 +322,10 @@ def select_members(api: Api, params: EventRequest) -> list[Candidate] | RequestE
 def select_by_name(
     api: Api, texts: list[str], topic: str, members: list[Candidate], leaves: list[Candidate]
 ) -> list[Candidate] | RequestError:
-    """Resolve names and ids. Members take precedence, because a leaf can choose how its id begins."""
+    """Return the members and leaves that `texts` name by name or id, or an error if one cannot be selected.
+
+    Members take precedence, because a leaf can choose how its id begins.
+    """
     by_text = index_by_text(leaves) | index_by_text(members)
     named: dict[NodeId, Candidate] = {}
     for text in texts:

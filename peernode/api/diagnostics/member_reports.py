@@ -1,13 +1,14 @@
 """`members.reports`: the load and problems of all members, for the dashboard and `top`, which ask again and again.
 
 Without metered members, each call broadcasts a request to report_responder.py. A broadcast reaches every member, even
-one that returns later, so a cluster with a metered member uses a *collector* instead. That is one well-connected
-member, which all watching nodes ask, so that their number does not matter. It asks members over bulk connections
-where that costs nothing. For the others it broadcasts rarely, and keeps the answers.
+one that returns later, so a cluster with a metered member uses a *collector* instead. The collector is one
+well-connected member. All watching nodes ask it, so the cost does not grow with their number. It asks each member
+over a bulk connection if no metered link is involved. For the other members it broadcasts rarely, and keeps the
+answers.
 
-Two things are paced by their size, each to `WATCH_BYTES_PER_DAY`: the collector's broadcasts, and the requests of a
-metered node to the collector. A request outlives the call that has started it, so that later calls get the report of
-a member that is slower than their timeout.
+Two kinds of request are *paced*, which means spaced out so that each kind costs at most `WATCH_BYTES_PER_DAY`: the
+collector's broadcasts, and the requests of a metered node to the collector. A request outlives the call that has
+started it, so that later calls get the report of a member that is slower than their timeout.
 """
 
 from __future__ import annotations
@@ -47,7 +48,10 @@ PACED_TIMEOUT_S = 5.0
 EXCHANGE_TIMEOUT_S = 2 * PACED_TIMEOUT_S
 """How long a request over a bulk connection waits for its response."""
 BROADCAST_OVERHEAD_BYTES, FETCH_OVERHEAD_BYTES = 1500, 10_000
-"""The IP bytes beside the reports: a broadcast's request and envelopes, and the handshake of a bulk connection."""
+"""The traffic besides the reports themselves, counted in IP bytes.
+
+For a broadcast, that is its request and the envelopes. For a fetch, it is the handshake of a bulk connection.
+"""
 UNPACKED_BYTES_MAX = 16 * BULK_BODY_BYTES_MAX
 
 
@@ -122,7 +126,11 @@ class ReportGatherer:
         return self._with_kept([it for it in answers if it.age_ms is None])
 
     async def collect(self, params: MembersReports) -> list[Answer]:
-        """Ask the members that can be asked for free, and add the kept answers of the others."""
+        """As the collector, return a report of each live member.
+
+        Members that can be asked without metered traffic, and those in `params.ask`, are asked now. The others are
+        represented by their last kept answers, which a paced broadcast renews.
+        """
         alive = [it for it in self._node.members.values() if it.state is MemberState.ALIVE]
         asked = {it.node for it in alive if self._may_ask(it, params.ask)}
         answers: list[Answer] = []
@@ -160,7 +168,11 @@ class ReportGatherer:
         return self._serves_reports(member) and (is_free or member.record.name in names)
 
     async def _pace(self, request: Callable[[], Awaitable[int]], timeout_s: float) -> None:
-        """Start `request` once the last one is paid for, and wait for a running one. It returns its cost in bytes."""
+        """Run `request` if the traffic budget allows another one by now, and wait up to `timeout_s` for it.
+
+        `request` returns its cost in bytes, which sets the time of the next one. If an earlier request is still
+        running, this waits for that one instead.
+        """
 
         async def run() -> list[Answer]:
             cost_bytes = await request()
@@ -231,7 +243,11 @@ class ReportGatherer:
         return [], 0
 
     def _keep(self, answers: list[Answer], made_s: float | None = None) -> None:
-        """Keep the newest answer of each member. That of a slow or silent one then only grows older."""
+        """Store the newest answer of each member, for later calls.
+
+        A member that is slow or silent keeps its earlier answer, whose age grows. `made_s` is when the request was
+        made, and defaults to now.
+        """
         members, made_s = self._node.members, made_s or self._api.now().mono_s
         self._kept = {node: it for node, it in self._kept.items() if node in members}
         for answer in answers:
@@ -240,7 +256,10 @@ class ReportGatherer:
                 self._kept[answer.node] = max(kept, self._kept.get(answer.node, kept))
 
     def _with_kept(self, current: list[Answer]) -> list[Answer]:
-        """Add this node's report, and the kept ones of live members that have not restarted since."""
+        """Return the `current` answers, this node's report, and the kept answers of the other live members.
+
+        A kept answer is left out if its member has restarted since.
+        """
         answers, now_s = {}, self._api.now().mono_s
         for node, kept in self._kept.items():
             member = self._node.members.get(node)
@@ -254,7 +273,10 @@ GATHERER = FeatureState(ReportGatherer)
 
 
 def metered_names(api: Api) -> set[str]:
-    """Return the members that a broadcast would cost money. One that is away receives it when it returns."""
+    """Return the names of the metered members, which would pay for a broadcast.
+
+    Members that are away are included, because they receive the broadcast when they return.
+    """
     members = filter(None, map(api.node.member, (*api.node.members, *api.node.forgotten)))
     return {it.name for it in (api.node.record, *(member.record for member in members)) if it.is_metered}
 

@@ -1,8 +1,8 @@
 """Converts findings to and from the form in which members report them to each other.
 
-The report `figures` has only the texts of a node's findings, in `reasons`. Since 0.5, the reply has their kinds
-beside it, in `reason_kinds`. A node of 0.4 passes fields that it does not know to any user, so a kind never
-contains a key.
+The report `figures` has only the texts of a node's findings, in `reasons`. Since 0.5, the reply also has the
+`FindingKind` of each, in `reason_kinds`. A node of 0.4 shows fields that it does not know to any user, so a kind must
+never contain a key.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from ...text import legacy
 from .findings import CORRUPT_ENTRIES, bridge_summary
 
 UNKNOWN_CHECK = ""
-"""The check of a reason that a member of 0.4 or earlier has reported, unless it is about bridges."""
+"""The `check` of a finding from a member of 0.4 or earlier, which reports only a text. Bridges are an exception."""
 
 
 def kind_of(finding: NodeFinding) -> FindingKind:

@@ -36,7 +36,10 @@ class LeafList(Params, frozen=True):
 
 
 class Outage(NamedTuple):
-    """When a member that could not record the end of its links was last heard, and how long they have been gone."""
+    """What is known about the end of a member's leaf links, if the member could not record that itself.
+
+    `last_seen_ms` is when the member was last heard, or 0. `known_ms` is how long its links are known to be gone.
+    """
 
     last_seen_ms: int
     known_ms: int
@@ -83,7 +86,10 @@ def leaf_views(api: Api, leaves: Iterable[KnownLeaf]) -> Iterator[Leaf]:
 
 
 def _outages(api: Api) -> dict[NodeId, Outage]:
-    """Return what is known of the end of each member's links. For one that runs again, that is only its return."""
+    """Return an `Outage` for each member of the roster.
+
+    For a member that is running again, it is known only that its earlier links had ended by the time of its return.
+    """
     now, outages = api.now(), {}
     for node, attendance in api.node.attendance(now).items():
         member = api.node.members.get(node)
@@ -97,7 +103,7 @@ def _outages(api: Api) -> dict[NodeId, Outage]:
 
 
 def _totals_on_members(api: Api) -> dict[str, set[str]]:
-    """Return, by keyspace, the checksums that the members' own bridges report. "" stands for one that is changing."""
+    """Return, by keyspace, the checksums that the bridges on members report. A bridge that is busy contributes ""."""
     totals = defaultdict[str, set[str]](set)
     for _, report in bridge_reports(api):
         is_settled = not any(report.get(it) for it in (*OUT_OF_SYNC_FIELDS, "transfer"))

@@ -28,14 +28,17 @@ LISTINGS = frozenset(
         *("scan", "keys", "dbsize", "randomkey", "cluster|countkeysinslot", "cluster|getkeysinslot"),
     )
 )
-"""The methods and Redis commands that may ask for more than the leaf holds, and then show what it holds."""
+"""The methods and Redis commands that list keys. They may ask for more than the leaf holds, and get what it has."""
 NOTIFICATIONS = frozenset(
     (
         *("subscribe", "psubscribe", "client|tracking", "config|set"),
         *("pubsub|channels", "pubsub|numsub"),
     )
 )
-"""The Redis commands that need keys only because they report changes. They make no claim about what exists."""
+"""The Redis commands that need access to keys only in order to report changes.
+
+A leaf does not restrict them, because they say nothing about which keys exist.
+"""
 
 NOT_OPENED = RequestError(
     "unavailable",

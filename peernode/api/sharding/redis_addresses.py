@@ -52,7 +52,10 @@ def find_masters(shard_map: ShardMap, nodes: Iterable[NodeId]) -> list[Master]:
 
 
 def is_offered(api: Api, master: Master) -> bool:
-    """Return whether clients of this node may be sent to a master: not if its address is another machine's here."""
+    """Return whether Redis clients of this node may be redirected to `master`.
+
+    They may not if the master's address could lead to a different machine in this node's network.
+    """
     record = api.node.shards.map.record_of(master.node)
     is_members_host = record is not None and master.host == host_of(record.address)
     is_in_members_network = is_members_host or (is_private(master.host) and not is_own_machine(master.host))

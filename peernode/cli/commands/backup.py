@@ -409,7 +409,10 @@ def open_keys(source: str) -> Iterator[tuple[BinaryIO, Callable[[], object] | No
 
 
 def await_replica(node: Client, context: Context, selection: Selection, stats: RestoreStats) -> None:
-    """Wait for the writes of the reachable members. An absent member never prevents a restore, but is named."""
+    """Wait until this node has the writes of the reachable members, before a restore.
+
+    An unreachable member never prevents the restore, but is named in a note.
+    """
     caught_up = catch_up(node, context.output, [])
     if awaited := awaited_parts(caught_up):
         doubt_replica(describe(awaited), selection, stats)
@@ -443,7 +446,8 @@ def live_items(
 ) -> Iterator[tuple[str | None, FileItem]]:
     """Yield (keyspace, item) for each line that has not expired, and count the keys in `stats`.
 
-    A collection counts as expired until a part has a live member. That part becomes its first.
+    The leading parts of a collection are skipped while all their members have expired. The first part with a live
+    member is renumbered as part 1. A collection without such a part counts as expired.
     """
     awaits_member = False
     for line in lines:

@@ -47,7 +47,7 @@ LEAF_CHECKS = {
     "clients": "this leaf can accept more clients",
     "bridges": CHECKS["bridges"],
 }
-"""Replaces `CHECKS` on a leaf, which can test only itself."""
+"""The checks that `doctor` runs on a leaf instead of `CHECKS`, because a leaf can test only itself."""
 
 
 class Finding(TypedDict):
@@ -238,7 +238,7 @@ def port_findings(reports: MemberReports, sites: set[str]) -> Iterator[NodeFindi
 
 
 def is_mapped(member: Member, own_report: ProbeReport | None) -> bool:
-    """Return whether a running member is reached at an address that is not one of its machine."""
+    """Return whether a running member is reached at an address that its machine does not have, as behind NAT."""
     return own_report is not None and (not own_report["is_here"] or bool(member.get("aliases")))
 
 

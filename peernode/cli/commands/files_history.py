@@ -178,7 +178,12 @@ def recover(context: Context, location: Path, path: str | None, before: str | No
 
 
 def only_accident(replacer: Replacer, selection: Selection, choice: Choice, *, is_refilled: bool) -> Choice:
-    """Skip the versions that the last accident has not replaced. Emptying a directory replaces none."""
+    """Narrow `choice` to the versions that `recover` brings back without --before, and list the others as skipped.
+
+    These are the versions of a file that was named, of missing files, and of files that changed at about the time of
+    the last change. With `is_refilled`, the directory was emptied locally, which has replaced no version, so only
+    deleted files that are still missing qualify. A file that has the content already is not listed as skipped.
+    """
     last_ms = max((it.at_ms for it in choice.versions.values()), default=0)
     versions, skipped = {}, dict(choice.skipped)
     for target, kept in choice.versions.items():
@@ -202,7 +207,7 @@ def only_accident(replacer: Replacer, selection: Selection, choice: Choice, *, i
 def write_back(
     replacer: Replacer, kept_versions: History, choice: Choice, *, dry_run: bool
 ) -> tuple[list[ArchivedVersion], dict[bytes, str]]:
-    """Return the versions that were brought back, and the reason for each path that could not be."""
+    """Write the chosen versions to the directory. Return those written, and the reason for each path that failed."""
     recovered, failures = [], dict(choice.unknown)
     with ExitStack() if dry_run else replacer.writing():
         for target, kept in choice.versions.items():

@@ -24,7 +24,7 @@ from .kv_crud import encoded
 def selecting_tags(
     context: click.Context, parameter: click.Parameter, values: tuple[str, ...]
 ) -> dict[str, str]:
-    """Parse the tags of a selection, in which a later value must not silently replace an earlier one."""
+    """Parse the `--tag` options of a request. Raises `BadParameter` if one key has two different values."""
     tags = argument_parsers.tags(context, parameter, values)
     if len(tags) < len(set(values)):
         text = "a member must match all tags, so a key can have only one value; send a request for each"
@@ -171,7 +171,7 @@ def show_result(output: Output, result: MemberResult) -> None:
 
 
 def print_lines(member: str, text: str) -> None:
-    """Print each line of a member's text behind its name, so that no line can pass for another member's."""
+    """Print a member's text with its name before each line, so that no line can pass for another member's."""
     print("\n".join(f"{one_line(member)}  {printable_line(line)}" for line in text.split("\n")), flush=True)
 
 

@@ -25,11 +25,17 @@ FIELDS = ("name", "id", "address", "state", "why")
 """The member fields passed to the user's command as PEERNODE_MEMBER_NAME, PEERNODE_MEMBER_ID and so on."""
 
 POLL_MIN_S, POLL_MAX_S = 0.25, 5.0
-"""The range of the interval at which --away reads the roster. Within it, ten polls fit into that time."""
+"""The shortest and the longest interval at which --away reads the roster.
+
+Within this range, the interval is a tenth of the duration that --away gives.
+"""
 
 
 class WatchCommand(ClientCommand):
-    """Checks the combination of its options while parsing, so that `peernode service` refuses a wrong one too."""
+    """The command `members watch`, which rejects --away together with --state.
+
+    It does so while parsing, so that `peernode service` rejects that combination too.
+    """
 
     def parse_args(self, context: click.Context, args: list[str]) -> list[str]:
         rest = super().parse_args(context, args)
@@ -140,9 +146,10 @@ def as_roster_member(leaf: Leaf) -> RosterMember:
 def absence_changes(
     roster: list[RosterMember], away_ms: int, reported: dict[str, str]
 ) -> Iterator[tuple[RosterMember, str]]:
-    """Yield the members that are newly `away` or have `returned`, and update `reported`, their names by id.
+    """Yield (member, "away" or "returned") for each change since the last call.
 
-    A machine that was reinstalled returns with another id. A member that was removed is not reported again.
+    `reported` maps the id of each member that was reported as away to its name, and is updated. A machine that was
+    reinstalled returns with another id, so it is matched by name. A member that was removed is not reported again.
     """
     by_id = {it["id"]: it for it in roster}
     present_by_name = {it["name"]: it for it in roster if it["present"]}

@@ -99,7 +99,7 @@ class ArchiveReader:
                 raise ValueError("its manifest is invalid")
 
     def extract(self, directory: Path) -> None:
-        """Write the files to an empty directory. They may be used only if this returns."""
+        """Write the files to an empty directory. If this raises, they are unverified and must not be used."""
         with self._reporting_damage():
             for header, content in self._members:
                 if header.name == CHECKSUM:

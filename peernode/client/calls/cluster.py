@@ -27,7 +27,8 @@ class ClusterCalls:
     def roster(self) -> RpcRequest[list[RosterMember]]:
         """Return all members that are present or expected back, this node first, with `last_seen_ms` and `away_ms`.
 
-        Unlike `members`, it has a member until that leaves, or is forgotten, revoked or replaced.
+        Unlike `members`, the roster keeps an absent member until the member leaves, or is forgotten, revoked or
+        replaced.
         """
         return RpcRequest("members.roster", {})
 

@@ -213,7 +213,10 @@ def subscribe(
 
 
 def without_permits(request: RpcRequest[T], refusal: PeernodeError) -> RpcRequest[T]:
-    """Return the subscription to try on a daemon of 0.4, which has no permits. Raises any other `refusal`."""
+    """Return a subscription request without `permits`, after a daemon of version 0.4 has rejected that parameter.
+
+    Raises `refusal` if it cannot have that cause.
+    """
     if refusal.code != "invalid" or not request.params.get("permits"):
         raise refusal
     return request._replace(params=request.params | {"permits": None})

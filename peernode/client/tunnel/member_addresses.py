@@ -1,4 +1,4 @@
-"""Keeps a remote client's addresses of members and its revocations current, since any member may be replaced."""
+"""Keeps a remote client's list of member addresses and revocations current, since any member may be replaced."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ from .private_files import write_atomically
 
 
 class StoredRevocations:
-    """The revocations of one cluster. Each is a file in `directory`, so processes that share it lose none."""
+    """The revocations of one cluster. Each has its own file in `directory`, so concurrent processes lose none."""
 
     def __init__(self, directory: Path, keys: Keys) -> None:
         self._directory = directory
@@ -35,7 +35,7 @@ class StoredRevocations:
 
     @property
     def digest(self) -> bytes:
-        """The digest of the saved revocations. A member sends all of its own if theirs is another."""
+        """The digest of the saved revocations. A member whose digest differs responds with all its revocations."""
         return digest_of(it for it in self._known.all if it.signature in self._saved)
 
     def add(self, revocations: Iterable[Revoked]) -> None:

@@ -96,10 +96,11 @@ class HttpConnection:
                 self._h11.receive_data(data)
 
     async def has_hung_up(self) -> bool:
-        """Return whether a client that has stopped sending is known not to wait for the pending response either.
+        """Return whether a client that has stopped sending has closed its connection completely.
 
-        TCP tells a close from a half-close only by the reset that follows new data. So this sends the bytes with
-        which every response begins, and a later call sees the reset.
+        A client that has closed only its sending side still waits for the response. TCP shows the difference only by
+        a reset in reply to new data. The first call therefore sends the bytes with which every response begins, and a
+        later call sees the reset.
         """
         if not self._sent_ahead:
             with trio.CancelScope(shield=True), suppress(HttpDisconnected):

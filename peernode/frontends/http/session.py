@@ -52,7 +52,7 @@ HTTP_STREAM_BYTES = HTTP_STREAMS_BYTES_MAX // HTTP_STREAMS_MAX
 VARIABLE_PATHS = {route.path.partition("{")[0]: route.path for route in ROUTES if "{" in route.path}
 """The paths that end in a variable, by their fixed beginning."""
 HANG_UP_CHECK_S = 0.01
-"""When a POST begins to watch its connection. Most have ended by then, and save that cost."""
+"""How long a POST runs before its connection is watched for a disconnect. Most end sooner, and save that cost."""
 HANG_UP_POLL_S = 0.05
 """How often a connection whose client has stopped sending is checked for a reset."""
 

@@ -113,7 +113,7 @@ class RedisSession:
 
     @property
     def is_restricted(self) -> bool:
-        """Whether each command must pass `require`."""
+        """Whether `require` must check each command, because the client is a user or this node is a leaf."""
         return self.login is not None or self.leaf is not None
 
     @property

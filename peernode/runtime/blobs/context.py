@@ -51,7 +51,10 @@ class BlobOwner(Protocol):
 
 
 class LinkSource(Protocol):
-    """One blob at the other end of a leaf link. `is_remote` means that an end's network profile is not `lan`."""
+    """The other end of a leaf link, as the source of one blob.
+
+    `is_remote` is whether the network profile of either end is not `lan`.
+    """
 
     is_remote: bool
 
@@ -74,7 +77,7 @@ class BlobContext:
         """Set at the first use of a blob. Until then the service has no timers and no threads."""
         self._requests: dict[trio.CancelScope, NodeId] = {}
         self.uplink: Callable[[BlobRef], LinkSource] | None = None
-        """On a connected leaf: returns the source of a blob."""
+        """On a connected leaf, the function that returns the source from which to fetch a blob. Otherwise None."""
         self.departures = 0
         """The number of requests to leave the cluster that have not been refused."""
         self.changed = trio.Event()

@@ -39,7 +39,11 @@ class ChunkExchange:
         return any(record.network for record in records) and self._context.supports(peer, DELTAS_SINCE)
 
     async def similar_chunks(self, peer: Source, blob: Blob) -> SimilarChunks:
-        """Compare a blob with its base: their chunks if its list is here, and otherwise the two lists."""
+        """Return the old chunks against which to request the missing parts of a blob as differences.
+
+        If the blob's chunk list is still missing, the list of its base serves as the old chunk. The result is empty
+        if the blob has no base, or the link to `peer` does not use differences.
+        """
         if (base := blob.base) is not None and self.uses_deltas(peer):
             if not blob.has_list:
                 return SimilarChunks([Chunk(base.hash, 1)], [Chunk(blob.ref.hash, 1)])
@@ -70,7 +74,11 @@ class ChunkExchange:
     async def get_across_link(
         self, source: LinkSource, keyspace: int, chunk_hash: bytes, similar: SimilarChunks
     ) -> bytes:
-        """Return a verified chunk. Checksums can collide, so the second attempt uses none. Raises `BulkError`."""
+        """Fetch a chunk across a leaf link, and verify its hash. Raises `BulkError`.
+
+        The first attempt may ask for differences. Their checksums can collide, so a second attempt asks for the whole
+        chunk.
+        """
         for bases in (similar if source.is_remote else SimilarChunks(), SimilarChunks()):
             if data := await self._get_delta(source, keyspace, chunk_hash, bases):
                 return data
@@ -79,7 +87,10 @@ class ChunkExchange:
     async def _get_delta(
         self, peer: Source, keyspace: int, chunk_hash: bytes, similar: SimilarChunks
     ) -> bytes | None:
-        """Return a verified chunk, no bytes if the peer lacks it, or None if the result does not match the hash."""
+        """Fetch a chunk as its differences from `similar` chunks, and verify its hash.
+
+        Returns b"" if the peer lacks the chunk, and None if the result is malformed or does not match the hash.
+        """
         basis = await self._read_basis(keyspace, similar.bases_of(chunk_hash))
         may_compress = self._may_compress and self.uses_deltas(peer)
         if not (

@@ -4,8 +4,9 @@ A node serves every chunk that it has, even of an incomplete blob, so a blob flo
 is still arriving. An attempt that leaves chunks missing is repeated after a delay that grows with the time since the
 last progress, or at once when a link comes up.
 
-A metered member is asked last, and should upload a blob only once. The members are therefore ranked, and each leaves
-that transfer to a *hub*, an unmetered member of better rank, for as long as one says that it is fetching the blob.
+A metered member is asked last, and should upload a blob only once. The members are therefore ranked: unmetered ones
+first, then those that are not behind NAT, then by id. Here, a *hub* is an unmetered member that ranks before this
+node. A node does not ask the metered member while a hub says that it is fetching the blob.
 """
 
 from __future__ import annotations
@@ -181,7 +182,11 @@ class Fetcher:
         return await self._ask_each(metered, blob, reason)
 
     async def _should_wait_for_hub(self, unmetered: list[NodeId], blob: Blob) -> bool:
-        """A hub gets a moment to learn of the entry or to link to the source. An older one cannot be asked."""
+        """Return whether to leave the fetch from a metered member to one of the `unmetered` peers that ranks higher.
+
+        Such a hub first gets a moment to learn of the entry or to link to the source, and is then asked whether it is
+        fetching the blob. A hub of an older version cannot be asked, and gets `BLOB_HUB_WAIT_S`.
+        """
         context, node = self._context, self._context.owner.node
         own_rank = node.record.is_metered, node.record.is_behind_nat, context.owner.keys.node_id
         waited_s = trio.current_time() - max(blob.progressed_s, self._linked_s)
@@ -249,7 +254,11 @@ class Fetcher:
                 await self.download(peer, blob.keyspace, found, on_stored, similar)
 
     async def _held_by(self, peer: Source, keyspace: int, chunks: list[Chunk]) -> list[Chunk]:
-        """A leaf's member is not asked, because it fetches what it lacks from the other members."""
+        """Return those of `chunks` that a peer has.
+
+        The other end of a leaf link is assumed to have them all, because a leaf's member fetches what it lacks from
+        the other members.
+        """
         if not isinstance(peer, bytes):
             return chunks
         return list(compress(chunks, await self._context.ask(peer, FindChunks(keyspace, [*chunks]))))
@@ -278,7 +287,11 @@ class Fetcher:
             self._downloads.pop((keyspace, chunk_hash)).set()
 
     async def _serve_is_fetching(self, _: NodeId, request: IsFetching) -> bytes:
-        """Say yes if the blob has just arrived, or has its turn among transfers that make progress."""
+        """Answer a peer that asks whether this node is fetching a blob.
+
+        The answer is yes if the blob has just arrived, or if it is being fetched or queued while transfers make
+        progress.
+        """
         if (blob := self._context.catalog.find(request.keyspace, unpack_reference(request.ref))) is None:
             return bytes([False])
         active_s = blob.progressed_s

@@ -35,7 +35,7 @@ MayRead = Callable[[bytes], bool]
 
 
 class LeafTransfers:
-    """What a daemon does with its chunks on behalf of a leaf. Methods raise `BlobError` or `BulkError`."""
+    """Reads and stores the chunks of blobs on behalf of leaves. Its methods raise `BlobError` or `BulkError`."""
 
     def __init__(self, context: BlobContext, exchange: ChunkExchange) -> None:
         self._context, self._disk, self._exchange = context, context.disk, exchange
@@ -50,9 +50,9 @@ class LeafTransfers:
     async def receive(
         self, source: LinkSource, leaf: bytes, referrer: bytes, keyspace: int, ref: BlobRef, may_read: MayRead
     ) -> None:
-        """Fetch the blob that a leaf wants a referrer to name. Calls for one leaf must not overlap.
+        """Fetch from a leaf the blob that its row `referrer` is about to name. Calls for one leaf must not overlap.
 
-        The leaf's lease has the chunks that it is known to have, so a later call resumes an interrupted one.
+        A lease records the chunks that the leaf has proved to have, so a later call resumes an interrupted one.
         """
         space, is_readable = self._context.catalog[keyspace], self.is_readable(keyspace, ref, may_read)
         if is_readable and self._context.catalog.is_complete(keyspace, ref):
@@ -107,12 +107,15 @@ class LeafTransfers:
 
 
 async def rest_after(started_s: float, size: int) -> None:
-    """Wait until a chunk has taken the time that a leaf's rate allows for it."""
+    """Sleep for as long as keeps the transfer of a chunk, begun at `started_s`, within `LEAF_BLOB_BYTES_PER_S`."""
     await trio.sleep_until(started_s + max(size, LEAF_CHUNK_COST_BYTES) / LEAF_BLOB_BYTES_PER_S)
 
 
 def _base_of(space: KeyspaceBlobs, referrer: bytes, may_read: MayRead) -> BlobRef | None:
-    """Return the blob that the referrer names now, or else the one that a readable key has named last."""
+    """Return a complete blob against which a leaf can send a new one as differences, or None.
+
+    That is the blob that `referrer` names now, or else the one most recently named by a key that the leaf may read.
+    """
     for candidate in (referrer, *islice(reversed(space.referrers), LEAF_BASE_CANDIDATES_MAX)):
         for blob in space.referrers.get(candidate, ()):
             if blob.is_complete and may_read(candidate):

@@ -115,7 +115,7 @@ class BlobService:
         return await self._read(keyspace, ref, chunk.hash, wait_s)
 
     def set_uplink(self, uplink: Callable[[BlobRef], LinkSource] | None) -> None:
-        """On a leaf, say from where blobs can be fetched now."""
+        """On a leaf, set the source from which blobs are fetched, or None while the leaf is cut off."""
         self._context.uplink = uplink
         self.on_link_up()
 

@@ -112,7 +112,7 @@ class TableReader:
         self.overlay = shared.overlays[replica] = Overlay(shared.on_slow_scans, shared.progress)
         self._by_full_key = self._query(ENTRY_COLUMNS, "keyspace = ? AND key = ?")
         self._origins: dict[int, Origin] = {}
-        """The origin for each of the ids by which rows refer to them. `_ids` is the inverse."""
+        """Maps the ids by which rows refer to origins to those origins. `_ids` is the inverse."""
         self._ids: dict[Origin, int] = {}
         self.corrupt_keys: set[FullKey] = set()
         """The keys of this store whose rows were found to be corrupt and have not been overwritten since."""

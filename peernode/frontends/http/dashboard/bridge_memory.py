@@ -22,18 +22,18 @@ from ....limits import DASHBOARD_BRIDGES_MAX, DASHBOARD_SCAN_BYTES_MAX, STOPPED_
 OBSERVE_S = 10.0
 """The interval at which the reports are read while no dashboard is open."""
 SAVE_S = 3600.0
-"""The interval at which the file is renewed although no bridge has come or gone."""
+"""How often the file is saved while no bridge starts or stops, to update when each was last seen."""
 
 
 class Sighting(msgspec.Struct, frozen=True, array_like=True):
-    """A bridge's last stored report, and the cluster time at which it was last there."""
+    """A bridge's last stored report, and the cluster time at which that report was last seen in the store."""
 
     value: bytes
     seen_ms: int
 
 
 class BridgeMemory:
-    """The last reports of the bridges that run or have run on today's members, by their keys."""
+    """Remembers the last report of each running or stopped bridge of the current members, by the report's key."""
 
     def __init__(self, api: Api) -> None:
         self._api = api
@@ -93,7 +93,11 @@ class BridgeMemory:
         presence: dict[str, bool],
         now_ms: int,
     ) -> bool:
-        """Return whether a bridge is still expected: it has no successor, and is away or has stopped lately."""
+        """Return whether a bridge that is gone should still be listed.
+
+        It should if no other bridge runs for the same member and keyspace, and either its member is away or it has
+        stopped within `STOPPED_BRIDGE_KEPT_S`.
+        """
         subject = _subject(key, sighting)
         if subject is None or subject in running:
             return False
@@ -107,7 +111,10 @@ BRIDGE_MEMORY = FeatureState(BridgeMemory)
 
 
 def as_running(key: bytes, report: Report) -> Report:
-    """Add the dashboard's own fields to a stored report, so that its writer cannot set them."""
+    """Return a stored report with the dashboard's own fields added, as for a running bridge that is not compared yet.
+
+    They replace any fields of the same names, so that the writer of the report cannot set them.
+    """
     own = {"key": key.decode(errors="replace"), "command": COMMANDS[key.partition(b"/")[0].decode()]}
     unjudged: Report = {"version": None, "equal": None, "is_confirmed": False, "gone_ms": None, "doubts": []}
     return report | own | unjudged

@@ -106,7 +106,10 @@ async def bridge_rows(
 
 
 async def _compare_directories(api: Api, request: HttpRequest, group: list[Report]) -> None:
-    """The current version is that of the bridges with the newest change. If they differ, no copy has it."""
+    """Set `version` in the reports of the `files` bridges of one keyspace.
+
+    The current version is that of the bridges with the newest change. If those differ, no copy counts as current.
+    """
     running = [it for it in group if it["gone_ms"] is None]
     if running and not metered_names(api):
         await _confirm(api, request, running)
@@ -156,9 +159,10 @@ async def _request_reports(api: Api, request: HttpRequest, kind: str, topic: str
 
 
 async def _compare_files(api: Api, request: HttpRequest, group: list[Report]) -> None:
-    """The current version of a file of `sql keep` is that of its only writer.
+    """Set `version` in the reports of the `sql keep` bridges of one keyspace.
 
-    Bridges with a fixed role store no version, so they are asked for it unless that would reach a metered member.
+    The current version is that of the only writer. Bridges with a fixed role do not store their version, so they are
+    asked for it, unless that request would reach a metered member.
     """
     if any(it["role"] in (SENDS, RECEIVES) for it in group) and not metered_names(api):
         with suppress(HttpError):  # the versions stay unknown
@@ -177,7 +181,10 @@ def _has_checksum(report: Report) -> bool:
 
 
 async def _compare_tables(api: Api, request: HttpRequest, group: list[Report]) -> None:
-    """A database of `sql sync` is current if it has nothing to send, and has received all changes of this node."""
+    """Set `version` in the reports of the `sql sync` bridges of one keyspace.
+
+    A database is current if it has nothing to send, and has received all changes that this node has.
+    """
 
     async def compare(report: Report) -> None:
         if any(report.get(name) for name in ("pending", "paused", "held", "problems")):

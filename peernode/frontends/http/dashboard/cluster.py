@@ -116,12 +116,12 @@ async def others(api: Api, request: HttpRequest) -> HttpResponse:
 
 
 def subject_of(kind: FindingKind) -> tuple[str, str]:
-    """Return what is equal in the findings of all members that report the same problem."""
+    """Return the key by which the findings of different members are recognized as the same problem."""
     return kind["check"], kind["about"]
 
 
 def bridge_fields(findings: list[NodeFinding]) -> dict[str, object]:
-    """Return a member's problems of bridges, and whether `check_bridges` has omitted some."""
+    """Return the fields of a member's row that list its bridges' problems, and say whether some were omitted."""
     about_bridges = [it for it in findings if it["check"] == "bridges"]
     problems = [
         {"bridge": it["bridge"], "text": it["text"].removeprefix(bridge_prefix(it["bridge"]))}

@@ -1,4 +1,4 @@
-"""Finds out from the watch token in its report whether a `sql sync` bridge lacks changes that this node has."""
+"""Finds out whether a `sql sync` bridge lacks changes that this node has, from the watch token in its report."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ CATCH_UP_S = 1.5
 
 
 class IncomingChanges:
-    """Resumes the watches of bridges on this node. Each check starts where the last one for that token has ended."""
+    """Checks whether this node has changes after a bridge's watch token, by resuming that watch here.
+
+    Each check continues where the last one for the same token has ended.
+    """
 
     def __init__(self, api: Api) -> None:
         self._api = api

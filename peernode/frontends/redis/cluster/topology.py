@@ -36,7 +36,7 @@ def shards_by_primary(shard_map: ShardMap, keyspace: KeyspaceDefinition) -> dict
 
 
 def slots_by_master(api: Api, keyspace: KeyspaceDefinition) -> dict[Master, list[range]]:
-    """Return the hash slots of each such member that has a Redis Cluster port within reach."""
+    """Return the hash slots of each member that is the primary of a shard and has a reachable Redis Cluster port."""
     shard_map = api.node.shards.map
     return {
         master: list(map(placement_of(keyspace).slots_of, shards))
