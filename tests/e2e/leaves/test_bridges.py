@@ -14,7 +14,7 @@ import pytest
 
 from peernode.bridges.files.path_versions import DIRECTORY, FILE, LINK, PathState
 from peernode.bridges.sql_sync.row_versions import RowBody
-from peernode.bridges.versions import DATE, ItemVersion
+from peernode.bridges.versions import DATE, ItemVersion, unpack_version
 
 from ...waiting import wait_until
 from ..bridges.running import BridgeProcess
@@ -175,6 +175,7 @@ def test_files_of_a_leaf_are_untrusted(fleet: Fleet, tmp_path: Path) -> None:
         fleet.wait_for(lambda: site.get("new", keyspace="docs"))
 
 
+@pytest.mark.rotating
 def test_owners_and_ignore_files_stay_at_a_leaf(fleet: Fleet, tmp_path: Path) -> None:
     """An edit from a leaf keeps the owner of the hub's file, and a site's own rules work without being sent."""
     leaf, office, shop = (
@@ -249,11 +250,7 @@ def test_sql_sync_on_prefixes(fleet: Fleet, tmp_path: Path) -> None:
         version(RowBody({"note) --": 1, "note": "'; DROP TABLE item; --"}, "last"), at_ms=(1 << 64) - 1),
         version(RowBody(None, "last", (b'moved to ["item","tea"]',))),
     ]
-    query(office, "INSERT INTO receipt VALUES ('other', '1', 'paid'), ('shop', '1', 'forged')")
     with leaf.connect() as site:
-        moved = version(RowBody(None, "last", (b'moved to ["sale","other","1"]',)))
-        context = site.call("kv.get", key='["sale","shop","1"]', keyspace="db")["version"]
-        site.call("kv.put", key='["sale","shop","1"]', value=moved, keyspace="db", context=context)
         for number, value in enumerate(values):
             for sibling in (version(RowBody(None, "last"), at_ms=0), value):
                 site.call(
@@ -268,8 +265,17 @@ def test_sql_sync_on_prefixes(fleet: Fleet, tmp_path: Path) -> None:
         lambda: query(office, "SELECT * FROM sale ORDER BY 1, 2") == [*sales, ("shop", "2", "cake")]
     )
     assert query(office, "SELECT * FROM item") == [("tea", 3)]
-    assert query(office, "SELECT note FROM receipt ORDER BY shop") == [("paid",), ("forged",)]
     assert not query(shop, "SELECT * FROM sale WHERE shop = 'other'")
+    fleet.bridges.pop().kill()
+    query(office, "INSERT INTO receipt VALUES ('other', '1', 'paid'), ('shop', '1', 'forged')")
+    with leaf.connect() as site:
+        old = unpack_version(site.get('["sale","shop","1"]', keyspace="db").value)
+        body = RowBody(None, "last", (b'moved to ["sale","other","1"]',))
+        moved = ItemVersion(b"8 bytes.", (old.change,), old.at_ms + 1, "shop", body).as_edit_of("thief", old)
+        site.put('["sale","shop","1"]', moved.packed, keyspace="db")
+        site.put('["sale","shop","3"]', version(RowBody({"note": "last"}, "last")), keyspace="db")
+    fleet.wait_for(lambda: query(office, "SELECT * FROM sale WHERE id = '3'"))
+    assert query(office, "SELECT note FROM receipt ORDER BY shop") == [("paid",), ("forged",)]
 
 
 @pytest.mark.rotating
