@@ -1,0 +1,257 @@
+"""The manual's units and those of `peernode service`, under a real systemd as PID 1."""
+
+import json
+import re
+import shutil
+import tempfile
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from ..e2e.docs.machines import parse_examples
+from ..e2e.harness.old_releases import ROOT
+from .booting import Machine, connect
+from .namespaces import debian_root, dependency_wheels, unpacked
+
+MANUAL = (ROOT / "docs/operations/deployment.md").read_text()
+[SYSTEM_UNIT] = re.findall(r"```ini\n(.*?)```", MANUAL, re.DOTALL)
+HUB_ADDRESS, SHOP_ADDRESS = "192.0.2.1", "192.0.2.2"
+LUA_CLIENT = """
+import socket
+script = "local sum = 0 for i = 1, 100 do sum = sum + i end return sum + #cjson.encode({1})"
+with socket.create_connection(("127.0.0.1", 6379)) as connection:
+    connection.sendall(f'EVAL "{script}" 0\\r\\n'.encode())
+    print(connection.recv(1000).decode().strip())
+"""
+CLOCK_PROBE = """[Service]
+ExecStartPre=python3 -c "import ctypes as c; assert c.CDLL(None).adjtimex(c.create_string_buffer(512)) >= 0"
+"""
+"""A drop-in file with which a unit starts only if it may ask whether the clock is synchronized."""
+
+
+def command_in(section, start):
+    return next(step.command for step in parse_examples(MANUAL)[section] if step.command.startswith(start))
+
+
+@pytest.fixture(scope="module")
+def tools(downloads):
+    return unpacked(downloads, "systemd-container")
+
+
+@pytest.fixture(scope="module")
+def layers(downloads, tools, wheel, work_directory):
+    """Return the layers of a disk on which peernode is installed for all users, with the manual's commands."""
+    root = debian_root(downloads)
+    machine = Machine(work_directory / "installation", tools, [root])
+    shutil.copy(wheel, shutil.copytree(dependency_wheels(downloads), machine.disk / "wheels"))
+    try:
+        machine.boot().run(command_in("Install for all users", "python3"))
+        machine.run(command_in("Install without a network", "/opt/peernode/bin/pip"))
+        machine.run(command_in("Install for all users", "ln"))
+        machine.power_off()
+    finally:
+        machine.kill()
+    return [machine.disk, root]
+
+
+@pytest.fixture
+def boot(tools, layers, work_directory):
+    """Yield a function that boots a new machine with a host name."""
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=work_directory)))
+
+        def booted(name):
+            machine = Machine(directory / name, tools, layers)
+            stack.callback(machine.kill)
+            return machine.boot()
+
+        yield booted
+
+
+def start_system_unit(machine, *variables):
+    machine.write("/etc/systemd/system/peernode.service", SYSTEM_UNIT)
+    machine.write("/etc/peernode.env", "\n".join(variables))
+    machine.run("chmod 600 /etc/peernode.env; systemctl enable --now peernode")
+
+
+def follow_header(machine, command):
+    """Save and enable a printed unit as its first line says, and return its name."""
+    unit = machine.run(f"peernode service {command}")
+    path, enable = re.match(r"# Save as (\S+), then: (.*)", unit).groups()
+    machine.write(path, unit)
+    machine.run(enable)
+    return Path(path).name
+
+
+def property_of(machine, unit, name):
+    return machine.run(f"systemctl show --value --property {name} {unit}").strip()
+
+
+def exposure_of_daemon(machine):
+    return float(re.search(r"level for \S+ ([\d.]+)", machine.run("systemd-analyze security peernode"))[1])
+
+
+def check_lua(machine):
+    """Check that a script runs, and does so in the Lua process."""
+    assert machine.run("python3 -", input=LUA_CLIENT) == ":5053\n"
+    assert "lua" in machine.run("systemctl status --full --lines 0 peernode")
+
+
+def test_the_system_unit_is_confined_and_works(boot):
+    """The manual's unit rates below 3. Its daemon serves all ports and a group, and survives a crash and a reboot."""
+    machine = boot("hub")
+    machine.run("groupadd shop; useradd --create-home --groups shop clerk")
+    additions = (
+        "SupplementaryGroups=shop\nRuntimeDirectory=peernode\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n"
+    )
+    machine.write("/etc/systemd/system/peernode.service.d/test.conf", CLOCK_PROBE + additions)
+    options = ("REDIS=true", "HTTP=true", "DNS=127.0.0.1:53", "SOCKET_GROUP=shop")
+    start_system_unit(machine, *(f"PEERNODE_{option}" for option in options))
+    assert exposure_of_daemon(machine) < 3
+    check_lua(machine)
+    machine.run("sudo -u clerk peernode set tea 3.50; peernode backup /root/backup; peernode doctor")
+    machine.run("python3 -c 'from urllib.request import urlopen; urlopen(\"http://127.0.0.1:7750/readyz\")'")
+
+    machine.run("systemctl kill --kill-whom=main --signal=KILL peernode")
+    machine.await_output(
+        "systemctl show --value -p NRestarts -p SubState peernode | sort | xargs", "1 running"
+    )
+    machine.reboot()
+    assert machine.run("peernode get tea").strip() == "3.50"
+    assert machine.run("peernode health") == "healthy\n"
+
+
+def test_printed_units_work_beside_the_system_unit(boot):
+    """Two directories and both `sql` commands find the system's daemon, before and after a reboot."""
+    machine = boot("hub")
+    start_system_unit(machine)
+    machine.run("mkdir -p /srv/a/conf /srv/b/conf")
+    for database in ("kept", "synced"):
+        machine.run(
+            f"sqlite3 /srv/{database}.db 'pragma journal_mode=wal; create table item(id text primary key)'"
+        )
+    commands = (
+        "files /srv/a/conf -k conf",
+        "files /srv/b/conf -k conf",
+        "sql keep /srv/kept.db -- sh -c 'touch /run/serving; exec sleep infinity'",
+        "sql sync /srv/synced.db --table item",
+    )
+    assert len({follow_header(machine, command) for command in commands}) == len(commands)
+
+    def check_bridges(word):
+        machine.run(f"echo {word} >/srv/a/conf/{word}")
+        machine.await_output(f"cat /srv/b/conf/{word}", word)
+        machine.await_output("ls /run/serving", "/run/serving")
+        machine.run(f"sqlite3 -cmd '.timeout 60000' /srv/synced.db \"insert into item values ('{word}')\"")
+        machine.await_output(f"peernode ls --keyspace sql | grep -o {word} | uniq", word)
+
+    check_bridges("before")
+    machine.reboot()
+    check_bridges("after")
+    assert "Failed with result" not in machine.run("journalctl --unit 'peernode*'")
+
+
+def test_the_printed_unit_runs_a_users_node(boot):
+    """The manual's two commands make a service of a user's node, with its data in the home directory, and Lua."""
+    machine = boot("desk")
+    machine.run("useradd --create-home ann; echo 'ann ALL=NOPASSWD: ALL' >/etc/sudoers.d/ann")
+    machine.write("/etc/systemd/system/peernode.service.d/test.conf", CLOCK_PROBE)
+
+    def as_user(script):
+        return machine.attempt("sudo --login -u ann bash -e", input=script)
+
+    assert "it needs systemd and root" in as_user("peernode service --install run").stderr
+    commands = [command_in("Run as a systemd service", start) for start in ("peernode service run", "sudo")]
+    done = as_user("\n".join(("export PEERNODE_REDIS=true", *commands, "peernode set tea 3.50")))
+    assert done.returncode == 0, done.stderr + machine.journal()
+    assert exposure_of_daemon(machine) < 6
+    check_lua(machine)
+    machine.reboot()
+    assert as_user("peernode get tea").stdout.strip() == "3.50"
+
+
+def test_a_drain_outlasts_the_default_stop_timeout(boot):
+    """The command gets SIGTERM after the drain, instead of being killed when systemd's default timeout ends."""
+    machine = boot("web")
+    machine.write("/etc/systemd/system.conf.d/test.conf", "[Manager]\nDefaultTimeoutStopSec=2s\n")
+    machine.write(
+        "/srv/serve", "trap 'touch /srv/stopped; exit' TERM; touch /srv/started; sleep infinity & wait"
+    )
+    machine.run("systemctl daemon-reexec; peernode service --install run")
+    unit = follow_header(machine, "register --service web --port 80 --drain 6s -- sh /srv/serve")
+    machine.await_output("ls /srv/started", "/srv/started")
+    machine.run(f"systemctl stop {unit}; ls /srv/stopped")
+    assert property_of(machine, unit, "Result") == "success"
+
+
+def test_a_shop_is_set_up_with_four_commands(boot):
+    """A leaf and its three services start without a network after a reboot or a crash, and hide their ticket."""
+    hub, shop = boot("hub"), boot("shop")
+    cable = {hub: HUB_ADDRESS, shop: SHOP_ADDRESS}
+    connect(cable)
+    start_system_unit(hub)
+    ticket = hub.run(
+        """{
+        mkdir /srv/prices; echo 3.50 >/srv/prices/tea
+        peernode keyspace create prices --policy manual
+        peernode keyspace create till --policy lww
+        peernode user add shop17
+        peernode user grant shop17 read --keyspace prices
+        peernode user grant shop17 write --keyspace till
+        peernode user grant shop17 read --topics fleet.
+        peernode service --install files /srv/prices -k prices
+        peernode service --install sql keep /srv/shop17.db -k till --receive-only
+        } >&2
+        peernode invite --client --user shop17"""
+    ).strip()
+    shop.run("mkdir /srv/prices; sqlite3 /srv/till.db 'pragma journal_mode=wal; create table sale(item)'")
+    units = shop.run(
+        f"""peernode service --install run --leaf --ticket {ticket} --network metered
+        peernode service --install files /srv/prices -k prices --receive-only
+        peernode service --install sql keep /srv/till.db -k till --send-only
+        peernode service --install reply fleet.status -- cat /srv/prices/tea"""
+    ).split()
+
+    def sell():
+        shop.run("sqlite3 -cmd '.timeout 60000' /srv/till.db 'insert into sale values (1)'")
+
+    def check_exchange(price, sales):
+        hub.run(f"echo {price} >/srv/prices/tea")
+        shop.await_output("cat /srv/prices/tea", price)
+        hub.await_output("sqlite3 -readonly /srv/shop17.db 'select count(*) from sale'", str(sales))
+        hub.await_output("peernode request fleet.status --to shop17 | awk 'NR == 1 {print $2}'", price)
+
+    sell()
+    check_exchange("3.60", sales=1)
+    readable = "systemctl show 'peernode*'; cat /etc/systemd/system/* /proc/[0-9]*/{cmdline,environ}"
+    seen = shop.attempt("sudo -u nobody bash", input=readable, errors="replace").stdout
+    assert "--network metered" in seen and ticket not in seen
+    assert ticket not in shop.run("journalctl")
+
+    for sales, stop in enumerate((shop.power_off, shop.kill), 2):
+        stop()
+        shop.boot()
+        shop.run(f"for unit in {' '.join(units)}; do systemctl is-active $unit; done; peernode status")
+        sell()
+        connect(cable)
+        check_exchange(f"{sales}.00", sales)
+        assert [property_of(shop, unit, "NRestarts") for unit in units] == ["0"] * 4
+
+
+def test_a_refused_ticket_fails_the_installation(boot):
+    """`--install` reports a node that is not admitted, systemd does not retry, and a new ticket repairs it."""
+    hub, site = boot("hub"), boot("site")
+    connect({hub: HUB_ADDRESS, site: SHOP_ADDRESS})
+    hub.run("peernode service --install run")
+    revoked = json.loads(hub.run("peernode ticket create --json"))
+    hub.run(f"peernode ticket revoke {revoked['id']}")
+    done = site.attempt(f"peernode service --install run --ticket {revoked['ticket']}")
+    assert (done.returncode, "journalctl -u peernode" in done.stderr) == (1, True)
+    assert property_of(site, "peernode", "ActiveState") == "failed"
+    site.run(f"peernode service --install run --ticket {hub.run('peernode ticket create')}")
+    site.run("peernode set tea 3.50 --acks 1")
+
+    client_ticket = hub.run("peernode invite --client").strip()
+    site.run(f"peernode service --install tunnel /run/hub.sock --ticket {client_ticket}")
+    site.await_output("peernode get tea --socket /run/hub.sock", "3.50")
