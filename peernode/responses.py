@@ -179,6 +179,8 @@ class Health(TypedDict):
     reasons: list[str]
     may_fail: NotRequired[list[str]]
     """Descriptions of how many of which voters may fail. Present only if the cluster has a witness."""
+    member_silent_ms: NotRequired[int]
+    """On a connected leaf, how long ago it last heard its member."""
 
 
 class SyncPeer(TypedDict):

@@ -333,10 +333,10 @@ class NodeQueries:
         return may_read_referrer(self._components.store, ranges, keyspace, referrer)
 
     def known_leaves(self, now: Instant) -> list[KnownLeaf]:
-        return self._components.gateway.known_leaves(now)
+        return self._components.presences.known_leaves(now)
 
     def is_known_leaf(self, client: NodeId) -> bool:
-        return self._components.gateway.is_leaf(client)
+        return self._components.presences.has_any(client)
 
     def is_half_synced(self, keyspace: int) -> bool:
         """Return whether an unfinished sync has changed a keyspace, in the root store or in a local shard replica."""

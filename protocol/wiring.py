@@ -44,8 +44,8 @@ from .keyspaces.voter_identity import VoterId
 from .kv.keyspace_admin import KeyspaceAdmin
 from .kv.write_validation import Write
 from .leaves.gateway import Gateway
-from .leaves.locator import LeafLocator
 from .leaves.outbox import with_new_lineage
+from .leaves.presence import LeafRecordsTask, Presences
 from .leaves.requests import LeafRequests, UplinkCourier
 from .leaves.uplink import Uplink
 from .lifecycle.bans import Bans
@@ -173,7 +173,8 @@ class Components(StoreComponents):
         self.sharding = Sharding(self, self.membership, self.keyspace_admin, rng)
         self._build_lifecycle(now)
         self._build_claims()
-        self.gateway = Gateway(self, self.login_gate, self.blobs.lacks_blob_of)
+        self.gateway = Gateway(self, self.presences, self.login_gate, self.blobs.lacks_blob_of)
+        self.garbage_collector.add(LeafRecordsTask(self))
         self.uplink = Uplink(self, now) if config.is_leaf else None
 
     def _build_administration(self) -> None:
@@ -205,11 +206,9 @@ class Components(StoreComponents):
         config, me, cluster = self.config, self._me, self.cluster
         self.gossip = Gossip(config, me, cluster.needs_relay, cluster.is_known_run, self.membership.routes)
         self.courier = (UplinkCourier if config.is_leaf else Courier)(me[0], cluster)
-        self.leaf_locator, replay_buffer = LeafLocator(self), ReplayBuffer()
+        self.presences, replay_buffer = Presences(self), ReplayBuffer()
         issuer = PermitIssuer(me[1], self.courier)
-        self.selected_requests = SelectedRequests(
-            me[1], cluster, self.courier, issuer, self.leaf_locator.locate
-        )
+        self.selected_requests = SelectedRequests(me[1], cluster, self.courier, issuer, self.presences.locate)
         first_delivery = self._rng.getrandbits(60) if config.is_leaf else 1
         self.deliveries = Deliveries(me, cluster, self.courier, replay_buffer, first_delivery)
         self.leaf_requests = LeafRequests(cluster, self.courier, issuer, self.deliveries)
@@ -325,7 +324,7 @@ class Components(StoreComponents):
             self.selected_requests,
             self.deliveries,
             self.leaf_requests,
-            self.leaf_locator,
+            self.presences,
             self.events,
         )
         membership = (

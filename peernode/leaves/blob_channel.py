@@ -34,7 +34,7 @@ from ..net.bulk_connection import BulkError
 from ..runtime.blobs.leaf_transfers import rest_after
 from ..runtime.blobs.types import BlobError, unavailable
 from .link import DETAIL_CHARS_MAX, LeafLink, decode
-from .switchboard import SWITCHBOARD
+from .switchboard import SWITCHBOARD, ChannelHandler
 
 NOT_NAMED = "no key in the leaf's ranges names a blob with this chunk"
 
@@ -108,7 +108,7 @@ class BlobOnLink:
         return answer.encoded
 
 
-class BlobChannel:
+class BlobChannel(ChannelHandler):
     """Both ends of the channel. Each user's transfers in one direction take turns, and are limited in rate."""
 
     def __init__(self, api: Api, channel: int) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
 
 from ..api.api import Api
 from .blob_channel import BlobChannel
@@ -13,25 +12,20 @@ from .request_channel import RequestForwarder, RequestReceiver
 from .summary_channel import SummaryReceiver, SummarySender
 from .switchboard import SWITCHBOARD, ChannelHandler
 
+Create = Callable[[Api, int], ChannelHandler]
 
-class Channel(NamedTuple):
-    """The handlers of a channel at both ends. Each is created once, with the number of its channel."""
-
-    on_member: Callable[[Api, int], ChannelHandler]
-    on_leaf: Callable[[Api, int], ChannelHandler]
-
-
-CHANNELS = {
-    0: Channel(CoreChannel, CoreChannel),
-    1: Channel(NewsSender, NewsReceiver),
-    2: Channel(SummaryReceiver, SummarySender),
-    3: Channel(BlobChannel, BlobChannel),
-    4: Channel(RequestForwarder, RequestReceiver),
+CHANNELS: dict[int, tuple[Create, Create]] = {
+    0: (CoreChannel, CoreChannel),
+    1: (NewsSender, NewsReceiver),
+    2: (SummaryReceiver, SummarySender),
+    3: (BlobChannel, BlobChannel),
+    4: (RequestForwarder, RequestReceiver),
 }
+"""The handlers of each channel on a member and on a leaf."""
 
 
 def open_channels(api: Api) -> None:
     SWITCHBOARD.get(api).handlers = {
-        number: (channel.on_leaf if api.node.config.is_leaf else channel.on_member)(api, number)
-        for number, channel in CHANNELS.items()
+        number: (on_leaf if api.node.config.is_leaf else on_member)(api, number)
+        for number, (on_member, on_leaf) in CHANNELS.items()
     }

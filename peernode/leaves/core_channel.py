@@ -17,10 +17,10 @@ from peernode.protocol.leaves.link import (
 from ..api.api import Api
 from .link import LeafLink
 from .standing import StandingReporter
-from .switchboard import SWITCHBOARD
+from .switchboard import SWITCHBOARD, ChannelHandler
 
 
-class CoreChannel:
+class CoreChannel(ChannelHandler):
     """Turns the events of leaf links into the core's inputs, and performs its effects on them."""
 
     def __init__(self, api: Api, channel: int) -> None:
@@ -30,9 +30,10 @@ class CoreChannel:
         self._reporter = StandingReporter(api)
 
     def on_up(self, link: LeafLink) -> None:
-        self._dispatch(
-            LeafConnected(link.id, link.peer, link.user) if link.user else UplinkConnected(link.id, link.peer)
-        )
+        if link.user:
+            self._dispatch(LeafConnected(link.id, link.peer, link.user, round(1000 * link.silence_s)))
+        else:
+            self._dispatch(UplinkConnected(link.id, link.peer))
 
     def on_payload(self, link: LeafLink, payload: bytes) -> None:
         self._dispatch(LeafPayloadReceived(link.id, payload))

@@ -81,7 +81,7 @@ class LeafLink:
         """The channels that have payloads to send, in the order of their next turns."""
         self._queued_bytes = 0
         self._is_writing = self._is_handling = False
-        self._sent_s = self._received_s = trio.current_time()
+        self._sent_s = self.received_s = trio.current_time()
         self._reader, self._writer = trio.CancelScope(), trio.CancelScope()
 
     async def greet(self, own: Hello) -> bool:
@@ -127,17 +127,21 @@ class LeafLink:
         One end must have a `delay_s`, or both would keep sending their pings at the same moment.
         """
         if self._is_handling:
-            self._received_s = now_s
-        silence_s = LEAF_SILENT_PINGS * self.ping_s
-        if now_s >= self._received_s + silence_s:
-            self.close(None, f"nothing was received for {silence_s:g} s")
+            self.received_s = now_s
+        if now_s >= self.received_s + self.silence_s:
+            self.close(None, f"nothing was received for {self.silence_s:g} s")
         due_s = self._sent_s + 2 * self.ping_s
-        if self._received_s >= self._sent_s:
-            due_s = min(due_s, self._received_s + self.ping_s + delay_s)
+        if self.received_s >= self._sent_s:
+            due_s = min(due_s, self.received_s + self.ping_s + delay_s)
         if now_s >= due_s and self.end is None and not self._is_writing:
             self._sent_s = now_s
             self._write(PING)
         return min(due_s if due_s > now_s else now_s + self.ping_s, now_s + self.ping_s / 2)
+
+    @property
+    def silence_s(self) -> float:
+        """The time without input after which the link is closed."""
+        return LEAF_SILENT_PINGS * self.ping_s
 
     @property
     def buffered_bytes(self) -> int:
@@ -188,7 +192,7 @@ class LeafLink:
         while not self._frames:
             if not (chunk := await self.stream.receive_some()):
                 raise trio.BrokenResourceError
-            self._received_s = trio.current_time()
+            self.received_s = trio.current_time()
             self._frames.extend(self._decoder.feed(chunk))
         kind, content = self._frames.popleft()
         if kind is FrameKind.COMPRESSED and self._compression is not None:

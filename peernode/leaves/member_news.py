@@ -19,6 +19,7 @@ from ..api.api import Api
 from ..limits import REMOTE_CLIENT_MEMBERS_MAX
 from .dialer import DIALER
 from .link import LeafLink, decode
+from .switchboard import ChannelHandler
 
 
 class MemberNews(msgspec.Struct, frozen=True, array_like=True):
@@ -26,7 +27,7 @@ class MemberNews(msgspec.Struct, frozen=True, array_like=True):
     revocations: list[Revoked]
 
 
-class NewsSender:
+class NewsSender(ChannelHandler):
     """The member's end. A member that merely stops or dies is no news, because leaves pay for traffic."""
 
     def __init__(self, api: Api, channel: int) -> None:
@@ -35,9 +36,6 @@ class NewsSender:
         self._sent = MemberNews([], [])
         api.runtime.subscribe(MemberChanged, lambda _: self._send_changes())
         api.runtime.revocation_watch.listeners.append(self._send_changes)
-
-    def on_up(self, link: LeafLink) -> None:
-        pass
 
     def on_payload(self, link: LeafLink, payload: bytes) -> None:
         if link.id not in self._readers:
@@ -67,7 +65,7 @@ class NewsSender:
         return MemberNews(addresses[:REMOTE_CLIENT_MEMBERS_MAX], node.revocations)
 
 
-class NewsReceiver:
+class NewsReceiver(ChannelHandler):
     """The leaf's end, which stores the news with the leaf's credential."""
 
     def __init__(self, api: Api, channel: int) -> None:
@@ -81,6 +79,3 @@ class NewsReceiver:
         self._credential.revocations.add(news.revocations)
         self._credential.revocations.admit(link.stream, link.peer)
         self._credential.update_members(news.addresses)
-
-    def on_down(self, link: LeafLink) -> None:
-        pass

@@ -21,44 +21,31 @@ from peernode.protocol.types import NodeId
 
 from ..api.api import Api
 from ..api.leaves.selection import may_receive
+from ..api.leaves.token_bucket import TokenBucket
 from ..limits import LEAF_ANSWER_BURST_BYTES, LEAF_ANSWER_BYTES_PER_S
 from .link import LeafLink, decode
-from .switchboard import SWITCHBOARD
+from .switchboard import SWITCHBOARD, ChannelHandler
 
 MESSAGE_COST_BYTES = 2048
 """What each message costs a leaf besides its size, because the member signs it."""
 MESSAGES_PER_OFFER = 4
 
 
-class Allowance:
-    """A token bucket for the bytes that one link may send to requesters. Each offer pays for its answer."""
-
-    def __init__(self) -> None:
-        self._full_at_s = 0.0
-
-    def take(self, size_bytes: int, now_s: float) -> bool:
-        full_at_s = max(self._full_at_s, now_s) + (size_bytes + MESSAGE_COST_BYTES) / LEAF_ANSWER_BYTES_PER_S
-        if full_at_s > now_s + LEAF_ANSWER_BURST_BYTES / LEAF_ANSWER_BYTES_PER_S:
-            return False
-        self._full_at_s = full_at_s
-        return True
-
-    def add_offer(self, share_bytes: int) -> None:
-        self._full_at_s -= (share_bytes + MESSAGES_PER_OFFER * MESSAGE_COST_BYTES) / LEAF_ANSWER_BYTES_PER_S
-
-
-class RequestForwarder:
+class RequestForwarder(ChannelHandler):
     """The member's end. It drops the messages beyond a leaf's allowance, and the leaf repeats those that matter."""
 
     def __init__(self, api: Api, channel: int) -> None:
         self._api, self._channel = api, channel
-        self._links: dict[NodeId, dict[LeafLink, Allowance]] = {}
+        self._links: dict[NodeId, dict[LeafLink, TokenBucket]] = {}
+        """The bytes that each link may send to requesters. Each offer pays for its answer."""
         self._shares: dict[tuple[bytes, int, int], int] = {}
         """The bytes of each answer that a recent request keeps, by (requester, run, seq)."""
         api.runtime.subscribe(ForwardToLeaves, self._forward)
 
     def on_up(self, link: LeafLink) -> None:
-        self._links.setdefault(link.peer, {})[link] = Allowance()
+        self._links.setdefault(link.peer, {})[link] = TokenBucket(
+            1 / LEAF_ANSWER_BYTES_PER_S, LEAF_ANSWER_BURST_BYTES
+        )
 
     def on_payload(self, link: LeafLink, payload: bytes) -> None:
         message = decode(payload, FromLeaf)
@@ -68,8 +55,8 @@ class RequestForwarder:
         if content is None:
             return
         forwarded = FromLeaf.of(message.requester, content)
-        size_bytes = len(msgspec.msgpack.encode(forwarded))
-        if not self._links[link.peer][link].take(size_bytes, self._api.now().mono_s):
+        size_bytes = len(msgspec.msgpack.encode(forwarded)) + MESSAGE_COST_BYTES
+        if not self._links[link.peer][link].take(self._api.now().mono_s, size_bytes):
             return
         if isinstance(content, OfferStatus) or may_receive(self._api, link.peer, content.claim.topic):
             self._api.runtime.dispatch(ForwardFromLeaf(link.peer, forwarded))
@@ -106,11 +93,11 @@ class RequestForwarder:
         for leaf in map(NodeId, message.leaves):
             if may_receive(self._api, leaf, offer.body.topic):
                 for link, allowance in self._links.get(leaf, {}).items():
-                    allowance.add_offer(message.share_bytes)
+                    allowance.refund(message.share_bytes + MESSAGES_PER_OFFER * MESSAGE_COST_BYTES)
                     link.send(self._channel, payload)
 
 
-class RequestReceiver:
+class RequestReceiver(ChannelHandler):
     """The leaf's end."""
 
     def __init__(self, api: Api, channel: int) -> None:
@@ -122,9 +109,6 @@ class RequestReceiver:
 
     def on_payload(self, link: LeafLink, payload: bytes) -> None:
         self._dispatch(ReceiveFromRequester(decode(payload, ToLeaf)))
-
-    def on_down(self, link: LeafLink) -> None:
-        pass
 
     def _send(self, effect: SendToRequester) -> None:
         for link in self._board.links.values():

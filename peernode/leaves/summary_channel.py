@@ -10,21 +10,18 @@ from peernode.protocol.types import LinkId
 
 from ..api.api import Api
 from ..api.leaves.claims import UPLINK_NOTES
-from ..api.leaves.summary import (
-    SUMMARY_INTERVAL_S,
-    TEXT_CHARS_MAX,
-    SummaryRate,
-    SummarySchedule,
-    summarize,
-)
+from ..api.leaves.summary import SUMMARY_BURST, SUMMARY_INTERVAL_S, TEXT_CHARS_MAX, SummarySchedule, summarize
+from ..api.leaves.token_bucket import TokenBucket
 from .link import LeafLink
-from .switchboard import SWITCHBOARD
+from .switchboard import SWITCHBOARD, ChannelHandler
 
 SUMMARY_CHECK_S = 2.0
 """How often a connected leaf checks whether its summary has changed, and a member its own description."""
+PATIENCE_S = (60.0, 3600.0)
+"""The longest stay with a member that is in trouble. It doubles while the leaf finds no better one."""
 
 
-class SummaryReceiver:
+class SummaryReceiver(ChannelHandler):
     """The member's end, which sends its name, and on a second line why it may miss the other members' writes.
 
     It closes a link that exceeds twice the rate, because a dropped summary is not sent again.
@@ -32,12 +29,12 @@ class SummaryReceiver:
 
     def __init__(self, api: Api, channel: int) -> None:
         self._api, self._channel = api, channel
-        self._rates: dict[LinkId, SummaryRate] = {}
+        self._rates: dict[LinkId, TokenBucket] = {}
         self._description = b""
         """What every link was told last. It is empty while `_announce_changes` does not run."""
 
     def on_up(self, link: LeafLink) -> None:
-        self._rates[link.id] = SummaryRate(SUMMARY_INTERVAL_S / 2)
+        self._rates[link.id] = TokenBucket(SUMMARY_INTERVAL_S / 2, SUMMARY_BURST)
         if not self._description:
             self._description = self._describe()
             self._api.runtime.start_task(self._announce_changes)
@@ -71,14 +68,19 @@ class SummaryReceiver:
         return f"{node.config.name}\n{trouble}".encode()
 
 
-class SummarySender:
-    """The leaf's end. It delays a link's first summary, which would otherwise describe the reconnection."""
+class SummarySender(ChannelHandler):
+    """The leaf's end, which also leaves a member in trouble.
+
+    It delays a link's first summary, which would otherwise describe the reconnection.
+    """
 
     def __init__(self, api: Api, channel: int) -> None:
         self._api, self._channel, self._notes = api, channel, UPLINK_NOTES.get(api)
+        self._patience_s = PATIENCE_S[0]
 
     def on_up(self, link: LeafLink) -> None:
-        self._api.runtime.nursery.start_soon(self._send_changes, link)
+        self._notes.silent_s = lambda: trio.current_time() - link.received_s
+        self._api.runtime.nursery.start_soon(self._watch, link)
 
     def on_payload(self, link: LeafLink, payload: bytes) -> None:
         name, _, trouble = payload.decode(errors="replace").partition("\n")
@@ -87,11 +89,17 @@ class SummarySender:
     def on_down(self, link: LeafLink) -> None:
         self._notes.member_name, self._notes.cut_off_s = "", self._api.now().mono_s
 
-    async def _send_changes(self, link: LeafLink) -> None:
+    async def _watch(self, link: LeafLink) -> None:
         schedule = SummarySchedule(is_metered=self._api.node.record.is_metered)
+        jitter, well_s = self._api.runtime.environment.random().uniform(0.5, 1), trio.current_time()
         while True:
             await trio.sleep(SUMMARY_CHECK_S)
             if link.end is not None:
                 return
-            if summary := schedule.take(summarize(self._api), self._api.now().mono_s):
+            if summary := schedule.take(summarize(self._api), now_s := trio.current_time()):
                 link.send(self._channel, summary)
+            if not self._notes.member_trouble:
+                self._patience_s, well_s = PATIENCE_S[0], now_s
+            elif now_s >= well_s + jitter * self._patience_s:  # the dialer tries the other members first
+                self._patience_s = min(2 * self._patience_s, PATIENCE_S[1])
+                link.close(None, f"the member {self._notes.member_trouble}")

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import count
-from typing import Protocol
 
 import trio
 
@@ -17,12 +16,17 @@ from ..net.tls_stream import TlsStream
 from .link import Hello, LeafLink
 
 
-class ChannelHandler(Protocol):
-    """One end of a channel, for all links of a daemon. `on_payload` may raise `ProtocolViolation`."""
+class ChannelHandler:
+    """One end of a channel, for all links of a daemon."""
 
-    def on_up(self, link: LeafLink) -> None: ...
-    def on_payload(self, link: LeafLink, payload: bytes) -> None: ...
-    def on_down(self, link: LeafLink) -> None: ...
+    def on_up(self, link: LeafLink) -> None:
+        """Begin to serve a link that has been greeted."""
+
+    def on_payload(self, link: LeafLink, payload: bytes) -> None:
+        """Handle a payload. This may raise `ProtocolViolation`."""
+
+    def on_down(self, link: LeafLink) -> None:
+        """Forget a link that has ended."""
 
 
 class Switchboard:

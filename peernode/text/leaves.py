@@ -32,6 +32,7 @@ class Leaf(TypedDict):
     """Whether the leaf is connected, and has been sent every change to its keys."""
     cloned: bool
     last_contact_ms: int | None
+    """A connected leaf has been heard since then, because its member closes a silent link."""
     last_upload_ms: int | None
     away_ms: int
     name: str

@@ -82,7 +82,8 @@ class GarbageCollector(Component):
         self._tombstone_age_s, self._replica = config.tombstone_age_s, replica
         self._value_purger = value_purger
         self._readiness = readiness
-        self._due_s = dict.fromkeys(tasks, now.mono_s + STARTUP_DELAY_AGES * self._tombstone_age_s)
+        self._first_pass_s = now.mono_s + STARTUP_DELAY_AGES * self._tombstone_age_s
+        self._due_s = dict.fromkeys(tasks, self._first_pass_s)
         self._next_step_s = inf
         """When the running GC pass takes its next step.
 
@@ -95,6 +96,9 @@ class GarbageCollector(Component):
 
         A pass has to outpace these writes.
         """
+
+    def add(self, task: GcTask) -> None:
+        self._due_s[task] = self._first_pass_s
 
     @property
     def deadline_s(self) -> float:

@@ -21,12 +21,12 @@ from ..keyspaces.epochs import EPOCH_KEY_PREFIX
 from ..lifecycle.login_gate import LoginGate
 from ..replica.store import CorruptRow
 from ..store_wiring import StoreComponents
-from ..types import CommitNumber, FullKey, Instant, LinkId, NodeId
+from ..types import CommitNumber, FullKey, LinkId, NodeId
 from ..versions import LEAVES_SINCE
 from . import link as links
 from .blobs import blobs_named, referrer_for
 from .intake import Intake, Objection
-from .link import CloseLeafLink, KnownLeaf, LeafCloseReason
+from .link import CloseLeafLink, LeafCloseReason
 from .messages import (
     KEY_ROWS_MAX,
     PUSH_ROWS,
@@ -45,15 +45,13 @@ from .messages import (
 from .presence import Presence, Presences, client_of, decode_presence
 from .ranges import Ranges, resolve_grants
 from .receipts import Receipts, merged
-from .rows import stored_row
-from .session import Session
+from .rows import stored_row, stored_rows
+from .session import QUEUED_BYTES_MAX, Session
 from .shares import BYTES_PER_ROW, REQUEST_COST, UPLOADED_ROW_COST, Shares
 from .subscriptions import Subscriptions
 
 REQUESTS_MAX = 4
 """The requests that wait on one link. A leaf has at most one of each kind under way."""
-LINKS_PER_CLIENT_MAX = 4
-"""The links of one identity that several machines share."""
 PRESENCE_INTERVAL_S = 1.0
 """How often the changed presence rows are written."""
 OPEN_COST = 200
@@ -82,13 +80,17 @@ class Gateway(Component):
     """Serves the leaves that are connected to this member. It does nothing while there are none."""
 
     def __init__(
-        self, root: StoreComponents, login_gate: LoginGate, lacks_blob: Callable[[int, bytes | None], bool]
+        self,
+        root: StoreComponents,
+        presences: Presences,
+        login_gate: LoginGate,
+        lacks_blob: Callable[[int, bytes | None], bool],
     ) -> None:
         self._root, self._replica, self._login_gate = root, root.replica, login_gate
         self.intake = Intake(root)
         self._lacks_blob = lacks_blob
         self._receipts = Receipts(root)
-        self._presences = Presences(root, self._receipts)
+        self._presences = presences
         self._subscriptions = Subscriptions(root.replica, root.store)
         self._shares = Shares()
         self.sessions: dict[LinkId, Session] = {}
@@ -96,18 +98,9 @@ class Gateway(Component):
         """The open sessions of each identity, oldest first."""
         self._staged: deque[StagedPush] = deque()
         self._to_update: dict[Session, None] = {}
-        self._told_half_synced: dict[Session, None] = {}
         self._half_synced: set[int] = set()
         self._unwritten: dict[NodeId, Presence] = {}
         self._write_presences_s = 0.0
-
-    def known_leaves(self, now: Instant) -> list[KnownLeaf]:
-        """Return every leaf that has connected to any member, unless its user was removed."""
-        return self._presences.known_leaves(now)
-
-    def is_leaf(self, client: NodeId) -> bool:
-        """Return whether a client has ever opened a leaf link, as far as this member knows."""
-        return self._presences.has_any(client)
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
         return {
@@ -126,6 +119,8 @@ class Gateway(Component):
 
     def tick(self, turn: Turn) -> None:
         self._serve_due(turn)
+        if self.sessions:
+            self._presences.note_running(turn)
         if self._unwritten and turn.now.mono_s >= self._write_presences_s:
             self._write_presences_s = turn.now.mono_s + PRESENCE_INTERVAL_S
             while self._unwritten and not self._root.disk.state.unwritable_reason:
@@ -155,7 +150,7 @@ class Gateway(Component):
             return
         if (half_synced := self._half_synced_keyspaces()) != self._half_synced:
             self._half_synced = half_synced
-            self._to_update |= self._told_half_synced
+            self._to_update |= dict.fromkeys(it for it in self.sessions.values() if it.half_synced)
         sessions, self._to_update = self._to_update, {}
         for session in sessions:
             if session.link in self.sessions:
@@ -164,7 +159,7 @@ class Gateway(Component):
     # Links
 
     def _on_connected(self, turn: Turn, connected: links.LeafConnected) -> None:
-        self.sessions[connected.link] = Session(connected.link, connected.client, connected.user)
+        self.sessions[connected.link] = Session(connected)
 
     def _on_payload(self, turn: Turn, received: links.LeafPayloadReceived) -> None:
         if (session := self.sessions.get(received.link)) is None:
@@ -214,9 +209,6 @@ class Gateway(Component):
         is_due = session.has_rows or session.has_response or session.standing is not None
         if is_due or set(session.half_synced).difference(half_synced):
             session.half_synced = half_synced
-            self._told_half_synced.pop(session, None)
-            if half_synced:
-                self._told_half_synced[session] = None
             clock, vector = self._root.clock, self._replica.versions.vector
             is_stale = clock.is_ahead(clock.last, turn.now)
             session.send(turn, vector, self._root.time.time_ms(turn.now), is_time_stale=is_stale)
@@ -237,7 +229,6 @@ class Gateway(Component):
         if (session := self.sessions.pop(link, None)) is None:
             return
         session.requests.clear()
-        self._told_half_synced.pop(session, None)
         if session.presence is not None:
             self._subscriptions.remove(session)
             others = self._by_client[session.client]
@@ -348,13 +339,13 @@ class Gateway(Component):
             raise LinkFault("the member has not yet received what this leaf has uploaded earlier")
         ranges, session.unreplicated = resolve_grants(user.rights, self._root.keyspaces)
         session.user, session.ranges, session.progress = user, Ranges(ranges), progress
-        session.presence = self._presences.begin(client, user.name, request.run, turn.now)
+        session.presence = self._presences.begin(client, user.name, request.run, session.silence_ms, turn.now)
         session.opened = Opened(user.name, ranges, session.unreplicated, progress)
         self._subscriptions.add(session)
         others = list(self._by_client[client])
         self._by_client[client].append(session)
-        for age, other in enumerate(reversed(others), 1):
-            if age >= LINKS_PER_CLIENT_MAX or (other.presence and other.presence.runs[-1] == request.run):
+        for other in others:
+            if other.presence and other.presence.runs[-1] == request.run:
                 self._close(turn, other, LinkFault("this leaf has connected again"))
         self._note(session)
         if not self._root.disk.state.unwritable_reason:
@@ -376,10 +367,9 @@ class Gateway(Component):
         span = pull.keyspace, pull.prefix
         if span not in session.ranges.spans:
             raise LinkFault("the range is not granted", LeafCloseReason.PROTOCOL)
-        session.is_compared &= (
-            pull.origins is None
-        )  # a round begins, as when the leaf has failed to store rows
-        cost = 0 if pull.origins is None else self._compare_origins(session, pull.origins)
+        cost = 0
+        if pull.origins is not None:  # a round begins, as when the leaf has failed to store rows
+            session.is_compared, cost = False, self._compare_origins(session, pull.origins)
         heads, time_ms = None if pull.is_whole else session.leaf_heads, self._root.time.time_ms(turn.now)
         session.page, rows_read = self._subscriptions.by_span[span].pages.page(pull.after, heads, time_ms)
         return cost + rows_read + sum(row.size for row in session.page.rows) // BYTES_PER_ROW
@@ -388,18 +378,29 @@ class Gateway(Component):
         row_count = sum(len(upload.rows) for upload in push.uploads)
         if row_count > PUSH_ROWS + KEY_ROWS_MAX:
             raise LinkFault("an upload has too many rows", LeafCloseReason.PROTOCOL)
-        objection, limit = self._check_writable(), self.intake.timestamp_limit(turn)
-        count, lost, earlier_cost = 0, list[Row](), self.intake.read_cost
+        self.intake.read_cost = 0
+        if (objection := self._check_writable() or self._take(turn, session, push)) is not None:
+            if session.awaited_blob is None:
+                session.pushed = Pushed(session.progress, 0, *objection)
+            if objection[0] is Verdict.REFUSED:
+                self._replace_refused(session, push.uploads[0].rows[0].owner)
+        return UPLOADED_ROW_COST * row_count + self.intake.read_cost
+
+    def _take(self, turn: Turn, session: Session, push: Push) -> Objection | None:
+        """Stage the uploads before the first that has to wait or is refused. If there are none, return why."""
+        limit, taken, lost = self.intake.timestamp_limit(turn), list[Row](), list[Row]()
+        count = 0
         for upload in push.uploads:
-            if self.intake.read_cost - earlier_cost > PUSH_READ_COST_MAX:
-                objection = Verdict.EARLY, ""
-            if objection := objection or self.intake.objection(upload.rows, session.ranges, limit):
+            if self.intake.read_cost > PUSH_READ_COST_MAX:
                 break
-            if (ref := self._missing_blob(session, upload.rows)) is not None:
+            objection = self.intake.objection(upload.rows, session.ranges, limit)
+            if objection is None and (ref := self._missing_blob(session, upload.rows)) is not None:
                 objection = Verdict.EARLY, ""
                 if not count:
                     self._fetch_blob(turn, session, upload.rows[0].owner, ref)
-                    return UPLOADED_ROW_COST * row_count + self.intake.read_cost - earlier_cost
+            if objection is not None:
+                if not count:
+                    return objection
                 break
             session.supplied.clear()
             lost += (losers := self.intake.store(turn, upload.rows, session.ranges))
@@ -408,20 +409,25 @@ class Gateway(Component):
                 if entry is not None and entry.origin == self._replica.origin:
                     session.uploaded[full_key] = entry.seq
             session.progress = merged(session.progress, {upload.lineage: (upload.seq, 0)})
+            taken += upload.rows
             count += 1
-        self.intake.restore_headers(turn, [row for upload in push.uploads[:count] for row in upload.rows])
-        if objection is None:
+        else:
             reached = push.seq, push.seq if push.is_last else 0
             session.progress = merged(session.progress, {push.lineage: reached})
-        response = Pushed(session.progress, count, *(objection or ()))
-        if objection is not None and not count:
-            session.pushed = response
-        else:
-            self._receipts.write(turn, session.client, session.progress)
-            session.sent_heads.setdefault(self._replica.origin, 0)
-            session.is_storing = True
-            self._staged.append(StagedPush(turn.commit_number, session, response, lost))
-        return UPLOADED_ROW_COST * row_count + self.intake.read_cost - earlier_cost
+        self.intake.restore_headers(turn, taken)
+        self._receipts.write(turn, session.client, session.progress)
+        session.sent_heads.setdefault(self._replica.origin, 0)
+        session.is_storing = True
+        self._staged.append(StagedPush(turn.commit_number, session, Pushed(session.progress, count), lost))
+        return None
+
+    def _replace_refused(self, session: Session, owner: FullKey) -> None:
+        """Send this member's rows of a key with its refusal, because the leaf then drops its own."""
+        if session.ranges.may_read(owner):
+            session.queue(stored_rows(self._root.store, owner))
+            self.intake.read_cost += (
+                QUEUED_BYTES_MAX if session.has_missed else session.queued_bytes
+            ) // BYTES_PER_ROW
 
     def _missing_blob(self, session: Session, rows: list[Row]) -> BlobRef | None:
         keyspace = rows[0].keyspace

@@ -5,7 +5,9 @@ No timestamp is altered, because rows refer to each other's. A row from the futu
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
+from itertools import chain, islice, takewhile
 
 from msgspec.structs import replace
 
@@ -19,6 +21,7 @@ from ..keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLING
 from ..kv.conflicts import siblings
 from ..kv.conflicts.row_names import RowAuthors
 from ..kv.conflicts.row_repair import newest_rows
+from ..kv.counters.layout import COUNTER_PREFIX_BYTES, increment_key
 from ..kv.write_validation import record_keyspace_name
 from ..limits import CONTEXT_ROWS_MAX
 from ..replica.entry import outranks, row_bytes
@@ -40,6 +43,8 @@ VERSION_NAMES_MAX = CONTEXT_ROWS_MAX - 64
 """The most row names in the versions of a key. With more, a member's write could not supersede them all."""
 KEY_VERSIONS_BYTES_MAX = PAYLOAD_BYTES_MAX
 """The size beyond which no upload enlarges the version rows of a key. Each read of the key needs them all."""
+COUNTER_ROWS_MAX = 65_536
+"""The rows of a counter beyond which no upload adds a writer. Each start of a leaf is a writer of its own."""
 
 Objection = tuple[Verdict, str]
 
@@ -51,7 +56,7 @@ class Intake:
         self._root, self._replica = root, root.replica
         self._authors = RowAuthors()
         self.read_cost = 0
-        """The total work of reading stored versions, in the unit of shares.py."""
+        """The work of reading stored rows for the present push, in the unit of shares.py."""
 
     def timestamp_limit(self, turn: Turn) -> int:
         """Return the latest timestamp of a push. It advances the clock no further than as many local writes would."""
@@ -78,7 +83,8 @@ class Intake:
             return Verdict.REFUSED, "a row refers to a write in the future"
         if latest > limit:
             return Verdict.EARLY, "a write has a timestamp that the member's clock has not reached"
-        return None if keyspace.rules.sibling_tag is None else self._check_versions(owner, entries)
+        is_lww = keyspace.rules.sibling_tag is None
+        return self._check_counter(entries) if is_lww else self._check_versions(owner, entries)
 
     def store(self, turn: Turn, rows: list[Row], ranges: Ranges) -> list[Row]:
         """Merge the rows of one key, and return those whose content this member does not hold afterwards."""
@@ -113,6 +119,18 @@ class Intake:
             if entry is None or not (is_header(entry) or self._replica.retractions.is_retracted(entry)):
                 with suppress(*ROW_ERRORS):
                     self._root.collection_writer.update_header(turn, owner)
+
+    def _check_counter(self, entries: list[Entry]) -> Objection | None:
+        """Bound the writers of a counter, because each read adds up all their rows. Known ones can still be reset."""
+        keys = {increment_key(it.key) for it in entries if it.keyspace == COUNTERS_KEYSPACE}
+        added = [key for key in keys if self._replica.newest((COUNTERS_KEYSPACE, key)) is None]
+        stored = chain.from_iterable(map(self._counter_keys, {key[:COUNTER_PREFIX_BYTES] for key in added}))
+        self.read_cost += (count := sum(1 for _ in islice(stored, COUNTER_ROWS_MAX)))
+        return (Verdict.REFUSED, "the counter has too many writers") if count == COUNTER_ROWS_MAX else None
+
+    def _counter_keys(self, prefix: bytes) -> Iterator[FullKey]:
+        following = self._root.store.full_keys_after((COUNTERS_KEYSPACE, prefix))
+        return takewhile(lambda it: it[1].startswith(prefix), following)
 
     def _check_versions(self, owner: FullKey, entries: list[Entry]) -> Objection | None:
         """Keep the versions of a key so few and so small that a member can read them, and supersede them at once."""

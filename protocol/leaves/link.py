@@ -1,7 +1,7 @@
 """The interface between the core and the I/O layer at both ends of a leaf link: inputs, effects and query results.
 
 The I/O layer authenticates the link, and carries the core's payloads in order without reading them. It numbers leaf
-links itself, apart from the links between members. A member's queries are methods of `Components.gateway`, and a
+links itself, apart from the links between members. A member's queries are methods of `Components.presences`, and a
 leaf's are methods of `Components.uplink`, which is None unless `Config.is_leaf` is set.
 """
 
@@ -32,6 +32,7 @@ class LeafConnected(Input, frozen=True):
     link: LinkId
     client: NodeId
     user: str
+    silence_ms: int = 0  # how long the link may be silent before it is reported as down
 
 
 class UplinkConnected(Input, frozen=True):
@@ -151,13 +152,13 @@ class UplinkStatus(msgspec.Struct, frozen=True):
 
 
 class KnownLeaf(msgspec.Struct, frozen=True):
-    """An element of `Gateway.known_leaves(now)` on any member. Times are in cluster time, and 0 means never."""
+    """An element of `Presences.known_leaves(now)` on any member. Times are in cluster time, and 0 means never."""
 
     client: NodeId
     user: str
     member: NodeId  # the member that the leaf has contacted last
     is_connected: bool
-    last_contact_ms: int  # the present, while the leaf is connected
+    last_contact_ms: int  # while the leaf is connected, it has been heard since then
     last_upload_ms: int
     is_current: bool  # whether it is connected, has compared all ranges, and has been sent every change since
     is_cloned: bool  # whether two machines have lately used this identity

@@ -186,7 +186,10 @@ class Verdict(IntEnum):
 
 
 class Pushed(Message, frozen=True):
-    """The first `count` uploads are durable, or have lost. `verdict` and `problem` concern the next one."""
+    """The first `count` uploads are durable, or have lost. If there are none, `verdict` and `problem` say why.
+
+    The update with a refusal has the member's rows of that key, unless it says that rows were left out.
+    """
 
     progress: Progress
     count: int

@@ -191,19 +191,13 @@ class Mirror:
         else:
             self.state.is_erasing, self.stored.is_outdated = False, True
 
-    def refuse(self, turn: Turn, owner: FullKey, rows: list[Entry]) -> None:
-        """Move a key whose waiting `rows` cannot be uploaded aside. The next round brings the member's state.
-
-        If the key is now read-only, its range counts as not filled until then, so that no read finds the key absent.
-        """
+    def refuse(self, turn: Turn, owner: FullKey, rows: list[Entry], why: str) -> None:
+        """Move a key whose waiting `rows` cannot be uploaded aside."""
+        turn.log("leaf.write_refused", keyspace=self.state.names[owner[0]], why=why)
         self._set_aside(turn, owner)
-        if not self.ranges.may_write(owner):
-            self.state.filled = [span for span in self.state.filled if not is_within(owner, [span])]
-            self.stored.is_outdated = True
         if (entry := self._replica.newest(owner)) is not None:
             rows = [entry, *self._hidden_rows(entry), *rows]
         self._drop(turn, owner[0], rows)
-        self.differs |= self.ranges.may_read(owner)
 
     def _set_aside(self, turn: Turn, owner: FullKey) -> None:
         if (entry := self._replica.newest(owner)) is None:

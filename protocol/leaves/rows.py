@@ -92,6 +92,13 @@ def stored_row(store: Store, owner: FullKey, full_key: FullKey) -> Row:
     return Row.absent(owner, full_key) if entry is None else Row.of(owner, for_leaf(entry))
 
 
+def stored_rows(store: Store, owner: FullKey) -> Iterator[Row]:
+    """Yield all that a member stores of a user key. Raises `CorruptRow`."""
+    if (entry := store.get(*owner)) is not None:
+        yield Row.of(owner, for_leaf(entry))
+        yield from (Row.of(owner, it) for it in hidden_rows(store, entry))
+
+
 def content(entry: Entry) -> tuple[int, bytes, int, bytes | None, int, bool]:
     """Return what an upload, a lift and a rewrite all preserve."""
     return entry.keyspace, entry.key, entry.write_hlc, entry.value, entry.expires_ms, entry.is_counter

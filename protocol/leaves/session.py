@@ -10,9 +10,9 @@ from ..blobs.format import BlobRef
 from ..core.turn import Turn
 from ..replica.messages import as_heads
 from ..replica.store import Origin
-from ..types import FullKey, LinkId, NodeId
+from ..types import FullKey, NodeId
 from ..wire.fields import Head
-from .link import SendLeafPayload
+from .link import LeafConnected, SendLeafPayload
 from .messages import Opened, Page, Progress, Pushed, Row, Standing, Update, encode
 from .presence import Presence
 from .ranges import Ranges
@@ -26,8 +26,9 @@ QUEUED_BYTES_MAX = 512 * 1024
 class Session:
     """One link. An update holds the latest state of each row that has changed, so its heads never run ahead."""
 
-    def __init__(self, link: LinkId, client: NodeId, user_name: str) -> None:
-        self.link, self.client, self.user_name = link, client, user_name
+    def __init__(self, connected: LeafConnected) -> None:
+        self.link, self.client, self.user_name = connected.link, connected.client, connected.user
+        self.silence_ms = connected.silence_ms
         self.requests: deque[bytes] = deque()
         self.is_scheduled = False
         self.user: User | None = None
@@ -57,8 +58,8 @@ class Session:
         self.standing: Standing | None = None
         self.ended: list[Head] = []
         self._rows: dict[FullKey, Row] = {}
-        self._queued_bytes = self._unreported_bytes = 0
-        self._has_missed = False
+        self.queued_bytes = self._unreported_bytes = 0
+        self.has_missed = False
 
     @property
     def has_response(self) -> bool:
@@ -66,20 +67,22 @@ class Session:
 
     @property
     def has_rows(self) -> bool:
-        return bool(self._rows) or self._has_missed
+        return bool(self._rows) or self.has_missed
 
     def queue(self, rows: Iterable[Row] | None) -> None:
         """Add changed rows. None stands for rows that the leaf has to fetch."""
         for row in rows or ():
+            if self.queued_bytes > QUEUED_BYTES_MAX:
+                break
             if (replaced := self._rows.pop(full_key := row.full_key, None)) is not None:
-                self._queued_bytes -= replaced.size
+                self.queued_bytes -= replaced.size
             if row.seq != self.uploaded.get(full_key):
                 self._rows[full_key] = row
-                self._queued_bytes += row.size
-        if rows is None or self._queued_bytes > QUEUED_BYTES_MAX:
-            self._rows, self._queued_bytes = {}, 0
-            self.missed += not self._has_missed
-            self._has_missed, self.is_compared = True, False
+                self.queued_bytes += row.size
+        if rows is None or self.queued_bytes > QUEUED_BYTES_MAX:
+            self._rows, self.queued_bytes = {}, 0
+            self.missed += not self.has_missed
+            self.has_missed, self.is_compared = True, False
 
     def send(self, turn: Turn, vector: Mapping[Origin, int], time_ms: int, *, is_time_stale: bool) -> None:
         """Send all that waits as one update."""
@@ -93,7 +96,7 @@ class Session:
             rows,
             as_heads(heads),
             self.half_synced,
-            self._has_missed,
+            self.has_missed,
             time_ms if self.has_response else 0,
             self.pushed,
             self.page,
@@ -108,6 +111,6 @@ class Session:
         if self.is_blocked:
             self._unreported_bytes = 0
         turn.emit(SendLeafPayload(self.link, payload, reports_drain=self.is_blocked))
-        self._rows, self._queued_bytes, self._has_missed = {}, 0, False
+        self._rows, self.queued_bytes, self.has_missed = {}, 0, False
         self.opened = self.page = self.pushed = self.standing = None
         self.ended = []

@@ -15,7 +15,6 @@ import msgspec
 from ..clock import timestamp_ms
 from ..core.component import Component, InputHandler
 from ..core.durability_queue import AwaitedCommit
-from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import DECODE_ERRORS, RequestError
 from ..limits import ORIGINS_MAX
@@ -90,6 +89,7 @@ class Connection(msgspec.Struct):
     """The page that waits for its rows to become durable, and the time of its digest."""
     round_at_s: float = 0.0
     round_retry_s: float = ROUND_RETRY_S[0]
+    was_full: bool = False
     push: Push | None = None
     push_at_s: float = 0.0
     push_tried_s: float = 0.0
@@ -310,7 +310,10 @@ class Uplink(Component):
                 for origin, head in connection.heads.items():
                     self._replica.versions.advance(turn, origin, head)
             elif connection.round is None:
-                connection.round_at_s = min(connection.round_at_s, turn.now.mono_s + connection.round_retry_s)
+                is_full = bool(self._root.disk.state.unwritable_reason)
+                delay_s = STEP_S if connection.was_full and not is_full else connection.round_retry_s
+                connection.round_at_s = min(connection.round_at_s, turn.now.mono_s + delay_s)
+                connection.was_full = is_full
             marked = self._state.half_synced
             half_synced = {*connection.half_synced, *(() if connection.is_complete else marked | changed)}
             if half_synced != marked:
@@ -354,7 +357,7 @@ class Uplink(Component):
             self.mirror.set_grants(update.opened)
             self._set_progress(turn, update.opened.progress)
         if update.pushed is not None and connection.push is not None:
-            self._on_pushed(turn, connection, connection.push, update.pushed)
+            self._on_pushed(turn, connection, connection.push, update.pushed, has_missed=update.has_missed)
         self.mirror.apply(turn, update.rows)
         if update.standing is not None:
             connection.standing, connection.answered = update.standing, connection.asked
@@ -387,14 +390,17 @@ class Uplink(Component):
         connection.push_tried_s = turn.now.mono_s
         connection.push, refused, has_more = self._outbox.next_push(self.mirror.ranges)
         for owner, entry in refused.items():
-            self._refuse(turn, connection, owner, [entry], "the user may not write this key")
+            self.mirror.refuse(turn, owner, [entry], "the user may not write this key")
+            self._refill(connection, owner)
         connection.push_at_s = turn.now.mono_s + STEP_S if has_more else inf
         if connection.push is not None:
             self._send(turn, connection, connection.push)
         else:
             connection.upload_problem = ""
 
-    def _on_pushed(self, turn: Turn, connection: Connection, push: Push, pushed: Pushed) -> None:
+    def _on_pushed(
+        self, turn: Turn, connection: Connection, push: Push, pushed: Pushed, *, has_missed: bool
+    ) -> None:
         self._set_progress(turn, pushed.progress)
         connection.push, connection.push_at_s, connection.upload_problem = None, turn.now.mono_s, ""
         if pushed.count or not pushed.problem:
@@ -404,16 +410,17 @@ class Uplink(Component):
             connection.push_at_s += connection.push_retry_s
             connection.push_retry_s = min(2 * connection.push_retry_s, PUSH_RETRY_S[1])
         elif pushed.verdict is Verdict.REFUSED:
-            rows = push.uploads[pushed.count].rows
+            rows = push.uploads[0].rows
             entries = [entry for row in rows if (entry := self._replica.newest(row.full_key))]
-            self._refuse(turn, connection, rows[0].owner, entries, pushed.problem)
+            self.mirror.refuse(turn, rows[0].owner, entries, pushed.problem)
+            if has_missed:
+                self._refill(connection, rows[0].owner)
 
-    def _refuse(
-        self, turn: Turn, connection: Connection, owner: FullKey, rows: list[Entry], why: str
-    ) -> None:
-        turn.log("leaf.write_refused", keyspace=self._state.names[owner[0]], why=why)
-        self.mirror.refuse(turn, owner, rows)
+    def _refill(self, connection: Connection, owner: FullKey) -> None:
+        """Count the range of a dropped key as not filled until the next round, so that no read finds it absent."""
         if self.mirror.ranges.may_read(owner):
+            self._state.filled = [span for span in self._state.filled if not is_within(owner, [span])]
+            self.mirror.stored.is_outdated = True
             self._lose_track(connection, has_lost_rows=True)
 
     # Rounds

@@ -39,6 +39,7 @@ from ...runtime.outbound import ForeignListener, identify_foreign_listener
 from ..access.replication import confirm_revocations
 from ..access.user import WaitMs
 from ..api import Api
+from ..leaves.selection import leaves_admitted_by
 from ..rpc_types import EmptyResponse, Params, Responder, Seeds
 from .claims import settled_survey
 from .keyspace import replace_voters
@@ -101,11 +102,13 @@ class RevokeResponse(ForgetResponse):
     """Response to `cluster.revoke`.
 
     `invited` lists remaining members that the revoked one admitted. `secrets`, if present, lists the ids of cluster
-    secrets with which its machine could join again.
+    secrets with which its machine could join again. `leaves`, if present, names the users of the leaves that
+    were admitted by a revoked member, and now need new tickets.
     """
 
     invited: list[str]
     secrets: NotRequired[list[str]]
+    leaves: NotRequired[list[str]]
 
 
 def join(api: Api, params: ClusterJoin, respond: Responder[JoinResponse]) -> None:
@@ -284,6 +287,8 @@ def revoke(api: Api, params: ClusterRevoke, respond: Responder[RevokeResponse]) 
         response["only_copies"] = copies
     if secrets := api.node.bans.live_secrets():
         response["secrets"] = list(map(node_text, secrets))
+    if leaves := leaves_admitted_by(api, revocation):
+        response["leaves"] = leaves
     signed = sign(api, revocation, params.key)
     if isinstance(signed, RequestError):
         respond(signed)

@@ -18,7 +18,7 @@ from ..data.lock_defaults import tolerated_outage_ms
 from ..diagnostics.health import health_findings
 from ..diagnostics.witness_fault_tolerance import describe_fault_tolerance
 from ..display_names import name_of
-from ..leaves.claims import amend_status
+from ..leaves.claims import amend_health, amend_status
 from ..rpc_types import NoParams, Responder
 from ..sharding.local_shards import complete_replicas, key_count
 from ..subscriptions import NotificationSink
@@ -126,7 +126,7 @@ def clock_view(api: Api) -> Clock:
 
 def health(api: Api, _: NoParams, respond: Responder[Health], sink: NotificationSink) -> None:
     reasons = [visible_finding(sink.login, it)["text"] for it in health_findings(api)]
-    response: Health = {"healthy": not reasons, "reasons": reasons}
+    response: Health = amend_health(api, {"healthy": not reasons, "reasons": reasons})
     respond(
         {**response, "may_fail": fault_tolerance}
         if (fault_tolerance := describe_fault_tolerance(api))

@@ -6,7 +6,7 @@ here returns what speaks against such a claim, and returns nothing on a member.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 import trio
@@ -18,7 +18,7 @@ from peernode.protocol.leaves.link import REFUSED_KEYSPACE, AskMember, UplinkSta
 from peernode.protocol.leaves.messages import Standing
 
 from ...limits import CLAIM_POLL_S, LEAF_STANDING_S
-from ...responses import CaughtUp, NodeFinding, RosterMember, Status, SyncStatus
+from ...responses import CaughtUp, Health, NodeFinding, RosterMember, Status, SyncStatus
 from ..api import Api, FeatureState
 from ..callbacks import result_of
 from ..diagnostics.findings import problem
@@ -37,6 +37,8 @@ class UplinkNotes:
     cut_off_s: float
     member_trouble: str = ""
     questions: int = 0
+    silent_s: Callable[[], float] = float
+    """Returns how long ago the member was last heard."""
 
 
 UPLINK_NOTES = FeatureState(lambda api: UplinkNotes("", api.shared.started_s))
@@ -124,6 +126,13 @@ def check_health(api: Api) -> Iterator[NodeFinding]:
             "and then delete them"
         )
         yield problem("sync", REFUSED_KEYSPACE, text, remedy, is_public=True)
+
+
+def amend_health(api: Api, response: Health) -> Health:
+    """Give the age of the evidence for a link, because a silent one counts as up until its pings are overdue."""
+    if api.node.uplink is not None and api.node.uplink.member is not None:
+        response["member_silent_ms"] = round(1000 * UPLINK_NOTES.get(api).silent_s())
+    return response
 
 
 def member_name(api: Api) -> str:

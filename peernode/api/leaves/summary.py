@@ -19,6 +19,7 @@ from ...bridge_reports import COMMANDS, OUT_OF_SYNC_FIELDS, SENDS, Report, decod
 from ..access.method_needs import BRIDGES_KEYSPACE
 from ..api import Api
 from ..diagnostics.health import health_findings
+from .token_bucket import TokenBucket
 
 TEXT_CHARS_MAX = 200
 """The length of each text in a summary. The leaf's own `health` has the whole text."""
@@ -55,29 +56,12 @@ class Summary(msgspec.Struct, frozen=True, array_like=True):
     is_cut: bool = False
 
 
-class SummaryRate:
-    """A token bucket that limits the summaries of one leaf."""
-
-    def __init__(self, interval_s: float) -> None:
-        self._interval_s = interval_s
-        self._full_at_s = 0.0
-
-    def take(self, now_s: float) -> bool:
-        """Return whether another summary is allowed now, and count it if so."""
-        if is_allowed := self.allows(now_s):
-            self._full_at_s = max(self._full_at_s, now_s) + self._interval_s
-        return is_allowed
-
-    def allows(self, now_s: float) -> bool:
-        return self._full_at_s <= now_s + (SUMMARY_BURST - 1) * self._interval_s
-
-
 class SummarySchedule:
     """Decides which summaries a leaf sends on one link."""
 
     def __init__(self, *, is_metered: bool) -> None:
-        self._rate = SummaryRate(SUMMARY_INTERVAL_S)
-        self._metered_rate = SummaryRate(METERED_SUMMARY_INTERVAL_S) if is_metered else None
+        self._rate = TokenBucket(SUMMARY_INTERVAL_S, SUMMARY_BURST)
+        self._metered_rate = TokenBucket(METERED_SUMMARY_INTERVAL_S, SUMMARY_BURST) if is_metered else None
         self._sent = b""
         self._sent_checksums: set[tuple[str, str]] = set()
 

@@ -64,11 +64,12 @@ def leaf_row(row: Leaf, time_ms: int) -> tuple[str, ...]:
     def ago(at_ms: int | None) -> str:
         return "-" if at_ms is None else f"{format_age(max(0, time_ms - at_ms))} ago"
 
+    contact_ms = row["last_contact_ms"] or 0
     return (
         row["user"],
         leaf_state(row),
         row["member"],
-        "now" if row["connected"] else ago(row["last_contact_ms"]),
+        f"<{round((time_ms - contact_ms) / 1000)}s ago" if row["connected"] else ago(contact_ms or None),
         ago(row["last_upload_ms"]),
         row["id"][:8],
         truncate(one_line(row["version"]), VERSION_COLUMNS_MAX) or "-",

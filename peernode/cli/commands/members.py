@@ -194,7 +194,7 @@ def revoke(context: Context, name: str, key_file: Path | None, with_invited: boo
 
     All nodes disconnect from the member, and its identity key can never join again. The data that it wrote is kept.
     This command requires the cluster key. The first node generated that key and printed its path when it created
-    the cluster.
+    the cluster. The leaves and remote clients that the member has admitted are locked out, and need new tickets.
 
     Exit code 5 means that some members have not confirmed the ban yet. Repeat the command to wait again.
 
@@ -226,6 +226,11 @@ def warn_of_remains(context: Context, revoked: dict[str, Any]) -> None:
         context.output.notice(
             f"warning: {revoked['name']} may know the secret {secret[:8]}, which still admits new nodes; "
             f"run `peernode secret retire {secret[:8]} --key FILE`, and then create a new secret"
+        )
+    if leaves := revoked.get("leaves"):
+        context.output.notice(
+            f"warning: the leaves that {revoked['name']} has admitted are locked out: {', '.join(leaves)}; "
+            "start each with a new --ticket from `peernode invite --client --user NAME`"
         )
     if revoked["invited"]:
         context.output.notice(

@@ -152,6 +152,8 @@ def health(context: Context, seen: bool, of_all: bool) -> int:
         print("healthy" if report["healthy"] else "degraded")
         for reason in (*report["reasons"], *report.get("may_fail", ())):
             print(f"  {one_line(reason)}")
+        if "member_silent_ms" in report:
+            print(f"  this leaf last heard its member {format_age(report['member_silent_ms'])} ago")
     return 0 if report["healthy"] else 8
 
 

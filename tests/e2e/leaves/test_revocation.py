@@ -63,3 +63,17 @@ def test_a_stolen_and_revoked_member_is_refused(
     hub.start()
     await_uplink(leaf)
     assert "leaf.connected" not in stolen.log.read_text().rpartition("daemon.started")[2]
+
+
+@pytest.mark.rotating
+def test_revoking_a_member_names_the_leaves_that_it_locks_out(daemons: Daemons) -> None:
+    """The leaf of another member is not named."""
+    hub, stolen = daemons.start(("hub", "stolen"))
+    add_leaf(daemons, hub, "north", options=("--seed", hub.address))
+    with hub.connect() as owner:
+        locked_out = add_leaf(daemons, stolen, "south", options=("--seed", stolen.address))
+        wait_until(lambda: len(owner.call("leaf.list")["items"]) == 2)
+    stolen.kill()
+    done = daemons.command("revoke", "stolen", "--node", "hub")
+    assert "has admitted are locked out: south;" in done.stderr
+    await_reason(locked_out, "revoked")

@@ -86,3 +86,16 @@ def test_a_leaf_replaces_its_link_after_a_long_suspend(daemons: Daemons) -> None
     machine.skip(3600)
     await_uplink(leaf, 2)
     await_price(hub, leaf, b"2")
+
+
+@pytest.mark.rotating
+def test_a_leaf_tries_to_leave_a_member_that_reaches_no_other(daemons: Daemons) -> None:
+    """It returns if it finds no other, and `health` and `leaf list` give the age of their evidence."""
+    hub, other = daemons.start(("hub", "other"))
+    impatient = patched("from peernode.leaves import summary_channel as it\nit.PATIENCE_S = (1.0, 3600.0)")
+    other.kill()
+    leaf = add_leaf(daemons, hub, "shop", "read default", prefix=impatient)
+    wait_until(lambda: any("reaches no other member" in line for line in uplink_events(leaf)))
+    await_uplink(leaf, 2)
+    wait_until(lambda: "last heard its member" in daemons.command("health", "--node", "shop").stdout)
+    wait_until(lambda: "  <3" in daemons.command("leaf", "list", "--node", "hub").stdout)

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count
+from math import inf
 
 from msgspec.structs import replace
 
@@ -167,6 +168,9 @@ class Fleet(Swarm):
 
     def crash(self, host: Host, *, power: bool = True) -> None:
         super().crash(host, power=power)
+        host.tick_due = (
+            inf  # a node without peers gets no input that would schedule the first tick of its next start
+        )
         for link in list(self.links.values()):
             if link.member is host:
                 self.close(link)

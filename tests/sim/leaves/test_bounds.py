@@ -1,10 +1,20 @@
 """What one leaf can cost a member, and what the two ends claim about a leaf."""
 
+import pytest
+
+from peernode.protocol.access.rights import Level
+from peernode.protocol.access.rows import AccessRow
+from peernode.protocol.claims.publisher import DiskChecked
+from peernode.protocol.clock import JUMP_HOLD_S
+from peernode.protocol.core.disk import DiskState
 from peernode.protocol.inputs import PutMany
+from peernode.protocol.leaves import intake, presence, session
+from peernode.protocol.leaves.link import REFUSED_KEYSPACE
 from peernode.protocol.leaves.session import QUEUED_BYTES_MAX, WINDOW_BYTES
 from peernode.protocol.leaves.shares import LEAF_BURST_S, LEAF_ROWS_PER_S, UPLOADED_ROW_COST
 
 from ..cluster.hosts import Host
+from .fleet import GC_AGE_S
 from .scripts import DATA, PRICE, SALE
 from .world import World
 
@@ -15,7 +25,7 @@ def fill(world, host, prefix, count, size=10):
 
 def known(world, leaf):
     hub = world.members[0]
-    leaves = hub.node.components.gateway.known_leaves(world.instant(hub))
+    leaves = hub.node.queries.known_leaves(world.instant(hub))
     return next(it for it in leaves if it.client == leaf.keys.node_id)
 
 
@@ -39,7 +49,7 @@ def test_a_slow_leaf_has_a_bounded_queue_and_catches_up():
         fill(world, world.members[0], b"prices/%d/" % batch, 5, 10_000)
     world.advance(2)
     assert sum(len(it.payload) for it in link.down) < 2 * WINDOW_BYTES
-    assert world.members[0].node.components.gateway.sessions[link.id]._queued_bytes <= QUEUED_BYTES_MAX
+    assert world.members[0].node.components.gateway.sessions[link.id].queued_bytes <= QUEUED_BYTES_MAX
     assert (known(world, world.a).is_current, known(world, world.b).is_current) == (False, True)
     world.finish()
 
@@ -96,3 +106,62 @@ def test_a_ttl_that_is_set_after_a_boot_in_1970_lasts():
     value = world.put(world.a, SALE, ttl_ms=600_000)
     world.finish()
     assert world.read(world.members[0], SALE) == {value}
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+def test_a_refused_key_never_reads_as_absent(monkeypatch, is_large):
+    """The member's rows come with the refusal. If they are too large for that, the range is unavailable meanwhile."""
+    monkeypatch.setattr(intake, "COUNTER_ROWS_MAX", 2)
+    world, key = World(members=1), ("data", b"shared/c")
+    for host in (world.members[0], world.b, world.b):
+        world.increment(host, key)
+        world.advance(0.3)
+    monkeypatch.setattr(session, "QUEUED_BYTES_MAX", 0 if is_large else QUEUED_BYTES_MAX)
+    world.increment(world.a, key)
+    world.step_until(lambda: world.read(world.a, (REFUSED_KEYSPACE, b"data/shared/c")) == {b"4"})
+    if is_large:
+        assert not world.may(world.a, Level.READ, key)
+    else:
+        assert (world.may(world.a, Level.WRITE, key), world.read(world.a, key)) == (True, {b"3"})
+    world.finish()
+
+
+def test_a_leaf_downloads_as_soon_as_its_disk_has_space():
+    """The pause between its failed rounds has grown to half a minute by then."""
+    world = World(members=1)
+    world.a.full = True
+    world.handle(world.a, DiskChecked(DiskState(lacks_space=True)))
+    value = world.put(world.members[0], PRICE)
+    world.advance(40)
+    world.a.full = False
+    world.handle(world.a, DiskChecked(DiskState()))
+    world.until(lambda: world.read(world.a, PRICE) == {value}, 2, "the leaf keeps waiting")
+
+
+def test_the_records_of_a_removed_leaf_are_deleted():
+    """Those of the other leaf stay."""
+    world = World(members=2)
+    for leaf in world.leaves:
+        for member in world.members:
+            world.connect(leaf, member)
+            world.put(leaf, ("data", leaf.name.encode() + b"/1"))
+            world.advance(0.5)
+    world.change_access(AccessRow("a", is_removal=True))
+    world.advance(3 * GC_AGE_S)
+    for member in world.members:
+        kept = [presence.client_of(it) for it in member.disk.scan(0, b"\0leaf-", None) if it.value]
+        assert kept == 4 * [world.b.keys.node_id]
+
+
+def test_an_absence_counts_from_the_end_of_the_link_across_restarts(monkeypatch):
+    """The member could not record that end, and the link was opened long before."""
+    monkeypatch.setattr(presence, "RUNNING_NOTE_S", 2.0)
+    world = World(members=1)
+    world.advance(20)
+    crashed_ms = world._true_ms
+    for running_s in (JUMP_HOLD_S + 5, 1):
+        world.restart(world.members[0])
+        world.advance(running_s)
+    leaf = known(world, world.a)
+    assert (leaf.is_connected, leaf.is_orphaned) == (False, False)
+    assert crashed_ms - 10_000 < leaf.last_contact_ms <= crashed_ms

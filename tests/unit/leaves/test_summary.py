@@ -8,11 +8,11 @@ from peernode.api.leaves.summary import (
     SUMMARY_BURST,
     BridgeSummary,
     Summary,
-    SummaryRate,
     SummarySchedule,
     decode_summary,
     encode_summary,
 )
+from peernode.api.leaves.token_bucket import TokenBucket
 from peernode.protocol.leaves.link import SUMMARY_BYTES_MAX
 
 
@@ -37,7 +37,7 @@ def test_garbage_is_no_summary(sent: bytes) -> None:
 
 def test_a_leaf_that_keeps_changing_sends_one_summary_in_each_interval() -> None:
     """A long silence earns no more than one burst."""
-    rate = SummaryRate(60)
+    rate = TokenBucket(60, SUMMARY_BURST)
     assert sum(rate.take(1_000_000 + second) for second in range(3600)) == SUMMARY_BURST + 59
 
 
