@@ -214,7 +214,7 @@ DNS_LOOKUPS_MAX = 32
 DNS_SLOW_LOOKUPS_MAX = 8
 """Further threads, for the names whose last lookup took longer than queries wait."""
 DNS_OWNER_LOOKUPS_MAX = 4
-"""The threads of each of these two kinds that the names of one service may occupy."""
+"""The threads that one service's host names may occupy, among the ordinary ones and again among the slow ones."""
 DNS_HOST_REFRESH_S = 5.0
 """The age at which a query makes the node look up a host name again, in the background."""
 DNS_HOST_STALE_S = 30.0
@@ -290,7 +290,10 @@ LEAF_HANDSHAKES_PER_S = 100
 LEAF_HANDSHAKE_S = 30.0
 """The time for a leaf's handshake, which includes the wait behind all others."""
 LEAF_HANDSHAKE_WAIT_S = 15.0
-"""The longest such wait. Otherwise each leaf of a long queue would get its turn just before its time ends."""
+"""How long a leaf may wait in the queue for its handshake before it is turned away.
+
+Otherwise each leaf of a long queue would get its turn just before its handshake times out.
+"""
 LEAF_TURNS_MAX = 32
 """The payloads of leaf links that one pass of the event loop handles. With one, a busy client starves the leaves."""
 LEAF_WORK_S, LEAF_WORK_SHARE = 0.01, 0.8

@@ -24,7 +24,7 @@ LINE_CHARS_MAX = 4000
 REPEAT_MS = 10_000
 """The minimum interval between log lines for a recurring warning."""
 REPEAT_SUBJECTS_MAX = 64
-"""The services or clients that have such an interval of their own. Further ones share one."""
+"""The subjects, such as services, whose repeated warnings are rate-limited separately. Others share one limit."""
 KIND_LINES_MAX = 1000
 """The burst limit for log lines with the same event name and reason.
 

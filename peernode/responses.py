@@ -40,7 +40,7 @@ class Member(TypedDict):
     dead_after_ms: NotRequired[int]
     """The longest outage of the member that is not a death, or 0 for the timeouts of a LAN."""
     aliases: NotRequired[list[str]]
-    """The addresses at which members reach it that cannot reach `address`. Since 0.5."""
+    """Other addresses of the member, for peers that cannot reach `address`. Since 0.5."""
     last_seen_ms: NotRequired[int | None]
     """As in `RosterMember`. It is None too if the member is not on the roster. Since 0.5."""
 
@@ -85,7 +85,7 @@ class ServiceInstance(TypedDict):
     port: int
     weight: int
     state: InstanceState | Literal["unreachable"]
-    """What the check has found, except that a passing instance is `unreachable` unless it is `reachable`."""
+    """The result of the instance's check. A passing instance is `unreachable` instead if `reachable` is false."""
     reason: str
     """Why the instance is not passing, or empty."""
     reachable: NotRequired[bool]
@@ -634,7 +634,7 @@ class ProbeReport(TypedDict):
     dial_failures: NotRequired[dict[str, DialFailureKind]]
     """The kind of each error in `dials`. Since 0.5."""
     aliases: NotRequired[dict[str, str]]
-    """For the id of each member that has answered only at an address that it does not advertise, that address."""
+    """By member id, the address at which a member has answered, if it did not answer at its advertised one."""
 
 
 class StoreCopy(TypedDict):

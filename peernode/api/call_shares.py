@@ -1,4 +1,4 @@
-"""Keeps one user's calls from using up what the calls of all users share.
+"""Limits each user's expensive calls, so that one user cannot use up the capacity that all users share.
 
 A call that surveys the members costs time for each member and shard, and the core keeps only a limited number of
 them. Such calls only read, so those beyond a user's share wait for their turn.

@@ -1,4 +1,7 @@
-"""The clock by which a history ages. No change of the machine's clock can empty a history, or stop its expiry."""
+"""The clock that measures the age of the versions in a bridge's history.
+
+No change of the machine's wall clock can empty a history, or stop its versions from expiring.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,10 @@ BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 DOWNTIME_SHARE = 1 / 2
 """The part of the age limit that one reboot can use up, so that a clock that is ahead cannot empty a history."""
 SAVE_INTERVAL_S = 600.0
-"""Bounds the running time that goes uncounted if the machine reboots with a clock that is behind."""
+"""How often an `AgeClock` is saved.
+
+At most this much running time goes uncounted if the machine reboots with a wall clock that is behind.
+"""
 
 
 class Reading(NamedTuple):
@@ -29,9 +35,10 @@ class Reading(NamedTuple):
 
 
 class AgeClock:
-    """Advances with the boot clock, and is kept in `path`. If that is missing, it continues from `last`.
+    """A clock that advances with the boot clock, and is saved in `path` so that it continues after a restart.
 
-    Only the wall clock can tell how long the machine was off. It is believed for at most `downtime_s_max`.
+    If that file is missing, it continues from `last`. Only the wall clock can tell how long the machine was off, and
+    it is trusted for at most `downtime_s_max`.
     """
 
     def __init__(self, path: Path, last: Reading, downtime_s_max: float) -> None:

@@ -163,7 +163,10 @@ def run_capturing(
 
 
 def _read_until_exit(process: subprocess.Popen[bytes], bytes_max: int) -> bytes:
-    """Return the start of a command's output. The last read takes all that the command has left in the pipe."""
+    """Read a command's output until it ends or the command has exited, and return the first `bytes_max` bytes.
+
+    After the exit, reading continues for `OUTPUT_WAIT_S`, and a last read takes what is left in the pipe.
+    """
     assert process.stdout is not None
     output, deadline_s, is_last = b"", inf, False
     while not is_last:
@@ -178,7 +181,7 @@ def _read_until_exit(process: subprocess.Popen[bytes], bytes_max: int) -> bytes:
 
 
 def _discard(pipe: IO[bytes]) -> None:
-    """Keep reading, so that a background process neither blocks nor dies of SIGPIPE."""
+    """Read and discard the rest of a pipe, so that a background process neither blocks nor dies of SIGPIPE."""
     with pipe:
         while os.read(pipe.fileno(), PIPE_BYTES):
             pass

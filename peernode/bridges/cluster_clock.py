@@ -33,7 +33,8 @@ class ClusterClock:
     def from_local(self, local_ms: int) -> int:
         """Convert a reading of this machine's clock, such as a modification time, to cluster time.
 
-        A time from before the boot, or in the future, is returned as it is: the clock's error then is unknown.
+        A time from before the boot, or in the future, is returned unchanged, because the error that the clock had at
+        that time is unknown.
         """
         error_ms = self.now_ms() - (wall_ms := time.time_ns() // 10**6)
         is_recent = -TOLERANCE_MS <= wall_ms - local_ms <= boot_time_s() * 1000

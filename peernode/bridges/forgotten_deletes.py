@@ -65,7 +65,7 @@ class KnownVersion(NamedTuple):
 
     @property
     def own_context(self) -> str:
-        """The context of this version alone. A delete of it need not have superseded the losers."""
+        """The context of this version alone, without its conflict's losers, which a delete need not supersede."""
         return self.conflict.context if self.conflict else self.context
 
     @property
@@ -111,7 +111,11 @@ class ForgottenDeletes:
         return max(self.horizon_ms, self.horizon_max_ms)
 
     def recreated_roots(self, stored: StoredVersions) -> set[bytes]:
-        """Return the roots of the concurrent versions that may have been created after another one was forgotten."""
+        """Return the roots of those concurrent versions that may be re-creations of a key whose delete was forgotten.
+
+        The root is the version from which an `EditHistory` counts. A version qualifies if its root differs from that
+        of the oldest one, and it was stored so much later that a delete in between can have been forgotten.
+        """
         if len(current := stored.current) < 2:
             return set()
         times_ms = [
@@ -125,7 +129,10 @@ class ForgottenDeletes:
         return roots - {root for at_ms, root in times_ms if at_ms < first_ms + self._age_ms}
 
     def refresh(self) -> str:
-        """Read the horizon, and return the context for raising it. No true horizon is later than its own write."""
+        """Read the horizon from the keyspace, and return the context with which to raise it.
+
+        A stored horizon is capped at the time of its own write, because no valid one can be later.
+        """
         stored = self._horizons.read([self._key])[self._key]
         if stored.doubt:
             raise NotAllowed(stored.doubt)
@@ -186,11 +193,12 @@ class ForgottenDeletes:
         lost: Mapping[bytes, KnownVersion],
         missing: Mapping[bytes, KnownVersion],
     ) -> tuple[dict[bytes, KnownVersion], dict[bytes, str]]:
-        """Return the lost versions that count as deleted, and the doubts about others. The rest is sent again.
+        """Return the lost versions that count as deleted, and for others the reason why they are in doubt.
 
-        No delete can have followed a version that a daemon lost before others got it. Raises a retryable
-        PeernodeError while the daemon knows that rows have vanished from its disk. A version that is `lost` but not
-        `missing` has left an ancestor behind, whose own removal may not have arrived yet.
+        Any other lost version is sent again. That includes one that a daemon lost before others got it, which no
+        delete can have followed. Raises a retryable PeernodeError while the daemon knows that rows have vanished from
+        its disk. A version that is `lost` but not `missing` has left an ancestor behind, whose own removal may not
+        have arrived yet.
         """
         old = {key: it for key, it in missing.items() if self._is_old(it)}
         keys = [key for key, it in lost.items() if it.conflict or (it.context and not it.is_delete)]
@@ -296,9 +304,10 @@ class ForgottenDeletes:
 
 
 def _lacks(stored: StoredVersions, known: KnownVersion) -> bool:
-    """Return whether the keyspace lacks a version. If it has an ancestor instead, no delete explains that.
+    """Return whether the keyspace lacks a version in a way that a forgotten delete could explain.
 
-    The loser of a conflict is no such ancestor: a delete of the winner need not have superseded it.
+    No delete explains it if the keyspace has an ancestor of the version instead. The loser of a conflict does not
+    count as an ancestor here, because a delete of the winner need not have superseded it.
     """
     version, losers = known.version, known.conflict.losers if known.conflict else ()
     has_loser = any(it.change in losers for it in stored.versions)

@@ -1,6 +1,6 @@
 """The versions of files and rows in a backup, and the new versions with which they return. This module does no I/O.
 
-A bridge takes an old version in its keyspace for a sign that the daemon has lost data, and sends its own version
+A bridge that finds an old version in its keyspace concludes that the daemon has lost data, and sends its own version
 again. Saved content therefore returns only as a new version, which bridges of all releases see as an ordinary edit.
 """
 
@@ -92,7 +92,7 @@ def is_horizon(key: bytes, value: bytes) -> bool:
 
 
 def winning_value(key: bytes, values: list[bytes]) -> bytes | None:
-    """Return the value that the bridges choose among concurrent ones, or None if these are not theirs."""
+    """Return the one of several concurrent values that the bridges would choose, or None if no bridge wrote them."""
     parsed = [it for value in values if (it := parse_saved(key, value))]
     if len(parsed) < len(values) or len({it.table for it in parsed}) != 1:
         return None

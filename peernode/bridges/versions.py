@@ -23,7 +23,8 @@ PAST_ELEMENTS_MAX, PAST_BYTES_MAX = 4 * ANCESTORS_KEPT, 8192
 DATE = struct.Struct(">q8s2x")
 """The time and id of a change that was sent late, as an element of its `past`.
 
-It has the size of a version vector, so every bridge takes it for that of another change, and not for an ancestor.
+It has the size of an encoded version vector. A bridge that does not know this element therefore takes it for the
+version vector of another change, and not for an ancestor.
 """
 
 

@@ -42,7 +42,10 @@ from .switchboard import SWITCHBOARD
 
 SWEEP_S = 1.0
 BUSY_ALERT = b"\x15\x03\x03\x00\x02\x02\x50"
-"""The TLS alert internal_error. After a silent close, the leaf would connect again to learn our version."""
+"""The TLS alert internal_error, which a member sends if it is too busy for a leaf's handshake.
+
+If it closed the connection silently, the leaf would connect again to find out the member's version.
+"""
 UNAVAILABLE, REVOKED = LeafCloseReason.UNAVAILABLE, LeafCloseReason.REVOKED
 
 
@@ -150,7 +153,11 @@ class LeafAcceptor:
         return slot
 
     def _on_login_ended(self, link: LeafLink, login: Login) -> None:
-        """A leaf that has only lost a grant connects again, and then learns its new ranges."""
+        """Close a link because its user's login has ended.
+
+        The reason is `REVOKED` only if the leaf has no user any more. A leaf that has only lost a grant connects
+        again, and then learns its new ranges.
+        """
         is_known = self._api.node.users.owner_of(link.peer) is not None
         link.close(UNAVAILABLE if is_known else REVOKED, login.end_reason)
 

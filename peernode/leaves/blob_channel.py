@@ -109,7 +109,7 @@ class BlobOnLink:
 
 
 class BlobChannel(ChannelHandler):
-    """Both ends of the channel. Each user's transfers in one direction take turns, and are limited in rate."""
+    """Both ends of the blob channel. Each user has one transfer at a time in each direction, at a limited rate."""
 
     def __init__(self, api: Api, channel: int) -> None:
         self._api, self._blobs, self._channel = api, api.runtime.blobs, channel
@@ -144,7 +144,7 @@ class BlobChannel(ChannelHandler):
         )
 
     def _start(self, transfers: Transfers, turns: Turns, work: Callable[[], Awaitable[None]]) -> None:
-        """Run `work` in the turn of the link's user, until the link ends."""
+        """Start a task that runs `work` once the link's user has no other transfer, and that ends with the link."""
         transfers.scopes.add(scope := trio.CancelScope())
 
         async def task() -> None:

@@ -43,7 +43,7 @@ NOT_CONNECTED = RequestError(
 
 
 class OldMember(Exception):
-    """The member's version has no leaves."""
+    """Raised if the dialed member runs a version that does not support leaves."""
 
 
 class LeafDialer:
@@ -161,7 +161,10 @@ class LeafDialer:
         return lasted_s
 
     async def _keep_alive(self, link: LeafLink) -> None:
-        """Send the pings, and move to another member now and then: a stolen one never reports its revocation."""
+        """Send the link's pings, and close the link about once a day so that the leaf moves to another member.
+
+        A stolen member would never tell the leaf of its own revocation.
+        """
         move_s = trio.current_time() + LEAF_MOVE_S * self._random.uniform(0.75, 1)
         while True:
             await trio.sleep_until(link.keep_alive(trio.current_time()))

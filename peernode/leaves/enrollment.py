@@ -1,4 +1,4 @@
-"""Makes a data directory that of a leaf, by redeeming the ticket of a user.
+"""Enrolls a leaf: redeems the ticket of a user, and stores the resulting credential in the data directory.
 
 Each ticket gets a subdirectory of `uplink` with a new key and its certificate, and the file `leaf` names the one in
 use. So enrolling again is atomic, and an earlier ticket that is still in a unit file is recognized and ignored.

@@ -124,7 +124,7 @@ class LeafLink:
     def keep_alive(self, now_s: float, delay_s: float = 0.0) -> float:
         """Send a ping if one is due, or close the link if it is silent. Return when to call this again.
 
-        One end must have a `delay_s`, or both would keep sending their pings at the same moment.
+        `delay_s` postpones this end's pings. One end must use it, or both would keep sending at the same moment.
         """
         if self._is_handling:
             self.received_s = now_s
@@ -206,7 +206,10 @@ class LeafLink:
         return kind, content
 
     def _write(self, frames: bytes) -> None:
-        """Write at once, which spares a task for each leaf that a changed row goes to. A task writes what remains."""
+        """Write frames to the socket at once, and start a task only if something remains to be written.
+
+        A changed row that goes to many leaves thus needs no task for each of them.
+        """
         with suppress(*STREAM_ERRORS):  # the task meets the error again
             if self.stream.send_now(frames) and not self._queues:
                 return

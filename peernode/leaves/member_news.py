@@ -28,7 +28,10 @@ class MemberNews(msgspec.Struct, frozen=True, array_like=True):
 
 
 class NewsSender(ChannelHandler):
-    """The member's end. A member that merely stops or dies is no news, because leaves pay for traffic."""
+    """The member's end, which sends the addresses of the members and the revocations.
+
+    A member that merely stops or dies is not reported, because leaves pay for traffic.
+    """
 
     def __init__(self, api: Api, channel: int) -> None:
         self._node, self._channel = api.node, channel

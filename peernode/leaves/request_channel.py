@@ -37,9 +37,9 @@ class RequestForwarder(ChannelHandler):
     def __init__(self, api: Api, channel: int) -> None:
         self._api, self._channel = api, channel
         self._links: dict[NodeId, dict[LeafLink, TokenBucket]] = {}
-        """The bytes that each link may send to requesters. Each offer pays for its answer."""
+        """For each link, the bytes that it may still send to requesters. Each offer adds enough for its answer."""
         self._shares: dict[tuple[bytes, int, int], int] = {}
-        """The bytes of each answer that a recent request keeps, by (requester, run, seq)."""
+        """For each recent request, by (requester, run, seq), how many bytes of an answer its requester keeps."""
         api.runtime.subscribe(ForwardToLeaves, self._forward)
 
     def on_up(self, link: LeafLink) -> None:
@@ -70,7 +70,10 @@ class RequestForwarder(ChannelHandler):
             self._links.pop(link.peer, None)
 
     def _shortened(self, requester: bytes, answer: Answer) -> Answer:
-        """Cut what the requester would discard. One more byte remains, so that it reports the truncation."""
+        """Return an answer without the data that its requester would discard.
+
+        One extra byte is kept, so that the requester still notices and reports the truncation.
+        """
         share_bytes = self._shares.get((requester, answer.claim.run, answer.claim.seq))
         if answer.data is None or share_bytes is None:
             return answer
@@ -98,7 +101,7 @@ class RequestForwarder(ChannelHandler):
 
 
 class RequestReceiver(ChannelHandler):
-    """The leaf's end."""
+    """The leaf's end, which passes requests and permits to the core, and sends the core's messages to the member."""
 
     def __init__(self, api: Api, channel: int) -> None:
         self._dispatch, self._board, self._channel = api.runtime.dispatch, SWITCHBOARD.get(api), channel

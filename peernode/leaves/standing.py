@@ -1,4 +1,4 @@
-"""Answers the leaves that ask whether this member is current, with surveys of the members that they share."""
+"""Answers the leaves that ask whether this member is up to date. One survey of the members serves all of them."""
 
 from __future__ import annotations
 

@@ -18,13 +18,17 @@ from .switchboard import SWITCHBOARD, ChannelHandler
 SUMMARY_CHECK_S = 2.0
 """How often a connected leaf checks whether its summary has changed, and a member its own description."""
 PATIENCE_S = (60.0, 3600.0)
-"""The longest stay with a member that is in trouble. It doubles while the leaf finds no better one."""
+"""How long a leaf stays with a member that reports trouble, at first and at most.
+
+The time doubles while the leaf finds no better member.
+"""
 
 
 class SummaryReceiver(ChannelHandler):
-    """The member's end, which sends its name, and on a second line why it may miss the other members' writes.
+    """The member's end, which receives the summaries of leaves and sends them a description of this member.
 
-    It closes a link that exceeds twice the rate, because a dropped summary is not sent again.
+    The description is the member's name, and on a second line why it may miss the other members' writes. A link that
+    sends summaries at more than twice the allowed rate is closed, because a dropped summary would not be sent again.
     """
 
     def __init__(self, api: Api, channel: int) -> None:
@@ -69,9 +73,9 @@ class SummaryReceiver(ChannelHandler):
 
 
 class SummarySender(ChannelHandler):
-    """The leaf's end, which also leaves a member in trouble.
+    """The leaf's end, which sends the leaf's summary, and closes the link if the member keeps reporting trouble.
 
-    It delays a link's first summary, which would otherwise describe the reconnection.
+    The first summary on a link is delayed, because it would otherwise describe only the reconnection.
     """
 
     def __init__(self, api: Api, channel: int) -> None:

@@ -57,9 +57,10 @@ class Switchboard:
             handler.on_down(link)
 
     async def in_turn(self, link: LeafLink, work: Callable[[], None]) -> None:
-        """Call `work` after that of the links that came earlier, unless the link has ended by then.
+        """Call `work` once the work that other links have queued earlier is done, unless `link` has ended by then.
 
-        Without turns, the work of a thousand reconnecting leaves would all come before the next heartbeat or request.
+        Without this queue, the work of a thousand reconnecting leaves would all come before the next heartbeat or
+        request.
         """
         async with self._turn:
             while (started_s := trio.current_time()) < self._resume_s:  # noqa: ASYNC110

@@ -80,7 +80,7 @@ class HealthCheck:
         self._url = parse_url(url)
         self._host = host or str(self._url.hostname)
         self._tls: ssl.SSLContext | None = None
-        """Kept between probes, because loading the authorities takes more CPU time than many probes."""
+        """The TLS context. It is kept between probes, because loading the authorities costs more than many probes."""
         self._background = BackgroundThread(self._probe_loop)
         self._blocks: list[None] = []
 

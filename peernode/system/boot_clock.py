@@ -10,7 +10,7 @@ Only Linux has a separate one, because its CLOCK_MONOTONIC stops during suspend:
 """
 
 WAKE_CHECK_S = 0.25
-"""How long a wait may overrun its deadline after a suspend."""
+"""The longest single wait, and so how long a wait may overrun its deadline after a suspend."""
 SUSPEND_S_MIN = 0.5
 """The shortest suspend that is noticed. A smaller difference between two clocks may be a delay in reading them."""
 

@@ -31,7 +31,7 @@ PROBE_TIMEOUT_S = 10
 
 
 class Timex(ctypes.Structure):
-    """The start of `struct timex`, and room for the rest. A `modes` of 0 changes nothing."""
+    """The first fields of `struct timex`, and padding for the rest. With `modes` 0, adjtimex(2) only reads."""
 
     _fields_ = (
         ("modes", ctypes.c_uint),
@@ -68,9 +68,11 @@ def _find_adjtimex() -> Callable[[object], int] | None:
 
 
 def _is_survivable() -> bool:
-    """A seccomp filter, such as systemd's `SystemCallFilter=`, may kill the caller, so a child tries first.
+    """Return whether this process can call adjtimex(2) without being killed.
 
-    Its output decides, because its exit status reads as 0 if this process has inherited an ignored SIGCHLD.
+    A seccomp filter, such as systemd's `SystemCallFilter=`, may kill the caller, so under a filter a child process
+    tries first. The child's output decides, because its exit status reads as 0 if this process has inherited an
+    ignored SIGCHLD.
     """
     try:
         if b"Seccomp:\t2" not in Path("/proc/self/status").read_bytes():

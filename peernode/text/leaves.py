@@ -17,11 +17,11 @@ class LeafBridge(TypedDict):
     keyspace: str
     state: Literal["idle", "busy", "stuck"]
     equal: bool | None
-    """Whether it had what the members' bridges on that keyspace have now, or None if they cannot be compared."""
+    """Whether the bridge's data equals that of the members' bridges on the keyspace. None if that is unknown."""
 
 
 class Leaf(TypedDict):
-    """A leaf as the members know it. The fields from `name` on are its own word, and may be old or false."""
+    """A leaf as the members know it. The leaf reports the fields from `name` on, so they may be old or false."""
 
     user: str
     id: str
@@ -32,7 +32,7 @@ class Leaf(TypedDict):
     """Whether the leaf is connected, and has been sent every change to its keys."""
     cloned: bool
     last_contact_ms: int | None
-    """A connected leaf has been heard since then, because its member closes a silent link."""
+    """When the leaf was last heard. For a connected leaf this is a lower bound, as a silent link is closed."""
     last_upload_ms: int | None
     away_ms: int
     name: str
@@ -56,7 +56,10 @@ def leaf_state(leaf: Leaf) -> str:
 
 
 def leaf_remarks(leaf: Leaf) -> list[str]:
-    """Return a leaf's problems, and then the state of its bridges. All but the first may be the leaf's own text."""
+    """Return the remarks on a leaf: a warning if it is cloned, its problems, and the states of its bridges.
+
+    The problems and the descriptions of the bridges are untrusted text from the leaf.
+    """
     bridges = [
         f"{it['command']} {it['place']}: {it['state'] if it['equal'] is None else EQUALITY[it['equal']]}"
         for it in leaf["bridges"]

@@ -22,7 +22,10 @@ from .rows import owner_of
 
 
 def blobs_named(rows: list[Row]) -> list[BlobRef]:
-    """Return the blobs of a key's uploaded rows. A superseded version counts, as a later upload can revive it."""
+    """Return the blobs that the uploaded rows of one key name.
+
+    Those of superseded versions are included, because a later upload can make such a version live again.
+    """
     versions = siblings.KeyVersions(it.entry for it in rows if it.hidden_keyspace == SIBLINGS_KEYSPACE).all
     values = [it.entry.value for it in versions] + [row.value for row in rows if not row.hidden_keyspace]
     return [ref for value in values if (ref := reference_in(value)) is not None]
@@ -45,7 +48,10 @@ def may_read_referrer(store: Store, ranges: Ranges, keyspace: int, referrer: byt
 
 
 def without_superseded_blob(store: Store, owner: FullKey, entry: Entry) -> Entry:
-    """Erase the value of a superseded version that names a blob, because the leaf no longer keeps that blob."""
+    """Return `entry`, with its value erased if it is a superseded version that names a blob.
+
+    The leaf no longer keeps that blob, and so could not supply it.
+    """
     if entry.keyspace != SIBLINGS_KEYSPACE or REF_MAGIC not in (entry.value or b""):
         return entry
     placeholder = siblings.user_entry_of_version(entry)

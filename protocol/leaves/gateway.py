@@ -51,16 +51,19 @@ from .shares import BYTES_PER_ROW, REQUEST_COST, UPLOADED_ROW_COST, Shares
 from .subscriptions import Subscriptions
 
 REQUESTS_MAX = 4
-"""The requests that wait on one link. A leaf has at most one of each kind under way."""
+"""How many requests may wait on one link. A leaf has at most one of each kind in progress."""
 PRESENCE_INTERVAL_S = 1.0
 """How often the changed presence rows are written."""
 OPEN_COST = 200
 PUSH_READ_COST_MAX = 20_000
-"""The work of reading stored versions after which the rest of a push has to be sent again."""
+"""How much work one push may cause by reading stored rows, in the unit of shares.py.
+
+The uploads beyond this limit are not taken, and the leaf sends them again.
+"""
 
 
 class LinkFault(Exception):
-    """The link has to be closed."""
+    """Raised while serving a leaf, to close its link with a message and a reason."""
 
     def __init__(self, detail: str, reason: LeafCloseReason = LeafCloseReason.UNAVAILABLE) -> None:
         super().__init__(detail)
@@ -204,7 +207,11 @@ class Gateway(Component):
             self._note(session)
 
     def _send(self, turn: Turn, session: Session) -> None:
-        """Send what is due. A leaf learns that a keyspace is half synced only together with rows."""
+        """Send a leaf the update that is due, if any.
+
+        A keyspace that has become half synced causes no update by itself, and is reported with the next one. The end
+        of that state is reported at once.
+        """
         half_synced = sorted(self._half_synced_keyspaces().intersection(it for it, _ in session.ranges.spans))
         is_due = session.has_rows or session.has_response or session.standing is not None
         if is_due or set(session.half_synced).difference(half_synced):
@@ -240,7 +247,11 @@ class Gateway(Component):
                 self._unwritten[session.client] = replace(session.presence, is_connected=False)
 
     def _review_sessions(self, turn: Turn) -> None:
-        """Close the links that the last commit has outdated, before any of its rows is sent."""
+        """Close the links that the last commit has invalidated, before any of its rows is sent to them.
+
+        A link is invalid if another start of its leaf has connected since, or if its grants or their keyspaces have
+        changed.
+        """
         entries = [it for it in self._replica.committed_entries if it.keyspace == SYSTEM_KEYSPACE]
         for entry in entries:
             if (presence := decode_presence(entry)) is not None:
@@ -324,7 +335,10 @@ class Gateway(Component):
                 assert_never(request)
 
     def _require_complete_store(self) -> None:
-        """A leaf takes the absence of a row for a delete, so a store that may have lost rows must not serve it."""
+        """Raise `LinkFault` if this member is a witness, or its store may lack rows.
+
+        A leaf takes the absence of a row for a delete, so such a member must not serve it.
+        """
         state = self._root.completeness.state
         if self._root.config.is_witness:
             raise LinkFault("a witness serves no leaves")
@@ -387,7 +401,10 @@ class Gateway(Component):
         return UPLOADED_ROW_COST * row_count + self.intake.read_cost
 
     def _take(self, turn: Turn, session: Session, push: Push) -> Objection | None:
-        """Stage the uploads before the first that has to wait or is refused. If there are none, return why."""
+        """Stage a push's uploads, up to the first one that has to wait or is refused.
+
+        Returns the objection if that is the very first upload, and otherwise None.
+        """
         limit, taken, lost = self.intake.timestamp_limit(turn), list[Row](), list[Row]()
         count = 0
         for upload in push.uploads:
@@ -422,7 +439,7 @@ class Gateway(Component):
         return None
 
     def _replace_refused(self, session: Session, owner: FullKey) -> None:
-        """Send this member's rows of a key with its refusal, because the leaf then drops its own."""
+        """Queue this member's rows of a key whose upload was refused, because the leaf then drops its own rows."""
         if session.ranges.may_read(owner):
             session.queue(stored_rows(self._root.store, owner))
             self.intake.read_cost += (

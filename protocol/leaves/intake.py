@@ -42,7 +42,7 @@ from .validation import is_well_formed, latest_timestamp
 VERSION_NAMES_MAX = CONTEXT_ROWS_MAX - 64
 """The most row names in the versions of a key. With more, a member's write could not supersede them all."""
 KEY_VERSIONS_BYTES_MAX = PAYLOAD_BYTES_MAX
-"""The size beyond which no upload enlarges the version rows of a key. Each read of the key needs them all."""
+"""The total size of a key's version rows beyond which an upload may not enlarge them. Each read needs them all."""
 COUNTER_ROWS_MAX = 65_536
 """The rows of a counter beyond which no upload adds a writer. Each start of a leaf is a writer of its own."""
 
@@ -50,7 +50,7 @@ Objection = tuple[Verdict, str]
 
 
 class Intake:
-    """Judges and merges uploaded rows."""
+    """Decides whether the rows that a leaf uploads are acceptable, and merges them into the store."""
 
     def __init__(self, root: StoreComponents) -> None:
         self._root, self._replica = root, root.replica
@@ -59,11 +59,14 @@ class Intake:
         """The work of reading stored rows for the present push, in the unit of shares.py."""
 
     def timestamp_limit(self, turn: Turn) -> int:
-        """Return the latest timestamp of a push. It advances the clock no further than as many local writes would."""
+        """Return the latest timestamp that the rows of a push may have.
+
+        With this limit, a push advances this member's clock no further than the same number of local writes would.
+        """
         return max(self._root.clock.last, self._root.time.time_ms(turn.now) << COUNTER_BITS) + PUSH_ROWS
 
     def objection(self, rows: list[Row], ranges: Ranges, limit: int) -> Objection | None:
-        """Return why the rows of one key cannot be stored now, if so."""
+        """Return why the rows of one key cannot be stored now, or None if they can."""
         owner = rows[0].owner
         if not ranges.may_write(owner) or any(row.owner != owner for row in rows):
             return Verdict.REFUSED, "the user may not write this key"
@@ -108,7 +111,10 @@ class Intake:
         return [row for row in rows if not _has_content(self._replica.newest(row.full_key), row.entry)]
 
     def restore_headers(self, turn: Turn, rows: list[Row]) -> None:
-        """Reveal the collections that a push leaves under a tombstone, before a leaf is told that they are gone."""
+        """Rewrite the header of each collection that has live rows under a tombstone after a push.
+
+        This must happen before a leaf is told that the collection is gone.
+        """
         suspects = (
             it for it in rows if it.hidden_keyspace == MEMBERS_KEYSPACE or (it.refreshes and not it.value)
         )
@@ -121,7 +127,10 @@ class Intake:
                     self._root.collection_writer.update_header(turn, owner)
 
     def _check_counter(self, entries: list[Entry]) -> Objection | None:
-        """Bound the writers of a counter, because each read adds up all their rows. Known ones can still be reset."""
+        """Return an objection if an upload would add a writer to a counter that has `COUNTER_ROWS_MAX` rows.
+
+        Each read of a counter adds up all its rows. The rows of known writers can still be changed and reset.
+        """
         keys = {increment_key(it.key) for it in entries if it.keyspace == COUNTERS_KEYSPACE}
         added = [key for key in keys if self._replica.newest((COUNTERS_KEYSPACE, key)) is None]
         stored = chain.from_iterable(map(self._counter_keys, {key[:COUNTER_PREFIX_BYTES] for key in added}))
@@ -133,7 +142,10 @@ class Intake:
         return takewhile(lambda it: it[1].startswith(prefix), following)
 
     def _check_versions(self, owner: FullKey, entries: list[Entry]) -> Objection | None:
-        """Keep the versions of a key so few and so small that a member can read them, and supersede them at once."""
+        """Return an objection if an upload would give a key too many versions, or too large ones.
+
+        A member must remain able to read all versions of the key, and to supersede them with one write.
+        """
         rows = newest_rows(self._replica, self._root.store, siblings.version_prefix(owner), corrupt=[])
         sizes = {it.key: row_bytes(it) for it in rows}
         old_bytes, uploaded = sum(sizes.values()), [it for it in entries if it.keyspace == SIBLINGS_KEYSPACE]
@@ -153,7 +165,10 @@ class Intake:
         return self._check_context(named)
 
     def _check_context(self, named: list[siblings.Dot]) -> Objection | None:
-        """A context that names a write which a member has yet to make would supersede that write."""
+        """Return an objection if the `named` dots include a member's write that this member does not have.
+
+        If that write has yet to be made, a context that names it would supersede it in advance.
+        """
         replica = self._replica
         for name, counter in named:
             for origin in self._authors.of(name, replica.versions.vector):
@@ -165,7 +180,10 @@ class Intake:
         return None
 
     def _remove_superseded(self, turn: Turn, owner: FullKey, removals: list[Row]) -> None:
-        """Skip the removal of a live version, which would make all watchers of the keyspace start over."""
+        """Merge the uploaded removals of a key's version rows, except those of live versions.
+
+        Removing a live version would make all watchers of the keyspace start over.
+        """
         prefix = siblings.version_prefix(owner)
         versions = siblings.KeyVersions(newest_rows(self._replica, self._root.store, prefix, corrupt=[]))
         live = {prefix + it.name for it in versions.live}
@@ -190,7 +208,10 @@ class Intake:
             replica.rewrite(turn, entry if current is None else self._ranked_above(entry, current))
 
     def _as_own(self, row: Row, current: Entry | None) -> Entry:
-        """Give a row this member's next dot. Its source names a dot of the leaf, so it is replaced too."""
+        """Return an uploaded row as an entry with this member's next dot.
+
+        The row's `source` names a dot of the leaf, which no member knows, so it is replaced too.
+        """
         origin, seq = self._replica.origin, self._replica.versions.next_seq
         entry = replace(row.entry, node=origin[0], lineage=origin[1], seq=seq, source=b"")
         if not (row.source and row.refreshes):
@@ -234,7 +255,11 @@ def _has_content(current: Entry | None, entry: Entry) -> bool:
 
 
 def _is_gone(entry: Entry, current: Entry | None) -> bool:
-    """Return whether the write that `entry` continues was deleted. Some rows continue the write of another key."""
+    """Return whether the write that `entry` refreshes or increments has been deleted on this member.
+
+    `current` is the stored entry of its key. For a header, its absence proves nothing. Nor does it for a TTL row or a
+    converted row, which continues the write of another key.
+    """
     if entry.keyspace == COUNTERS_KEYSPACE:
         return current is None or current.value is None
     is_derived = entry.keyspace == MEMBERS_KEYSPACE and (row_kind(entry.key) is None or is_converted(entry))

@@ -69,7 +69,10 @@ class SetLeafSummary(Input, frozen=True):
 
 
 class AskMember(Input, frozen=True):
-    """On a leaf: ask the member for its standing, which `Uplink.answer_to(number)` then returns. Numbers rise."""
+    """On a leaf: ask the member for its `Standing`, which `Uplink.answer_to(number)` then returns.
+
+    Each request must have a higher `number` than the one before.
+    """
 
     number: int
 
@@ -88,7 +91,10 @@ class AnswerLeaf(Input, frozen=True):
 
 
 class SendLeafPayload(Effect, frozen=True, gc=False):
-    """Queue a payload, which must not be dropped. The core bounds the queue by means of `reports_drain`."""
+    """Queue a payload on a leaf link. The I/O layer must not drop it.
+
+    With `reports_drain`, the core gets `LeafLinkDrained` once it is written, and thus limits what it queues.
+    """
 
     link: LinkId
     payload: bytes

@@ -16,7 +16,7 @@ from ..types import FullKey, NodeId
 from ..wire.fields import Counter, Head, Id32, KeyBytes, Timestamp
 
 PUSH_ROWS = 256
-"""The rows at which a leaf ends an upload. A member stores them in one turn."""
+"""The number of rows at which a leaf ends a push. A member stores them in one turn."""
 KEY_ROWS_MAX = 2048
 """The most rows of one key that travel together, such as the resets of a counter that many leaves increment."""
 BATCH_BYTES = 128 * 1024
@@ -27,7 +27,10 @@ Position = tuple[KeyBytes, Counter, KeyBytes]
 START: Position = (b"", 0, b"")
 
 Progress = dict[int, tuple[int, int]]
-"""For each lineage of a leaf, the sequence number reached, and the one at which its outbox was last empty."""
+"""How far the members hold a leaf's outbox, by lineage of the leaf.
+
+Each value is the sequence number that the uploads have reached, and the one at which the outbox was last empty.
+"""
 
 HeldOrigins = Annotated[list[tuple[Id32, Counter, Counter, Counter]], msgspec.Meta(max_length=ORIGINS_MAX)]
 """The members' origins that a leaf knows: (node, lineage, adopted head, highest sequence number held)."""
@@ -100,7 +103,7 @@ class Row(Message, frozen=True, gc=False):
 
 
 class Range(Message, frozen=True):
-    """A grant on keys, with the id and the policy that its keyspace has on the member."""
+    """One grant on keys that a leaf holds, with the id and the policy that its keyspace has on the member."""
 
     name: str
     keyspace: int
@@ -136,7 +139,7 @@ class Upload(Message, frozen=True):
 
 
 class Push(Message, frozen=True, tag=3):
-    """The outbox up to the dot (`lineage`, `seq`). `is_last` means that nothing else waits."""
+    """Uploads a leaf's outbox up to the dot (`lineage`, `seq`). `is_last` means that no further row is waiting."""
 
     uploads: Annotated[list[Upload], msgspec.Meta(max_length=PUSH_ROWS)]
     lineage: Counter
@@ -145,7 +148,10 @@ class Push(Message, frozen=True, tag=3):
 
 
 class Compared(Message, frozen=True, tag=4):
-    """The leaf has finished a round, and holds the member's rows. It was told `missed` times of missed rows."""
+    """Tells the member that the leaf has compared all its ranges, and holds the member's rows.
+
+    `missed` is the number of updates with `has_missed` that the leaf has received on this link.
+    """
 
     missed: Counter
 
@@ -155,7 +161,10 @@ class Ask(Message, frozen=True, tag=5):
 
 
 class Standing(Message, frozen=True):
-    """What a member has just found out about itself. `problem` says why it may lack another member's writes."""
+    """A member's answer to `Ask`: whether it is up to date, as found by a fresh survey of the other members.
+
+    `problem` says why it may lack another member's writes, and `unreachable` names those that did not answer.
+    """
 
     problem: str
     is_behind: bool
@@ -170,7 +179,10 @@ class Opened(Message, frozen=True):
 
 
 class Page(Message, frozen=True):
-    """Ends at `until`, or at the end of the range. `digest` covers the rows that are live at `Update.time_ms`."""
+    """The response to `Pull`: one page of a range, which ends at `until`, or at the end of the range if that is None.
+
+    `digest` covers all rows of the page that are live at `Update.time_ms`, including those that `rows` omits.
+    """
 
     until: Position | None
     digest: bytes
@@ -186,9 +198,10 @@ class Verdict(IntEnum):
 
 
 class Pushed(Message, frozen=True):
-    """The first `count` uploads are durable, or have lost. If there are none, `verdict` and `problem` say why.
+    """The response to `Push`. The first `count` uploads are durable, or have lost against later writes.
 
-    The update with a refusal has the member's rows of that key, unless it says that rows were left out.
+    If `count` is 0, `verdict` and `problem` say why. An update with a refusal also has the member's rows of the
+    refused key, unless it sets `has_missed`.
     """
 
     progress: Progress
@@ -200,8 +213,9 @@ class Pushed(Message, frozen=True):
 class Update(Message, frozen=True):
     """The rows and heads that have changed since the last update, and the responses that are due.
 
-    `has_missed` means that rows were left out. `ended` has the heads up to which the writes of lost origins count
-    as seen. The time is 0 without a response. `is_time_stale` means that it is behind the member's timestamps.
+    `has_missed` means that changed rows were left out, so that the leaf must compare its ranges again. `ended` has
+    the heads up to which the writes of lost origins count as seen. `time_ms` is the member's cluster time, or 0 if
+    the update has no response. `is_time_stale` means that this time is behind the member's own timestamps.
     """
 
     rows: list[Row]

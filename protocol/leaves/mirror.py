@@ -1,4 +1,4 @@
-"""A leaf's copy of its ranges: the one rule by which it follows a member, and what a change of grants does to it."""
+"""A leaf's copy of its ranges: applies a member's rows, and erases the rows that are no longer granted."""
 
 from __future__ import annotations
 
@@ -46,7 +46,10 @@ class MirrorState(msgspec.Struct):
     half_synced: set[int] = set()
     is_erasing: bool = False
     reached: Dot = (0, 0)
-    """What the last member had taken. It serves claims and purges while there is no link."""
+    """The last dot of this leaf's outbox that the most recent member had taken.
+
+    While there is no link, it tells which rows wait for upload and so must not be purged.
+    """
 
 
 class Mirror:
@@ -73,7 +76,7 @@ class Mirror:
         return full_key[0] in self.state.names and not is_local_key(full_key)
 
     def holds(self, entry: Entry) -> bool:
-        """Like `is_mirrored`, for any entry."""
+        """Return whether an entry, which may be a hidden row, belongs to a key that the members repair."""
         if (owner := owner_of(entry)) is not None:
             return self.is_mirrored(owner)
         return entry.keyspace != COUNTERS_KEYSPACE and int.from_bytes(entry.key[:8]) in self.state.names
@@ -97,7 +100,10 @@ class Mirror:
                 self._apply(turn, row)
 
     def _apply(self, turn: Turn, row: Row) -> None:
-        """The member's row, or its absence, replaces a row that it has seen. Others yield only to a later write."""
+        """Apply a row from the member, which may also say that the member has no such entry.
+
+        It replaces a local row that the member has seen. Any other local row is replaced only by a later write.
+        """
         replica, entry, local = (
             self._replica,
             row.entry if row.seq else None,
@@ -192,7 +198,7 @@ class Mirror:
             self.state.is_erasing, self.stored.is_outdated = False, True
 
     def refuse(self, turn: Turn, owner: FullKey, rows: list[Entry], why: str) -> None:
-        """Move a key whose waiting `rows` cannot be uploaded aside."""
+        """Drop a key whose waiting `rows` cannot be uploaded, and keep its value in `REFUSED_KEYSPACE`."""
         turn.log("leaf.write_refused", keyspace=self.state.names[owner[0]], why=why)
         self._set_aside(turn, owner)
         if (entry := self._replica.newest(owner)) is not None:

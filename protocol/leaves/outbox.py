@@ -1,7 +1,8 @@
-"""A leaf's outbox: its own rows in the store's index by origin, beyond the members' receipts.
+"""A leaf's outbox: the rows that the leaf has written, and that no member's receipt covers yet.
 
-Downloaded rows keep the members' origins, so they are never uploaded. A leaf takes a new lineage at each start, and
-uploads in order, so a receipt for one lineage also stands for the earlier ones on this disk.
+The outbox is not stored separately, but is read from the store's index by origin. Downloaded rows keep the members'
+origins, so they are never uploaded. A leaf takes a new lineage at each start, and uploads in order, so a receipt for
+one lineage also stands for the earlier ones on this disk.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from random import Random
 
 SCANNED_ROWS_MAX = 2048
-"""The rows that one step reads. Most of them may stay at the site."""
+"""The rows that one step reads. Most of them may be local ones, which are not uploaded."""
 PREFIX_BYTES = 24
 """The part of a collection row's or version row's key that identifies its user key."""
 
@@ -51,13 +52,16 @@ class Outbox:
         self.reached: Dot = (0, 0)
         self.drained: Dot = (0, 0)
         self._skipped: Dot = (0, 0)
-        """No row between `reached` and this one needs an upload."""
+        """The dot up to which no row needs an upload. It is at or after `reached`."""
 
     def resume_at(self, reached: Dot) -> None:
         self.reached = self._skipped = reached
 
     def set_progress(self, progress: Progress) -> None:
-        """Adopt the member's receipts. They may say less than earlier ones, and may name lineages of other disks."""
+        """Set how far the member holds this outbox, from its receipts.
+
+        They may cover less than earlier receipts did. Lineages that this disk does not know are ignored.
+        """
         own = {
             it: numbers for it, numbers in progress.items() if (self._me, it) in self._replica.versions.vector
         }
@@ -67,7 +71,7 @@ class Outbox:
         self.drained = max(((it, seq) for it, (_, seq) in own.items() if seq), default=(0, 0))
 
     def is_seen(self, entry: Entry) -> bool:
-        """Return whether the member has had an entry, so that its own state of that key is the later one."""
+        """Return whether the member has had an entry, so that the member's state of that key is the newer one."""
         if entry.node == self._me:
             return (entry.lineage, entry.seq) <= self._skipped
         return entry.seq <= self.member_heads.get(entry.origin, 0)
@@ -81,7 +85,10 @@ class Outbox:
         return sum(1 for _ in islice(filter(self.is_waiting, chain(staged.entries(), stored)), limit))
 
     def next_push(self, ranges: Ranges) -> tuple[Push | None, dict[FullKey, Entry], bool]:
-        """Return the next push, or else a row of each key that may not be written, and whether more rows follow."""
+        """Return the next push, the keys that may not be written, and whether more rows are waiting.
+
+        The second item has one row of each such key. If there is any, the push is None.
+        """
         entries = list(islice(self._unsent(), SCANNED_ROWS_MAX))
         uploads, included, refused = list[Upload](), set[FullKey](), dict[FullKey, Entry]()
         owners: dict[FullKey, FullKey | None] = {}
@@ -123,7 +130,10 @@ class Outbox:
         return self._is_mirrored(entry) and not (entry.keyspace == COUNTERS_KEYSPACE and entry.value is None)
 
     def _with_companions(self, owner: FullKey, entry: Entry, included: set[FullKey]) -> list[Entry]:
-        """Add the waiting rows that a member must not see without this one, or it would repair their absence."""
+        """Return `entry` with the other waiting rows of its key that must be uploaded together with it.
+
+        A member that received only some of them would take the key for damaged, and repair it.
+        """
         is_user_entry = (entry.keyspace, entry.key) == owner
         anchor = entry if is_user_entry else self._replica.newest(owner)
         if anchor is None or (is_user_entry and not self._may_have_companions(entry)):
@@ -141,7 +151,11 @@ class Outbox:
     def _owner_of_tombstone(
         self, tombstone: Entry, owners: dict[FullKey, FullKey | None], ranges: Ranges
     ) -> FullKey | None:
-        """Find the key by another row of it, or else by hashing the keys of the keyspace."""
+        """Return the user key to which the tombstone of a hidden row belongs, or None if it cannot be found.
+
+        The tombstone has only a hash of that key. The key is taken from another row with the same hash, or else found
+        by hashing the keys of the keyspace. `owners` caches the results.
+        """
         group = keyspace, prefix = tombstone.keyspace, tombstone.key[:PREFIX_BYTES]
         if group not in owners:
             neighbors = self._store.scan_present(keyspace, prefix, None, 0, [])
@@ -169,13 +183,20 @@ class Outbox:
         return any(self._has_had(*dot) for dot in sources)
 
     def _has_had(self, origin: Origin, seq: int) -> bool:
-        """An upload skips replaced rows, so a receipt that has merely passed an own write does not prove it."""
+        """Return whether the member has certainly had the write with this dot.
+
+        For the leaf's own writes, this needs the outbox to have been empty since. A receipt that has merely passed a
+        write proves nothing, because an upload skips the rows that were replaced.
+        """
         if origin[0] == self._me:
             return (origin[1], seq) <= self.drained
         return seq <= self.member_heads.get(origin, 0)
 
 
 def with_new_lineage(identity: RunIdentity, node: NodeId, store: Store, rng: Random) -> RunIdentity:
-    """Give a start of a leaf its own lineage, because no peer could tell it that its disk was rolled back."""
+    """Return `identity` with a new lineage, which a leaf takes at each start.
+
+    A leaf has no peer that could tell it that its disk was rolled back.
+    """
     last = max((lineage for author, lineage in store.coverage() if author == node), default=0)
     return replace(identity, lineage=fresh_lineage(identity.run, rng, max(last, identity.lineage)))

@@ -20,7 +20,10 @@ OVERSIZE = 4
 
 
 class PageSummary(NamedTuple):
-    """All that a leaf needs of a page if its heads cover `max_seqs`. It holds until a row expires."""
+    """The cached digest and end of a page.
+
+    It answers a `Pull` without reading rows if the leaf's heads cover `max_seqs`, and is valid until a row expires.
+    """
 
     until: Position | None
     digest: bytes
@@ -32,7 +35,11 @@ class PageSummary(NamedTuple):
 
 
 class Pages:
-    """The pages of one range. Only the chain from its start is cached, so no request can enlarge the cache."""
+    """Reads the pages of one range, and caches their summaries.
+
+    Only the consecutive pages from the start of the range are cached, so a request for an arbitrary position cannot
+    enlarge the cache.
+    """
 
     def __init__(self, store: Store, span: FullKey) -> None:
         self._store, self._span = store, span

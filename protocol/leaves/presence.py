@@ -1,7 +1,7 @@
 """Replicated rows that record each leaf's last link to each member, so that every member can list all leaves.
 
-They also reveal two machines with one identity. A link is closed when another start of its leaf connects. A start
-that returns after that is still running, which a single machine could not do.
+They also reveal two machines with one identity. A link is closed when another start of its leaf connects. If the
+earlier start then connects again, both are running, which is impossible on a single machine.
 """
 
 from __future__ import annotations
@@ -30,15 +30,20 @@ PRESENCE_PREFIX = b"\0leaf-presence"
 RUNS_KEPT = 4
 RUNNING_META_KEY, RUNNING_NOTE_S = "leaves_served_ms", 60.0
 PLACES_CACHED_S = 10.0
-"""How long the places of leaves are remembered. A request asks twice a second for each leaf that has not started."""
+"""How long the location of a leaf is cached. A request looks up each leaf that it awaits twice a second."""
 CLONE_MEMORY_MS = 24 * 3600 * 1000
-"""How long an identity counts as shared after the last evidence. Each of its machines compares once in this time."""
+"""How long a leaf's identity counts as used by two machines after the last evidence of that.
+
+Each of those machines compares its ranges once in this time.
+"""
 
 
 class Presence(Message, frozen=True):
-    """One link. `runs` are the latest starts of the leaf that have connected, the one of this link last.
+    """The record of a leaf's last link to one member.
 
-    `opened` is the timestamp at which the link was opened. Members may notice its end after later links have begun.
+    `runs` are the latest starts of the leaf that have connected, with that of this link last. `opened` is the
+    timestamp at which the link was opened. It orders the links, because a member may notice the end of one after
+    later links have begun.
     """
 
     user: str
@@ -75,7 +80,10 @@ class Presences(Component):
         return Presence(user, runs, cloned_ms, last.summary, opened, silence_ms=silence_ms)
 
     def note_running(self, turn: Turn) -> None:
-        """Store the time now and then while there are links, so that the next start knows when they have ended."""
+        """Periodically store the current time while leaves are connected.
+
+        After a restart, the stored time shows roughly when their links ended.
+        """
         now_s = turn.now.mono_s
         if self._noted_s is None:
             self._noted_s = now_s
@@ -159,7 +167,7 @@ class LeafRecordsTask:
         self._stopped_ms = int.from_bytes(root.store.get_meta(RUNNING_META_KEY) or b"")
         self._after: bytes | None = None
         self._scanned: int | None = None
-        """The number of changes to users before the last pass, unless that has left work."""
+        """The value of `users.change_count` when the last pass began, or None if another pass is needed."""
 
     def step(self, turn: Turn, cutoff_ms: int, rows_max: int) -> bool:
         users = self._root.keyspaces.users

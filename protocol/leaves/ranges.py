@@ -1,4 +1,4 @@
-"""The keys that a leaf holds: its user's grants, without what stays at the site or cannot be replicated."""
+"""The keys that a leaf holds: those of its user's grants, except local keys and keys that cannot be replicated."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def is_local_keyspace(name: str) -> bool:
 
 
 def is_local_key(full_key: FullKey) -> bool:
-    """Return whether a key of a keyspace that can be granted stays where it was written."""
+    """Return whether a key, such as a service's, stays where it was written even if its keyspace is granted."""
     keyspace, key = full_key
     return not key or (keyspace == DEFAULT_ID and key.startswith(SERVICES_PREFIX))
 

@@ -28,7 +28,10 @@ LINEAGES_KEPT = 16
 
 
 class Receipt(Message, frozen=True):
-    """`progress` holds only on a member that covers `vector`. Its latest lineage comes last."""
+    """How far one member holds a leaf's outbox.
+
+    `progress` is valid only on a member whose version vector covers `vector`. Its most recent lineage comes last.
+    """
 
     progress: Progress
     vector: list[Head]
@@ -41,7 +44,10 @@ class Receipts:
         self._root, self._replica = root, root.replica
 
     def progress_of(self, client: NodeId) -> Progress | None:
-        """Return what this member holds of a leaf's outbox, or None while rows behind a receipt may yet arrive."""
+        """Return how far this member holds a leaf's outbox.
+
+        Returns None while a receipt stands for rows that have not arrived here yet, but still may.
+        """
         if self._replica.is_staged(self._own_key(client)):
             return None
         progress: Progress = {}
@@ -87,7 +93,10 @@ class Receipts:
 
 
 def merged(earlier: Progress, later: Progress) -> Progress:
-    """Return the higher numbers of each lineage. Lineages need not rise, so the least recently used are dropped."""
+    """Combine two `Progress` values by taking the higher numbers of each lineage.
+
+    Beyond `LINEAGES_KEPT`, the least recently used lineages are dropped, because a higher one need not be newer.
+    """
     progress = dict(earlier)
     for lineage, (reached, drained) in later.items():
         old_reached, old_drained = progress.pop(lineage, (0, 0))

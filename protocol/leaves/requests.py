@@ -1,4 +1,4 @@
-"""Carries requests with a selection to leaves, and the leaves' questions for permits and their answers back.
+"""Carries requests to selected leaves, and carries the leaves' permit requests and answers back.
 
 The requester's node treats a leaf like a member (events/selected.py), and the leaf runs the responder's side
 unchanged (events/deliveries.py). The member between them only forwards. Every decision thus stays with the requester,
@@ -56,7 +56,7 @@ class ReceiveFromRequester(Input, frozen=True):
 
 
 class ResendClaims(Input, frozen=True):
-    """On a leaf: a link is up, so repeat the questions and answers that no requester has confirmed."""
+    """On a leaf: a link is up, so repeat the permit requests and answers that no requester has confirmed."""
 
 
 class ForwardToLeaves(Effect, frozen=True):
@@ -113,7 +113,11 @@ class LeafRequests(Component):
             self._courier.send(turn, requester, LeafResponse(forward.leaf, forward.message))
 
     def _on_response(self, turn: Turn, member: NodeId, response: LeafResponse) -> None:
-        """On the requester's node. A request without a selection admits any node, so a leaf must not claim one."""
+        """On the requester's node, handle a leaf's message, and send any permit back through the leaf's member.
+
+        A claim to a request without a selection gets no permit. Such a request admits any node, but is not for
+        leaves.
+        """
         leaf, message = NodeId(response.leaf), response.message.content
         if isinstance(message, OfferStatus):
             self._courier.receive(turn, leaf, message)

@@ -1,4 +1,7 @@
-"""Relates user keys to their hidden rows, and compares rows across a leaf link, where their dots differ."""
+"""Relates user keys to their hidden rows, and compares rows across a leaf link, where their dots differ.
+
+*Hidden rows* are the internal entries behind a key: its collection rows, version rows and counter rows.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ HIDDEN_KEYSPACES = (MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE, COUNTERS_KEYSPACE)
 
 
 def owner_of(entry: Entry) -> FullKey | None:
-    """Return the user key of an entry. The tombstone of a hidden row names none."""
+    """Return the user key that an entry belongs to, or None for the tombstone of a hidden row, which names none."""
     if entry.keyspace == MEMBERS_KEYSPACE:
         return collections.owner_of(entry)
     user_entry = user_entry_of(entry)
@@ -82,7 +85,10 @@ def _has_any(store: Store, hidden_keyspace: int, keyspace: int) -> bool:
 
 
 def for_leaf(entry: Entry) -> Entry:
-    """Return an entry as leaves hold it. They cannot tell how long an ephemeral key lives, so it is a tombstone."""
+    """Return an entry in the form in which leaves hold it.
+
+    An ephemeral key becomes a tombstone, because a leaf cannot tell how long its owner lives.
+    """
     return replace(entry, value=None, expires_ms=0) if entry.is_ephemeral else entry
 
 
@@ -100,7 +106,7 @@ def stored_rows(store: Store, owner: FullKey) -> Iterator[Row]:
 
 
 def content(entry: Entry) -> tuple[int, bytes, int, bytes | None, int, bool]:
-    """Return what an upload, a lift and a rewrite all preserve."""
+    """Return the fields by which entries are compared across a leaf link. Uploads, lifts and rewrites keep them."""
     return entry.keyspace, entry.key, entry.write_hlc, entry.value, entry.expires_ms, entry.is_counter
 
 

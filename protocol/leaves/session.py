@@ -24,7 +24,11 @@ QUEUED_BYTES_MAX = 512 * 1024
 
 
 class Session:
-    """One link. An update holds the latest state of each row that has changed, so its heads never run ahead."""
+    """The state of one leaf link on a member.
+
+    An update holds the latest state of each row that has changed, so the heads in it never cover a row that the leaf
+    has not been sent.
+    """
 
     def __init__(self, connected: LeafConnected) -> None:
         self.link, self.client, self.user_name = connected.link, connected.client, connected.user
@@ -70,7 +74,11 @@ class Session:
         return bool(self._rows) or self.has_missed
 
     def queue(self, rows: Iterable[Row] | None) -> None:
-        """Add changed rows. None stands for rows that the leaf has to fetch."""
+        """Queue changed rows for the next update.
+
+        If `rows` is None or the queue gets too large, all queued rows are dropped and the leaf is told to compare
+        again.
+        """
         for row in rows or ():
             if self.queued_bytes > QUEUED_BYTES_MAX:
                 break

@@ -1,6 +1,7 @@
 """Divides a member's time among its leaves, and leaves some for its own clients.
 
-Work is measured in rows read. Each request moves its leaf's next turn, and the member's, into the future by its cost.
+Work is measured in rows read. After each request, both that leaf and the member as a whole wait for a time in
+proportion to the request's cost.
 """
 
 from __future__ import annotations
@@ -13,16 +14,16 @@ from ..types import NodeId
 from .session import Session
 
 MEMBER_ROWS_PER_S = 200_000
-"""The rate for all leaves together."""
+"""The rows per second that a member reads for all leaves together."""
 MEMBER_BURST_S = 0.005
-"""Bounds the work of one turn to about a thousand rows."""
+"""How much unused time a member may catch up on. It bounds the work of one turn to about a thousand rows."""
 LEAF_ROWS_PER_S = 20_000
 LEAF_BURST_S = 2.0
 REQUEST_COST = 20
 UPLOADED_ROW_COST = 10
-"""With this, a leaf uploads at most 2,000 rows a second."""
+"""The cost of one uploaded row, in rows read. It limits a leaf to uploading 2,000 rows a second."""
 BYTES_PER_ROW = 256
-"""Each such part of a payload costs as much as a row, so a leaf transfers at most 5 MB a second."""
+"""The payload bytes that cost as much as reading one row. This limits a leaf to 5 MB a second."""
 
 
 class Shares:
@@ -33,7 +34,10 @@ class Shares:
         self._order = count()
         self._member_ready_s = -inf
         self._ready_s: dict[NodeId, float] = {}
-        """By enrolled client rather than by link, so that a new link does not bring a new share."""
+        """When each leaf may be served next.
+
+        It is kept by enrolled client rather than by link, so that a leaf gains nothing by opening a new link.
+        """
 
     @property
     def deadline_s(self) -> float:

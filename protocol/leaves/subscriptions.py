@@ -96,8 +96,8 @@ class Subscriptions(MergeObserver):
     def _rows_of(self, owner: FullKey, entries: dict[FullKey, Entry]) -> list[Row] | None:
         """Return what leaves need for the changes of one key, or None if they have to fetch it.
 
-        Leaves hold hidden rows only under a user's entry. So that entry accompanies them, and a new one brings
-        those that have arrived before it.
+        Leaves hold hidden rows only together with the entry under the user's key. Changed hidden rows are therefore
+        sent with that entry, and a new such entry is sent with the hidden rows that have arrived before it.
         """
         try:
             rows = {

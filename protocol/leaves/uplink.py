@@ -62,7 +62,10 @@ WAITING_COUNTED_MAX = 10_000
 
 
 class Round(msgspec.Struct):
-    """One pass over all ranges. It `is_spoiled` if changes were missed meanwhile, or a commit has lost rows."""
+    """One comparison of all ranges with the member.
+
+    It `is_spoiled` if changes were missed in the meantime, or a failed commit has lost rows.
+    """
 
     spans: deque[FullKey]
     after: Position = START
@@ -214,7 +217,10 @@ class Uplink(Component):
         self._proceed(turn)
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
-        """The link stays up, so that a full leaf still uploads."""
+        """After a failed commit, schedule the lost work again.
+
+        The link stays up, so that a leaf with a full disk still uploads.
+        """
         self.mirror.stored.on_commit_failed()
         if self._awaited.is_pending:
             self._awaited.cancel()
@@ -302,7 +308,11 @@ class Uplink(Component):
         return self._replica.is_backlogged and self._awaited.is_pending
 
     def _settle(self, turn: Turn, earlier_rows: int) -> None:
-        """Draw the consequences of a step: mark what is half synced, adopt the heads, or plan another round."""
+        """Update the state after a step of work.
+
+        If the leaf is current, it adopts the member's heads, and otherwise it schedules another round. It also
+        records which keyspaces are half synced.
+        """
         connection, changed = self._connection, self.mirror.changed
         if connection is not None and connection.is_open:
             is_current = self._is_current(connection)

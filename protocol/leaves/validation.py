@@ -98,7 +98,10 @@ def _is_collection_row(row: Row, entry: Entry) -> bool:
 
 
 def _is_counter_row(entry: Entry) -> bool:
-    """A leaf uploads no tombstone of a counter row. Members delete the rows of ended generations themselves."""
+    """Return whether `entry` is a well-formed increment row or reset row.
+
+    A tombstone is not accepted, because members delete the rows of ended generations themselves.
+    """
     counter = counters.counter_of(entry)
     return (
         counter is not None

@@ -22,7 +22,10 @@ SHARED_GROUPS = {
     DEFAULT_KEYSPACE: re.compile(SERVICES_PREFIX + rb"([^/]+/)?"),
     LOCKS_KEYSPACE: re.compile(rb"sql/(.+)?"),
 }
-"""By keyspace, the first part that all services or all writers of `sql keep` share, followed by the name of one."""
+"""By keyspace, a pattern for the keys whose first part is shared by all services or all `sql keep` writers.
+
+Its group matches the next part, which names one service or database.
+"""
 
 
 def key_need(api: Api, level: Level, keyspace_text: str, prefix: bytes = b"") -> Permission:

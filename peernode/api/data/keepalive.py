@@ -34,7 +34,7 @@ class KeepaliveResponse(TypedDict):
 class KeepaliveTimer:
     """Deletes the ephemeral keys of one connection if it has not been restarted in time.
 
-    It then rests until it is restarted, or until the connection writes another such key.
+    After that, the timer is inactive until it is restarted, or until the connection writes another ephemeral key.
     """
 
     def __init__(self) -> None:
@@ -78,7 +78,10 @@ def keepalive(
 
 
 def with_timer(api: Api, owner: NotificationSink, respond: Responder[Any]) -> Responder[Any]:
-    """Wake the timer of a connection that writes an ephemeral key, and again at the response: the write may wait."""
+    """Activate the keepalive timer of a connection that writes an ephemeral key, and return a wrapped `respond`.
+
+    The wrapper activates the timer again, because the write may have had to wait.
+    """
 
     def wake() -> None:
         if (timer := TIMERS.get(api).get(owner)) is not None:

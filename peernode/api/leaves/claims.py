@@ -1,7 +1,7 @@
-"""What a leaf adds to each claim of a node.
+"""The further conditions under which a leaf is ready, healthy, in sync or safe to stop.
 
 A leaf is a cluster of one, so its core finds itself healthy, in sync and safe to stop at all times. Each function
-here returns what speaks against such a claim, and returns nothing on a member.
+here adds the leaf's reasons against such a claim, and adds nothing on a member.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ NOT_COMPARED = "this leaf has not yet compared all its ranges with a member"
 
 @dataclass
 class UplinkNotes:
-    """What the I/O layer knows of a leaf's link: the member's name, and the monotonic time of the last loss."""
+    """What the I/O layer remembers about a leaf's link, such as the member's name and when the link was last lost."""
 
     member_name: str
     cut_off_s: float
@@ -45,11 +45,18 @@ UPLINK_NOTES = FeatureState(lambda api: UplinkNotes("", api.shared.started_s))
 
 
 UNASKED = Standing("", is_behind=False, unreachable=[])
-"""Stands for the answer where none is needed: on a member, and in a report that must cause no traffic."""
+"""A member's answer that raises no objection.
+
+It is used where no member is asked: on a member itself, and in a report that must cause no traffic.
+"""
 
 
 async def ask_member(api: Api) -> Standing | None:
-    """Return a fresh answer of the leaf's member, once its earlier changes can be read here, or None without one."""
+    """Ask the leaf's member for its `Standing`. Return None if the leaf is cut off, or gets no answer in time.
+
+    This returns only when the changes that the member sent before its answer can be read on this leaf. On a member,
+    it returns `UNASKED`.
+    """
     if (uplink := api.node.uplink) is None:
         return UNASKED
     notes = UPLINK_NOTES.get(api)
@@ -85,7 +92,11 @@ def upload_reasons(api: Api) -> list[str]:
 
 
 def stop_reasons(api: Api, standing: Standing | None) -> list[str]:
-    """A member's earlier receipts prove nothing now, because it may have lost its disk since."""
+    """Return why stopping this leaf for good might lose writes.
+
+    `standing` is the member's fresh answer, or None if there is none. Earlier receipts are not enough, because the
+    member may have lost its disk since.
+    """
     unconfirmed = (
         [] if standing else [f"no member confirms that it has this leaf's writes: {cut_off_reason(api)}"]
     )
@@ -129,7 +140,10 @@ def check_health(api: Api) -> Iterator[NodeFinding]:
 
 
 def amend_health(api: Api, response: Health) -> Health:
-    """Give the age of the evidence for a link, because a silent one counts as up until its pings are overdue."""
+    """On a connected leaf, add to a `Health` response how long ago its member was last heard.
+
+    A silent link counts as up until its pings are overdue, so this shows how recent the evidence is.
+    """
     if api.node.uplink is not None and api.node.uplink.member is not None:
         response["member_silent_ms"] = round(1000 * UPLINK_NOTES.get(api).silent_s())
     return response
@@ -148,7 +162,7 @@ def describe_self(api: Api) -> str:
 
 
 def amend_attendance(api: Api, own: RosterMember) -> RosterMember:
-    """Like a member, a leaf that is cut off lists itself as away."""
+    """Return this node's own roster row, marked as away if this is a leaf that is cut off."""
     if api.node.uplink is None or api.node.uplink.member is not None:
         return own
     away_ms = round((api.now().mono_s - UPLINK_NOTES.get(api).cut_off_s) * 1000)
@@ -175,7 +189,10 @@ def amend_status(api: Api, response: Status) -> Status:
 
 
 def amend_sync_status(api: Api, response: SyncStatus, standing: Standing | None) -> SyncStatus:
-    """List the leaf's member as its peer. Bridges rely on that row to learn whether they may lack changes."""
+    """On a leaf, add its upload and download state to a `sync.status` response, and list its member as a peer.
+
+    Bridges rely on that peer's row to learn whether they may lack changes.
+    """
     if api.node.uplink is None:
         return response
     status = api.node.uplink.status()
@@ -198,7 +215,11 @@ def amend_sync_status(api: Api, response: SyncStatus, standing: Standing | None)
 
 
 def amend_catch_up(api: Api, response: CaughtUp, standing: Standing | None) -> CaughtUp:
-    """Like a member that is cut off, a leaf without a connection can still save all that it has."""
+    """On a leaf, add what it lacks and whom it cannot reach to a `CaughtUp` response.
+
+    A missing connection counts as an unreachable member and not as missing data. Like a member that is cut off, the
+    leaf can therefore still back up all that it has.
+    """
     if api.node.uplink is None:
         return response
     status = api.node.uplink.status()

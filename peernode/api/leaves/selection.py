@@ -17,7 +17,7 @@ from .summary import decode_summary
 
 
 def enrolled_leaves(api: Api) -> Iterator[tuple[str, NodeId, Mapping[str, str]]]:
-    """Yield the user, id and tags of each leaf that can still log in. Only the tags are the leaf's own word."""
+    """Yield the user, id and tags of each leaf that can still log in. The tags come from the leaf, unverified."""
     for leaf in api.node.known_leaves(api.now()):
         if (user := api.node.users.owner_of(leaf.client)) is not None:
             summary = decode_summary(leaf.summary)

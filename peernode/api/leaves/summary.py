@@ -45,7 +45,7 @@ class BridgeSummary(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Summary(msgspec.Struct, frozen=True, array_like=True):
-    """A leaf's own word about itself. `is_cut` means that tags, problems or bridges were left out."""
+    """What a leaf reports about itself, unverified. `is_cut` means that tags, problems or bridges were left out."""
 
     name: str
     version: str
@@ -119,7 +119,10 @@ def bridge_reports(api: Api) -> Iterator[tuple[str, Report]]:
 
 
 def total_of(report: Report) -> str:
-    """Return the checksum that equal copies share. A sender has none here, because each commit changes it."""
+    """Return the checksum in a bridge's report, which equal copies share, or "" if it has none.
+
+    The result for `sql keep --send-only` is "" too, because its checksum changes with each commit.
+    """
     return "" if report.get("total") is None or report.get("role") == SENDS else _short(str(report["total"]))
 
 

@@ -29,7 +29,10 @@ from .services import ServiceCall
 
 @dataclass
 class Round:
-    """The surveys of the calls that a round serves, by identity, and its result once it is `done`."""
+    """One round of requests to the shards of a keyspace.
+
+    It holds the surveys of the calls that it serves, keyed by object identity, and its result once it is `done`.
+    """
 
     surveys: dict[int, Survey]
     heads: list[ScopedHead] = field(default_factory=list)
@@ -81,7 +84,10 @@ def sharded_keyspaces(api: Api, names: tuple[str, ...] | None) -> list[KeyspaceD
 
 
 async def wait_for_shard(api: Api, definition: KeyspaceDefinition, shard: ShardId, current: Round) -> None:
-    """Add a shard to the round's `heads` once the replica that serves it has all reported writes, or to `missing`."""
+    """Wait until the replica that serves a shard has all writes that the round's surveys have reported.
+
+    On success, the shard's heads are added to the round's `heads`. Otherwise the shard is added to `missing`.
+    """
     surveys = current.surveys.values()
     heads = token_heads_of(
         api, shard, join_heads(*(api.node.claims.heads_to_read(it, shard) for it in surveys))

@@ -92,7 +92,7 @@ class PathState(NamedTuple):
         return (self.kind, self.content) == (other.kind, other.content)
 
     def with_owner_of(self, replaced: PathState) -> PathState:
-        """Fill in a user or group that is not named, as in every version from a leaf."""
+        """Return this state with the user and the group of `replaced` where it names none, as a leaf's never does."""
         return self._replace(user=self.user or replaced.user, group=self.group or replaced.group)
 
     def is_like(self, other: PathState) -> bool:
@@ -243,7 +243,10 @@ class PathRecord(NamedTuple):
         return to_cluster_ms(times_of(signature)[0] // 10**6) <= horizon_ms
 
     def unconfirmed_send_ms(self, on_disk: PathState, stored: StoredVersions) -> int:
-        """Return the time of an interrupted send of this file that a forgotten delete may have followed, or 0."""
+        """Return when this file was being sent, if that send was interrupted and has left no trace, or else 0.
+
+        The send may have succeeded, and may have been followed by a delete that the keyspace has forgotten.
+        """
         outgoing = self.outgoing
         if not (outgoing and self.outgoing_ms and on_disk.kind in (FILE, LINK)):
             return 0
@@ -355,8 +358,9 @@ def is_deleted_copy(version: ItemVersion, siblings: list[ItemVersion]) -> bool:
 def rank(version: ItemVersion) -> tuple[bool, bool, int, bytes, tuple[bytes, ...], int, bool]:
     """Return the sort key of concurrent versions; the highest wins.
 
-    An edit wins against a delete, a directory against a file, and otherwise the later version wins. Only
-    touches of one version have the same id, and its copy without an owner. That wins, as a leaf can store no other.
+    An edit wins against a delete, a directory against a file, and otherwise the later version wins. Two versions have
+    the same id only if one is a `touch` of the other, or its copy without an owner. That copy wins, because a leaf
+    cannot store a version with an owner.
     """
     kind, _, _, user, group, modified_ns = body_of(version)
     return (

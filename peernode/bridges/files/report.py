@@ -38,9 +38,10 @@ class RecentChanges:
 def local_change_fields(
     state_db: StateDb, ignore_rules: IgnoreRules, checksum: int, *, is_receive_only: bool, is_on_leaf: bool
 ) -> dict[str, Any]:
-    """List the own changes of a receive-only directory, or a leaf's to the members' ignore files.
+    """Return the fields of a report that list the local changes which are never sent.
 
-    They also alter the checksum `total`, because the `files status` of version 0.3 knows only that.
+    These are all changes in a receive-only directory, and a leaf's changes to the members' ignore files. They also
+    alter the checksum `total`, because the `files status` of version 0.3 compares only that.
     """
     paths = sorted(
         path

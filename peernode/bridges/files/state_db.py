@@ -124,7 +124,7 @@ class StateDb:
             self.meta[name] = value
 
     def _track_content_time(self, path: bytes, record: PathRecord) -> None:
-        """Remember the time of a version that only a new mode, owner or modification time has replaced."""
+        """Keep track of when a path got its content, across versions that change only its mode, owner or mtime."""
         before = self.get(path)
         if not before.local.has_same_content(record.local):
             self._connection.execute("DELETE FROM content_times WHERE path = ?", (path,))

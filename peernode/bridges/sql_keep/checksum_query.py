@@ -81,7 +81,10 @@ def ready_applications(reports: list[Report], keyspace: str) -> list[Report]:
 
 
 def head_of(node: Client, keyspace: str, reports: list[Report]) -> FileHead | None:
-    """Return the cluster's version, if it is known. Without voters, only a running sender can vouch for it."""
+    """Return the cluster's current version of a file, or None if it is unknown.
+
+    In a keyspace of `--send-only`, which has no voters, it counts as known only while the sender is running.
+    """
     with suppress(PeernodeError):
         store = open_page_store(node, keyspace)
         if not store.has_sender or any(it["keyspace"] == keyspace and it["role"] == SENDS for it in reports):

@@ -65,13 +65,16 @@ file.
 PREFERENCE_CHECK_S = 2.0
 """How often a writer without a command looks for a standby that has one."""
 UNANSWERED_PAUSE_S = 60.0
-"""The pause in that search after such a standby did not answer, because the wait delays publishing."""
+"""How long the writer stops looking after a standby did not answer, because each wait delays publishing."""
 EXPIRED = "the writer's lease has expired, because the writer lock was not renewed in time"
 LEASE_LOSS_WINDOW_S = 600.0
 """A lease that expires twice within this time is probably too short."""
 REPLACEMENTS_WINDOW_S = 60.0
 REPLACEMENTS_MAX = 5
-"""A writer whose file is replaced this often within the window gives up, as its own command is the likely cause."""
+"""A writer gives up if its file is replaced this many times within `REPLACEMENTS_WINDOW_S`.
+
+Its own command is then the likely cause.
+"""
 
 
 def keep(

@@ -27,7 +27,7 @@ from .transfer import Transfer, TransferCancelled
 POLL_S = 0.05
 """The interval at which a sender looks for new commits, and at which a copy answers `sql status`."""
 CHECK_INTERVAL_S = 0.5
-"""How often either role reads the local node's keys, and a sender audits its file, although nothing has changed."""
+"""How often both roles read the local node's keys, and a sender audits its file, even without a known change."""
 BEHIND_LOGGED_S, BEHIND_WARNING_S = 2.0, 30.0
 """How long a sender's changes wait before it logs why, and before it reports that as a problem."""
 
@@ -70,7 +70,10 @@ def await_store(bridge: Bridge) -> PageStore | None:
 
 
 class SendingLoop:
-    """Drives a `Sender`. A refusal ends the command at its start, and is reported as a problem afterwards."""
+    """Runs a `Sender` until the bridge stops.
+
+    A `SendingRefused` at the start ends the command. A later one is only reported as a problem.
+    """
 
     def __init__(self, bridge: Bridge, file: SqliteFile, bar: ProgressBar, may_take_over: bool) -> None:
         self._bridge, self._file, self._may_take_over = bridge, file, may_take_over

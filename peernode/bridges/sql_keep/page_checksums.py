@@ -76,8 +76,10 @@ class FileHead(NamedTuple):
     overlay_writes: int = 0
     """How many pages compaction has stored on top of the base image, counting repeated writes."""
     previous_ms: int | None = None
-    """For a sender's version, the `at_ms` of the one before it, or 0 if changes were held back in between. With
-    failover it is None, and is not stored."""
+    """For a version from `--send-only`, the `at_ms` of the one before it, or 0 if changes were held back in between.
+
+    With failover it is None, and is not stored.
+    """
 
     @property
     def snapshot(self) -> FileSnapshot:

@@ -26,8 +26,8 @@ IN_TRANSFER = -1
 class Reporter:
     """Reports on `file`. `describe` returns the fields `role`, `at_ms` and `problems`, and any others of the role.
 
-    Each stored report is a replicated write. Unless `stores_version`, it therefore says nothing that a transaction
-    changes, and the version is told only on request.
+    Each stored report is a replicated write. Unless `stores_version` is set, the stored report therefore omits all
+    fields that a transaction changes, and the version is reported only on request.
     """
 
     def __init__(

@@ -1,8 +1,9 @@
 """The role of `sql keep --send-only`: publishes a file without a lease, and never hinders its application.
 
 Rows reach other nodes in any order, superseded ones are skipped, and the sender may vanish at any moment. One rule
-keeps a whole version in the cluster: an epoch is deleted only after another node has confirmed a later image. A new
-image waits for that confirmation too, so at most two epochs exist. Until then, only page numbers accumulate.
+keeps a whole version in the cluster: an *epoch*, which is a base image with its log (sent_format.py), is deleted only
+after another node has confirmed a later image. A new image waits for that confirmation too, so at most two epochs
+exist. Until then, only page numbers accumulate.
 
 Each process writes under new ids, because it cannot know whether it has started from an old copy of its disk. It
 alternates between two of them, so that its tombstones do not accumulate. Its first epoch inherits the image and the
@@ -57,7 +58,7 @@ from .tamper_detection import lstat_or_none
 from .transfer import with_progress
 
 CONFIRMATION_DELAY_RANGE_S = 0.2, 300.0
-"""The first and the longest pause between two questions about an image. Each question costs a round trip."""
+"""The first and the longest pause between checks of whether another node holds an image. Each costs a round trip."""
 IMAGE_COST_RATIO = 4
 """A large change becomes a new image if the chunks that it touches are at most this many times its size."""
 
@@ -98,7 +99,7 @@ class Sender:
         self._rival = ""
         self._published: Commit | FileHead | None = None
         self._step_s = self._matched_s = -math.inf
-        """When this step began, and the last one that found the file to be the version `_published`."""
+        """When the current step began, and when the last step began that found the file equal to `_published`."""
 
     @property
     def problems(self) -> list[str]:
@@ -111,9 +112,10 @@ class Sender:
         return [self._rival, *saved] if self._rival else saved
 
     def step(self, now_s: float) -> str:
-        """Publish what can be published. Return what the rest waits for, or "" if nothing is left.
+        """Publish the file's new commits. Return what the remaining ones wait for, or "" if none remain.
 
-        Raises SendingRefused, FileTampered and the errors of the disk and the daemon. It may be repeated after each.
+        Raises SendingRefused, FileTampered and the errors of the disk and the daemon. It is safe to call again after
+        any of them.
         """
         self._step_s = now_s
         self._read_file()
@@ -152,7 +154,10 @@ class Sender:
             file.use_wal()  # first, because reading a file in another mode blocks its writers
 
     def _check_rivals(self, epochs: list[Epoch]) -> None:
-        """Report the epochs of other senders. Of two senders, only the one with the highest fence continues."""
+        """Handle the epochs that another sender has written: take over, raise `SendingRefused` or report a problem.
+
+        Of two senders, only the one with the highest fence continues.
+        """
         rivals = [it for it in epochs if not self._state.may_replace(it.fence, it.records)]
         self._rival = ""
         if rivals and self._may_take_over and self._file.has_data:
@@ -174,7 +179,10 @@ class Sender:
         self._bridge.log(f"taking over the keyspace {self._bridge.keyspace!r} from {epochs[0].head.writer}")
 
     def _admit(self, epochs: list[Epoch]) -> bool:
-        """Decide whether the file may follow the cluster's version. Return False if both are still empty."""
+        """Check that the file may replace the cluster's version. Return False if both are still empty.
+
+        Raises `SendingRefused` if it may not.
+        """
         file, state = self._file, self._state
         if self._is_suspect:
             self._check_intact()
@@ -286,9 +294,10 @@ class Sender:
         return ""
 
     def _prepare_to_inherit(self, epoch: Epoch) -> PageCache | None:
-        """Find the pages that have changed since `epoch`, and return the cache of its log, if that can continue.
+        """Prepare to continue the log of `epoch`, and return its page cache, or None if the log cannot be continued.
 
-        It cannot if a record that was written is missing on this node, because a copy may have applied that one.
+        This finds the pages that have changed since `epoch`. The log cannot be continued if a record that was written
+        is missing on this node, because a copy may have applied that record.
         """
         file, head = self._file, epoch.head
         if (

@@ -32,7 +32,7 @@ class SenderState:
 
     of: str
     term: int
-    """Raised by a takeover. Epochs of earlier terms are obsolete, also those of other senders."""
+    """A number that each takeover raises. Epochs of earlier terms are obsolete, including those of other senders."""
     sent: dict[int, int]
     """For the fence of each own epoch, the number of records that may have been written."""
     is_refused: bool = False
@@ -46,7 +46,10 @@ class SenderState:
         return [path for it in self.saved_names if (path := database.with_name(it)).exists()]
 
     def add_saved(self, path: Path) -> None:
-        """Note a saved version. At the limit it replaces the latest one, to spare the application's disk."""
+        """Record that a version was saved at `path`.
+
+        If `SENT_VERSIONS_SAVED_MAX` exist already, the latest of them is deleted, to spare the application's disk.
+        """
         earlier = [it for it in self.saved_paths(path) if it != path]
         if len(earlier) >= SENT_VERSIONS_SAVED_MAX:
             earlier.pop().unlink()

@@ -33,8 +33,11 @@ PAGE_SIZES = tuple(512 << it for it in range(8))
 ROW_OVERHEAD_BYTES = 256
 """About what a node stores for a record besides its value."""
 RANDOM_BITS, TERM_SHIFT, FENCE_LIMIT = 24, 52, 1 << 63
-"""A fence orders epochs without a clock. From its highest bits down, it has a term that each takeover raises, a
-counter of epochs, and a random number that tells the epochs of two clones apart."""
+"""The layout of a *fence*, the number that orders epochs without a clock.
+
+From its highest bits down, a fence has a term that each takeover raises, a counter of epochs, and a random number
+that distinguishes the epochs of two clones.
+"""
 
 TIME_LIMIT_MS, WORD_LIMIT, CHECKSUM_LIMIT, WRITER_CHARS_MAX = 1 << 45, 1 << 32, 1 << 64, 256
 
@@ -130,7 +133,7 @@ def _integer(value: object, lowest: int, limit: int) -> int:
 def unpack_image(value: bytes) -> tuple[ImageRecord, FileHead, BaseImage] | None:
     """Return the record of an epoch, its first version and its image, or None if `value` is no valid record.
 
-    A version has the fence of the epoch that began its log, so a restart of the sender is no event for a copy.
+    A version has the fence of the epoch that began its log, so a copy does not notice a restart of the sender.
     """
     ref, payload = split_value(value)
     if ref is None or (record := _unpack_image_record(payload)) is None:
@@ -223,7 +226,7 @@ class PageCache:
         }
 
     def advance(self, pages: dict[int, bytes]) -> dict[int, bytes]:
-        """Enter the pages of the next record, and return those that no longer fit."""
+        """Add the pages of the next record to the cache, and return the pages that this evicts."""
         for number, page in pages.items():
             self.pages.pop(number, None)
             self.pages[number] = page

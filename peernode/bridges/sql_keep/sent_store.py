@@ -165,7 +165,7 @@ class SentStore(PageStore):
         yield {it: zlib.compress(cache.pages[it], 1) for it in changed}
 
     def cache_after(self, epoch: Epoch) -> PageCache | None:
-        """Return the cache with which the log of `epoch` continues, if `read_log` has just read all of that log."""
+        """Return the page cache at the end of the log of `epoch`, or None unless `read_log` has just read it all."""
         return self._decoded[2] if self._decoded and self._decoded[:2] == (epoch, epoch.records) else None
 
     def values(self, epoch: Epoch, start: int, end: int) -> Iterator[bytes]:

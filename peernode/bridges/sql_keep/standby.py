@@ -240,7 +240,10 @@ class LocalCopy:
             return head.is_whole and self._fetch(head, ancestor, was_writer)
 
     def _would_go_back(self, head: FileHead) -> bool:
-        """Return whether a sender's version is older than the file, as when deletes have overtaken a new image."""
+        """Return whether a sender's version `head` is older than the local file, and report a problem if that lasts.
+
+        It can be older if the deletes of an old epoch have arrived before the new image.
+        """
         received = self._find_ancestor(head) if self._page_store.has_sender else None
         if received is None or received[:2] <= head.snapshot[:2]:
             self._ahead_since_s = None
@@ -255,7 +258,11 @@ class LocalCopy:
         return True
 
     def _find_ancestor(self, head: FileHead) -> FileSnapshot | None:
-        """Return the published snapshot that the file has. A sender's next version may replace any of them."""
+        """Return the published snapshot that the local file equals, or None.
+
+        With failover, it must be an ancestor of `head`. With a sender, any snapshot that this copy has received
+        counts.
+        """
         total = self.file.checksums.total
         if self._page_store.has_sender:
             return max((it for it in self._snapshots if it.total == total), default=None)

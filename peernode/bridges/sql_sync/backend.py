@@ -467,10 +467,11 @@ class Backend(ABC):
 
 
 def pack_record(record: RowRecord) -> bytes:
-    """Serialize a record so that version 0.4, which lacks the last two fields, can read it unless a send is open.
+    """Serialize a record in a form that version 0.4 can read too, unless the record has an `outgoing` send.
 
-    The conflict is stored among the checksums, where it matches no row. Version 0.4 would keep it there for later
-    versions of the row, so it is paired with the context that it describes.
+    Version 0.4 lacks the fields `outgoing` and `conflict`. The conflict is therefore stored among the checksums,
+    where it matches no row. Version 0.4 would keep it there for later versions of the row, so it is paired with the
+    context that it describes.
     """
     *fields, _, outgoing, conflict = record
     notes = [(record.context, conflict)] if conflict else []

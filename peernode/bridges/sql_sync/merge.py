@@ -340,7 +340,10 @@ class RowMerger:
         return OutgoingRow(pending, store_key, put, record_for(version, "", current), attempt=attempt)
 
     def _hold_refused(self, row: OutgoingRow, reason: str) -> None:
-        """Keep what the row's log line has said, so that a retry sends the same change with the same time."""
+        """Hold back a row that the daemon has refused.
+
+        The id and the time of its change-log line are kept, so that a retry sends the same change with the same time.
+        """
         sent = row.attempt and row.attempt.outgoing
         attempt = SendAttempt(row.pending.id, sent.checksum if sent else checksum({}), row.pending.at_ms, 0)
         record = self._backend.get_record(row.store_key)

@@ -89,8 +89,9 @@ class RowRecord(NamedTuple):
         return False
 
     def unconfirmed_send_ms(self, current: Row | None, logged_ms: int, stored: StoredVersions) -> int:
-        """Return the time of an interrupted send of this row that a forgotten delete may have followed, or 0.
+        """Return when this row was being sent, if that send was interrupted and has left no trace, or else 0.
 
+        The send may have succeeded, and may have been followed by a delete that the keyspace has forgotten.
         `logged_ms` is the time of the row's latest line in the change log.
         """
         if not (self.outgoing and current) or logged_ms not in (self.outgoing.logged_ms, UNKNOWN_MS):

@@ -148,7 +148,11 @@ class DatabaseSyncer:
         """
         self._counts: dict[str, Any] = {}
         self._are_counts_stale, self._recount_s = True, -math.inf
-        """Counting takes time in proportion to the backlog, so it gets `BACKGROUND_SHARE` until that is sent."""
+        """Whether the row counts in the report are outdated, and the earliest time to count again.
+
+        Counting takes time in proportion to the backlog, so it is limited to `BACKGROUND_SHARE` until the backlog is
+        sent.
+        """
         with backend.transaction(writes=True):
             backend.create_internal_tables()
             self._prepare()

@@ -12,7 +12,7 @@ from ..output import EXIT_DEGRADED, format_age
 from .members import tags_text
 
 VERSION_COLUMNS_MAX, TAGS_COLUMNS_MAX, DETAILS_COLUMNS_MAX = 16, 48, 400
-"""The widths of the texts that a leaf chooses itself, so that one leaf cannot spoil the whole table."""
+"""The maximum widths of the texts that a leaf chooses itself, so that one leaf cannot spoil the whole table."""
 
 
 @plain_group

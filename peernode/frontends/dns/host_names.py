@@ -50,7 +50,7 @@ class Host:
     is_slow: bool = False
     done: trio.Event | None = None
     queued: trio.CancelScope = field(default_factory=trio.CancelScope)
-    """Cancels the lookup unless it has left its owner's queue."""
+    """The scope in which a lookup waits in its owner's queue. Cancelling it has no effect on one that has left it."""
 
 
 class HostNames:
@@ -59,7 +59,7 @@ class HostNames:
     def __init__(self, nursery: trio.Nursery, log: Log) -> None:
         self._nursery, self._log = nursery, log
         self._hosts: OrderedDict[tuple[str, str], Host] = OrderedDict()
-        """By owner and name, with the least recently used first."""
+        """The cached hosts by (owner, name), with the least recently used first."""
         self._queues = WeakValueDictionary[tuple[str, bool], trio.Semaphore]()
         self._threads = trio.CapacityLimiter(DNS_LOOKUPS_MAX)
         self._slow_threads = trio.CapacityLimiter(DNS_SLOW_LOOKUPS_MAX)

@@ -47,7 +47,7 @@ def sync_together(files: Mapping[bytes, int], sync_one: Callable[[int], None]) -
 
     `syncfs` reports every write error of the file system since its descriptor was opened, and earlier ones that no
     `syncfs` has reported. The first of `files` must therefore have been opened before the caller wrote any of them.
-    An error may concern another program's file, so each file then gets its first `sync_one`.
+    An error may concern another program's file, so after an error each file is synced separately with `sync_one`.
     """
     by_device, errors = defaultdict[int, list[bytes]](list), {}
     for path, file in files.items():

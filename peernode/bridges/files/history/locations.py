@@ -31,7 +31,7 @@ class Origin(NamedTuple):
 
 
 class HistoryHome:
-    """Looks after the histories for the bridge of the resolved directory `root`."""
+    """Maintains the history of the resolved directory `root` across renames, and expires unmaintained histories."""
 
     def __init__(self, root: Path, source: str, log: Callable[[str], None]) -> None:
         self._root, self._source, self._log = root, source, log
@@ -48,7 +48,10 @@ class HistoryHome:
                         earlier.with_suffix(suffix).rename(self._path.with_suffix(suffix))
 
     def step(self) -> None:
-        """At intervals, record the directory, which may have been replaced, and expire the other histories."""
+        """At intervals, record which directory this history belongs to, and expire the other histories.
+
+        The record is renewed because the directory may have been replaced by another one.
+        """
         if time.monotonic() < self._next_s:
             return
         self._next_s = time.monotonic() + STEP_INTERVAL_S
@@ -66,10 +69,10 @@ def find_history(root: Path) -> Path | None:
 
 
 def moved_history(root: Path, source: str | None = None) -> Path | None:
-    """Return the history that `root` had under another path.
+    """Return the history that `root` had under another path, or None.
 
-    A directory may have no identity, and a move to another file system changes it. Then `source` counts, if the old
-    path is gone.
+    It is found by `identity_of`. A directory may have no identity, and a move to another file system changes it. A
+    history with the same `source` therefore matches too, if its old path is gone.
     """
     identity, by_source = identity_of(root), None
     for path in other_histories(archive_path(root)):
@@ -83,7 +86,7 @@ def moved_history(root: Path, source: str | None = None) -> Path | None:
 
 
 def expire_others(own: Path, log: Callable[[str], None]) -> None:
-    """Apply its own age limit to every history but `own`, because its directory or its bridge may be gone."""
+    """Expire old versions in every history but `own`, each by its own age limit, since its bridge may be gone."""
     for path in other_histories(own):
         settings = read_settings(path)
         Archive(path, settings.history_s if settings else FILE_HISTORY_DEFAULT_S, log).step()
@@ -106,7 +109,10 @@ def read_origin(history: Path) -> Origin | None:
 
 
 def identity_of(directory: Path) -> str:
-    """Return a text that a rename leaves as it is, or "" without a birth time: inode numbers alone are reused."""
+    """Return an identifier of a directory that survives a rename: its inode number and its birth time.
+
+    Returns "" if there is no birth time, because inode numbers alone are reused.
+    """
     with suppress(OSError):
         if born_ns := birth_time_ns(os.fsencode(directory)):
             return f"{directory.stat().st_ino} {born_ns}"

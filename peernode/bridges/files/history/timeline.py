@@ -30,9 +30,12 @@ class Timeline:
     def __init__(self, root: Path, state_db: StateDb, clock: ClusterClock) -> None:
         self._root, self._state_db, self._clock = root, state_db, clock
         self._replaced_ms: dict[tuple[bytes, bytes], int] = {}
-        """When each change of a path was replaced. The empty change stands for the time before the path's first."""
+        """When each change was replaced, by (path, change id).
+
+        The id b"" stands for the time before a path's first change.
+        """
         self._local_ms: dict[bytes, int] = {}
-        """By when each path had last been changed here, by this machine's clock."""
+        """For each path, the latest time at which its local change can have been made, by this machine's clock."""
 
     def observe(self, path: bytes, version: ItemVersion, context: str) -> None:
         """Note a version that the watch has announced. A later one may replace it before it is merged."""
@@ -42,9 +45,10 @@ class Timeline:
             self._replaced_ms.setdefault((path, parent_of(version)), changed_ms(version, context))
 
     def observe_local(self, path: bytes, *, is_missing: bool) -> None:
-        """Note by when a local change had been made, before the bridge itself changes the directory.
+        """Record the latest time at which a local change can have been made, from the ctimes of the inodes.
 
-        A path also changes when one of its parents is renamed, and a delete shows only in the parents.
+        Call this before the bridge itself changes the directory. A path also changes when one of its parents is
+        renamed, and a delete shows only in the parents.
         """
         changed_ns = 0
         for name in (path, *parents_of(path)):
@@ -56,7 +60,7 @@ class Timeline:
         self._local_ms[path] = changed_ns // 10**6
 
     def dated(self, path: bytes, record: PathRecord, edit: ItemVersion) -> ItemVersion:
-        """Return a local edit with the time by which it had been made, if that was a while ago."""
+        """Return a local edit, with the time at which it was made attached if it is being sent late."""
         date_ms = self._clock.from_local(self._local_ms.get(path, 0))
         is_late = (
             self._state_db.content_since_ms(path, record) < date_ms < self._clock.now_ms() - TOLERANCE_MS
@@ -105,7 +109,11 @@ def parent_of(version: ItemVersion) -> bytes:
 
 
 def changed_ms(version: ItemVersion, context: str) -> int:
-    """Return when a version was made. A `touch` stores it again, but leaves its own time as it was."""
+    """Return when a version was made, in cluster time.
+
+    That is its `date_ms` if it was sent late, and otherwise the time at which it was stored. A `touch` stores a
+    version again without changing its `at_ms`, so `at_ms` is used in that case.
+    """
     stored_ms, body = stored_ms_of(context, version.at_ms), body_of(version)
     is_touched = body.kind == FILE and 0 < version.at_ms < body.modified_ns // 10**6 <= stored_ms
     return version.date_ms or (version.at_ms if is_touched else stored_ms)

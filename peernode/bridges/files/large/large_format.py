@@ -86,7 +86,7 @@ def pack_file_version(version: ItemVersion) -> bytes:
 
 
 def pack_without_owner(version: ItemVersion) -> bytes:
-    """Encode a version as members accept it from a leaf."""
+    """Encode a version without its user and group, because members accept no owner from a leaf."""
     return pack_file_version(version._replace(body=body_of(version)._replace(user="", group="")))
 
 

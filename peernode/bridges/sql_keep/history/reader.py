@@ -22,7 +22,10 @@ from .records import Mark, ReplacedPages, difference
 from .segments import history_path, list_segments, read_segment
 
 GAP_MS_MIN = 2000
-"""A copy of a busy file skips some published states. That counts as a gap only between states this far apart."""
+"""The least time between two recorded states for which skipped states in between count as a gap.
+
+A copy of a busy file always skips some of the published states.
+"""
 
 Position = tuple[str, int]
 """The name of a segment, and the offset of a record in it."""
@@ -99,9 +102,10 @@ class HistoryReader:
             yield later
 
     def last_before(self, before_ms: int) -> tuple[State | None, State | None]:
-        """Return the last recoverable state that was published before a time, and a later one that is lost.
+        """Return the last recoverable state published before `before_ms`, and the last lost one if that is later.
 
-        Either may be None. The times decide, and not the order, so that a step of the writer's clock hides no state.
+        Either may be None. States are compared by their times and not by their order in the log, so that a step of
+        the writer's clock hides no state.
         """
         best: dict[bool, State] = {}
         for state in self.states():
@@ -163,7 +167,10 @@ class HistoryReader:
                     yield record
 
     def _marks(self) -> Iterator[tuple[Mark, Position, bool]]:
-        """Undo the log on the checksums alone. Yield each mark, and whether the pages add up to its checksum."""
+        """Yield each mark, newest first, with its position and whether its state can be recovered.
+
+        This applies the undo log to the page checksums alone, and tests whether they add up to the mark's checksum.
+        """
         checksums: array[int] = self._checksums.of_range(range(1, len(self._checksums) + 1))
         count, total = len(checksums), self._checksums.total
         for name in reversed(self._segments):
@@ -184,7 +191,10 @@ class HistoryReader:
 
 
 def is_gap(mark: Mark, following: Mark | FileHead) -> bool:
-    """Return whether the database may have had other states in between. Only a sender names the previous one."""
+    """Return whether the database may have had other states between `mark` and `following`.
+
+    A sender's version names its predecessor. With failover, the positions in the page log are compared instead.
+    """
     if following.previous_ms is None:
         is_next = (following.fence, following.end) == (mark.fence, mark.end + 1)
     else:

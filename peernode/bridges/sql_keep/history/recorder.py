@@ -1,9 +1,9 @@
-"""Writes the history of a copy. No failure in here stops the copy.
+"""Writes the history of a copy. A failure to write it never stops the copy from being updated.
 
 If a power cut took a replaced page with it, every earlier state would lack that page. As in a rollback journal, the
-log is therefore synced before a page is replaced for the first time in an epoch. A page that changes again needs no
-sync, so a power cut can cost the states of the last epoch, and no others. A page that was saved as a difference
-needs its successor, so its next change is synced too.
+log is therefore synced before a page is replaced for the first time in an *epoch*, which here is a period of
+`EPOCH_S`. A page that changes again needs no sync, so a power cut can cost the states of the last epoch, and no
+others. A page that was saved as a difference needs its successor, so its next change is synced too.
 """
 
 from __future__ import annotations
@@ -34,11 +34,14 @@ EXPIRE_OTHERS_INTERVAL_S = 600.0
 RECORD_BYTES = 256 << 10
 """The size of the pages in one record, before compression. A larger change may be saved as differences."""
 IMAGE_STEP_RECORDS = 32
-"""How much of a large file a new writer saves in one `step`, during which it publishes nothing."""
+"""How many records of a large file a new writer saves in one `step`, during which it publishes nothing."""
 IMAGE_FILE_BYTES_MAX = 32 << 20
-"""The largest file for which the copy or a failover waits until it is saved whole."""
+"""The largest file that is saved whole in one go, while the copy or a failover waits."""
 CHANGES_PER_IMAGE = 16
-"""A file is saved whole after this multiple of its size was replaced, so that later damage spares earlier states."""
+"""A small file is saved whole once the replaced pages add up to this multiple of its size.
+
+Damage to later records or to the file then does not affect the earlier states.
+"""
 
 
 class HistoryRecorder:
@@ -77,9 +80,10 @@ class HistoryRecorder:
                 segments.append(mark)
 
     def rule_out_gap(self, head: FileHead, page_store: PageStore) -> None:
-        """If the page log shows that `head` is one commit after the file's state, mark that state just before it.
+        """Prevent a false gap in the history if the page log shows that `head` is one commit after the file's state.
 
-        The positions alone suggest a gap after a failover, and when a commit fills several chunks of the log.
+        The positions alone suggest a gap after a failover, and when a commit fills several chunks of the log. The
+        last mark is therefore moved to the position just before `head`.
         """
         mark = self._current_mark()
         if mark is None or page_store.has_sender or head.end <= mark.end or not is_gap(mark, head):
@@ -89,7 +93,11 @@ class HistoryRecorder:
             self._mark = mark._replace(fence=head.fence, end=head.end - 1)
 
     def save_replaced(self, changed: PageMap, read: PageReader, count: int) -> None:
-        """Save what the file loses when it gets the pages in `changed` from `read`, and a size of `count` pages."""
+        """Save the pages that the file is about to lose.
+
+        The update replaces the pages in `changed` by those that `read` returns, and resizes the file to `count`
+        pages.
+        """
         old_count = len(self._file.checksums)
         numbers = PageSet(it for it in changed if it <= old_count)
         numbers.update(range(count + 1, old_count + 1))
@@ -127,7 +135,10 @@ class HistoryRecorder:
             next(self._pending, None)
 
     def step(self) -> None:
-        """Continue an image, and enforce the limits, because states age, and other programs fill the disk."""
+        """Save more of a pending image, and periodically prune this history and expire the others.
+
+        Pruning is needed even without changes, because states age and other programs fill the disk.
+        """
         self._continue_image(IMAGE_STEP_RECORDS)
         if time.monotonic() >= self._next_prune_s:
             self._next_prune_s = time.monotonic() + PRUNE_INTERVAL_S
@@ -170,7 +181,11 @@ class HistoryRecorder:
         return self._opened
 
     def _repeat_mark(self, segments: SegmentLog) -> None:
-        """Mark the current state again, because a state ages from its end, and its first mark may expire earlier."""
+        """Append the mark of the current state again.
+
+        A state must be kept for the full age after it has ended, and the segment with its first mark may expire
+        earlier.
+        """
         if mark := self._current_mark():
             segments.append(mark)
 
@@ -243,7 +258,10 @@ class HistoryRecorder:
         return (packed(*it) for it in self._batches(numbers))
 
     def _differences(self, numbers: PageSet, changed: PageMap, read: PageReader) -> Iterator[ReplacedPages]:
-        """Yield records with differences from the new pages, where the first page of a record is mostly unchanged."""
+        """Yield the records for the pages `numbers`, as differences from the new pages where that saves space.
+
+        A record uses differences if at least half of its first page is unchanged.
+        """
         for pages, checksums in self._batches(numbers):
             number, page = next(iter(pages.items()))
             if 2 * difference(page, read(number)).count(0) < len(page):
