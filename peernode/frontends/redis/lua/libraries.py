@@ -7,6 +7,7 @@ not even an exception, may leak into Lua.
 from __future__ import annotations
 
 import operator
+import re
 import struct
 from collections.abc import Callable
 from functools import partial, reduce
@@ -27,6 +28,7 @@ PACKED_DEPTH_MAX = 16
 UNPACKED_DEPTH_MAX = 1000
 ARGUMENT_ERRORS = (ValueError, TypeError, OverflowError, RecursionError, msgpack.UnpackException)
 BITS = 32
+UINT64_MAX = (1 << 64) - 1
 FLOAT32_MAX = 3.4028234663852886e38
 
 
@@ -56,6 +58,8 @@ def library_functions(values: LuaConverter, cjson: Cjson) -> dict[bytes, Callabl
             to_int32(it).to_bytes(4, "big", signed=True), "little", signed=True
         ),
         "bit.tohex": tohex,
+        "format_integer": format_integer,
+        "parse_integer": parse_integer,
     }
 
     def new_cjson() -> tuple[object, ...]:
@@ -92,6 +96,23 @@ def sha1hex(*arguments: object) -> bytes:
         .hexdigest()
         .encode()
     )
+
+
+def format_integer(flags: bytes, kind: bytes, number: float) -> bytes:
+    """Return what one conversion of `string.format`, such as `%08x`, makes of a number other than 0 on x86-64."""
+    is_signed = kind in b"di"
+    integer = int(number) if INT64_MIN <= number <= (INT64_MAX if is_signed else UINT64_MAX) else INT64_MIN
+    if not is_signed:
+        integer, flags = integer & UINT64_MAX, flags.translate(None, b"+ ")
+    if b"." in flags:  # with a precision, C ignores the flag 0
+        flags = re.sub(rb"^[-+ #0]+", lambda it: it[0].replace(b"0", b""), flags)
+    return ((b"%" + flags + kind) % integer).replace(b"0o", b"0")
+
+
+def parse_integer(text: object, base: object) -> float:
+    """Return the result of `tonumber` with a base on x86-64, for a text that Lua accepts. See strtoul(3)."""
+    integer = int(string_argument(text), int(number_argument(base)))
+    return float(integer & UINT64_MAX if abs(integer) <= UINT64_MAX else UINT64_MAX)
 
 
 def pack_value(values: LuaConverter, value: Any, depth: int) -> bytes:

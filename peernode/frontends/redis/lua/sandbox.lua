@@ -118,6 +118,34 @@ function redis.acl_check_cmd(...)
   return select(2, invoke(outside.ask, CHECK_ONLY, ...)) == 1
 end
 
+-- Lua converts these numbers through C's `long`. On 32 bits that cuts them off, and on ARM it makes a negative one
+-- zero for `%x`. A script must get the same result on every node, so there Python converts them.
+local format = string.format
+if format("%d %x", 2 ^ 32, -1) ~= "4294967296 ffffffffffffffff" then
+  local format_integer, parse_integer, parse = wrapped(outside.format_integer), wrapped(outside.parse_integer), tonumber
+
+  function string.format(template, ...)
+    format(template, ...) -- raises the errors
+    local values, place = { ... }, 0
+    template = string.gsub(template, "%%([-+ #%d.]*)(.)", function(flags, kind)
+      if kind == "%" then return end
+      place = place + 1
+      local value = kind:find("[diouxX]") and parse(values[place])
+      if value and (value <= -1 or value >= 2 ^ 31) then
+        values[place] = format_integer(flags, kind, value)
+        return "%s"
+      end
+    end)
+    return format(template, unpack(values, 1, place))
+  end
+
+  function tonumber(...)
+    local number, text, base = parse(...), ...
+    if number and (parse(base) or 10) ~= 10 then return parse_integer(text, base) end
+    return number
+  end
+end
+
 local libraries = {
   redis = redis, struct = {}, bit = {}, os = { clock = os.clock },
   cjson = { null = null, new = new_cjson, _NAME = "cjson", _VERSION = "2.1.0" },
