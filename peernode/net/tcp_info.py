@@ -26,15 +26,21 @@ TCP_INFO = struct.Struct("=3xB20xI28xI")
 """Fields of `tcp_info` in linux/tcp.h: probes (unanswered zero-window probes), unacked, last_ack_recv in ms."""
 
 
+def _read_fields(
+    sock: socket.socket | trio.socket.SocketType, fields: struct.Struct
+) -> tuple[int, ...] | None:
+    """Return fields of `tcp_info`, or None if the system refuses. An old kernel or an emulator may report too few."""
+    with suppress(OSError, struct.error):
+        if sys.platform == "linux":
+            return fields.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, fields.size))
+    return None
+
+
 def read_ack_state(sock: trio.socket.SocketType) -> TcpAckState | None:
     """Return the time since the last TCP ACK and the number of unacknowledged segments, or None if unknown."""
-    if sys.platform != "linux":
+    if (fields := _read_fields(sock, TCP_INFO)) is None:
         return None
-    try:
-        packed = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size)
-    except OSError:
-        return None
-    probes, unacked, ago_ms = TCP_INFO.unpack(packed)
+    probes, unacked, ago_ms = fields
     # Tolerate one unanswered probe: a kernel with a full receive buffer answers only two per second.
     return TcpAckState(ago_ms / 1000, unacked + max(0, probes - 1))
 
@@ -64,13 +70,10 @@ PATH_STATS = struct.Struct("=68xI28xI32xI")
 
 
 def read_path_stats(sock: trio.socket.SocketType) -> PathStats | None:
-    with suppress(OSError, struct.error):
-        if sys.platform == "linux":
-            round_trip_us, *packets = PATH_STATS.unpack(
-                sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, PATH_STATS.size)
-            )
-            return PathStats(round_trip_us / 1e6, *packets)
-    return None
+    if (fields := _read_fields(sock, PATH_STATS)) is None:
+        return None
+    round_trip_us, retransmitted, sent = fields
+    return PathStats(round_trip_us / 1e6, retransmitted, sent)
 
 
 LAST_RECEIVED = struct.Struct("=52xI")
@@ -79,11 +82,8 @@ LAST_RECEIVED = struct.Struct("=52xI")
 
 def received_ago_s(sock: socket.socket) -> float | None:
     """Return the seconds since data last arrived on a socket, even if still unread, or None if unknown."""
-    with suppress(OSError):
-        if sys.platform == "linux":
-            packed = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, LAST_RECEIVED.size)
-            return float(LAST_RECEIVED.unpack(packed)[0] / 1000)
-    return None
+    fields = _read_fields(sock, LAST_RECEIVED)
+    return None if fields is None else fields[0] / 1000
 
 
 TCP_KEEPALIVE_S = 1
@@ -182,14 +182,16 @@ def detect_firewall_rejection(sock: trio.socket.SocketType) -> Iterator[None]:
     if option is None:
         yield
         return
-    sock.setsockopt(*option, 1)
+    with suppress(OSError):  # a sandbox may lack the option, and then queues no errors
+        sock.setsockopt(*option, 1)
     try:
         yield
     except ConnectionRefusedError:
         if has_queued_error(sock.fileno()):
             raise FirewallRejected("a firewall rejects connections") from None
         raise
-    sock.setsockopt(*option, 0)
+    with suppress(OSError):
+        sock.setsockopt(*option, 0)
 
 
 def has_queued_error(fd: int) -> bool:
