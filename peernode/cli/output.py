@@ -11,11 +11,11 @@ import re
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from typing import TextIO
 
 from ..responses import Member, Status
 from ..text.json_bytes import jsonable
+from ..text.point_in_time import utc_time
 from ..text.terminal import display_width, padded
 from ..text.terminal import one_line as one_line
 
@@ -143,7 +143,7 @@ def iso_time(ms: int | None) -> str | None:
     """Format Unix milliseconds as an ISO 8601 time in UTC, for JSON. Return None if `ms` is None."""
     if ms is None:
         return None
-    when = datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="milliseconds")
+    when = utc_time(ms).isoformat(timespec="milliseconds")
     return when.removesuffix("+00:00") + "Z"
 
 

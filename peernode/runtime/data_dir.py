@@ -26,6 +26,7 @@ import fcntl
 import os
 import shutil
 import stat
+import struct
 from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
@@ -46,8 +47,8 @@ from ..store.writer import StoreWriter
 T = TypeVar("T")
 
 JOINING_FILE = "joining"
-INODE_GENERATION = 0x80087601
-"""The number of the ioctl FS_IOC_GETVERSION of Linux."""
+INODE_GENERATION = 0x80007601 | struct.calcsize("l") << 16
+"""The number of the ioctl FS_IOC_GETVERSION of Linux, which contains the size of a `long`."""
 
 
 class DataDirError(Exception):

@@ -40,8 +40,15 @@ class InvalidTime(ValueError):
 
 def format_time(at_ms: int) -> str:
     """Format Unix milliseconds as local time with its offset, in ISO 8601. The offset of UTC is `Z`."""
-    local = datetime.fromtimestamp(at_ms / 1000, UTC).astimezone()
-    return local.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    moment = utc_time(at_ms)
+    with suppress(OverflowError):  # a `time_t` of 32 bits has no local time after 2038
+        moment = moment.astimezone()
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def utc_time(at_ms: int) -> datetime:
+    """Convert Unix milliseconds. Unlike `datetime.fromtimestamp`, this does not depend on the size of `time_t`."""
+    return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=at_ms)
 
 
 def parse_time(text: str, now_ms: int) -> int:

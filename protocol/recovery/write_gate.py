@@ -100,6 +100,15 @@ class RunIdentity(msgspec.Struct, frozen=True):
         return 0 if self.is_outdated else self.previous_run
 
 
+def _is_same_location(stored: bytes, location: bytes) -> bool:
+    """Compare two fingerprints, which have 8 bytes of inode number and 8 of generation for each file.
+
+    Earlier versions stored fewer files, and zeros for the generations on a 32-bit machine.
+    """
+    numbers_only = b"".join(location[start : start + 8] + bytes(8) for start in range(0, len(location), 16))
+    return location.startswith(stored) or numbers_only.startswith(stored)
+
+
 def next_identity(
     store: Store, wall_ms: int, rng: Random, location: bytes = b"", *, is_rolled_back: bool = False
 ) -> tuple[RunIdentity, tuple[MetaRow, ...]]:
@@ -114,8 +123,7 @@ def next_identity(
     lineage = int.from_bytes(stored, "big") if stored is not None else run
     store_id = store.get_meta(STORE_ID_META_KEY) or rng.randbytes(STORE_ID_BYTES)
     former = load_former(store)
-    # A fingerprint stored by an earlier version is a prefix of the current one.
-    is_copy = is_rolled_back or not location.startswith(store.get_meta(LOCATION_META_KEY) or b"")
+    is_copy = is_rolled_back or not _is_same_location(store.get_meta(LOCATION_META_KEY) or b"", location)
     if is_copy:
         former = former or FormerIdentity(store_id, lineage)
         lineage, store_id = fresh_lineage(run, rng, lineage), rng.randbytes(STORE_ID_BYTES)

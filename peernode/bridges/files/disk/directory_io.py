@@ -272,7 +272,7 @@ class SyncedDirectory:
         """Set the modification time of a file, if it has `signature` and may be changed. Return what to record."""
         with suppress(OSError), self.open_file(path) as file:
             if signature_of(os.fstat(file)) == signature:
-                os.utime(file, ns=(os.fstat(file).st_atime_ns, modified_ns))
+                set_times(file, os.fstat(file).st_atime_ns, modified_ns)
                 signature = signature_of(os.fstat(file))
                 if is_large_file(signature):
                     self.remember(path, signature, self._large_contents[path][1])
@@ -469,8 +469,17 @@ def finish_file(file: int, body: PathState) -> PathState:
 
 def set_metadata(file: int, body: PathState) -> PathState:
     summary = set_owner_and_mode(file, body)
-    os.utime(file, ns=(body.modified_ns, body.modified_ns))
+    set_times(file, body.modified_ns, body.modified_ns)
     return summary
+
+
+def set_times(file: int, accessed_ns: int, modified_ns: int) -> None:
+    """Set a file's times, or the nearest ones that a `time_t` of 32 bits can hold."""
+    try:
+        os.utime(file, ns=(accessed_ns, modified_ns))
+    except OverflowError:
+        nearest_s = (2**31 - 1) * (1 if modified_ns > 0 else -1)
+        os.utime(file, (nearest_s, nearest_s))
 
 
 def sync_file(file: int) -> None:
