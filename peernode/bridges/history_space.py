@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import errno
-import os
-import sys
 
 from ..limits import FILE_HISTORY_BYTES_MIN, FILE_HISTORY_FREE_BYTES
+from ..system.disk_usage import DiskUsage
 
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 
 
-def available_bytes(disk: os.statvfs_result, used: int, leaving: int) -> int:
+def available_bytes(disk: DiskUsage, used: int, leaving: int) -> int:
     """Return the size to which a history of `used` bytes may grow, with `leaving` bytes free beyond the reserve."""
-    if not disk.f_blocks:  # the file system does not report its size
-        return sys.maxsize
-    reserve = min(disk.f_blocks * disk.f_frsize // 8, FILE_HISTORY_FREE_BYTES) + leaving
-    return max(used + disk.f_bavail * disk.f_frsize - reserve, FILE_HISTORY_BYTES_MIN)
+    reserve = min(disk.total // 8, FILE_HISTORY_FREE_BYTES) + leaving
+    return max(used + disk.free - reserve, FILE_HISTORY_BYTES_MIN)

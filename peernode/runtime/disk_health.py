@@ -7,7 +7,6 @@ cleared by a successful commit as large as the failed one, or after `DISK_ALERT_
 
 from __future__ import annotations
 
-import shutil
 from collections import deque
 from collections.abc import Callable
 from math import inf
@@ -26,6 +25,7 @@ from ..limits import (
 )
 from ..log import Log
 from ..store.reserve import reserve_bytes
+from ..system.disk_usage import disk_usage
 
 SLOW_SYNCS_MIN = 3
 """The number of consecutive slow syncs at which the disk counts as slow. Any disk is slow occasionally."""
@@ -166,7 +166,7 @@ class DiskHealth:
 
     def space(self) -> DiskSpace:
         try:
-            total, _, free = shutil.disk_usage(self._data_dir)
+            total, free = disk_usage(self._data_dir)
         except OSError:
             return DiskSpace(0, 0)
         return DiskSpace(total, free)

@@ -24,6 +24,7 @@ from peernode.protocol.blobs.format import chunk_of
 from peernode.protocol.limits import CHUNK_BYTES_MAX
 
 from ..limits import CHUNK_RESERVE_BYTES
+from ..system.disk_usage import disk_usage
 from .schema import sync_directory
 
 CHUNKS_DIRECTORY = "chunks"
@@ -53,7 +54,7 @@ class ChunkFiles:
 
     def available_bytes(self) -> int:
         """Return how much chunks may still take. The last free space is reserved for the database."""
-        total, _, free = shutil.disk_usage(self._data_dir)
+        total, free = disk_usage(self._data_dir)
         return max(0, free - min(CHUNK_RESERVE_BYTES, total // 4))
 
     def size(self, keyspace: int, chunk_hash: bytes) -> int | None:

@@ -1,21 +1,27 @@
 """Disk space that the store sets aside, so that a node whose disk has filled up can still delete and give away data.
 
-Every commit needs space for SQLite's write-ahead log (WAL), even one that only deletes. The reserve is a file without
-content. A commit that fails for lack of space, and adds none of the users' data, shrinks the file and is repeated.
-The file then grows back before other commits can take the space.
+Every commit needs space for SQLite's write-ahead log (WAL), even one that only deletes. The reserve is a file that
+is never read. A commit that fails for lack of space, and adds none of the users' data, shrinks the file and is
+repeated. The file then grows back before other commits can take the space.
 """
 
 from __future__ import annotations
 
 import os
-import shutil
 from contextlib import suppress
 from pathlib import Path
 
 from ..limits import RESERVE_BELOW_BYTES, RESERVE_BYTES
+from ..system.disk_usage import disk_usage
+from .wal_index import file_system_type
 
 RESERVE_FILE = "reserve"
 STEP_BYTES = 64 << 10
+PREALLOCATING = frozenset({"btrfs", "ext4", "f2fs", "tmpfs", "xfs"})
+"""The file systems on which fallocate(2) takes blocks, so the reserve needs no writes that would wear out flash.
+
+On others it is written with random bytes, because ZFS only makes a hole, and compression removes zeros.
+"""
 
 REMOVAL_SHARE = 7 / 8
 """The part of the reserve that deletes may use. The rest is for the rows that let a node hand off its shards."""
@@ -37,7 +43,10 @@ class Reserve:
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / RESERVE_FILE
-        self.complete_bytes = reserve_bytes(shutil.disk_usage(directory).total)
+        self.complete_bytes = reserve_bytes(disk_usage(directory).total)
+        with suppress(OSError):
+            if (status := self._path.stat()).st_blocks * 512 < status.st_size // 2:
+                os.truncate(self._path, 0)  # it is a hole, as in a sparse copy of the directory
         self._claimed_bytes = self._size()
         """The size to which the file grows back whatever is free. Beyond that, it leaves half of the space."""
         self._released_bytes = 0
@@ -74,13 +83,14 @@ class Reserve:
                 self._grow(size, target)
 
     def _grow(self, size: int, target: int) -> None:
+        can_preallocate = file_system_type(self._path.parent) in PREALLOCATING
         file = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             for offset in range(size, target, STEP_BYTES):
-                if hasattr(os, "posix_fallocate"):
+                if can_preallocate:
                     os.posix_fallocate(file, offset, min(STEP_BYTES, target - offset))
-                else:  # macOS
-                    os.pwrite(file, bytes(min(STEP_BYTES, target - offset)), offset)
+                else:
+                    os.pwrite(file, os.urandom(min(STEP_BYTES, target - offset)), offset)
         finally:
             os.close(file)
 

@@ -30,6 +30,7 @@ from peernode.protocol.expiry_encoding import COUNTER_REFRESHES_MIN, DELETED_MS,
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
 
 from ..limits import MIGRATION_SPARE_BYTES, WAL_BYTES_MAX, WRITER_CACHE_BYTES_MAX
+from ..system.disk_usage import disk_usage
 from ..version import VERSION
 from .tables import ROOT
 from .wal_index import connect_writer
@@ -352,7 +353,7 @@ def _back_up(connection: sqlite3.Connection, path: Path, schema: int) -> Path:
     copy = path.with_name(f"{path.name}.v{schema}")
     temp_path = copy.with_name(f"{copy.name}.new")
     temp_path.unlink(missing_ok=True)
-    free = shutil.disk_usage(path.parent).free
+    free = disk_usage(path.parent).free
     if copy.exists() and free < size + MIGRATION_SPARE_BYTES <= free + copy.stat().st_size:
         copy.unlink()  # left by an interrupted migration, and about to be replaced
     elif free < size + MIGRATION_SPARE_BYTES:

@@ -7,11 +7,11 @@ transaction, so a crash leaves the database unchanged.
 
 from __future__ import annotations
 
-import shutil
 import sqlite3
 from pathlib import Path
 
 from ..limits import VACUUM_BYTES_MAX, VACUUM_FREE_BYTES_MIN
+from ..system.disk_usage import disk_usage
 from .schema import ReportProgress, sizes
 from .wal import DISK_FULL_CODES
 
@@ -25,7 +25,7 @@ def vacuum_if_needed(
     """
     size, used = sizes(connection)
     is_worth_it = (force or size - used >= max(used, VACUUM_FREE_BYTES_MIN)) and used <= VACUUM_BYTES_MAX
-    if not is_worth_it or shutil.disk_usage(path.parent).free < 3 * used:
+    if not is_worth_it or disk_usage(path.parent).free < 3 * used:
         return False
     report(f"compacting {path}: it has {size >> 20} MiB, of which {used >> 20} MiB are in use")
     try:

@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ..limits import DISK_FREE_BYTES_MIN
+from ..system.disk_usage import disk_usage
 
 SHARED, PRIVATE = "unix", "unix-excl"
 COPY_ON_WRITE = frozenset({"bcachefs", "btrfs", "f2fs", "nilfs2", "zfs"})
@@ -38,10 +39,9 @@ def connect_writer(path: Path) -> sqlite3.Connection:
 
 def is_safe_to_map(directory: Path) -> bool:
     """Return whether a `-shm` file in `directory` can be overwritten while the disk is full."""
-    disk = os.statvfs(directory)
-    has_holes = disk.f_frsize < ALLOCATION_STEP_BYTES
+    has_holes = os.statvfs(directory).f_frsize < ALLOCATION_STEP_BYTES
     # On XFS, `cp` shares the blocks of the file with the copy, so the first write to each one needs space.
-    is_full = disk.f_bavail * disk.f_frsize < DISK_FREE_BYTES_MIN
+    is_full = disk_usage(directory).free < DISK_FREE_BYTES_MIN
     return not (has_holes or is_full or file_system_type(directory) in COPY_ON_WRITE)
 
 

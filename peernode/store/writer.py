@@ -10,7 +10,6 @@ applies to checkpoints: see wal.py.
 from __future__ import annotations
 
 import os
-import shutil
 import sqlite3
 import time
 from collections.abc import Iterable
@@ -22,6 +21,7 @@ from peernode.protocol.recovery.write_gate import RUN_META_KEY
 
 from ..limits import CHECK_AT_START_BYTES_MAX, DISK_FREE_BYTES_MIN, RESERVE_BELOW_BYTES
 from ..memory_budget import FULL_BUDGET, MemoryBudget
+from ..system.disk_usage import disk_usage
 from ..version import VERSION
 from .changes import Changes
 from .check import check
@@ -201,7 +201,7 @@ class StoreWriter:
     def free_bytes(self) -> int:
         """Return the free space of the file system."""
         try:
-            return shutil.disk_usage(self.path.parent).free
+            return disk_usage(self.path.parent).free
         except OSError:
             return 0  # the next commit reports what is wrong with the directory
 

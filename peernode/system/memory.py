@@ -20,8 +20,10 @@ LARGE_BLOCK_BYTES = 128 << 10
 """The initial value of both thresholds in glibc."""
 
 
-def machine_bytes() -> int:
-    """Return the physical memory of the machine."""
+def machine_bytes(meminfo: Path = Path("/proc/meminfo")) -> int:
+    """Return the memory of the machine. In an LXC container, only `meminfo` shows the container's share."""
+    if total_kb := re.search(r"(?m)^MemTotal: +([1-9]\d*) kB", _read(meminfo)):
+        return int(total_kb[1]) * 1024
     return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
 

@@ -7,7 +7,6 @@ would otherwise surface only at the next restart or reconnect.
 from __future__ import annotations
 
 import os
-import shutil
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -34,6 +33,7 @@ from ...net.address import is_loopback, is_own_machine, join_address, resolve_ad
 from ...net.local_addresses import external_hosts, reaches_listener
 from ...responses import NodeFinding, ProbeReport
 from ...runtime.data_dir import DataDirError
+from ...system.disk_usage import disk_usage
 from ..access.health import check_merged_users
 from ..admin.keyspace import voter_view
 from ..api import Api
@@ -189,7 +189,7 @@ def check_data_dir(api: Api) -> Iterator[NodeFinding]:
 
 def check_free_space(api: Api) -> Iterator[NodeFinding]:
     with suppress(OSError):  # the key file check reports a missing data directory
-        total, _, free = shutil.disk_usage(api.runtime.data_dir.path)
+        total, free = disk_usage(api.runtime.data_dir.path)
         if free < min(DISK_FREE_BYTES_LOW, total // 10):
             yield full_disk_finding(api, "the disk is nearly full")
         elif (

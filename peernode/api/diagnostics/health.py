@@ -5,7 +5,6 @@ They are derived from state that the node already has. The active checks are in 
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 
@@ -19,6 +18,7 @@ from ...limits import BRIDGE_PROBLEMS_SHOWN_MAX, BROKEN_LINK_REPORTED_S, CLIENT_
 from ...responses import NodeFinding
 from ...runtime.foreign_cluster import SAME_SECRET_REMEDY
 from ...store.wal import pinning_readers
+from ...system.disk_usage import UNLIMITED_BYTES, disk_usage
 from ..access import health as access
 from ..admin.bridge_heartbeat import bridge_problems
 from ..admin.members import live_names
@@ -300,11 +300,9 @@ def check_disk(api: Api) -> Iterator[NodeFinding]:
 def full_disk_finding(api: Api, text: str) -> NodeFinding:
     usage = ""
     with suppress(OSError):  # the data directory may have been removed
-        total, _, free = shutil.disk_usage(api.runtime.data_dir.path)
-        usage = (
-            f" ({free >> 20} of {total >> 20} MiB are free, "
-            f"the database uses {api.runtime.disk.store_bytes()[0] >> 20} MiB)"
-        )
+        total, free = disk_usage(api.runtime.data_dir.path)
+        space = "" if total == UNLIMITED_BYTES else f"{free >> 20} of {total >> 20} MiB are free, "
+        usage = f" ({space}the database uses {api.runtime.disk.store_bytes()[0] >> 20} MiB)"
     remedy = (
         f"free space on the disk of {api.shared.data_dir}{usage} or raise its quota; "
         "the node recovers without a restart"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from shlex import quote
@@ -17,6 +16,7 @@ from peernode.protocol.types import node_text
 
 from ...limits import SHARD_MOVE_STUCK_S
 from ...responses import NodeFinding, PlacementMember
+from ...system.disk_usage import disk_usage
 from ...text.placement import member_label, shards_text, short_list
 from ..api import Api
 from ..diagnostics.findings import problem, warning
@@ -139,7 +139,7 @@ def check_disk_size(api: Api) -> Iterator[NodeFinding]:
     total_bytes, used_bytes = api.runtime.disk.store_bytes()
     needed = round(used_bytes * expected_growth(api)) - (total_bytes - used_bytes)
     with suppress(OSError):  # the key file check reports a missing data directory
-        if needed > (free := shutil.disk_usage(api.runtime.data_dir.path).free):
+        if needed > (free := disk_usage(api.runtime.data_dir.path).free):
             text = (
                 f"the disk is too small for the assigned shard replicas: they need about {needed >> 20} MiB more, "
                 f"and {free >> 20} MiB are free"

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import errno
 import os
-import shutil
 import tempfile
 import zlib
 from array import array
@@ -20,6 +19,7 @@ from pathlib import Path
 from typing import Self
 
 from ...limits import KEPT_FILE_FREE_BYTES_MIN
+from ...system.disk_usage import disk_usage
 from ...text.progress import size_text
 from .base_image import unpack_chunk
 from .page_checksums import FileHead, PageChecksums, page_checksum
@@ -123,7 +123,7 @@ class PagePatch:
             size += min(size + self._image.bytes_written, len(self._base) * self._page_bytes)
             size += max(0, len(self._base) - len(self._local)) * self._page_bytes
         needed, directory = size + KEPT_FILE_FREE_BYTES_MIN, self._image.path.parent
-        if not self._is_dry_run and shutil.disk_usage(directory).free < needed:
+        if not self._is_dry_run and disk_usage(directory).free < needed:
             error = OSError(f"updating the copy needs {size_text(needed)} of free space in {directory}")
             error.errno = errno.ENOSPC
             raise error

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -27,6 +26,7 @@ from ...api.sharding.local_shards import LagTotals, complete_replicas, key_count
 from ...api.sharding.placement_view import STATES
 from ...limits import METRICS_MEMBERS_MAX
 from ...responses import Status
+from ...system.disk_usage import UNLIMITED_BYTES, disk_usage
 from ...text.leaves import LEAF_STATES, leaf_state, needs_attention
 from .api_adapter import call_for
 from .messages import HttpRequest, HttpResponse
@@ -208,11 +208,8 @@ def store_metrics(api: Api, status: Status) -> Iterator[Metric]:
     yield gauge("store_bytes", "The size of the database.", status["disk_bytes"])
     yield gauge("store_writable", "Whether the database accepts writes.", status["store"] == "ok")
     with suppress(OSError):  # the data directory may have been deleted
-        yield gauge(
-            "disk_free_bytes",
-            "Free space on the disk of the data directory.",
-            shutil.disk_usage(api.runtime.data_dir.path).free,
-        )
+        if (free := disk_usage(api.runtime.data_dir.path).free) != UNLIMITED_BYTES:
+            yield gauge("disk_free_bytes", "Free space on the disk of the data directory.", free)
     yield histogram(
         "commit_duration_seconds", "How long commits waited for the disk.", {(): api.shared.metrics.commits}
     )

@@ -91,7 +91,7 @@ def test_a_lost_shard_is_diagnosed_and_restarted_by_force(daemons: Daemons) -> N
         "from peernode.api.sharding import placement_checks\n"
         "from peernode.protocol.sharding.placement import move_monitor\n"
         "placement_checks.SHARD_MOVE_STUCK_S = move_monitor.SAMPLE_INTERVAL_S = 0.2\n"
-        "placement_checks.shutil = Fake(disk_usage=lambda _: Fake(free=0))"
+        "placement_checks.disk_usage = lambda _: Fake(free=0)"
     )
     a = daemons("a").start(prefix=impatient_with_full_disk)
     b = daemons("b").start("--seed", a.address, prefix=TOLERATES_STALLS)

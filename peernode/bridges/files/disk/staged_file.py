@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from ....limits import FILE_SPACE_RESERVE_BYTES_MAX, FILE_SPACE_RESERVE_BYTES_MIN, FILE_UNSYNCED_BYTES_MAX
+from ....system.disk_usage import disk_usage
 from ....text.progress import size_text
 from ..ignore.rules import TEMP_PREFIX
 
@@ -85,10 +86,9 @@ class StagedFile:
             os.close(writable)
 
     def _check_space(self, remaining: int, size: int) -> None:
-        disk = os.fstatvfs(self.fd)
-        share = disk.f_blocks * disk.f_frsize // 8
-        reserve = min(max(FILE_SPACE_RESERVE_BYTES_MIN, share), FILE_SPACE_RESERVE_BYTES_MAX)
-        if disk.f_blocks and disk.f_bavail * disk.f_frsize < remaining + reserve:
+        total, free = disk_usage(self.fd)
+        reserve = min(max(FILE_SPACE_RESERVE_BYTES_MIN, total // 8), FILE_SPACE_RESERVE_BYTES_MAX)
+        if free < remaining + reserve:
             raise OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)} for a file of {size_text(size)}")
 
 

@@ -32,6 +32,7 @@ import msgpack
 
 from ....limits import FILE_HISTORY_BYTES_MAX
 from ....system import daemon_registry
+from ....system.disk_usage import disk_usage
 from ...age_clock import DOWNTIME_SHARE, AgeClock, Reading
 from ...history_space import NO_SPACE, available_bytes
 from ..disk.directory_io import OPEN_DIRECTORY_FLAGS, open_fd
@@ -266,7 +267,7 @@ class Archive:
 
     def _bytes_max(self, leaving: int) -> int:
         with self.open_directory() as directory:
-            disk = os.fstatvfs(directory)
+            disk = disk_usage(directory)
         return min(available_bytes(disk, sum(self._bytes.values()), leaving), FILE_HISTORY_BYTES_MAX)
 
 

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from ....limits import FILE_HISTORY_BYTES_MAX
 from ....system import daemon_registry
+from ....system.disk_usage import disk_usage
 from ...age_clock import DOWNTIME_SHARE, AgeClock, Reading
 from ...history_space import available_bytes
 from ..raw_file_writer import sync_directory
@@ -104,7 +105,7 @@ class SegmentLog:
             return
         used = sum(self.sizes.values())
         self.bytes_max = min(
-            available_bytes(os.statvfs(self.directory), used, leaving), FILE_HISTORY_BYTES_MAX
+            available_bytes(disk_usage(self.directory), used, leaving), FILE_HISTORY_BYTES_MAX
         )
         oldest_s = self._clock.now_s() - self._age_s * (1 + 1 / SEGMENTS_MIN)
         while self.sizes and (used > self.bytes_max or start_s(next(iter(self.sizes))) <= oldest_s):
