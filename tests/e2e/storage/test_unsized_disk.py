@@ -11,6 +11,7 @@ import pytest
 
 from peernode.client.blobs import Blobs
 
+from ...waiting import wait_until
 from ..harness.daemons import Daemons
 from ..http.http_client import HttpClient
 
@@ -32,7 +33,7 @@ def test_node_on_ramfs_is_healthy(daemons: Daemons) -> None:
             with Blobs(node, "default").upload(100_000) as upload:
                 upload.add(os.urandom(100_000))
                 node.put("large", upload.finish().packed)
-            assert node.health()["reasons"] == []
+            wait_until(lambda: node.health()["reasons"] == [], what="a healthy node")
         metrics = http.get("/metrics").body
         assert (b"store_writable 1" in metrics, b"disk_free_bytes" in metrics) == (True, False)
         with closing(sqlite3.connect(a.directory / "store.sqlite")) as other:
