@@ -100,6 +100,7 @@ def sha1hex(*arguments: object) -> bytes:
 
 def format_integer(flags: bytes, kind: bytes, number: float) -> bytes:
     """Return what one conversion of `string.format`, such as `%08x`, makes of a number other than 0 on x86-64."""
+    number = float(number)  # on 64-bit ARM, lupa passes 2^63 as the integer below it
     is_signed = kind in b"di"
     integer = int(number) if INT64_MIN <= number <= (INT64_MAX if is_signed else UINT64_MAX) else INT64_MIN
     if not is_signed:
