@@ -97,7 +97,7 @@ class DataDir:
 
     @property
     def database_copy(self) -> Path:
-        """The copy that exists during `backup --identity`, alone in its directory."""
+        """The path of the database copy that `backup --identity` makes. Its directory holds nothing else."""
         return self.path / "store.sqlite-copy" / self.database.name
 
     @property
@@ -243,7 +243,7 @@ class DataDir:
             return ()
 
     def loss_kinds(self) -> bytes:
-        """Return the `kinds` that were saved with the losses. Raises `OSError` if there are none."""
+        """Return the content of `losses.json`, which has the kind of each loss. Raises `OSError` if it is absent."""
         return (self.path / "losses.json").read_bytes()
 
     def save_losses(self, incidents: tuple[str, ...], kinds: bytes) -> None:

@@ -62,7 +62,7 @@ class DiskHealth:
         self._failed_bytes = 0
         """The size of the largest commit that has failed since the recent error began."""
         self._had_free_space = False
-        """Whether the file system showed free space at each of these failures, as it does under a quota."""
+        """Whether the file system showed free space at each failure of the recent error, as under a quota."""
         self._enough_bytes = inf
         """If lack of space explains the last failure, the free space and free pages at which that is over."""
         self._last_submitted = 0

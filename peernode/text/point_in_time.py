@@ -35,7 +35,10 @@ YEAR_LAST = re.compile(r"(\d\d?)([-/.])(\d\d?)\2(\d{4})")
 
 
 class InvalidTime(ValueError):
-    """The text is no point in time, or could be several. The message continues that text, and has the remedy."""
+    """The text is not a point in time, or is ambiguous.
+
+    The message is worded to follow the quoted text, and includes the remedy.
+    """
 
 
 def format_time(at_ms: int) -> str:

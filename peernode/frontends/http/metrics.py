@@ -147,7 +147,10 @@ def member_metrics(api: Api, status: Status) -> Iterator[Metric]:
 
 
 def roster_metrics(api: Api) -> Iterator[Metric]:
-    """A large cluster has series only for the members that are away, because an alert needs no others."""
+    """Yield the metrics that say when each member of the roster was last heard, and how long it has been away.
+
+    A large cluster has series only for the members that are away, because an alert needs no others.
+    """
     roster = api.node.attendance(api.now())
     by_labels = {
         (it.entry.name, node_text(node)[:8]): it
@@ -171,7 +174,11 @@ def roster_metrics(api: Api) -> Iterator[Metric]:
 
 
 def leaf_metrics(api: Api, status: Status) -> Iterator[Metric]:
-    """Of many leaves, only those that need attention have their own series. No label is a leaf's own text."""
+    """Yield the metrics of this leaf's link, and those of the leaves that this member knows.
+
+    If there are many leaves, only those that need attention have their own series. No label contains text that a leaf
+    has chosen.
+    """
     own = status.get("leaf")
     yield gauge(
         "leaf_connected", "Whether this leaf is connected to a member.", bool(own["member"]) if own else {}

@@ -292,7 +292,10 @@ class SyncedDirectory:
             self._synced_ahead.update(sync_together(files, sync_file))
 
     def sync_change(self, path: bytes, state: PathState) -> None:
-        """Sync what another program has written to `path`, which was read as `state`. `sync` then covers its name."""
+        """Sync what another program has written to `path`, which was read as `state`.
+
+        The path's directory entry becomes durable with the next call of `sync`.
+        """
         if isinstance(synced := self._synced_ahead.pop(path, None), OSError):
             raise synced
         if state.kind in (FILE, DIRECTORY) and not (
@@ -327,7 +330,7 @@ class SyncedDirectory:
         self._unsynced.clear()
 
     def _owned(self, path: bytes, body: PathState) -> PathState:
-        """A file whose version names no owner keeps the one that it has."""
+        """Return `body` with the owner of the existing file filled in, if the version of a file names none."""
         if body.kind != FILE or (body.user and body.group) or not (signature := self.signature(path)):
             return body
         mode, _, user_id, group_id, *_ = signature

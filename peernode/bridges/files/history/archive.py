@@ -210,7 +210,7 @@ class Archive:
         return self._clock.now_s()
 
     def _date(self, name: str) -> None:
-        """Let the age of a file count from now."""
+        """Set an archived file's modification time to the archive clock's time, so that it ages from now."""
         os.utime(self.path / name, (now_s := self._now_s(), now_s))
         if name.endswith(CONTENT_SUFFIX):
             (self.path / name).chmod(DATED_CONTENT_MODE)

@@ -26,7 +26,7 @@ SEGMENT_NAME = re.compile(r"(\d{20})-(\d+)\.undo")
 SEGMENT_BYTES = 4 << 20
 """The size at which a segment is closed. A reader holds one segment in memory."""
 SEGMENTS_MIN = 16
-"""A segment covers at most one part in this many of the history's age and size, because it is dropped as a whole."""
+"""A segment covers at most 1/`SEGMENTS_MIN` of the history's age and size, because it is dropped as a whole."""
 
 
 def history_path(database: Path) -> Path:
@@ -54,7 +54,7 @@ def read_segment(directory: Path, name: str) -> list[tuple[int, Record]]:
 
 
 def expire_others(own: Path) -> None:
-    """Apply its own age limit to every history but `own`, because its database or its bridge may be gone."""
+    """Expire old states in every history but `own`, each by its own age limit, since its bridge may be gone."""
     for directory in own.parent.glob("*.history"):
         with suppress(OSError):
             if directory != own and (names := list(list_segments(directory))):
