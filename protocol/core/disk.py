@@ -14,8 +14,8 @@ import msgspec
 class DiskState(msgspec.Struct, frozen=True, dict=True):
     """What is known about the disk at one moment, and the conditions that are derived from it.
 
-    Each user asks its own question, because the cost of a wrong answer differs between them. The answers are cached,
-    because every write needs them.
+    Different callers ask different questions, because a wrong answer has a different cost for each. The answers are
+    cached, because every write needs them.
 
     | Question            | Holds if                          | Who asks                                          |
     |---------------------|-----------------------------------|---------------------------------------------------|

@@ -8,9 +8,9 @@ with the erased form of a covered version (erasure.py), which has a sequence num
     key   = the key of the version row
     value = u64, the highest counter of that row that is superseded, and u64, its rank, if this store has had it
 
-This store's version vector may come to cover such a version without the version arriving here again. A peer that has
-never had the version would still take it for new. When the record is deleted, a tombstone for the row is therefore
-written once more.
+If this store has had a recorded version, its version vector may come to cover that version without receiving it
+again. A peer that has never had the version would still take it for new. When the record is deleted, a tombstone for
+the row is therefore written once more.
 """
 
 from __future__ import annotations

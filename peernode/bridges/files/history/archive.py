@@ -6,8 +6,8 @@ The archive is a directory of two kinds of files, and has no index that could be
   archive's `AgeClock`. Its header, which has that length and checksum, is a MessagePack array of `KeptVersion`. The
   contents of the small files and links follow. Version 0.4 wrote `.versions`, in which TIME is that of the wall
   clock, and is the only date of the changes.
-- `HASH.content` is the content of a large file, which was moved or copied there. Once it is read-only, its
-  modification time is the `AgeClock`'s time of that.
+- `HASH.content` is the content of a large file, which was moved or copied there. Its modification time is then
+  set to the `AgeClock`'s time, and the file is made read-only to show that this has been done.
 
 To free space, a content file is deleted or a segment is cut after its header. Both work on a full disk. The header
 stays, so that `recover` can name what it cannot bring back.
