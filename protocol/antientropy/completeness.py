@@ -59,6 +59,8 @@ class CompletenessTracker(Component):
         self._is_starting = True
         self._has_slept = False
         """Whether the machine was suspended, and the store has not synced from any peer since."""
+        self._has_started_alone = False
+        """Whether the store stopped waiting for a peer at its start, and has not synced from any peer since."""
         self._uncompared: set[NodeId] = set()
         """The peers that connected at the start, and have not been synced from. Their writes get no grace period."""
         self._sample: dict[Origin, int] = {}
@@ -84,9 +86,14 @@ class CompletenessTracker(Component):
             return "it has not yet received writes that other members have"
         if self.is_waking or (self._has_slept and self._links):
             return WAKING_REASON
-        return (
-            "it has just started, and has not yet compared with another member" if self._is_starting else ""
-        )
+        if self._is_starting or (self._has_started_alone and self._reaches_holder()):
+            return "it has just started, and has not yet compared with another member"
+        return ""
+
+    def _reaches_holder(self) -> bool:
+        """Return whether a member that holds this store is alive. The store may not have a link to it yet."""
+        cluster = self._cluster
+        return any(cluster.is_alive(it) and not cluster.is_witness(it) for it in cluster.remaining_peers())
 
     @property
     def is_waking(self) -> bool:
@@ -150,7 +157,8 @@ class CompletenessTracker(Component):
 
     def end_turn(self, turn: Turn) -> None:
         # Only a change for the better cannot wait for a tick.
-        if self._is_starting or self._is_lagging or self._uncompared or self._has_slept:
+        awaits_comparison = self._uncompared or self._has_slept or (self._has_started_alone and self._links)
+        if self._is_starting or self._is_lagging or awaits_comparison:
             self._update(turn.now.mono_s)
 
     def _complete_copy(self, turn: Turn) -> None:
@@ -165,6 +173,7 @@ class CompletenessTracker(Component):
         if not self._sync.is_storing:
             self._uncompared -= self._sync.compared.keys()
             self._has_slept &= not self._sync.compared
+            self._has_started_alone &= not self._sync.compared
         if self._uncompared and now_s >= self._started_s + self._behind_s:
             # Gossip may have supplied everything before a failed session is retried.
             announced = self._uncompared & self._sync.peer_heads.keys()
@@ -172,6 +181,7 @@ class CompletenessTracker(Component):
         alone_at_s = self._started_s + self._behind_s
         if self._is_starting and self._started_s < inf:
             self._is_starting = not self._has_compared(is_late=now_s >= alone_at_s)
+            self._has_started_alone = not (self._sync.compared or self._cluster.is_only_holder())
         self._measure_lag(now_s)
         due_s = (
             alone_at_s if self._is_starting else inf,

@@ -7,6 +7,7 @@ from peernode.protocol.inputs import Put
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 from peernode.protocol.replica.replica import HLC_META_KEY
 from peernode.protocol.sharding.placement.planner import Rebalance
+from peernode.protocol.sharding.replicas.messages import ShardStatus
 
 from .claim_runs import ClaimRun
 from .claim_scenarios import (
@@ -233,6 +234,29 @@ def test_a_restarted_node_is_behind_until_the_rows_of_each_peer_are_stored():
     cluster.cuts.remove(frozenset((a, c)))
     cluster.advance(1)
     assert c.node.components.claims.own_problems()
+    cluster.settle_claims()
+
+
+@pytest.mark.parametrize("store", [ROOT, 0])
+def test_a_node_that_started_alone_is_behind_again_when_it_reaches_a_holder(store):
+    """It has stopped waiting for a peer, and the peer has not yet said which writes it has."""
+    cluster, a, b = started("ab", 2)
+    cluster.crash(b)
+    cluster.advance(10)
+    (key,) = write(cluster, a, store)
+    cluster.cut(b, a)
+    cluster.boot(b)
+    cluster.advance(3)
+    components = b.node.components
+    assert components.claims.own_problems() == []
+    cluster.hold(a, b, ShardStatus)
+    cluster.cuts.clear()
+    for _ in range(20):
+        cluster.begin_step()
+        while cluster.run_round():
+            if components.cluster.is_alive(a.id):
+                assert components.claims.own_problems() or key in cluster.truth.disk_of(b, store).entries
+    assert components.cluster.is_alive(a.id)
     cluster.settle_claims()
 
 
