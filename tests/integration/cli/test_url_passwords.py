@@ -49,6 +49,12 @@ def test_a_port_is_no_password(option):
     assert run(shlex.split(f"service {REGISTER} {option}")) == 0
 
 
+def test_an_unreachable_database_is_named_without_the_password_of_its_key(tmp_path, capsys):
+    """libpq's `sslpassword` is a password too."""
+    assert run(["sql", "status", f"postgresql:///db?host={tmp_path}&sslpassword=s3cret"]) != 0
+    assert "s3cret" not in capsys.readouterr().err
+
+
 def test_a_failing_check_publishes_no_password():
     """The reason of a failure, which all members can read, lacks the password of a URL that the check has printed."""
     checker = Checker([], 1)

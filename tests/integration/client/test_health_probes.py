@@ -17,7 +17,7 @@ from peernode.cli import service_checks
 from peernode.resilience.health_probes import BODY_BYTES_MAX
 
 from ...waiting import DEADLINE_S, wait_until
-from ..net.certificates import ROOT, SERVER, install
+from ..net.certificates import ROOT, install
 
 OK = b"HTTP/1.1 200 OK\r\n"
 EMPTY = OK + b"Content-Length: 0\r\n\r\n"
@@ -51,6 +51,13 @@ def serving(
         finally:
             listener.shutdown(socket.SHUT_RDWR)
             thread.join()
+
+
+def lenient_context() -> ssl.SSLContext:
+    """Return the default context, without Python 3.13's demand for extensions that these certificates lack."""
+    context = ssl.create_default_context()
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
 
 
 def failure_of(check: HealthCheck) -> str:
@@ -96,8 +103,8 @@ def test_a_certificate_is_checked_against_the_given_host(tmp_path, monkeypatch) 
     """The authorities are loaded once, and again only after they have rejected the certificate."""
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(*install(tmp_path))
-    (authorities := tmp_path / "ca.pem").write_bytes(SERVER.pem)
-    monkeypatch.setenv("SSL_CERT_FILE", str(authorities))
+    monkeypatch.setenv("SSL_CERT_FILE", str(authorities := tmp_path / "ca.pem"))
+    monkeypatch.setattr(ssl, "_create_default_https_context", lenient_context)
     with serving(EMPTY, tls=tls, host="127.0.0.2") as (port, requests):
         checking = partial(HealthCheck, f"https://127.0.0.2:{port}", timeout_s=DEADLINE_S)
         check = checking(host="db.test")
