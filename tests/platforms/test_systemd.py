@@ -185,6 +185,23 @@ def test_a_drain_outlasts_the_default_stop_timeout(boot):
     assert property_of(machine, unit, "Result") == "success"
 
 
+def test_units_wait_for_a_volume_that_is_mounted_late(boot):
+    """Without its volume, the daemon would create another cluster, and `files` would miss its directory."""
+    machine = boot("nas")
+    mount = "[Unit]\nDefaultDependencies=no\n[Mount]\nWhat=/disk\nWhere=/volume\nOptions=bind\n"
+    machine.write("/etc/systemd/system/volume.mount", mount)
+    machine.run(
+        """mkdir -p '/disk/100% mine'; systemctl start volume.mount
+        peernode service --install run --data-dir /volume/node
+        peernode service --install files '/volume/100% mine' -k mine
+        peernode set tea 3.50"""
+    )
+    machine.reboot()  # nothing else asks for the mount
+    assert machine.run("peernode get tea").strip() == "3.50"
+    machine.run("touch '/volume/100% mine/note'")
+    machine.await_output("peernode ls --keyspace mine | grep -o note | uniq", "note")
+
+
 def test_a_shop_is_set_up_with_four_commands(boot):
     """A leaf and its three services start without a network after a reboot or a crash, and hide their ticket."""
     hub, shop = boot("hub"), boot("shop")

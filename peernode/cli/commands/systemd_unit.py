@@ -42,7 +42,7 @@ LONG_RUNNING_COMMANDS = {
 Other parameters do not change the name of the unit, so a unit with new options replaces the old one.
 """
 LONG_RUNNING_SUBCOMMANDS = ("keep", "sync", "watch")
-LOCATION_PARAMETERS = ("path", "folder", "file", "database")
+LOCATION_PARAMETERS = ("path", "folder", "file", "database", "data_dir")
 LABEL_CHARS_MAX = 32
 UNIT_NAME = re.compile(r"\w[\w.-]{0,200}", re.ASCII)
 SAFE_WORD = re.compile(r"[\w@+=:,./-]+", re.ASCII)
@@ -90,6 +90,7 @@ UNIT_TEMPLATE = """\
 [Unit]
 Description={description}
 After={after}
+RequiresMountsFor={paths}
 StartLimitIntervalSec=0
 
 [Service]
@@ -159,6 +160,7 @@ def service(
         name=name,
         description=name.replace("-", " "),
         after="network.target" if words[0] in ("run", "tunnel") else "peernode.service",
+        paths=" ".join(map(quoted, data_paths(parsed))),
         command=" ".join((quoted(program), *(quoted(word).replace("$", "$$") for word in arguments))),
         user=user_name(),
         variables=" ".join(quoted(f"{name}={value}") for name, value in unit_environment(parsed).items()),
@@ -191,6 +193,13 @@ def unit_name(command: str, parsed: click.Context) -> str:
     label = re.findall(r"\w+", subject[:LABEL_CHARS_MAX], re.ASCII)
     subcommand = [str(parsed.command.name)] if command == "sql" else []
     return "-".join(("peernode", command, *subcommand, *label, daemon_registry.hash_path(repr(values), 3)))
+
+
+def data_paths(parsed: click.Context) -> list[str]:
+    """Return the paths whose volumes must be mounted first. A daemon would take a missing one for a first start."""
+    values = (daemon_registry.home(), *map(parsed.params.get, LOCATION_PARAMETERS))
+    locations = (operator_commands.location_of(str(value)) for value in values if value)
+    return [location for location in locations if location.startswith("/")]
 
 
 def given_ticket(parsed: click.Context, installs: bool) -> str | None:

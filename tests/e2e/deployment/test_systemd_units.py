@@ -87,7 +87,13 @@ def test_fleet_units_outlive_the_daemon(unit_of, tmp_path, line):
     require_program("systemd-analyze", "systemd")
     unit = unit_of(*line.split())
     assert unit["ExecStart"].endswith(line)
-    assert set(unit.parser["Unit"]) == {"description", "after", "startlimitintervalsec", "text"}
+    assert set(unit.parser["Unit"]) == {
+        "description",
+        "after",
+        "requiresmountsfor",
+        "startlimitintervalsec",
+        "text",
+    }
     (file := tmp_path / "app.service").write_text(unit["text"])
     done = subprocess.run(["systemd-analyze", "verify", file], capture_output=True, text=True, check=False)
     assert (done.returncode, "app.service" in done.stderr) == (0, False), done.stderr
@@ -213,6 +219,25 @@ def test_a_client_finds_the_same_daemons_as_the_shell(unit_of, tmp_path, monkeyp
     assert bool(in_shell[1]) == (variable != "PEERNODE_HOME")
     assignments = words_of(unit_of(*line.split())["Environment"])
     assert view_with(dict(assignment.split("=", 1) for assignment in assignments)) == in_shell
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize(
+    ("line", "paths"),
+    [
+        ("run", []),
+        ("run --data-dir /volume/node", ["/volume/node"]),
+        ("files '/volume/100% mine'", ["/volume/100% mine"]),
+        ("sql keep /volume/app.db", ["/volume/app.db"]),
+        ("sql sync postgresql://shop@localhost/app --table item", []),
+    ],
+)
+def test_a_unit_waits_for_the_volumes_of_its_data(unit_of, tmp_path, monkeypatch, line, paths):
+    monkeypatch.setenv("PEERNODE_HOME", str(tmp_path))
+    assert words_of(unit_of(*shlex.split(line)).parser["Unit"]["RequiresMountsFor"]) == [
+        str(tmp_path),
+        *paths,
+    ]
 
 
 def test_the_daemons_units_are_restricted(unit_of, tmp_path):
