@@ -110,7 +110,7 @@ def test_the_system_unit_is_confined_and_works(boot):
     start_system_unit(machine, *(f"PEERNODE_{option}" for option in options))
     assert exposure_of_daemon(machine) < 3
     check_lua(machine)
-    machine.run("sudo -u clerk peernode set tea 3.50; peernode backup /root/backup; peernode doctor")
+    machine.run("sudo -u clerk peernode set tea 3.50; peernode backup ~/backup; peernode doctor")
     machine.run("python3 -c 'from urllib.request import urlopen; urlopen(\"http://127.0.0.1:7750/readyz\")'")
 
     machine.run("systemctl kill --kill-whom=main --signal=KILL peernode")
@@ -242,7 +242,7 @@ def test_a_shop_is_set_up_with_four_commands(boot):
     sell()
     check_exchange("3.60", sales=1)
     readable = "systemctl show 'peernode*'; cat /etc/systemd/system/* /proc/[0-9]*/{cmdline,environ}"
-    seen = shop.attempt("sudo -u nobody bash", input=readable, errors="replace").stdout
+    seen = shop.attempt("useradd clerk; sudo -u clerk bash", input=readable, errors="replace").stdout
     assert "--network metered" in seen and ticket not in seen
     assert ticket not in shop.run("journalctl")
 

@@ -188,6 +188,7 @@ def test_a_service_keeps_its_name_with_other_options(name_of, tmp_path, monkeypa
 @pytest.mark.fast
 @pytest.mark.parametrize("name", ["", "../x", "a b", "-x", "a@"])
 def test_an_invalid_unit_name_is_refused(name):
+    """The name becomes that of a file, and an argument of systemctl."""
     assert run(["service", f"--unit={name}", "run"]) == 2
 
 
@@ -233,6 +234,7 @@ def test_a_client_finds_the_same_daemons_as_the_shell(unit_of, tmp_path, monkeyp
     ],
 )
 def test_a_unit_waits_for_the_volumes_of_its_data(unit_of, tmp_path, monkeypatch, line, paths):
+    """A unit starts only after the home directory and the paths of its command are mounted."""
     monkeypatch.setenv("PEERNODE_HOME", str(tmp_path))
     assert words_of(unit_of(*shlex.split(line)).parser["Unit"]["RequiresMountsFor"]) == [
         str(tmp_path),
@@ -305,6 +307,7 @@ def test_install_replaces_only_its_own_units(units):
 
 @pytest.mark.fast
 def test_install_reports_a_unit_that_does_not_start(units, capsys):
+    """`--install` fails with the reason that systemctl gives."""
     (units.parent / "systemctl").write_text(
         '#!/bin/sh\n[ "$1" = enable ] || { echo Job failed. >&2; exit 1; }\n'
     )
