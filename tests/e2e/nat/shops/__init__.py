@@ -1,0 +1,1 @@
+"""Runs the recipe docs/recipes/shops on machines in network namespaces."""

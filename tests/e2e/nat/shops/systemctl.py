@@ -1,0 +1,113 @@
+"""A stand-in for `systemctl`, because the machines of these tests have no systemd.
+
+    systemctl.py STATE_DIRECTORY enable [--now] | restart | boot | power-cut | list [UNIT...]
+
+It runs a unit's `ExecStart` with its `Environment`, `EnvironmentFile` and `WorkingDirectory`, and waits for readiness
+if it has `Type=notify`. It ignores all other settings. In particular it restarts nothing by itself, so a service that
+exits stays down. The verbs `boot`, `power-cut` and `list` are its own.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import select
+import shlex
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import suppress
+from fnmatch import fnmatch
+from pathlib import Path
+
+WORD = re.compile(r'"([^"]*)"|(\S+)')
+ESCAPE = re.compile(r"\\x(..)")
+
+
+class Unit:
+    """A unit file, with the files that say whether it is enabled and which process runs it."""
+
+    def __init__(self, file: Path, state: Path) -> None:
+        self.name = file.stem
+        self.enabled, self._pid, self._log = (state / f"{self.name}.{it}" for it in ("enabled", "pid", "log"))
+        self._settings = dict(re.findall(r"^(\w+)=(.*)", file.read_text(), re.MULTILINE))
+
+    @property
+    def pid(self) -> int | None:
+        """The id of the unit's process, if that is running."""
+        if not self._pid.exists():
+            return None
+        pid, began = map(int, self._pid.read_text().split())
+        return pid if start_time(pid) == began else None
+
+    def start(self) -> None:
+        """Start the unit unless it is running. Exit with 1 if it ends before it has reported readiness."""
+        if self.pid:
+            return
+        variables = dict(it.split("=", 1) for it in self._words("Environment") + self._file_variables())
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices, self._log.open("a") as log:
+            if notifies := self._settings.get("Type") == "notify":
+                notices.bind(f"\0notify-{os.getpid()}-{self.name}")
+                variables["NOTIFY_SOCKET"] = f"@notify-{os.getpid()}-{self.name}"
+            process = subprocess.Popen(
+                [it.replace("$$", "$") for it in self._words("ExecStart")],
+                env=variables,
+                cwd=next(filter(os.path.isdir, (self._settings.get("WorkingDirectory", "")[1:], "/"))),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+            exit_event = os.pidfd_open(process.pid)
+            self._pid.write_text(f"{process.pid} {start_time(process.pid) or 0}")
+            while notifies:
+                if notices not in select.select([notices, exit_event], [], [])[0]:
+                    sys.exit(f"Job for {self.name}.service failed")
+                notifies = b"READY=1" not in notices.recv(4096)
+
+    def stop(self, signal_number: int) -> None:
+        if pid := self.pid:
+            with suppress(ProcessLookupError):
+                exit_event = os.pidfd_open(pid)
+                signal.pidfd_send_signal(exit_event, signal_number)
+                select.select([exit_event], [], [])
+
+    def _words(self, setting: str) -> list[str]:
+        words = (quoted or plain for quoted, plain in WORD.findall(self._settings.get(setting, "")))
+        return [ESCAPE.sub(lambda it: chr(int(it[1], 16)), word).replace("%%", "%") for word in words]
+
+    def _file_variables(self) -> list[str]:
+        file = Path(self._settings.get("EnvironmentFile", "").removeprefix("-"))
+        return shlex.split(file.read_text()) if file.is_file() else []
+
+
+def start_time(pid: int) -> int | None:
+    """Return when a running process has started, which distinguishes it from a later one with the same id."""
+    with suppress(OSError):
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        return None if fields[0] == "Z" else int(fields[19])
+    return None
+
+
+def main(state: Path, verb: str, *arguments: str) -> None:
+    units = sorted((Unit(it, state) for it in state.glob("*.service")), key=lambda it: it.name)
+    patterns = [it.removesuffix(".service") for it in arguments if it != "--now"] or ["*"]
+    for pattern in patterns:
+        if "*" not in pattern and not any(it.name == pattern for it in units):
+            sys.exit(f"Unit {pattern}.service not found.")
+    selected = [it for it in units if any(fnmatch(it.name, pattern) for pattern in patterns)]
+    stop_signals = {"restart": signal.SIGTERM, "power-cut": signal.SIGKILL}
+    for unit in reversed(selected) if verb in stop_signals else ():
+        unit.stop(stop_signals[verb])
+    for unit in selected:
+        if verb == "enable":
+            unit.enabled.touch()
+        if verb == "restart" or "--now" in arguments or (verb == "boot" and unit.enabled.exists()):
+            unit.start()
+        if verb == "list":
+            print(unit.name, unit.pid or 0)
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), *sys.argv[2:])
