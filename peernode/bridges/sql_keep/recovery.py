@@ -18,12 +18,15 @@ from .page_fetcher import PageFetcher
 from .page_patch import PagePatch
 from .page_store import PageStore
 from .raw_file_writer import sync_directory
+from .sent_store import SentStore
 from .tamper_detection import SUFFIXES
-from .transfer import ProgressListener, with_progress
+from .transfer import ProgressListener, Transfer, with_progress
 from .wal import write_all
 
 CATCH_UP_S = 10.0
 """How long the node may take to receive the pages of the cluster's version."""
+ARRIVAL_STALL_S = 600.0
+"""How long a base image that the daemon is fetching may make no progress. A chunk takes minutes on a slow link."""
 POLL_S = 0.1
 
 
@@ -80,6 +83,21 @@ def write_database(
         raise
     finally:
         os.close(file)
+
+
+def await_image(store: SentStore, listener: ProgressListener) -> str:
+    """Wait while the sender's latest base image is arriving on this node. Return why it has not, or ""."""
+    bytes_held, progress_s = 0, time.monotonic()
+    while epochs := store.epochs():
+        state = store.blobs().state(epochs[0].base.ref, wait_s=5 * POLL_S)
+        if state.is_complete:
+            break
+        if state.bytes_held != bytes_held:
+            bytes_held, progress_s = state.bytes_held, time.monotonic()
+        if time.monotonic() - progress_s > (CATCH_UP_S if state.error else ARRIVAL_STALL_S):
+            return state.error or "its transfer makes no progress"
+        listener(Transfer("receiving", bytes_held, state.size - bytes_held))
+    return ""
 
 
 def write_current(

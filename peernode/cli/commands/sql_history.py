@@ -15,7 +15,7 @@ from ...bridges.cluster_clock import ClusterClock
 from ...bridges.main_loop import invalid_error
 from ...bridges.sql_keep.history.reader import Period, open_history, periods
 from ...bridges.sql_keep.history.segments import history_path, list_segments
-from ...bridges.sql_keep.recovery import check_target, write_current, write_database
+from ...bridges.sql_keep.recovery import await_image, check_target, write_current, write_database
 from ...bridges.sql_keep.sender_state import successor_state
 from ...bridges.sql_keep.sent_store import SentStore, open_page_store
 from ...bridges.sql_keep.standby import keyspace_of
@@ -166,6 +166,14 @@ def recover_current(
             warnings += (it["reason"] for it in awaited_parts(caught_up))
             warnings += ["it reaches no other member"] * page_store.is_cut_off()
             absent = caught_up["unreachable"]
+            if (why := await_image(page_store, listener)) and not any(
+                map(page_store.has_image, page_store.epochs())
+            ):
+                raise PeernodeError(
+                    f"the database has not arrived on this node: {why}",
+                    code="unavailable",
+                    hint="check `peernode sync status`, and try again",
+                )
         try:
             head = page_store.head(quorum=True)
         except PeernodeError as error:
