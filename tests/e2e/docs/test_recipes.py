@@ -16,7 +16,8 @@ from ..harness.daemons import environment
 from .test_readme import ROOT, blocks_of, matches, steps_of
 
 RECIPES = ROOT / "docs" / "recipes"
-NAMES = sorted(page.parent.name for page in RECIPES.glob("*/README.md"))
+NAMES = sorted({page.parent.name for page in RECIPES.glob("*/README.md")} - {"shops"})
+"""The recipes with a `run` script. tests/e2e/nat/shops runs the commands of the other one."""
 
 
 class RecipeRunner:

@@ -134,7 +134,8 @@ def undo_mistakes(chain: Chain, shop: Box) -> None:
 
 
 def replace_a_stolen_box(chain: Chain, stolen: Box) -> Box:
-    """Steps 7 and 9. The thief starts the box again once its user has been added anew."""
+    """Steps 7 and 9. The new box has a slow link. The thief starts the old one after its user was added again."""
+    add_receipts(chain, stolen)
     chain.server.run(*chain.recipe.commands("7"), replacing={"10m": "2s"})
     stolen.run("systemctl power-cut")
     wait_until(lambda: chain.mail() == ["shop17 away"], what="the alert")
@@ -143,8 +144,10 @@ def replace_a_stolen_box(chain: Chain, stolen: Box) -> Box:
     _, add_user, _, _, invite = chain.recipe.commands("1")
     *services, sender = chain.recipe.commands("1", 1)
     ticket, new = chain.server.run(add_user, invite).strip(), chain.new_box("shop17")
+    new.router.run("tc qdisc add dev port0 root tbf rate 1mbit burst 8kb latency 400ms")
     new.run(*services, *chain.recipe.commands("9", 1), replacing={"TICKET": ticket})
     assert query(new.till, "SELECT * FROM sale") == query(stolen.till, "SELECT * FROM sale")
+    new.router.run("tc qdisc del dev port0 root")
     new.sell(1)
     new.run(sender)
     chain.await_sales(new)
@@ -164,6 +167,7 @@ def replace_the_server(chain: Chain, *shops: Box) -> None:
     old = chain.server
     old.run(*chain.recipe.commands("10"))
     chain.push_prices("tea,5\n")
+    add_receipts(chain, shops[0])
     for shop in shops:
         shop.sell(2)
         chain.await_sales(shop)
@@ -178,22 +182,30 @@ def replace_the_server(chain: Chain, *shops: Box) -> None:
         (old.root / directory).mkdir()
     old.host = chain.net.add_hub("hub2")
     chain.server.run(*chain.recipe.commands("10", 1))
+    wait_until(lambda: text_of(old.srv / "shared/prices.csv") == "tea,4\n", what="the saved prices")
+    chain.push_prices("tea,5\n")
     chain.point_name_at(chain.server)
     for shop in shops:
         chain.await_sales(shop)
-    chain.push_prices("tea,5\n")
-    for shop in shops:
-        await_prices(chain, shop, "tea,5\n")
+        chain.await_listing(shop, "current", SHARED)
+        assert text_of(shop.srv / "shared/prices.csv") == "tea,5\n"
         shop.sell(1)
         chain.await_sales(shop)
     chain.push_prices("tea,6\n")
     for shop in shops:
         await_prices(chain, shop, "tea,6\n")
-        chain.await_listing(shop, SHARED)
         wait_until(lambda it=shop: it.attempt("peernode health").returncode == 0, what="health")
     assert chain.server.run("peernode request shop --tag role=shop --timeout 1m true").count("\n") == len(
         shops
     )
+
+
+def add_receipts(chain: Chain, shop: Box) -> None:
+    """Write so much in one transaction that the till is sent as a new base image."""
+    sql = "CREATE TABLE IF NOT EXISTS scan (image); INSERT INTO scan VALUES (randomblob(3000000))"
+    shop.run(f"sqlite3 -cmd '.timeout 60000' /srv/till/till.db '{sql}'")
+    shop.sell(1)
+    chain.await_sales(shop)
 
 
 def await_prices(chain: Chain, shop: Box, text: str) -> None:

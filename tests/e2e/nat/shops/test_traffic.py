@@ -1,4 +1,4 @@
-"""What a shop of the recipe pays for a day. Run it with `-s` to see the figures.
+"""What a shop of the recipe pays for a day. Run it with `-rP` to see the figures.
 
 The day is the sum of four measured parts, in IP bytes of both directions:
 
