@@ -68,9 +68,14 @@ def open_leaf(data_dir: DataDir, seeds: tuple[str, ...], environment: Environmen
         cluster_key = NodeKey.from_seed(environment.entropy(32))
         data_dir.save_leaf_chain(issue_first_grant(cluster_key.private, node_key.node_id).chain)
     try:
-        name, addresses = [*data_dir.leaf_tickets().items()][-1]
+        *earlier, (name, addresses) = data_dir.leaf_tickets().items()
+        for (
+            used,
+            _,
+        ) in earlier:  # their keys may still admit another user, as on a copy of another site's disk
+            shutil.rmtree(data_dir.uplink_directory(used), ignore_errors=True)
         return Credential.load(data_dir.uplink_directory(name), (*seeds, *addresses))
-    except (OSError, ValueError, IndexError) as error:
+    except (OSError, ValueError) as error:
         raise DataDirError(
             f"the leaf's certificate in {data_dir.path} is missing or damaged ({error}); "
             "start the leaf with a new --ticket"

@@ -9,7 +9,7 @@
     others          the members' last known addresses
     from-secret     present if the node issued its own certificates from a cluster secret
     leaf            only on a leaf: the tickets that it has used, the current one last
-    uplink/         only on a leaf: its key and certificate for each ticket, and revocations
+    uplink/         only on a leaf: its key and certificate for the last ticket, and revocations
     losses          incidents of data loss, until an operator acknowledges them
     leases          since when each held lock is known (api/data/lock_lease_file.py)
     address         the port that the daemon last listened on

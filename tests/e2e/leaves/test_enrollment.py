@@ -62,7 +62,7 @@ def test_wrong_tickets_and_directories_are_refused(daemons: Daemons) -> None:
 
 @pytest.mark.rotating
 def test_a_new_ticket_enrolls_the_leaf_again(daemons: Daemons) -> None:
-    """That also works in another cluster, and the earlier ticket does not take the leaf back."""
+    """That also works in another cluster. The earlier ticket does not take the leaf back, and its key is gone."""
     old, new = daemons("old").start(), daemons("new", "other").start()
     first, leaf = invite_leaf(old, "shop"), daemons("shop")
     start_leaf(leaf, "--ticket", first).kill()
@@ -72,6 +72,7 @@ def test_a_new_ticket_enrolls_the_leaf_again(daemons: Daemons) -> None:
             f"uplink.connected address={new.address}" in leaf.log.read_text().rpartition("daemon.started")[2]
         )
         leaf.kill()
+        assert len(list(leaf.directory.glob("uplink/*/key.pem"))) == 1
 
 
 def test_service_prints_a_unit_for_a_leaf(daemons: Daemons) -> None:
