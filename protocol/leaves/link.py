@@ -15,6 +15,7 @@ from ..access.rights import Level
 from ..blobs.format import BlobRef
 from ..core.effects import Effect
 from ..inputs import Input
+from ..keyspaces.definitions import define
 from ..types import LinkId, NodeId
 from .messages import Standing
 
@@ -24,6 +25,7 @@ SUMMARY_BYTES_MAX = 4096
 """The largest summary of a leaf, which every member stores."""
 REFUSED_KEYSPACE = "local/refused"
 """Where a leaf keeps the writes that it may no longer upload, under `KEYSPACE/KEY`."""
+REFUSED_ID = define(REFUSED_KEYSPACE).id
 
 
 class LeafConnected(Input, frozen=True):

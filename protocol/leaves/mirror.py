@@ -8,7 +8,7 @@ from itertools import islice, takewhile
 
 import msgspec
 
-from ..collections.layout import is_header
+from ..collections.layout import MalformedRow, decode_member, is_header, row_kind
 from ..core.rows import Entry
 from ..core.stored_state import StoredState
 from ..core.turn import Turn
@@ -208,12 +208,21 @@ class Mirror:
     def _set_aside(self, turn: Turn, owner: FullKey) -> None:
         if (entry := self._replica.newest(owner)) is None:
             return
-        key = self.state.names[owner[0]].encode() + b"/" + owner[1]
+        self._keep(turn, owner, value := self._value_of(turn, entry))
+        if value is None and is_header(entry):  # the collection is too large for one value
+            for row in self._hidden_rows(entry):
+                if row_kind(row.key) is not None and self.outbox.is_waiting(row):
+                    with suppress(MalformedRow):  # a tombstone
+                        member = decode_member(row)
+                        self._keep(turn, (owner[0], owner[1] + b"/" + member.name), member.value)
+
+    def _keep(self, turn: Turn, full_key: FullKey, value: bytes | None) -> None:
+        key = self.state.names[full_key[0]].encode() + b"/" + full_key[1]
         if len(key) > KEY_BYTES_MAX:
             key = key[: KEY_BYTES_MAX - 32] + blake2b(key, digest_size=16).hexdigest().encode()
         refused = define(REFUSED_KEYSPACE)
         record_keyspace_name(turn, self._replica, self._root.keyspaces, refused)
-        self._root.lww_writer.put(turn, (refused.id, key), self._value_of(turn, entry) or b"", 0)
+        self._root.lww_writer.put(turn, (refused.id, key), value or b"", 0)
 
     def _value_of(self, turn: Turn, entry: Entry) -> bytes | None:
         """Return the value that clients read, or of several siblings the latest one that this leaf wrote."""

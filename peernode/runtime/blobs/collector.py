@@ -20,6 +20,7 @@ from itertools import islice
 import trio
 
 from peernode.protocol.blobs.catalog import Blob, KeyspaceBlobs
+from peernode.protocol.leaves.link import REFUSED_ID
 from peernode.protocol.limits import BLOB_RESUME_S, CHUNK_BYTES_MAX
 
 from ...limits import BLOB_COLLECT_REST, BLOB_FILES_PER_JOB, BLOB_POLL_S
@@ -123,6 +124,10 @@ class Collector:
         rules, keyspace, marks = self._context.rules, space.keyspace, Marks()
         pending = rules.staged_references(keyspace) | rules.prepared_references(keyspace)
         pending.update(blob.ref for blob in self._fetcher.running if blob.keyspace == keyspace)
+        if (refused := self._context.catalog.get(REFUSED_ID)) is not None:
+            pending.update(
+                blob.ref for blob in refused.wanted
+            )  # they have yet to be copied from their keyspaces
         if self._context.has_remote_members:
             pending |= space.bases_in_use(trio.current_time())
         blobs = space.begin_collection(sorted(pending), trio.current_time())

@@ -24,6 +24,7 @@ from peernode.protocol.blobs.catalog import Blob
 from peernode.protocol.blobs.delta import SimilarChunks
 from peernode.protocol.blobs.format import Chunk, unpack_reference
 from peernode.protocol.blobs.messages import FindChunks, IsFetching
+from peernode.protocol.leaves.link import REFUSED_ID
 from peernode.protocol.limits import BLOB_BATCH_MAX
 from peernode.protocol.types import NodeId
 from peernode.protocol.versions import DELTAS_SINCE
@@ -168,6 +169,9 @@ class Fetcher:
 
     async def _fetch(self, blob: Blob, source: NodeId | None) -> str | None:
         """Try to complete a blob. Return the reason if it stays incomplete, or None if it waits for a hub."""
+        if self._context.owner.node.config.is_leaf and blob.keyspace == REFUSED_ID and blob.entries:
+            await self._copy_refused(blob)
+            return await self._ask_each([], blob, "this leaf has lost chunks of a refused write")
         if self._context.uplink is not None:
             return await self._ask_each([self._context.uplink(blob.ref)], blob, NO_SOURCE)
         peers = sorted(self._context.sources(), key=lambda peer: peer != source)
@@ -180,6 +184,14 @@ class Fetcher:
         if blob.entries and await self._should_wait_for_hub(unmetered, blob):
             return None
         return await self._ask_each(metered, blob, reason)
+
+    async def _copy_refused(self, blob: Blob) -> None:
+        """Copy the blob of a leaf's refused write from the keyspace in which it was made. No member has it."""
+        for keyspace in self._context.catalog.keys() - {blob.keyspace}:
+            if (chunks := await self._disk.read_list(keyspace, blob.ref)) is not None:
+                for chunk_hash in (blob.ref.hash, *(chunk.hash for chunk in chunks)):
+                    if (data := await self._disk.read(keyspace, chunk_hash)) is not None:
+                        await self._disk.write(blob.keyspace, chunk_hash, data)
 
     async def _should_wait_for_hub(self, unmetered: list[NodeId], blob: Blob) -> bool:
         """Return whether to leave the fetch from a metered member to one of the `unmetered` peers that ranks higher.
