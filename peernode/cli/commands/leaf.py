@@ -55,7 +55,9 @@ def list_leaves(context: Context, away_ms: int | None) -> int:
         output.table(header, [leaf_row(it, time_ms) for it in leaves])
     else:
         output.notice(
-            "no leaf has connected yet" if away_ms is None else "no leaf has been away for that long"
+            "no leaf of a current user has connected"
+            if away_ms is None
+            else "no leaf has been away for that long"
         )
     return EXIT_DEGRADED if leaves and away_ms is not None else 0
 
