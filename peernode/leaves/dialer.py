@@ -35,7 +35,9 @@ from .link import LEAF_PREFIX, LeafLink, LinkEnd
 from .switchboard import SWITCHBOARD
 
 ADDRESSES_REMEMBERED_MAX = 8 * REMOTE_CLIENT_MEMBERS_MAX
-CONNECT_HINT = "check that a member is running, and that this machine can reach its port"
+CONNECT_HINT = (
+    "check that a member runs and that this machine can reach its port, or pass a new one as --seed"
+)
 ENROLL_HINT = "create a ticket with `peernode invite --client --user NAME`, and start this leaf with --ticket"
 NOT_CONNECTED = RequestError(
     "unavailable", "this leaf has not reached a member yet", CONNECT_HINT, retryable=True
@@ -75,6 +77,7 @@ class LeafDialer:
     async def _dial_round(self) -> float:
         """Try each address until a link comes up, and serve that. Return how long it has lasted."""
         for name in self._shuffled(self.credential.addresses):
+            self.credential.prefer(name)  # if it works, it is kept even though no member advertises it
             for address in self._shuffled(await expand_address(name)):
                 _, paused_until_s = self._refusals.get(address, (0.0, -inf))
                 if (

@@ -47,6 +47,7 @@ class Credential:
         self._directory = directory
         self.addresses = addresses
         self._ticket_addresses = ticket_addresses
+        self._saved = {*addresses}
         chain = directory / "chain.pem"
         certificates = from_pem(chain.read_bytes())
         self.cluster = cluster_of(certificates)
@@ -62,7 +63,9 @@ class Credential:
     def load(cls, directory: Path, ticket_addresses: tuple[str, ...]) -> Credential:
         """Return the credential in `directory`, with the addresses that it has saved."""
         saved = (directory / "members").read_text(errors="replace").split()
-        return cls(directory, tuple(dict.fromkeys((*saved, *ticket_addresses))), ticket_addresses)
+        credential = cls(directory, tuple(dict.fromkeys((*saved, *ticket_addresses))), ticket_addresses)
+        credential._saved = {*saved}  # the next start may not be given the other addresses again
+        return credential
 
     @property
     def uses_any_member(self) -> bool:
@@ -86,8 +89,9 @@ class Credential:
         addresses = tuple(
             dict.fromkeys((self.addresses[0], *members[:REMOTE_CLIENT_MEMBERS_MAX], *self._ticket_addresses))
         )
-        is_new, self.addresses = {*addresses} != {*self.addresses}, addresses
-        if is_new:
+        self.addresses = addresses
+        if {*addresses} != self._saved:
+            self._saved = {*addresses}
             with suppress(OSError):  # the next start uses the older list
                 write_atomically(self._directory / "members", "\n".join(addresses).encode())
 

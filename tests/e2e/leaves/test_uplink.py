@@ -18,6 +18,7 @@ from ..harness.leaves import add_leaf, add_leaf_behind_nat, await_uplink, start_
 from ..harness.nat import internet_in
 from ..harness.patched_daemon import patched
 from ..harness.suspend import Machine
+from ..redis.servers import free_port
 
 FAST_PINGS = patched(
     "from peernode.protocol import network_profile\n"
@@ -48,6 +49,32 @@ def test_a_leaf_moves_to_a_member_that_joined_later(daemons: Daemons) -> None:
     first.terminate()
     await_uplink(start_leaf(leaf, "--network", "wan"))
     await_price(second, leaf, os.urandom(100_000).hex().encode())
+
+
+@pytest.mark.rotating
+def test_a_leaf_remembers_the_member_that_a_seed_has_led_to(daemons: Daemons) -> None:
+    """The only hub was replaced while the leaf was off, so it needs `--seed`, but only once."""
+    first = daemons("first").start()
+    leaf = add_leaf(daemons, first, "shop", "read default")
+    leaf.kill()
+    second = daemons("second").start("--seed", first.address)
+    first.terminate()
+    start_leaf(leaf, "--seed", second.address)
+    wait_until(lambda: second.address in next(leaf.directory.glob("uplink/*/members")).read_text())
+    leaf.kill()
+    await_uplink(start_leaf(leaf))
+
+
+@pytest.mark.rotating
+def test_a_leaf_keeps_a_working_address_that_no_member_advertises(daemons: Daemons) -> None:
+    """Such is the address of a proxy."""
+    hub = daemons("hub").start()
+    leaf = add_leaf(daemons, hub, "shop", "read default")
+    hub.terminate()
+    hub.start("--advertise", hub.address, listen=(address := f"127.0.0.1:{free_port()}"))
+    for number, options in enumerate([("--seed", address), (), ()]):
+        leaf.kill()
+        await_price(hub, start_leaf(leaf, *options), b"%d" % number)
 
 
 @pytest.mark.rotating
