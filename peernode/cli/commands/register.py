@@ -55,9 +55,7 @@ ValueOf = Callable[[Verdict], bytes | None]
 @click.option(
     "--weight", type=int, metavar="N", help="The instance's relative share of requests. Default: 1."
 )
-@click.option(
-    "--check", metavar="URL", multiple=True, help="Check an http://, https:// or tcp:// URL. Can be repeated."
-)
+@click.option("--check", metavar="URL", multiple=True, help="Check an http://, https:// or tcp:// URL.")
 @click.option(
     "--check-host",
     metavar="NAME",
@@ -73,7 +71,7 @@ ValueOf = Callable[[Verdict], bytes | None]
     "--check-command",
     metavar="CMD",
     multiple=True,
-    help="Check that this shell command exits with 0. Can be repeated.",
+    help="Check that this shell command exits with 0.",
 )
 @click.option(
     "--check-interval",

@@ -41,9 +41,7 @@ def selecting_tags(
     metavar="N",
     help="Return after N replies. Default: wait for all responders.",
 )
-@click.option(
-    "--to", multiple=True, metavar="NAME", help="Select this member or leaf, by name or id. Repeatable."
-)
+@click.option("--to", multiple=True, metavar="NAME", help="Select this member or leaf, by name or id.")
 @click.option(
     "--tag",
     "tags",
