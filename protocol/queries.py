@@ -286,9 +286,9 @@ class NodeQueries:
     def revocations(self) -> list[Revoked]:
         return self._components.revocations.all
 
-    def rejection_reason(self, node: NodeId, credential: tuple[bytes, ...]) -> str:
+    def rejection_reason(self, node: NodeId, credential: tuple[bytes, ...], *, has_user: bool) -> str:
         """Return why a node or client with valid certificates is revoked, or an empty string if it is not."""
-        return self._components.revocations.rejection_reason(node, credential)
+        return self._components.revocations.rejection_reason(node, credential, has_user=has_user)
 
     # Time
 

@@ -2,7 +2,7 @@
 
 Each connection is relayed to the Unix socket frontend. It has the rights of its ticket's user or, if there is none,
 those that `run --socket-group` grants. A client is disconnected when it is revoked, or when the member that admitted
-it is revoked.
+it is revoked without keeping it.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ async def serve_remote_client(runtime: Runtime, stream: TlsStream, client: Clien
         scope.relative_deadline = CLOSE_S
 
     error, name = None, node_text(client.id)[:8]
-    with runtime.revocation_watch.watching(client.id, credential_of(stream), on_revoked):
+    with runtime.revocation_watch.watching(client, credential_of(stream), on_revoked):
         if not reasons and runtime.attach_remote_client is not None:
             try:
                 relay_end, server_end = socket.socketpair()

@@ -101,7 +101,7 @@ class LeafAcceptor:
         link = self._board.new_link(stream, client.id)
         watch = self._runtime.revocation_watch
         try:
-            with watch.watching(client.id, credential_of(stream), partial(link.close, REVOKED)):
+            with watch.watching(client, credential_of(stream), partial(link.close, REVOKED)):
                 if link.end is None and (login := self._log_in(link, client)) is not None:
                     await self._serve_user(link, login)
         finally:

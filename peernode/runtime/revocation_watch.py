@@ -1,12 +1,12 @@
-"""Tells the connections of remote clients and leaves when they, or the members that admitted them, are revoked."""
+"""Tells the connections of remote clients and leaves when a revocation excludes them."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from peernode.protocol.identity.certificates import ClientIdentity
 from peernode.protocol.queries import NodeQueries
-from peernode.protocol.types import NodeId
 
 
 class RevocationWatch:
@@ -20,12 +20,13 @@ class RevocationWatch:
 
     @contextmanager
     def watching(
-        self, client: NodeId, credential: tuple[bytes, ...], on_revoked: Callable[[str], None]
+        self, client: ClientIdentity, credential: tuple[bytes, ...], on_revoked: Callable[[str], None]
     ) -> Iterator[None]:
         """Call `on_revoked` with the reason if the client is revoked already, or as soon as it is."""
 
         def check() -> None:
-            if reason := self._node.rejection_reason(client, credential):
+            has_user = client.ticket_id is not None
+            if reason := self._node.rejection_reason(client.id, credential, has_user=has_user):
                 on_revoked(reason)
 
         if self._check_all not in self._after_turn:

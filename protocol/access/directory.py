@@ -135,6 +135,20 @@ class UserDirectory:
         """Return the credentials that a user has received since it was added, including revoked ones."""
         return [it.credential for it in self._current_additions(name).values() if it.credential]
 
+    def clients_admitted_by(self, node: bytes, name: str) -> dict[bytes, str]:
+        """Map the id of each current remote client or leaf that a member has admitted to the name of its user.
+
+        Before version 0.5, the row of an admission has only the member's `name`.
+        """
+        return {
+            row.credential.id: row.user
+            for row in self.rows.values()
+            if row.credential is not None
+            and row.credential.kind is CredentialKind.CLIENT
+            and (row.author.node_id == node if row.author.node_id else row.author.node == name)
+            and self.owner_of(row.credential.id) is not None
+        }
+
     def creators_of(self, name: str) -> list[str]:
         """Name the nodes that added a user. There are several if they did so without knowing of each other."""
         return sorted(self._creators.get((name, self.latest_removals(name)), ()))

@@ -152,7 +152,8 @@ class MemberRemoval(Component):
         With `with_invited`, the nodes that the target admitted are revoked too, except those on which this node's
         own membership depends. If an earlier revocation of the target exempted these nodes, each needs a statement
         of its own. In that case a member is revoked only if its own certificates name the target as its inviter.
-        Other nodes' certificates do not count, because a malicious member can sign for any key.
+        Other nodes' certificates do not count, because a malicious member can sign for any key. Without
+        `with_invited`, the users' remote clients and leaves that the target admitted are kept, as far as they fit.
 
         `label` names a target that is not a member in the messages of the nodes that it excludes.
         """
@@ -182,19 +183,14 @@ class MemberRemoval(Component):
                 for node in sorted(invited - exempt - indirectly_claimed)
             }
         known: list[bytes] = [*self._bans.secrets_and_their_nodes(edges_by_node)]
-        statements = [
-            msgspec.msgpack.encode(
-                BanStatement(
-                    keys.cluster_id,
-                    node,
-                    label or self._name(node),
-                    wall_ms,
-                    sorted(exempt_nodes),
-                    known[: MEMBERS_MAX - len(exempt_nodes)] if self._membership.table.find(node) else None,
-                )
-            )
-            for node, exempt_nodes in to_revoke.items()
-        ]
+        statements = []
+        for node, exempt_nodes in to_revoke.items():
+            name, room = label or self._name(node), MEMBERS_MAX - len(exempt_nodes)
+            listed = known[:room] if self._membership.table.find(node) else None
+            clients = [] if with_invited else sorted(self._keyspaces.users.clients_admitted_by(node, name))
+            kept = frozenset(clients[: room - len(listed or ())])
+            statement = BanStatement(keys.cluster_id, node, name, wall_ms, sorted(exempt_nodes), listed, kept)
+            statements.append(msgspec.msgpack.encode(statement, order="deterministic"))
         return PreparedRevocation(target, self._name(target), statements, sorted(map(self._name, exempt)))
 
     def _resolve_target(self, text: str) -> NodeId | RequestError:

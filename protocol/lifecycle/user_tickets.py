@@ -90,7 +90,7 @@ class UserTickets:
         self, turn: Turn, row: UserTicketRow, client: NodeId, nonce: bytes, time_ms: int
     ) -> Entry | None:
         """Record a use unless that was done before, and return its entry. `nonce` must be random."""
-        use = _use_of(row, client, RowAuthor(self._node_name, at_ms=time_ms))
+        use = _use_of(row, client, RowAuthor(self._node_name, at_ms=time_ms, node_id=self._replica.origin[0]))
         if (row_id := self._find_use(use)) is not None:
             return self._entry(row_id)
         return self._writer.put(turn, sha256(nonce + client).digest()[:ROW_ID_BYTES], use)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ..e2e.harness.daemons import Daemons
-from ..e2e.harness.leaves import invite_leaf, start_leaf, uplink_events
+from ..e2e.harness.leaves import add_leaf, await_uplink, invite_leaf, start_leaf, uplink_events
 from ..waiting import wait_until
 from . import SCHEMA_7
 from .released import released, released_code
@@ -28,3 +28,24 @@ def test_release_neither_serves_a_leaf_nor_starts_as_one(
     assert leaf.wait() == 1
     start_leaf(leaf)
     wait_until(lambda: "a version before 0.5" in "".join(uplink_events(leaf)))
+
+
+def test_release_stores_a_revocation_that_keeps_leaves(
+    daemons: Daemons, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """It confirms the ban, and serves the kept leaf after its upgrade."""
+    hub, lost = daemons.start(("hub", "lost"))
+    with released(released_code(SCHEMA_7, tmp_path_factory)):
+        old = daemons("old").start("--seed", hub.address)
+    leaf = add_leaf(daemons, lost, "shop", "read default")
+    wait_until(lambda: daemons.command("sync", "status", "--node", "hub").returncode == 0)
+    for daemon in (leaf, lost):
+        daemon.kill()
+    with hub.connect() as owner:
+        assert owner.call("cluster.revoke", name="lost", wait_ms=20_000)["kept"] == ["shop"]
+    assert old.state_of("lost") == "left"
+    old.terminate()
+    old.start()
+    wait_until(lambda: daemons.command("sync", "status", "--node", "old").returncode == 0)
+    hub.kill()
+    await_uplink(start_leaf(leaf, "--seed", old.address))

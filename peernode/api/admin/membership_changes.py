@@ -15,6 +15,7 @@ from typing import NotRequired, TypedDict
 
 import trio
 from cryptography.exceptions import UnsupportedAlgorithm
+from msgspec.msgpack import decode
 from msgspec.structs import replace
 
 from peernode.protocol.errors import Outcome, RequestError
@@ -26,7 +27,7 @@ from peernode.protocol.lifecycle.drain import Leave
 from peernode.protocol.lifecycle.known_peers import Join
 from peernode.protocol.lifecycle.removal import ForgetMember, PreparedRevocation, Revoke
 from peernode.protocol.limits import SEEDS_MAX
-from peernode.protocol.membership.admission.revocation import DOMAIN, Revocation
+from peernode.protocol.membership.admission.revocation import DOMAIN, BanStatement, Revocation
 from peernode.protocol.outcomes import Done, MemberForgotten
 from peernode.protocol.sharding.placement.departure import CancelHandoff, HandOffShards
 from peernode.protocol.types import node_text
@@ -39,7 +40,6 @@ from ...runtime.outbound import ForeignListener, identify_foreign_listener
 from ..access.replication import confirm_revocations
 from ..access.user import WaitMs
 from ..api import Api
-from ..leaves.selection import leaves_admitted_by
 from ..rpc_types import EmptyResponse, Params, Responder, Seeds
 from .claims import settled_survey
 from .keyspace import replace_voters
@@ -65,7 +65,7 @@ class ClusterRevoke(Params, frozen=True):
     """Parameters of `cluster.revoke`.
 
     `key` is the content of the cluster key file, or None to read the file from this node's data directory.
-    `with_invited` also revokes the members that the revoked member admitted.
+    `with_invited` also excludes the members, leaves and remote clients that the revoked member admitted.
     """
 
     name: str
@@ -102,13 +102,14 @@ class RevokeResponse(ForgetResponse):
     """Response to `cluster.revoke`.
 
     `invited` lists remaining members that the revoked one admitted. `secrets`, if present, lists the ids of cluster
-    secrets with which its machine could join again. `leaves`, if present, names the users of the leaves that
-    were admitted by a revoked member, and now need new tickets.
+    secrets with which its machine could join again. `kept` and `locked_out`, if present, name the users of the
+    leaves and remote clients that it admitted, by whether these keep their access or need new tickets.
     """
 
     invited: list[str]
     secrets: NotRequired[list[str]]
-    leaves: NotRequired[list[str]]
+    kept: NotRequired[list[str]]
+    locked_out: NotRequired[list[str]]
 
 
 def join(api: Api, params: ClusterJoin, respond: Responder[JoinResponse]) -> None:
@@ -287,12 +288,15 @@ def revoke(api: Api, params: ClusterRevoke, respond: Responder[RevokeResponse]) 
         response["only_copies"] = copies
     if secrets := api.node.bans.live_secrets():
         response["secrets"] = list(map(node_text, secrets))
-    if leaves := leaves_admitted_by(api, revocation):
-        response["leaves"] = leaves
     signed = sign(api, revocation, params.key)
     if isinstance(signed, RequestError):
         respond(signed)
         return
+    kept, locked_out = users_of_admitted_clients(api, signed)
+    if kept:
+        response["kept"] = kept
+    if locked_out:
+        response["locked_out"] = locked_out
 
     def on_confirmed(error: RequestError | None) -> None:
         respond(
@@ -300,6 +304,16 @@ def revoke(api: Api, params: ClusterRevoke, respond: Responder[RevokeResponse]) 
         )
 
     apply_revocations(api, signed, params.wait_ms, f"trust {revocation.name}", respond, on_confirmed)
+
+
+def users_of_admitted_clients(api: Api, revocations: list[Revocation]) -> tuple[list[str], list[str]]:
+    """Return the users whose clients these revocations keep, and those whose clients they lock out."""
+    bans = [decode(it.statement, type=BanStatement) for it in revocations]
+    listed, kept, locked_out = {client for ban in bans for client in ban.clients}, set[str](), set[str]()
+    for ban in bans:
+        for client, user in api.node.users.clients_admitted_by(ban.node, ban.name).items():
+            (kept if client in listed else locked_out).add(user)
+    return sorted(kept), sorted(locked_out)
 
 
 def sign(api: Api, revocation: PreparedRevocation, pem: bytes | None) -> list[Revocation] | RequestError:

@@ -1,14 +1,10 @@
-"""The leaves that a request can select, and those that a revocation locks out."""
+"""The leaves that a request can select."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from msgspec.msgpack import decode
-
 from peernode.protocol.access.rights import Level, Permission, Scope
-from peernode.protocol.lifecycle.removal import PreparedRevocation
-from peernode.protocol.membership.admission.revocation import BanStatement
 from peernode.protocol.types import NodeId
 
 from ..access.reserved_topics import BRIDGE_TOPICS
@@ -32,12 +28,3 @@ def may_receive(api: Api, leaf: NodeId, topic: str) -> bool:
     """Return whether a leaf's user may read a topic. No grant covers those of the daemons or the bridges."""
     user, need = api.node.users.owner_of(leaf), receiving_grant(topic)
     return user is not None and user.rights.allows(need) and not need.prefix.startswith(BRIDGE_TOPICS)
-
-
-def leaves_admitted_by(api: Api, revocation: PreparedRevocation) -> list[str]:
-    """Return the users of the leaves whose certificates a revoked member has issued."""
-    names = {revocation.name, *(decode(it, type=BanStatement).name for it in revocation.statements)}
-    admitted = {
-        it.credential.id for it in api.node.users.rows.values() if it.credential and it.author.node in names
-    }
-    return sorted({it.user for it in api.node.known_leaves(api.now()) if it.client in admitted})

@@ -187,14 +187,14 @@ def warn_of_only_copies(context: Context, removed: dict[str, Any], remedy: str) 
 @click.option(
     "--with-invited",
     is_flag=True,
-    help="Also revoke all members that this member admitted, because a compromised member can admit fake ones.",
+    help="Also exclude the members, leaves and clients that this member admitted, which may be a thief's.",
 )
 def revoke(context: Context, name: str, key_file: Path | None, with_invited: bool) -> None:
     """Ban a member from the cluster permanently.
 
     All nodes disconnect from the member, and its identity key can never join again. The data that it wrote is kept.
     This command requires the cluster key. The first node generated that key and printed its path when it created
-    the cluster. The leaves and remote clients that the member has admitted are locked out, and need new tickets.
+    the cluster. Of the leaves and remote clients that the member has admitted, those with a user keep their access.
 
     Exit code 5 means that some members have not confirmed the ban yet. Repeat the command to wait again.
 
@@ -227,10 +227,15 @@ def warn_of_remains(context: Context, revoked: dict[str, Any]) -> None:
             f"warning: {revoked['name']} may know the secret {secret[:8]}, which still admits new nodes; "
             f"run `peernode secret retire {secret[:8]} --key FILE`, and then create a new secret"
         )
-    if leaves := revoked.get("leaves"):
+    if users := revoked.get("locked_out"):
         context.output.notice(
-            f"warning: the leaves that {revoked['name']} has admitted are locked out: {', '.join(leaves)}; "
-            "start each with a new --ticket from `peernode invite --client --user NAME`"
+            f"warning: leaves or remote clients of these users are locked out: {', '.join(users)}; "
+            "give each a new ticket from `peernode invite --client --user NAME`"
+        )
+    if users := revoked.get("kept"):
+        context.output.notice(
+            f"the leaves and remote clients of these users keep their access: {', '.join(users)}; "
+            f"if {revoked['name']} was stolen, check them with `peernode user log`"
         )
     if revoked["invited"]:
         context.output.notice(

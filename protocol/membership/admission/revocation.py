@@ -7,6 +7,9 @@ A revoked member still has its issuing certificate and could create new members.
 therefore invalid, except for the keys that the revocation exempts: members that it had admitted earlier. The check
 applies to each step of a chain separately, so nodes admitted by an exempt member are members too.
 
+A revocation can also keep the remote clients and leaves of users. They are not listed as exempt, because the revoked
+key could then sign a member's certificate for any of them.
+
 lifecycle/removal.py applies revocations to links and to the member table.
 """
 
@@ -48,13 +51,15 @@ class RevocationStatement(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BanStatement(RevocationStatement, frozen=True):
-    """A statement with the field that 0.4 appends, and that earlier versions ignore.
+    """A statement with the fields that 0.4 and 0.5 append, and that earlier versions ignore.
 
     `known` lists the cluster secrets that were in use, and the nodes that they had admitted. It is None if `node`
-    was no member, or if an earlier version wrote the statement.
+    was no member, or if an earlier version wrote the statement. `clients` lists the keys for which `node`'s
+    certificates stay valid, but only those of a user's remote client or leaf.
     """
 
     known: list[Id32] | None = None
+    clients: frozenset[Id32] = frozenset()
 
 
 class Revocation(Payload, frozen=True):
@@ -119,9 +124,12 @@ class Revocations(Component):
         self._dirty.add(revocation.statement)
         return True
 
-    def rejection_reason(self, node: NodeId, credential: tuple[bytes, ...]) -> str:
-        """Return why a revocation excludes `node` despite valid certificates, or an empty string."""
-        proof = self.proof(node, credential)
+    def rejection_reason(self, node: NodeId, credential: tuple[bytes, ...], *, has_user: bool = False) -> str:
+        """Return why a revocation excludes `node` despite valid certificates, or an empty string.
+
+        `has_user` means that the certificate is that of a user's remote client or leaf.
+        """
+        proof = self.proof(node, credential, has_user=has_user)
         if proof is None:
             return ""
         statement, _ = self._statements[proof.statement]
@@ -129,7 +137,7 @@ class Revocations(Component):
             return "revoked permanently with the cluster key"
         return f"admitted by {statement.name}, which was revoked"
 
-    def proof(self, node: NodeId, credential: tuple[bytes, ...]) -> Revoked | None:
+    def proof(self, node: NodeId, credential: tuple[bytes, ...], *, has_user: bool = False) -> Revoked | None:
         """Return the revocation that excludes `node`, directly or through one of its inviters, or None."""
         direct = self.find(node)
         if direct is not None or not self._statements:
@@ -137,7 +145,8 @@ class Revocations(Component):
         for child, parent in self._keys.issuer_edges(node, credential):
             parent_revocations = self._by_node.get(parent)
             if parent_revocations and not any(
-                child in statement.exempt for statement, _ in parent_revocations
+                child in statement.exempt or (has_user and child == node and node in statement.clients)
+                for statement, _ in parent_revocations
             ):
                 return parent_revocations[0][1]
         return None

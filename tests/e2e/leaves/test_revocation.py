@@ -8,13 +8,17 @@ import pytest
 import trio
 
 import peernode
-from peernode.client.tunnel.client_certificate import credential_for_sync
+from peernode.client.tunnel.client_certificate import Credential, credential_for_sync, read_ticket
 from peernode.client.tunnel.connect import connect_member
 from peernode.protocol.errors import ProtocolViolation
+from peernode.protocol.identity.certificates import to_pem
+from peernode.protocol.identity.keys import Ed25519Keys, NodeKey
+from peernode.runtime.data_dir import DataDir
 
-from ...waiting import wait_until
+from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import Daemon, Daemons
 from ..harness.leaves import add_leaf, await_uplink, invite_leaf, start_leaf, uplink_events
+from ..membership.test_revocation import close_reason
 
 
 def await_reason(leaf: Daemon, reason: str) -> None:
@@ -66,7 +70,62 @@ def test_a_stolen_and_revoked_member_is_refused(
 
 
 @pytest.mark.rotating
-def test_revoking_a_member_names_the_leaves_that_it_locks_out(daemons: Daemons) -> None:
+def test_revoking_a_member_keeps_its_leaves_and_the_clients_of_users(
+    daemons: Daemons, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A client without a user is locked out, and so is every other certificate that the revoked key signs."""
+    hub, lost = daemons.start(("hub", "lost"))
+    monkeypatch.setenv("PEERNODE_HOME", str(tmp_path / "elsewhere"))
+    add_leaf(daemons, hub, "north")
+    leaf = add_leaf(daemons, lost, "south", "write default")
+    credential_for_sync(app_ticket := invite_leaf(lost, "app", "read default"))
+    with lost.connect() as owner:
+        credential_for_sync(open_ticket := owner.call("ticket.create", client=True)["ticket"])
+    wait_until(lambda: hub.address in next(leaf.directory.glob("uplink/*/members")).read_text())
+    wait_until(lambda: daemons.command("sync", "status", "--node", "hub").returncode == 0)
+    lost.kill()
+    done = daemons.command("revoke", "lost", "--node", "hub")
+    assert "keep their access: app, south;" in done.stderr and "locked out" not in done.stderr
+    for daemon in (hub, leaf):
+        daemon.kill()
+    hub.start()
+    with start_leaf(leaf, "--seed", hub.address).connect() as site, hub.connect() as owner:
+        site.put("sale", "1")
+        wait_until(lambda: owner.get("sale"))
+    with peernode.connect_sync(ticket=app_ticket) as app:
+        assert app.get("sale")
+    assert "admitted by lost" in refusal_of(credential_for_sync(open_ticket), hub)
+
+    directory = DataDir(lost.directory)
+    issuer = Ed25519Keys(directory.node_key(b""), directory.grant())
+    directory.close()
+    ticket_id = read_ticket(app_ticket).ticket_id
+    files = tmp_path / "elsewhere" / ".programs" / ticket_id.hex()
+    kept, new = NodeKey.from_pem((files / "key.pem").read_bytes()), NodeKey.from_seed(bytes(32))
+    for key, ticket in ((kept, None), (new, ticket_id)):
+        (files / "key.pem").write_bytes(key.to_pem())
+        (files / "chain.pem").write_bytes(to_pem(issuer.issue_client(key.node_id, ticket)))
+        assert "admitted by lost" in refusal_of(Credential(files, ()), hub)
+    promoted = DataDir(tmp_path / "promoted")
+    promoted.save_membership(issuer.issue(promoted.node_key(kept.private.private_bytes_raw()).node_id))
+    promoted.close()
+    assert close_reason(tmp_path / "promoted", hub)[1] == "admitted by lost, which was revoked"
+
+
+def refusal_of(credential: Credential, member: Daemon) -> str:
+    """Connect as a remote client that sends nothing, and return what the member answers."""
+
+    async def connect() -> bytes:
+        credential.has_user = False
+        stream = await connect_member(credential, member.address)
+        with stream.socket, trio.fail_after(DEADLINE_S):
+            return bytes(await stream.receive_some())
+
+    return trio.run(connect).decode(errors="replace")
+
+
+@pytest.mark.rotating
+def test_revoking_with_invited_names_the_leaves_that_it_locks_out(daemons: Daemons) -> None:
     """The leaf of another member is not named."""
     hub, stolen = daemons.start(("hub", "stolen"))
     add_leaf(daemons, hub, "north", options=("--seed", hub.address))
@@ -74,6 +133,6 @@ def test_revoking_a_member_names_the_leaves_that_it_locks_out(daemons: Daemons) 
         locked_out = add_leaf(daemons, stolen, "south", options=("--seed", stolen.address))
         wait_until(lambda: len(owner.call("leaf.list")["items"]) == 2)
     stolen.kill()
-    done = daemons.command("revoke", "stolen", "--node", "hub")
-    assert "has admitted are locked out: south;" in done.stderr
+    done = daemons.command("revoke", "stolen", "--with-invited", "--node", "hub")
+    assert "are locked out: south;" in done.stderr
     await_reason(locked_out, "revoked")

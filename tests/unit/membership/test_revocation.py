@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from peernode.protocol.access import rows as access
 from peernode.protocol.core.effects import Disconnect, Effect, Halt, MemberChanged
 from peernode.protocol.errors import CloseReason, RequestError
 from peernode.protocol.inputs import Input, Start
@@ -12,7 +13,12 @@ from peernode.protocol.invalidation import Invalidation
 from peernode.protocol.lifecycle.removal import PreparedRevocation, Revoke
 from peernode.protocol.limits import MEMBERS_MAX
 from peernode.protocol.membership.admission.cert_renewal import Certificates
-from peernode.protocol.membership.admission.revocation import Revocation, RevocationStatement, Revoked
+from peernode.protocol.membership.admission.revocation import (
+    BanStatement,
+    Revocation,
+    RevocationStatement,
+    Revoked,
+)
 from peernode.protocol.replica.entry import WireEntry
 from peernode.protocol.replica.messages import Batch, Chunk, OriginRows, Pull
 from peernode.protocol.types import LinkId, NodeId, node_text
@@ -377,6 +383,29 @@ def test_too_many_invitees_cannot_be_exempted(monkeypatch: pytest.MonkeyPatch) -
     assert isinstance(error, RequestError)
     assert (error.code, error.hint[-14:]) == ("too_large", "--with-invited")
     assert exempt_invitees(rig) == []
+
+
+def test_statement_keeps_the_current_clients_that_fit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The author's id decides who admitted a client, or its name in a row of 0.4. Members come first."""
+    rig = cluster(Peer("friend", inviters=(X,)))
+    authors = [("x", b""), ("renamed", X.node_id), ("x", C.node_id), ("c", b""), ("x", X.node_id)]
+    rows = [access.AccessRow("shop")]
+    for number, (name, node) in enumerate(authors):
+        client = access.UserCredential(access.CredentialKind.CLIENT, bytes([number]) * 32)
+        rows.append(access.AccessRow("shop", credential=client, author=access.RowAuthor(name, node_id=node)))
+    for number, row in enumerate([*rows, access.AccessRow("shop", True, credential=client)]):
+        rig.node.queries.users.apply_entry(access.KEY_PREFIX + number.to_bytes(16), access.encode_row(row))
+
+    def kept() -> list[int]:
+        prepared = rig.node.components.removal.prepare_revocation("x", 5)
+        assert isinstance(prepared, PreparedRevocation)
+        return sorted(
+            it[0] for it in msgspec.msgpack.decode(prepared.statements[0], type=BanStatement).clients
+        )
+
+    assert kept() == [0, 1]
+    monkeypatch.setattr("peernode.protocol.lifecycle.removal.MEMBERS_MAX", 2)
+    assert kept() == [0]
 
 
 def test_exempted_invitees_can_be_revoked_later() -> None:
