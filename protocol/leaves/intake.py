@@ -45,6 +45,7 @@ KEY_VERSIONS_BYTES_MAX = PAYLOAD_BYTES_MAX
 """The total size of a key's version rows beyond which an upload may not enlarge them. Each read needs them all."""
 COUNTER_ROWS_MAX = 65_536
 """The rows of a counter beyond which no upload adds a writer. Each start of a leaf is a writer of its own."""
+COUNTER_FULL = "the counter has too many rows; use one counter for each site or each month"
 
 Objection = tuple[Verdict, str]
 
@@ -135,7 +136,7 @@ class Intake:
         added = [key for key in keys if self._replica.newest((COUNTERS_KEYSPACE, key)) is None]
         stored = chain.from_iterable(map(self._counter_keys, {key[:COUNTER_PREFIX_BYTES] for key in added}))
         self.read_cost += (count := sum(1 for _ in islice(stored, COUNTER_ROWS_MAX)))
-        return (Verdict.REFUSED, "the counter has too many writers") if count == COUNTER_ROWS_MAX else None
+        return (Verdict.REFUSED, COUNTER_FULL) if count == COUNTER_ROWS_MAX else None
 
     def _counter_keys(self, prefix: bytes) -> Iterator[FullKey]:
         following = self._root.store.full_keys_after((COUNTERS_KEYSPACE, prefix))

@@ -50,6 +50,8 @@ class MirrorState(msgspec.Struct):
 
     While there is no link, it tells which rows wait for upload and so must not be purged.
     """
+    refusal: str = ""
+    """Why the latest write was moved to `REFUSED_KEYSPACE`."""
 
 
 class Mirror:
@@ -190,7 +192,7 @@ class Mirror:
                 continue
             rows = [newest] if entry.keyspace in HIDDEN_KEYSPACES else [newest, *self._hidden_rows(newest)]
             if any(map(self.outbox.is_waiting, rows)):
-                self._set_aside(turn, owner)
+                self._set_aside(turn, owner, "the grant was removed")
             self._drop(turn, owner[0], rows)
         if entries:
             self.erased_until = entries[-1].keyspace, entries[-1].key
@@ -200,14 +202,15 @@ class Mirror:
     def refuse(self, turn: Turn, owner: FullKey, rows: list[Entry], why: str) -> None:
         """Drop a key whose waiting `rows` cannot be uploaded, and keep its value in `REFUSED_KEYSPACE`."""
         turn.log("leaf.write_refused", keyspace=self.state.names[owner[0]], why=why)
-        self._set_aside(turn, owner)
+        self._set_aside(turn, owner, why)
         if (entry := self._replica.newest(owner)) is not None:
             rows = [entry, *self._hidden_rows(entry), *rows]
         self._drop(turn, owner[0], rows)
 
-    def _set_aside(self, turn: Turn, owner: FullKey) -> None:
+    def _set_aside(self, turn: Turn, owner: FullKey, why: str) -> None:
         if (entry := self._replica.newest(owner)) is None:
             return
+        self.state.refusal, self.stored.is_outdated = why, True
         self._keep(turn, owner, value := self._value_of(turn, entry))
         if value is None and is_header(entry):  # the collection is too large for one value
             for row in self._hidden_rows(entry):

@@ -152,6 +152,7 @@ class Uplink(Component):
             waiting_rows=self._outbox.count(WAITING_COUNTED_MAX),
             is_compared=bool(connection and self._is_current(connection) and not self._state.is_erasing),
             upload_problem=connection.upload_problem if connection else "",
+            refusal=self._state.refusal,
         )
 
     def answer_to(self, number: int) -> Standing | None:

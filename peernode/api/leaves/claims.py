@@ -132,6 +132,7 @@ def check_health(api: Api) -> Iterator[NodeFinding]:
     refused = api.store.queries.scan(REFUSED_KEYSPACE, b"", None, 1, api.now())
     if isinstance(refused, ScanPage) and refused.items:
         text = f"writes that the members have refused are kept in the keyspace {REFUSED_KEYSPACE}"
+        text += f", the latest because {status.refusal}" * bool(status.refusal)
         remedy = (
             f"list them with `peernode ls --keyspace {REFUSED_KEYSPACE}`, write again what you need, "
             "and then delete them"

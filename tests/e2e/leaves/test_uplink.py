@@ -126,3 +126,21 @@ def test_a_leaf_tries_to_leave_a_member_that_reaches_no_other(daemons: Daemons) 
     await_uplink(leaf, 2)
     wait_until(lambda: "last heard its member" in daemons.command("health", "--node", "shop").stdout)
     wait_until(lambda: "  <3" in daemons.command("leaf", "list", "--node", "hub").stdout)
+
+
+@pytest.mark.rotating
+def test_a_full_counter_is_reported_at_both_ends(daemons: Daemons) -> None:
+    """The leaf gives the cause after a restart too."""
+    small = patched("from peernode.protocol.leaves import intake\nintake.COUNTER_ROWS_MAX = 1")
+    hub = daemons("hub").start(prefix=small)
+    with hub.connect() as owner:
+        owner.call("kv.incr", key="visits")
+    leaf = add_leaf(daemons, hub, "shop", "write default")
+    wait_until(lambda: daemons.command("sync", "status", "--node", "shop").returncode == 0)
+    with leaf.connect() as site:
+        site.call("kv.incr", key="visits")
+    cause = "because the counter has too many rows"
+    wait_until(lambda: cause in daemons.command("leaf", "list", "--node", "hub").stdout)
+    leaf.kill()
+    with start_leaf(leaf).connect() as site:
+        assert cause in str(site.health()["reasons"])
