@@ -208,7 +208,7 @@ DNS_IDLE_S = 10.0
 DNS_SEND_BUFFER_BYTES = 64 * 1024
 """The kernel's send buffer for a DNS client, which holds the largest response."""
 DNS_NAMES_KEPT = 4096
-"""The host names whose addresses are cached, and likewise the encoded records."""
+"""The host names whose addresses are cached, at most half of them for one service, and the encoded records."""
 DNS_LOOKUPS_MAX = 32
 """Simultaneous lookups of host names. Each one occupies a thread."""
 DNS_SLOW_LOOKUPS_MAX = 8

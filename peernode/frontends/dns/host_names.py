@@ -58,8 +58,9 @@ class HostNames:
 
     def __init__(self, nursery: trio.Nursery, log: Log) -> None:
         self._nursery, self._log = nursery, log
-        self._hosts: OrderedDict[tuple[str, str], Host] = OrderedDict()
-        """The cached hosts by (owner, name), with the least recently used first."""
+        self._hosts: OrderedDict[str, OrderedDict[str, Host]] = OrderedDict()
+        """The cached hosts by owner and name, with the least recently used first."""
+        self._host_count = 0
         self._queues = WeakValueDictionary[tuple[str, bool], trio.Semaphore]()
         self._threads = trio.CapacityLimiter(DNS_LOOKUPS_MAX)
         self._slow_threads = trio.CapacityLimiter(DNS_SLOW_LOOKUPS_MAX)
@@ -68,7 +69,7 @@ class HostNames:
         """Return the known addresses of a host name or an IP address, with IPv4 first."""
         if (literal := parse_address(name)) is not None:
             return (literal,)
-        return host.addresses if (host := self._hosts.get((owner, name))) else ()
+        return host.addresses if owner in self._hosts and (host := self._hosts[owner].get(name)) else ()
 
     async def refresh(self, owner: str, names: list[str]) -> None:
         """Start the lookups that are due, and wait briefly for those whose last result is too old to be used."""
@@ -78,10 +79,14 @@ class HostNames:
                     await host.done.wait()
 
     def _refreshed(self, owner: str, name: str) -> Host:
-        host, now_s = self._hosts.pop((owner, name), None) or Host(), trio.current_time()
-        self._hosts[owner, name] = host
-        if len(self._hosts) > DNS_NAMES_KEPT:
-            self._hosts.popitem(last=False)[1].queued.cancel()
+        hosts = self._hosts[owner] = self._hosts.pop(owner, None) or OrderedDict()
+        self._host_count += name not in hosts
+        host = hosts[name] = hosts.pop(name, None) or Host()
+        if len(hosts) > DNS_NAMES_KEPT // 2:
+            self._evict(owner)
+        elif self._host_count > DNS_NAMES_KEPT:
+            self._evict(next(iter(self._hosts)))
+        now_s = trio.current_time()
         if host.done is None and now_s > host.looked_up_s + DNS_HOST_REFRESH_S:
             host.done, host.queued = trio.Event(), trio.CancelScope()
             host.wait_until_s = (
@@ -89,6 +94,12 @@ class HostNames:
             )
             self._nursery.start_soon(self._look_up_in_turn, owner, name, host, host.done)
         return host
+
+    def _evict(self, owner: str) -> None:
+        self._hosts[owner].popitem(last=False)[1].queued.cancel()
+        self._host_count -= 1
+        if not self._hosts[owner]:
+            del self._hosts[owner]
 
     async def _look_up_in_turn(self, owner: str, name: str, host: Host, done: trio.Event) -> None:
         queue = self._queues.setdefault((owner, host.is_slow), trio.Semaphore(DNS_OWNER_LOOKUPS_MAX))

@@ -16,7 +16,7 @@ from trio.testing import MockClock
 
 from peernode.frontends.dns import host_names
 from peernode.frontends.dns.host_names import HostNames
-from peernode.limits import DNS_HOST_STALE_S, DNS_LOOKUPS_MAX, DNS_OWNER_LOOKUPS_MAX
+from peernode.limits import DNS_HOST_STALE_S, DNS_LOOKUPS_MAX, DNS_NAMES_KEPT, DNS_OWNER_LOOKUPS_MAX
 from peernode.log import Log
 from peernode.protocol.limits import VALUE_BYTES_MAX
 from peernode.service_keys import Registration
@@ -113,6 +113,26 @@ def test_names_known_to_be_slow_leave_the_threads_free(monkeypatch):
                     nursery.start_soon(hosts.refresh, owner, [name])
         await hosts.refresh("db", ["prompt"])
         assert hosts.addresses("db", "prompt") == ("prompt",)
+
+    monkeypatch.setattr(host_names, "_in_thread", look_up)
+    run_with_hosts(scenario)
+
+
+@pytest.mark.parametrize(("services", "is_kept"), [(1, True), (4, False)])
+def test_one_service_cannot_fill_the_cache(monkeypatch, services, is_kept):
+    """The last known address of a service outlasts any number of host names of one other. The cache is bounded."""
+
+    async def look_up(_, name):
+        if name != "known":
+            await trio.sleep_forever()
+        return (name,)
+
+    async def scenario(hosts, clock):
+        clock.autojump_threshold = 0
+        await hosts.refresh("db", ["known"])
+        for number in range(services):
+            await hosts.refresh(f"s{number}", [f"h{it}" for it in range(DNS_NAMES_KEPT // services)])
+        assert bool(hosts.addresses("db", "known")) == is_kept
 
     monkeypatch.setattr(host_names, "_in_thread", look_up)
     run_with_hosts(scenario)
