@@ -31,6 +31,8 @@ FINAL_STATUS_MIN = 200
 """The lowest status of a final HTTP response. Lower ones are interim responses (RFC 9110, 15.2)."""
 BODY_BYTES_MAX = 1024 * 1024
 """The most of a response's body that a probe reads. A service that has sent this much does not hang."""
+AUTHORITIES_KEPT_S = 10.0
+"""The shortest interval at which a check loads the certificate authorities again while they reject the service."""
 
 
 def health_of(took_s: float | None, healthy_s: float, degraded_s: float) -> Health:
@@ -81,6 +83,7 @@ class HealthCheck:
         self._host = host or str(self._url.hostname)
         self._tls: ssl.SSLContext | None = None
         """The TLS context. It is kept between probes, because loading the authorities costs more than many probes."""
+        self._tls_kept_until_s = 0.0
         self._background = BackgroundThread(self._probe_loop)
         self._blocks: list[None] = []
 
@@ -155,8 +158,9 @@ class HealthCheck:
         except TimeoutError:
             return f"no complete response within {self.timeout_s:g} s"
         except OSError as error:
-            if isinstance(error, ssl.SSLCertVerificationError):
-                self._tls = None  # the authority may have been installed meanwhile
+            if isinstance(error, ssl.SSLCertVerificationError) and boot_time_s() >= self._tls_kept_until_s:
+                # The authority may have been installed meanwhile.
+                self._tls, self._tls_kept_until_s = None, boot_time_s() + AUTHORITIES_KEPT_S
             return error.strerror or repr(error)
         except (ValueError, http.client.HTTPException):
             return "no valid HTTP response"

@@ -117,6 +117,20 @@ def test_a_certificate_is_checked_against_the_given_host(tmp_path, monkeypatch) 
         assert b"Host: db.test:%d\r\n" % port in wait_until(lambda: requests)[0]
 
 
+def test_a_rejected_certificate_does_not_reload_the_authorities_each_time(tmp_path, monkeypatch) -> None:
+    """A check that keeps failing loads them again once, and then only after an interval."""
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(*install(tmp_path))
+    (authorities := tmp_path / "ca.pem").write_bytes(ROOT.pem)
+    monkeypatch.setenv("SSL_CERT_FILE", str(authorities))
+    monkeypatch.setattr("peernode.resilience.health_probes.AUTHORITIES_KEPT_S", 3600)
+    with serving(EMPTY, tls=tls, host="127.0.0.2") as (port, _):
+        check = HealthCheck(f"https://127.0.0.2:{port}", timeout_s=DEADLINE_S)
+        assert "mismatch" in failure_of(check) and "mismatch" in failure_of(check)
+        authorities.write_bytes(SERVER.pem)
+        assert "mismatch" in failure_of(check)
+
+
 def test_a_connection_to_itself_is_no_service(monkeypatch) -> None:
     """If the kernel picks the checked port as the source port, the probe fails, and leaves the port free."""
     with socket.create_server(("127.0.0.3", 0)) as unused:
