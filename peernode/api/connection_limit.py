@@ -266,29 +266,32 @@ class ConnectionLimit:
 class Permits:
     """Limits how many connections do something costly at once, without letting one client exclude the others.
 
-    Any client can use `count` permits. A quarter as many again are kept for clients that have hardly any.
+    Any client can use `count` permits. A quarter as many again are kept for clients that have hardly any. A holder
+    takes `weight` permits.
     """
 
     def __init__(self, count: int) -> None:
-        self._count = count
-        self._clients: dict[object, str] = {}
+        self._count, self._taken = count, 0
+        self._holders: dict[object, tuple[str, int]] = {}
         self._held = Counter[str]()
 
-    def is_available(self, holder: object, client: str) -> bool:
-        taken = len(self._clients)
-        has_few = self._held[client] <= self._count // 32
-        return holder in self._clients or taken < self._count + (self._count // 4 if has_few else 0)
+    def is_available(self, holder: object, client: str, weight: int = 1) -> bool:
+        reserve = self._count // 4 if self._held[client] <= self._count // 32 else 0
+        return holder in self._holders or self._taken + weight <= self._count + reserve
 
-    def take(self, holder: object, client: str) -> bool:
-        """Give `holder` a permit unless it has one, and return whether it has one now."""
-        if (is_available := self.is_available(holder, client)) and holder not in self._clients:
-            self._clients[holder] = client
-            self._held[client] += 1
+    def take(self, holder: object, client: str, weight: int = 1) -> bool:
+        """Give `holder` its permits unless it has them, and return whether it has them now."""
+        if (is_available := self.is_available(holder, client, weight)) and holder not in self._holders:
+            self._holders[holder] = client, weight
+            self._held[client] += weight
+            self._taken += weight
         return is_available
 
     def release(self, holder: object) -> None:
-        if (client := self._clients.pop(holder, None)) is not None:
-            self._held[client] -= 1
+        if holder in self._holders:
+            client, weight = self._holders.pop(holder)
+            self._taken -= weight
+            self._held[client] -= weight
             if not self._held[client]:
                 del self._held[client]
 

@@ -16,7 +16,7 @@ import msgspec
 
 from peernode.protocol.commit.request_types import ReadSnapshot, TxnConflicted
 from peernode.protocol.errors import Outcome, RequestError
-from peernode.protocol.inputs import ReadRepair, WaitForHeads
+from peernode.protocol.inputs import ReadRepair
 from peernode.protocol.limits import ORIGINS_MAX
 from peernode.protocol.outcomes import Done
 from peernode.protocol.sharding.forwarding.tokens import (
@@ -31,6 +31,7 @@ from peernode.protocol.wire.fields import Head
 
 from .access.control import WRONG_CREDENTIAL
 from .api import Api
+from .call_shares import wait_for_heads
 from .data.watch import watch_token_vector
 from .rpc_types import Params, Responder
 from .subscriptions import NotificationSink
@@ -86,11 +87,8 @@ def with_session(
             respond(session)
         else:
             respond = partial(respond_with_token, api, respond, True, session.shards)
-            api.dispatch(
-                WaitForHeads(
-                    partial(on_caught_up, api, params, respond, sink), session.root, for_write=not reads
-                )
-            )
+            resume = partial(on_caught_up, api, params, respond, sink)
+            wait_for_heads(api, sink.user, session.root, resume, for_write=not reads)
 
     def on_caught_up(
         api: Api,

@@ -114,6 +114,11 @@ class NotificationSink:
             self.account.pin(size)
 
     @property
+    def user(self) -> str:
+        """The name of the user who has logged in, or an empty string."""
+        return self.login.user if self.login else ""
+
+    @property
     def has_state(self) -> bool:
         """Whether earlier requests have left subscriptions, tracked keys or anything else to clean up."""
         return bool(self._subscriptions or self._close_callbacks)

@@ -138,7 +138,7 @@ class SelectedRequests(Component):
 
     def _open(self, turn: Turn, request: RequestMembers) -> None:
         requests = [request, *(batch.request for batch in self._batches.values())]
-        is_full = sum(it.total * _share_bytes(it) for it in requests) > NODE_REPLIES_BYTES_MAX
+        is_full = sum(it.total * share_bytes(it.total) for it in requests) > NODE_REPLIES_BYTES_MAX
         if error := check_event(request.topic, request.data) or (TOO_MANY_REQUESTS if is_full else None):
             turn.emit(Reply(request.ref, error))
             return
@@ -179,7 +179,7 @@ class SelectedRequests(Component):
                 else:
                     self._courier.send(turn, node, batch.offer)
         for member, leaves in leaves_by_member.items():
-            self._courier.send(turn, member, LeafOffer(batch.offer, leaves, _share_bytes(batch.request)))
+            self._courier.send(turn, member, LeafOffer(batch.offer, leaves, share_bytes(batch.request.total)))
         for node in sorted(unlinked, key=lambda it: (not self._cluster.is_alive(it), unlinked[it]))[
             :DIALS_MAX
         ]:
@@ -206,7 +206,7 @@ class SelectedRequests(Component):
     def _on_answer(self, seq: int, turn: Turn, node: NodeId, answer: Answer) -> None:
         """Add an answer to its member's result. A member with several responders succeeds if all of them do."""
         batch = self._batches[seq]
-        target, share = batch.targets[node], _share_bytes(batch.request)
+        target, share = batch.targets[node], share_bytes(batch.request.total)
         earlier = target.result or MemberResult(node, Verdict.OK)
         data = b"\n".join(filter(None, (earlier.data, answer.data)))
         result = earlier
@@ -243,5 +243,6 @@ class SelectedRequests(Component):
         return MemberResult(node, target.refusal or Verdict.NOT_DELIVERED)
 
 
-def _share_bytes(request: RequestMembers) -> int:
-    return min(VALUE_BYTES_MAX, REQUEST_REPLIES_BYTES_MAX // request.total)
+def share_bytes(total: int) -> int:
+    """Return how much of each answer is kept in a request to `total` members."""
+    return min(VALUE_BYTES_MAX, REQUEST_REPLIES_BYTES_MAX // total)

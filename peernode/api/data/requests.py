@@ -16,7 +16,7 @@ from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.events.deliveries import SendClaim
 from peernode.protocol.events.messages import Answer, PermitRequest
 from peernode.protocol.events.request_reply import EndRequest, PublishRequest, check_event
-from peernode.protocol.events.selected import RequestMembers
+from peernode.protocol.events.selected import RequestMembers, share_bytes
 from peernode.protocol.limits import (
     CLOSE_TEXT_CHARS_MAX,
     ERROR_OUTPUT_CHARS_MAX,
@@ -38,6 +38,7 @@ from ...method_table import REPORT_TOPIC
 from ..access.admin_calls import log_request
 from ..access.reserved_topics import BRIDGE_TOPICS, DAEMON_TOPIC_ERROR, DAEMON_TOPICS
 from ..api import Api
+from ..call_shares import CALL_SHARES, REPLY_BYTES
 from ..display_names import name_of
 from ..leaves.selection import enrolled_leaves, may_receive, receiving_grant
 from ..rpc_types import EmptyResponse, Responder
@@ -211,7 +212,11 @@ class StagedRequest:
 
     def start(self) -> None:
         self._sink.on_hang_up[self] = self._abandon
-        self._run_batch()
+        size = self._total * share_bytes(self._total)
+        if refusal := CALL_SHARES.get(self._api).take(REPLY_BYTES, self, self._sink.user, size):
+            self(refusal)
+        else:
+            self._run_batch()
 
     def __call__(self, outcome: Outcome) -> None:
         """Receive the outcome of a batch."""
@@ -222,6 +227,7 @@ class StagedRequest:
                 self._run_batch()
                 return
         self._sink.on_hang_up.pop(self, None)
+        CALL_SHARES.get(self._api).release(REPLY_BYTES, self)
         reason = outcome.message if isinstance(outcome, RequestError) else NOT_REACHED
         for node, name in self._remaining.items():
             self._report(result_view(name, MemberResult(node, Verdict.NOT_DELIVERED, error=reason)))

@@ -17,7 +17,6 @@ import msgspec
 
 from peernode.protocol.core.effects import NewChanges
 from peernode.protocol.errors import Outcome, RequestError
-from peernode.protocol.inputs import WaitForHeads
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 from peernode.protocol.kv.conflicts.siblings import MergedEntry
 from peernode.protocol.kv.feed_items import FeedReader
@@ -31,6 +30,7 @@ from peernode.protocol.types import NodeId
 from peernode.protocol.wire.fields import Head, Heads
 
 from ..api import Api, FeatureState
+from ..call_shares import wait_for_heads
 from ..display_names import version_of
 from ..rpc_types import Params, Responder
 from ..subscriptions import PARSED_BYTES_PER_BYTE, NotificationSink, Subscription
@@ -114,7 +114,7 @@ class WatchSubscription:
         self._has_more = cursor is not None or list_existing
         return self._watcher
 
-    def resume(self, cursor: WatchCursor) -> None:
+    def resume(self, cursor: WatchCursor, user: str) -> None:
         """Resume the watch at `cursor` once this node has every write that the cursor covers.
 
         If the wait fails or the history is no longer available, send `resync` and list all keys again.
@@ -129,7 +129,7 @@ class WatchSubscription:
             self.begin(None if self._needs_resync else cursor)
             self.send_changes()
 
-        self._api.dispatch(WaitForHeads(on_caught_up, tuple(as_heads(cursor.required_heads))))
+        wait_for_heads(self._api, user, tuple(as_heads(cursor.required_heads)), on_caught_up)
 
     def initial_response(self, cursor: WatchCursor | None) -> WatchResponse:
         cursor = cursor or (self._watcher.cursor if self._watcher is not None else None)
@@ -238,7 +238,7 @@ def watch(api: Api, params: KvWatch, respond: Responder[WatchResponse], sink: No
     if cursor is None:
         client_watch.send_changes()
     else:
-        client_watch.resume(cursor)
+        client_watch.resume(cursor, sink.user)
 
 
 def with_resume_token(response: WatchResponse, params: KvWatch) -> WatchResponse:

@@ -13,7 +13,6 @@ from typing import Any
 import msgspec
 
 from peernode.protocol.errors import Outcome, RequestError
-from peernode.protocol.inputs import WaitForHeads
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import ShardId
 from peernode.protocol.outcomes import Done
@@ -27,6 +26,7 @@ from peernode.protocol.wire.fields import Head
 
 from ..access.forwarding import Caller, check_caller
 from ..api import Api, FeatureState
+from ..call_shares import wait_for_heads
 from ..rpc_types import Responder
 from .services import ServiceCall, decode_call, decode_result, encode_result, load_service
 from .shard_api import evaluate, shard_api
@@ -237,7 +237,8 @@ def run_service(view: Api, call: ServiceCall, respond: Callable[[object], None])
     if has_reached(view.store.replica, heads):
         function(view, call.params, respond)
     else:
-        view.dispatch(WaitForHeads(on_caught_up, tuple(heads), for_write=call.is_write))
+        user = call.caller.user if call.caller else ""
+        wait_for_heads(view, user, tuple(heads), on_caught_up, for_write=call.is_write)
 
 
 def _run_for_caller(

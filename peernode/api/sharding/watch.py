@@ -28,6 +28,7 @@ from peernode.protocol.sharding.watch.tokens import RESYNC_TOKEN, TokenEncoder, 
 from ..access.forwarding import caller_of
 from ..access.method_needs import needs_of
 from ..api import Api, FeatureState
+from ..call_shares import CALL_SHARES, SHARD_WATCHERS
 from ..data.watch import FOREIGN_TOKEN, MALFORMED_TOKEN, KvWatch, WatchResponse, with_resume_token
 from ..display_names import version_of
 from ..rpc_types import Responder
@@ -57,7 +58,10 @@ def watch(
         respond(state)
     elif sum(len(it.state.shards) for it in hub.watches) + len(state.shards) > SHARD_WATCHERS_MAX:
         respond(TOO_MANY_WATCHERS)
+    elif refusal := CALL_SHARES.get(api).take(SHARD_WATCHERS, state, sink.user, len(state.shards)):
+        respond(refusal)
     elif isinstance(subscription := sink.subscribe(params.state_bytes), RequestError):
+        CALL_SHARES.get(api).release(SHARD_WATCHERS, state)
         respond(subscription)
     else:
         ShardedSubscription(api, subscription, definition.id, state, params, respond, sink).start()
@@ -167,6 +171,7 @@ class ShardedSubscription:
 
     def _close(self, reason: RequestError = CLOSED) -> None:
         self._hub.watches.discard(self)
+        CALL_SHARES.get(self._api).release(SHARD_WATCHERS, self.state)
         self.state.close()
         self._hub.schedule(self)
         self._respond_once(reason)

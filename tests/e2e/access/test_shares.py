@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from base64 import urlsafe_b64encode
 from contextlib import ExitStack
 
+import msgpack
 import pytest
 
 from peernode.client import Client
 from peernode.limits import AUDIT_LINES_MAX, CLIENT_SURVEYS_MAX
 from peernode.protocol.limits import REQUESTS_OUTGOING_MAX
+from peernode.protocol.sharding.forwarding.tokens import NODE_ID_BYTES
 
 from ...integration.frontends.raw_client import RawClient, request
 from ...waiting import wait_until
@@ -16,10 +19,20 @@ from ..harness.daemons import Daemon, daemons_in
 from ..harness.patched_daemon import patched
 from .users import add_user
 
-SPIES = """
+POOL = 40
+SPIES = f"""
 import sys
 from peernode import limits
 limits.AUDIT_INTERVAL_S = 3600.0
+from peernode.protocol import limits as core
+core.SHARD_WATCHERS_MAX = core.READS_WAITING_MAX = core.PUBLISHERS_WAITING_MAX = {POOL}
+from peernode.protocol.events import bus
+from peernode.protocol.kv import reads
+reads.ACKS_WAIT_MS = 3_600_000
+bus.EventBus._request_ack = lambda self, _: setattr(self, "_ack_deadline_s", bus.inf)
+from peernode.api import call_shares
+refuse = call_shares._overloaded
+call_shares._overloaded = lambda pool: spy("refusal of " + pool, refuse)(pool)
 from peernode.api.admin import replication_status
 from peernode.api.sharding import sync_wait
 from peernode.protocol.kv.ephemeral import EphemeralKeys
@@ -30,7 +43,7 @@ EphemeralKeys._on_disconnect = spy("expiry", EphemeralKeys._on_disconnect)
 surveys = []
 replication_status.survey_stores = spy("survey", lambda _, on_survey: surveys.append(on_survey))
 """
-"""Logs some calls, makes the audit interval outlast the tests, and never ends a survey of `sync.status`."""
+"""Logs some calls, shrinks pools, and never ends the audit interval, a wait or a survey of `sync.status`."""
 
 
 @pytest.fixture(scope="module")
@@ -53,6 +66,14 @@ def logged_in(owner: Client, name: str, *grants: str) -> RawClient:
 
 def send_many(client: RawClient, count: int, method: str, **params: object) -> None:
     client.send(b"".join(request(method, params, it) for it in range(count)))
+
+
+def error_of(client: RawClient, method: str, params: object) -> str | None:
+    """Make a call, skip any notifications, and return the code of its error."""
+    message = client.ask(method, params)
+    while message[0] != 1:
+        message = client.receive()
+    return message[2] and message[2]["code"]
 
 
 def count_of(daemon: Daemon, name: str) -> int:
@@ -115,3 +136,54 @@ def test_waiting_surveys_leave_room_for_another_user(daemon, owner):
 
         other.send(request("sync.status"))
         wait_until(lambda: count_of(daemon, "survey") == CLIENT_SURVEYS_MAX + 1)
+
+
+def test_the_waiting_surveys_of_a_client_end_with_it(daemon, owner):
+    """Calls that have not started are dropped, so they do not keep the user's later calls waiting."""
+    before = count_of(daemon, "refusal of sync.status")
+    with logged_in(owner, "gone", "read --status") as gone:
+        send_many(gone, CLIENT_SURVEYS_MAX + 1, "sync.status")
+        gone.ask("api.info")
+    wait_until(lambda: count_of(daemon, "refusal of sync.status") > before)
+
+
+def test_watches_leave_shard_watchers_for_another_user(owner):
+    """A user cannot take all watchers, and gets its share back when its connection closes."""
+    owner.create_keyspace("watched", shards=4, replicas=1)
+    wait_until(lambda: not owner.call("sync.wait")["missing"])
+    watch, grant = {"keyspace": "watched", "prefix": "", "changes_only": True}, "read --keyspace watched"
+    with logged_in(owner, "few-watches", grant) as modest:
+        with logged_in(owner, "many-watches", grant) as greedy:
+            wait_until(lambda: error_of(greedy, "kv.watch", watch) == "overloaded")
+            assert error_of(modest, "kv.watch", watch) is None
+        wait_until(lambda: error_of(modest, "kv.watch", watch) is None)
+
+
+def test_selected_requests_leave_memory_for_another_user(owner):
+    """Requests to selected members reserve memory for their answers, of which one user gets only a share."""
+    with ExitStack() as stack:
+        greedy, modest = (stack.enter_context(logged_in(owner, it, "write --topics s")) for it in "xy")
+        responder = stack.enter_context(RawClient(owner.path))
+        assert responder.ask("event.subscribe", {"pattern": "s", "answers": True, "permits": True})[2] is None
+        send_many(greedy, 257, "event.request", topic="s", all=True, timeout_ms=600_000)
+        assert greedy.receive()[3]["results"][0]["status"] == "not_delivered"
+        greedy.send(request("api.info", number=1000))
+        wait_until(lambda: greedy.receive()[1] == 1000)
+
+        result = modest.ask("event.request", {"topic": "s", "all": True, "timeout_ms": 1})[3]["results"][0]
+        assert "error" not in result
+
+
+@pytest.mark.parametrize("method", ["kv.get", "event.publish"])
+def test_waits_for_other_members_leave_room_for_another_user(daemon, owner, method):
+    """A user whose reads await a token, or whose events await an acknowledgement, is refused before others are."""
+    future = urlsafe_b64encode(msgpack.packb([[bytes(NODE_ID_BYTES), 1, 1]])).decode()
+    params = {"key": "k", "after": future} if method == "kv.get" else {"topic": "p", "data": ""}
+    grants, name = ("read --keyspace default", "write --topics p"), method.partition(".")[0]
+    with logged_in(owner, f"{name}-many", *grants) as greedy, logged_in(owner, name, *grants) as modest:
+        send_many(greedy, POOL + 1, method, **params)
+        assert greedy.receive()[2]["code"] == "overloaded"
+
+        modest.send(request(method, params) + request("kv.get", {"key": "k"}, 2))
+        assert modest.receive()[1] == 2
+        assert modest.ask("api.info", number=3)[1] == 3
