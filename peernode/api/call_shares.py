@@ -112,7 +112,7 @@ CALL_SHARES = FeatureState(CallShares)
 
 
 def wait_for_heads(
-    api: Api, user: str, heads: tuple[Head, ...], respond: Responder[Any], *, for_write: bool = False
+    api: Api, user: str, heads: tuple[Head, ...], respond: Callable[[Any], None], *, for_write: bool = False
 ) -> None:
     """Respond once the store of `api` has the writes up to `heads`. The wait counts against the share of `user`."""
     CALL_SHARES.get(api).hold(

@@ -79,9 +79,9 @@ class HostNames:
                     await host.done.wait()
 
     def _refreshed(self, owner: str, name: str) -> Host:
-        hosts = self._hosts[owner] = self._hosts.pop(owner, None) or OrderedDict()
+        hosts = self._hosts[owner] = self._hosts.pop(owner) if owner in self._hosts else OrderedDict()
         self._host_count += name not in hosts
-        host = hosts[name] = hosts.pop(name, None) or Host()
+        host = hosts[name] = hosts.pop(name) if name in hosts else Host()
         if len(hosts) > DNS_NAMES_KEPT // 2:
             self._evict(owner)
         elif self._host_count > DNS_NAMES_KEPT:
