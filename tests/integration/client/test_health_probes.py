@@ -123,11 +123,12 @@ def test_a_rejected_certificate_does_not_reload_the_authorities_each_time(tmp_pa
     tls.load_cert_chain(*install(tmp_path))
     (authorities := tmp_path / "ca.pem").write_bytes(ROOT.pem)
     monkeypatch.setenv("SSL_CERT_FILE", str(authorities))
+    monkeypatch.setattr(ssl, "_create_default_https_context", lenient_context)
     monkeypatch.setattr("peernode.resilience.health_probes.AUTHORITIES_KEPT_S", 3600)
     with serving(EMPTY, tls=tls, host="127.0.0.2") as (port, _):
         check = HealthCheck(f"https://127.0.0.2:{port}", timeout_s=DEADLINE_S)
         assert "mismatch" in failure_of(check) and "mismatch" in failure_of(check)
-        authorities.write_bytes(SERVER.pem)
+        authorities.unlink()
         assert "mismatch" in failure_of(check)
 
 
