@@ -201,10 +201,14 @@ class RequestBudget:
         return self.store.turn_bytes - self._bytes_before
 
     def keep_alive(self) -> None:
-        """Send a keepalive to the peers if one is due."""
+        """Send a keepalive to the peers if one is due.
+
+        The request is not charged for it, because the number of keepalives grows with the machine's other load.
+        """
         if (now_s := monotonic()) >= self._keepalive_at_s:
-            self._keepalive_at_s = now_s + KEEPALIVE_INTERVAL_S
+            self._keepalive_at_s, before_s = now_s + KEEPALIVE_INTERVAL_S, thread_time()
             self._runtime.send_keepalive()
+            self._started_s += thread_time() - before_s
 
     def add_reply_bytes(self, size: int) -> None:
         """Count a value's size before it is copied into the reply of a command with many arguments.
