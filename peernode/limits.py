@@ -449,6 +449,8 @@ FILE_UNSYNCED_BYTES_MAX = 32 << 20
 FILE_HISTORY_DEFAULT_S = 7 * 86400
 """How long `peernode files` keeps a replaced or deleted version, unless `--keep-deleted` is given. It is also the
 default of `sql keep --keep-history`."""
+OVERWRITTEN_FILE_BYTES_MAX = 64 << 20
+"""The largest file that `files` keeps in the history when a local edit overwrites it. The edit waits for the copy."""
 FILE_HISTORY_BYTES_MAX = 1 << 30
 """The disk space of the history of one directory or database. Large files are dropped before small
 ones, oldest first."""

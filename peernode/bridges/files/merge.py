@@ -280,6 +280,11 @@ class PathMerger:
         if version and winner and resolution is PathResolution.OVERRIDE:
             version = version._replace(at_ms=max(self._clock.now_ms(), winner.at_ms + 1))
             record = recovered  # if sending fails, the retry must reach the same resolution
+        overwritten = overwritten_by(version, record, stored) if version else None
+        if (
+            overwritten and on_disk.kind == FILE
+        ):  # before the upload, because a path has one transfer at a time
+            self._keeper.copy_from_daemon(path, overwritten)
         if version is None:
             self._restore_chunks(path, on_disk, signature, stored)
             plan.before[path] = self._plan_receive(plan, path, record, on_disk, stored) if winner else record
@@ -291,7 +296,8 @@ class PathMerger:
             )
             plan.sent[path] = PathRecord(summarized(version), "", summary, signature)
             plan.add_puts(path, [VersionWrite(path, version, context)])
-            self._keep_overwritten(path, record, version, stored)
+            if overwritten:
+                self._keep_overwritten(path, record, overwritten, version)
 
     def _keeps_local(self, path: bytes) -> bool:
         """Return whether changes to a path are not sent. Members accept no ignore file from a leaf."""
@@ -407,19 +413,12 @@ class PathMerger:
         if any(on_disk.has_same_content(body_of(it)) for it in stored.versions) and self._is_lost(on_disk):
             self._large.upload(path, signature)
 
-    def _keep_overwritten(
-        self, path: bytes, record: PathRecord, new: ItemVersion, stored: StoredVersions
-    ) -> None:
-        """Keep the version that a local change replaces, while the daemon still has it. A large one is only listed.
+    def _keep_overwritten(self, path: bytes, record: PathRecord, old: PathState, new: ItemVersion) -> None:
+        """Keep the version that a local change replaces, while the daemon still has it.
 
         If the users of all machines replace a version at the same time, no bridge removes it from a directory.
         """
-        for version in stored.versions:
-            body = body_of(version)
-            is_replaced = record.version and version.change == record.version.change and body.kind != ABSENT
-            if is_replaced and not body.has_same_content(body_of(new)):
-                kept = self.timeline.replaced_here(path, record, body, new, new.date_ms)
-                self._keeper.keep(kept, body.content)
+        self._keeper.keep(self.timeline.replaced_here(path, record, old, new, new.date_ms), old.content)
 
     def _classify(
         self, path: bytes, record: PathRecord, on_disk: PathState, signature: StatSignature
@@ -618,3 +617,9 @@ class PathMerger:
         if stored.versions and all(body_of(it).kind != DIRECTORY for it in stored.current):
             version = self._new_version(PathRecord(), directory, is_preexisting=is_preexisting)
             self._store.write([VersionWrite(path, version, "")])
+
+
+def overwritten_by(new: ItemVersion, record: PathRecord, stored: StoredVersions) -> PathState | None:
+    """Return the stored state whose content the local change `new` replaces, if there is one."""
+    bodies = (body_of(it) for it in stored.versions if record.version and it.change == record.version.change)
+    return next((it for it in bodies if it.kind != ABSENT and not it.has_same_content(body_of(new))), None)

@@ -121,6 +121,20 @@ def test_recovery_on_a_second_machine_adds_only_what_the_first_lacks(bridges):
     pair.wait_for(good)
 
 
+def test_author_recovers_a_large_file_that_it_has_overwritten(bridges):
+    """The old content comes from the daemon, whether a large or a small file has replaced it, in place or not."""
+    pair = LargePair(bridges)
+    (pair.one / "big").write_bytes(A)
+    pair.wait_for({"big": A})
+    (pair.one / "big").write_bytes(B)
+    pair.wait_for({"big": B})
+    pair.shell("cd ../n1/sites; echo bad >big.tmp; mv big.tmp big")
+    pair.wait_for({"big": b"bad\n"})
+    for row, content in zip(on_n2(pair, "history", root=pair.one), (A, B), strict=True):
+        on_n2(pair, "recover", "big", "--before", row["time"], root=pair.one)
+        pair.wait_for({"big": content})
+
+
 def test_commands_do_not_guess_while_the_bridge_is_stopped(bridges):
     """A repair uses the directory's own keyspace or none, and `recover` leaves an emptied directory to its bridge."""
     pair = DirectoryPair(bridges, FILES)

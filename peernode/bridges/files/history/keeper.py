@@ -6,6 +6,7 @@ import errno
 import os
 from pathlib import Path
 
+from ....limits import OVERWRITTEN_FILE_BYTES_MAX
 from ..disk.directory_io import SyncedDirectory, UnsupportedPath
 from ..large.large_files import LargeFiles
 from ..path_versions import PathState, StatSignature
@@ -14,6 +15,7 @@ from .archive import Archive, KeptVersion
 NO_ROOM_REASON = (
     "the file was changed on this machine, and the history has no room for it; move it out of the directory"
 )
+TOO_LARGE_REASON = "it is larger than the space that the history may take"
 
 
 class VersionKeeper:
@@ -58,7 +60,7 @@ class VersionKeeper:
                 with archive.open_directory() as directory:
                     shares_disk = os.fstat(directory).st_dev == self._directory.root.stat().st_dev
                 if not archive.has_room(summary.large_size, leaving=incoming.size * shares_disk):
-                    raise OSError(errno.ENOSPC, "it is larger than the space that the history may take")
+                    raise OSError(errno.ENOSPC, TOO_LARGE_REASON)
                 if self._directory.can_move(path, archive.path):
                     self._moves[path] = summary
                     return
@@ -74,6 +76,26 @@ class VersionKeeper:
                 path
             ):  # once, not after the download
                 archive.report_failure(path, error)
+
+    def copy_from_daemon(self, path: bytes, overwritten: PathState) -> None:
+        """Keep the content of a large file that a local edit has overwritten. May raise TransferPending.
+
+        The daemon has that content only until the edit is sent. A failure does not hold the edit back.
+        """
+        summary, archive, content = overwritten.summary, self._archive, overwritten.large_content
+        if not archive.age_s or not content or summary.large_size > OVERWRITTEN_FILE_BYTES_MAX:
+            return
+        try:
+            if archive.content_path(summary).exists():
+                archive.add_content(summary)
+            elif not archive.has_room(summary.large_size):
+                raise OSError(errno.ENOSPC, TOO_LARGE_REASON)
+            elif self._large.state(content).is_complete and (
+                staged := self._large.copy_to_save(path, content, archive.open_directory)
+            ):
+                archive.add_content(summary, staged)
+        except OSError as error:
+            archive.report_failure(path, error)
 
     def keep(self, version: KeptVersion, content: bytes, *, is_only_copy: bool = False) -> None:
         """Add a version to the batch."""
