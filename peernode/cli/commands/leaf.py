@@ -2,8 +2,16 @@
 
 from __future__ import annotations
 
+import time
+from contextlib import suppress
+
 import click
 
+from ...bridge_reports import Report, reports_agree
+from ...bridges.files.comparison.convergence_check import current_reports
+from ...bridges.main_loop import survey_reports
+from ...client import Client, PeernodeError
+from ...client.errors import NotAllowed
 from ...text.leaves import Leaf, leaf_remarks, leaf_state
 from ...text.terminal import one_line, truncate
 from ..global_options import Context, Duration, client_command, plain_group
@@ -43,7 +51,11 @@ def list_leaves(context: Context, away_ms: int | None) -> int:
     peernode leaf list --away 10m --json
     """
     with context.connect() as node:
+        reports = []
+        with suppress(PeernodeError):  # the list needs no access to the reports
+            reports = survey_reports(node, "files")[0]
         leaves = [it for it in all_leaves(node) if away_ms is None or it["away_ms"] > away_ms]
+        confirm_equality(node, leaves, reports)
         time_ms = node.info()["time_ms"]
     output = context.output
     if output.form == "json":
@@ -60,6 +72,27 @@ def list_leaves(context: Context, away_ms: int | None) -> int:
             else "no leaf has been away for that long"
         )
     return EXIT_DEGRADED if leaves and away_ms is not None else 0
+
+
+def confirm_equality(node: Client, leaves: list[Leaf], reports: list[Report]) -> None:
+    """Withdraw each "equal" that the members' directories do not confirm within the client's timeout.
+
+    The daemon compares with their stored `reports`, which lag behind a change. They must be read before `leaves`.
+    """
+    deadline_s = time.monotonic() + node.timeout_s
+    equal = [it for row in leaves for it in row["bridges"] if it["equal"]]
+    outdated = set()
+    for keyspace in dict.fromkeys(it["keyspace"] for it in equal):
+        stored = [it for it in reports if it["keyspace"] == keyspace]
+        with suppress(NotAllowed):  # such a user gets the daemon's comparison
+            if stored and (
+                time.monotonic() > deadline_s
+                or not reports_agree(stored + current_reports(node, keyspace, stored)[0])
+            ):
+                outdated.add(keyspace)
+    for bridge in equal:
+        if bridge["keyspace"] in outdated:
+            bridge["equal"] = None
 
 
 def leaf_row(row: Leaf, time_ms: int) -> tuple[str, ...]:

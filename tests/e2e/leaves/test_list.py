@@ -93,6 +93,33 @@ def test_the_dashboard_tells_whether_a_directory_has_the_prices(daemons: Daemons
             browser.wait_for_text("#leaves", "No leaf has such a user.")
 
 
+def test_equal_needs_a_confirmation_from_the_members_directory(daemons: Daemons, tmp_path: Path) -> None:
+    """The stored report of the hub's bridge lacks a new price, as it does for a moment after each change."""
+
+    def equality() -> list[bool | None]:
+        rows = json.loads(daemons.command("leaf", "list", "--json", "--node", "hub").stdout)
+        return [it["equal"] for row in rows for it in row["bridges"]]
+
+    (hub,), prices = daemons.start(["hub"]), tmp_path / "prices"
+    prices.mkdir()
+    (prices / "tea").write_text("3")
+    ticket = invite_leaf(hub, "shop")
+    with bridge_process(daemons, "--node", "hub", "files", str(prices)) as bridge, hub.connect() as owner:
+        wait_until(lambda: any(it["name"] == "files" for it in owner.keyspaces()))
+        owner.call("user.grant", name="shop", **grant_params("read --keyspace files"))
+        start_leaf(daemons("shop"), "--ticket", ticket)
+        with bridge_process(daemons, "--node", "shop", "files", str(tmp_path / "copy"), "--receive-only"):
+            wait_until(lambda: equality() == [True])
+            bridge.send_signal(signal.SIGSTOP)
+            try:
+                (prices / "tea").write_text("4")
+                assert equality() == [None]
+            finally:
+                bridge.send_signal(signal.SIGCONT)
+            wait_until(lambda: equality() == [True])
+            assert (tmp_path / "copy/tea").read_text() == "4"
+
+
 @pytest.mark.rotating
 def test_a_local_cluster_keeps_its_leaves(daemons: Daemons) -> None:
     """They work as soon as `cluster up` returns, and start again without a ticket."""
