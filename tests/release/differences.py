@@ -5,7 +5,7 @@ Each one is either outside the compatibility promise or the fix of an incorrect 
 
 from typing import NamedTuple
 
-from . import BEFORE_0_3, SCHEMA_3, SCHEMA_4, SCHEMA_6
+from . import BEFORE_0_3, SCHEMA_3, SCHEMA_4, SCHEMA_6, SCHEMA_7
 
 LOSSES = {
     "answers > commands > keyspace create: primary > primary: was string, is null": (
@@ -46,6 +46,11 @@ TESTS = {
     SCHEMA_6: {
         "tests/e2e/cli/test_conventions.py::test_help_lists_one_command_per_line": (
             "it expects exactly the commands of 0.3, and `catalog` is new; today's test has the same promise"
+        ),
+    },
+    SCHEMA_7: {
+        "tests/e2e/cli/test_conventions.py::test_help_lists_one_command_per_line": (
+            "it expects exactly the commands of 0.4, and `leaf` is new; today's test has the same promise"
         ),
     },
 }
