@@ -23,6 +23,19 @@ def staleness_reasons(node: Client) -> list[str]:
         time.sleep(POLL_S)
 
 
+def becomes_current(node: Client) -> bool:
+    """Whether the daemon is current and has all announced writes, at any moment of a brief wait.
+
+    One sample would not do, because a write that is on its way makes the daemon lack something for a moment.
+    """
+    until_s = time.monotonic() + CATCH_UP_S
+    while node.status().get("completeness", "current") != "current" or is_catching_up(node):
+        if time.monotonic() > until_s:
+            return False
+        time.sleep(POLL_S)
+    return True
+
+
 def _staleness_reason(peer: SyncPeer) -> str:
     if peer["state"] == "alive" and peer.get("compared", True):
         return f"this daemon has not received all writes of {peer['name']} yet" if peer["behind"] else ""

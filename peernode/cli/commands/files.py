@@ -21,7 +21,7 @@ from ...bridges.files.history.replacer import Replacer
 from ...bridges.files.settings import DirectorySettings, read_settings
 from ...bridges.files.startup import mirror
 from ...bridges.main_loop import Bridge, invalid_error, own_name, survey_reports
-from ...bridges.replica_freshness import is_catching_up, is_half_synced, staleness_reasons
+from ...bridges.replica_freshness import becomes_current, is_half_synced, staleness_reasons
 from ...client import Client, NotAllowed, PeernodeError
 from ...limits import FILE_HISTORY_DEFAULT_S, SYNCED_FILE_BYTES_MAX, SYNCED_FILE_DEFAULT_BYTES
 from ...text.progress import ProgressBar, progress_text
@@ -243,9 +243,7 @@ def doubts(node: Client, keyspace: str, *, repairs: bool) -> list[str]:
     """Return why the daemon may lack changes. Raises PeernodeError if a repair would apply outdated versions."""
     try:
         reasons = staleness_reasons(node)
-        is_outdated = repairs and (
-            node.status().get("completeness", "current") != "current" or is_catching_up(node)
-        )
+        is_outdated = repairs and not becomes_current(node)
     except NotAllowed:
         reasons = [
             "it is unknown whether this daemon has all changes, because the user lacks `read --status`"
