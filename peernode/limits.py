@@ -236,7 +236,7 @@ DASHBOARD_EPHEMERAL_KEYS_MAX = 2000
 DASHBOARD_BRIDGES_MAX = 512
 """Bridges that the dashboard lists and remembers: eight on each member of the largest cluster with relays."""
 STOPPED_BRIDGE_KEPT_S = 7 * 86400
-"""How long the dashboard lists a bridge that has stopped on a live member. Later, the stop counts as intended."""
+"""How long a bridge that has stopped on a live member or a leaf is listed. Later, the stop counts as intended."""
 WATCH_BYTES_PER_DAY = 750_000
 """The daily traffic of a metered member for answering all dashboards and `top` commands in the cluster.
 

@@ -10,7 +10,14 @@ from peernode.protocol.types import LinkId
 
 from ..api.api import Api
 from ..api.leaves.claims import UPLINK_NOTES
-from ..api.leaves.summary import SUMMARY_BURST, SUMMARY_INTERVAL_S, TEXT_CHARS_MAX, SummarySchedule, summarize
+from ..api.leaves.summary import (
+    SUMMARY_BURST,
+    SUMMARY_INTERVAL_S,
+    TEXT_CHARS_MAX,
+    SummarySchedule,
+    observe_bridges,
+    summarize,
+)
 from ..api.leaves.token_bucket import TokenBucket
 from .link import LeafLink
 from .switchboard import SWITCHBOARD, ChannelHandler
@@ -81,6 +88,7 @@ class SummarySender(ChannelHandler):
     def __init__(self, api: Api, channel: int) -> None:
         self._api, self._channel, self._notes = api, channel, UPLINK_NOTES.get(api)
         self._patience_s = PATIENCE_S[0]
+        api.runtime.start_task(self._observe_bridges)
 
     def on_up(self, link: LeafLink) -> None:
         self._notes.silent_s = lambda: trio.current_time() - link.received_s
@@ -92,6 +100,12 @@ class SummarySender(ChannelHandler):
 
     def on_down(self, link: LeafLink) -> None:
         self._notes.member_name, self._notes.cut_off_s = "", self._api.now().mono_s
+
+    async def _observe_bridges(self) -> None:
+        """Notice also the bridges that start and stop while the leaf is offline."""
+        while True:
+            await trio.sleep(SUMMARY_CHECK_S)
+            observe_bridges(self._api, set())
 
     async def _watch(self, link: LeafLink) -> None:
         schedule = SummarySchedule(is_metered=self._api.node.record.is_metered)

@@ -15,7 +15,7 @@ class LeafBridge(TypedDict):
     command: str
     place: str
     keyspace: str
-    state: Literal["idle", "busy", "stuck"]
+    state: Literal["idle", "busy", "stuck", "stopped"]
     equal: bool | None
     """Whether the bridge's data equals that of the members' bridges on the keyspace. None if that is unknown."""
 
@@ -69,5 +69,7 @@ def leaf_remarks(leaf: Leaf) -> list[str]:
 
 
 def needs_attention(leaf: Leaf) -> bool:
-    has_bad_bridge = any(it["state"] == "stuck" or it["equal"] is False for it in leaf["bridges"])
+    has_bad_bridge = any(
+        it["state"] in ("stuck", "stopped") or it["equal"] is False for it in leaf["bridges"]
+    )
     return not leaf["current"] or leaf["cloned"] or leaf["healthy"] is False or has_bad_bridge

@@ -16,15 +16,16 @@ from peernode.protocol.errors import DECODE_ERRORS
 from peernode.protocol.leaves.link import SUMMARY_BYTES_MAX
 
 from ...bridge_reports import COMMANDS, OUT_OF_SYNC_FIELDS, SENDS, Report, decode_report
+from ...limits import STOPPED_BRIDGE_KEPT_S
 from ..access.method_needs import BRIDGES_KEYSPACE
-from ..api import Api
+from ..api import Api, FeatureState
 from ..diagnostics.health import health_findings
 from .token_bucket import TokenBucket
 
 TEXT_CHARS_MAX = 200
 """The length of each text in a summary. The leaf's own `health` has the whole text."""
 ITEMS_MAX = 32
-"""The length to which a list is cut first, if a summary is too large."""
+"""The length to which a list is cut first, if a summary is too large, and the stopped bridges that are kept."""
 SUMMARY_BURST = 5
 """The summaries that may follow each other without a pause, as when a leaf and its bridges start."""
 SUMMARY_INTERVAL_S, METERED_SUMMARY_INTERVAL_S = 60.0, 600.0
@@ -40,7 +41,7 @@ class BridgeSummary(msgspec.Struct, frozen=True, array_like=True):
     command: str
     place: str
     keyspace: str
-    state: Literal["idle", "busy", "stuck"]
+    state: Literal["idle", "busy", "stuck", "stopped"]
     total: str = ""
 
 
@@ -77,15 +78,49 @@ class SummarySchedule:
         return encoded
 
 
+class SeenBridges:
+    """Remembers the bridges that have run since the daemon's start, because a report disappears with its bridge."""
+
+    def __init__(self) -> None:
+        self._seen_s: dict[BridgeSummary, float] = {}
+        """When each bridge last ran, most recent first. The key is its summary as a stopped bridge."""
+
+    def observe(self, running: list[BridgeSummary], now_s: float) -> list[BridgeSummary]:
+        """Note the running bridges, and return the stopped ones.
+
+        A stopped bridge is forgotten after `STOPPED_BRIDGE_KEPT_S`, or when a new one takes its place or keyspace.
+        """
+        current = {BridgeSummary(it.command, it.place, it.keyspace, "stopped"): now_s for it in running}
+        started = current.keys() - self._seen_s.keys()
+        stopped = [
+            bridge
+            for bridge, seen_s in self._seen_s.items()
+            if bridge not in current
+            and now_s < seen_s + STOPPED_BRIDGE_KEPT_S
+            and not any(it.place == bridge.place or it.keyspace == bridge.keyspace for it in started)
+        ][:ITEMS_MAX]
+        self._seen_s = current | {it: self._seen_s[it] for it in stopped}
+        return stopped
+
+
+SEEN_BRIDGES = FeatureState(lambda _: SeenBridges())
+
+
 def summarize(api: Api) -> Summary:
     """Describe this leaf. The numbers in its problems become `#`, because most of them change all the time."""
     findings = list(health_findings(api))
     troubled = {it["bridge"] for it in findings if "bridge" in it}
     problems = [_short(re.sub(r"(?<![\w./-])\d[\d.]*(?![\w/-])", "#", it["text"])) for it in findings]
-    bridges = [_bridge_summary(kind, report, troubled) for kind, report in bridge_reports(api)]
-    bridges.sort(key=lambda it: (it.state != "stuck", it.command, it.place))
+    bridges = observe_bridges(api, troubled)
+    bridges.sort(key=lambda it: (it.state not in ("stuck", "stopped"), it.command, it.place))
     config = api.node.config
     return Summary(config.name, config.software, not findings, dict(api.node.record.tags), problems, bridges)
+
+
+def observe_bridges(api: Api, troubled: set[str]) -> list[BridgeSummary]:
+    """Return this leaf's running and stopped bridges. `troubled` names those for which `health` has a problem."""
+    running = [_bridge_summary(kind, report, troubled) for kind, report in bridge_reports(api)]
+    return running + SEEN_BRIDGES.get(api).observe(running, api.now().mono_s)
 
 
 def encode_summary(summary: Summary) -> bytes:
@@ -139,5 +174,8 @@ def _bridge_summary(kind: str, report: Report, troubled: set[str]) -> BridgeSumm
 
 
 def _short(text: str) -> str:
-    """Cut a text to its limit, and escape the bytes of a path that are not UTF-8."""
-    return text.encode(errors="backslashreplace").decode()[:TEXT_CHARS_MAX]
+    """Escape the bytes of a path that are not UTF-8, and cut a long text, after a word if possible."""
+    text = text.encode(errors="backslashreplace").decode()
+    if len(text) <= TEXT_CHARS_MAX:
+        return text
+    return re.sub(r"(\s\S{0,40}|.)\Z", "…", text[:TEXT_CHARS_MAX], count=1)

@@ -43,8 +43,8 @@ def list_leaves(context: Context, away_ms: int | None) -> int:
     up, and otherwise "away". It is listed until `peernode user revoke` or `peernode user remove` ends its access.
 
     VERSION, TAGS and DETAILS are what the leaf has last said about itself. DETAILS has its problems and its bridges,
-    each of which is idle, busy or stuck. An idle directory or database copy is shown as "equal" or "differs" if a
-    member has a bridge on the same keyspace. Use --json for the full text.
+    each of which is idle, busy, stuck or stopped. An idle directory or database copy is shown as "equal" or
+    "differs" if a member has a bridge on the same keyspace. Use --json for all that the leaf has sent.
 
     \b
     peernode leaf list

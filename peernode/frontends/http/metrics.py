@@ -200,10 +200,15 @@ def leaf_metrics(api: Api, status: Status) -> Iterator[Metric]:
     current = {labels: it["current"] for labels, it in listed.items()}
     cloned = {labels: it["cloned"] for labels, it in listed.items()}
     healthy = {labels: it["healthy"] for labels, it in listed.items() if it["healthy"] is not None}
+    stopped = {
+        labels: [bridge["state"] for bridge in it["bridges"]].count("stopped")
+        for labels, it in listed.items()
+    }
     yield gauge("leaf_away_seconds", "Time since a leaf's last contact.", away_s, "user", "id")
     yield gauge("leaf_current", "Whether a leaf has been sent every change.", current, "user", "id")
     yield gauge("leaf_cloned", "Whether two machines use a leaf's identity.", cloned, "user", "id")
     yield gauge("leaf_healthy", "Whether a leaf has last reported no problem.", healthy, "user", "id")
+    yield gauge("leaf_stopped_bridges", "Bridges of a leaf that have exited.", stopped, "user", "id")
 
 
 def store_metrics(api: Api, status: Status) -> Iterator[Metric]:

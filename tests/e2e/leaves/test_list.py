@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 from pathlib import Path
 from typing import Any
@@ -66,6 +67,15 @@ def test_a_leafs_text_is_escaped_and_needs_a_grant(daemons: Daemons) -> None:
         assert ('peernode_leaves{state="current"} 1.0' in metrics, "salary" in metrics) == (True, False)
 
 
+def test_a_long_problem_ends_with_a_whole_word_and_an_ellipsis(daemons: Daemons) -> None:
+    """The reader can tell that the leaf's own `health` has more."""
+    hub = daemons("hub").start()
+    with start_leaf(daemons("shop"), "--ticket", invite_leaf(hub, "shop")).connect() as node:
+        node.call("bridge.heartbeat", name="files /srv", pid=1, problems=["troublesome " * 25])
+        wait_until(lambda: "troublesome" in str(listed(hub, "problems")))
+        assert " troublesome…" in daemons.command("leaf", "list", "--node", "hub").stdout
+
+
 @pytest.mark.rotating
 @pytest.mark.timeout(INSTALL_S_MAX + 120)
 def test_the_dashboard_tells_whether_a_directory_has_the_prices(daemons: Daemons, tmp_path: Path) -> None:
@@ -118,6 +128,25 @@ def test_equal_needs_a_confirmation_from_the_members_directory(daemons: Daemons,
                 bridge.send_signal(signal.SIGCONT)
             wait_until(lambda: equality() == [True])
             assert (tmp_path / "copy/tea").read_text() == "4"
+
+
+def test_a_bridge_that_has_exited_is_listed_as_stopped(daemons: Daemons, tmp_path: Path) -> None:
+    """The command, the metrics and the dashboard show it, although the leaf itself is current."""
+
+    def states() -> list[str]:
+        return [it["state"] for (bridges,) in listed(hub.daemon, "bridges") for it in bridges]
+
+    hub = HttpClient(daemons("hub")).start()
+    with hub.daemon.connect() as owner:
+        owner.create_keyspace("docs", "manual")
+    start_leaf(daemons("shop"), "--ticket", invite_leaf(hub.daemon, "shop", "write docs"))
+    with bridge_process(daemons, "--node", "shop", "files", str(tmp_path / "docs"), "-k", "docs"):
+        wait_until(states)
+    wait_until(lambda: states() == ["stopped"])
+    assert "docs: stopped" in daemons.command("leaf", "list", "--node", "hub").stdout
+    assert re.search(r"^peernode_leaf_stopped_bridges{.*} 1.0$", hub.get("/metrics").body.decode(), re.M)
+    overview = hub.get("/v1/overview/leaves").json
+    assert (overview["attention"], overview["items"][0]["remarks"][-1][-13:]) == (1, "docs: stopped")
 
 
 @pytest.mark.rotating
