@@ -88,6 +88,7 @@ class ForgottenDeletes:
     ) -> None:
         self._node, self._keyspace, self._store, self._delete_body = node, keyspace, store, delete_body
         self._horizons = VersionStore(node, keyspace, lambda body: body is None)
+        self._horizons.granted_prefix = HORIZON_KEY.decode() if table else ""
         self._key = HORIZON_KEY + (b"/" + table.encode() if table else b"")
         self.clock = ClusterClock(node)
         self.horizon_ms = 0

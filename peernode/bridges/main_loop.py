@@ -91,6 +91,7 @@ class Bridge:
         self._wakeup.acquire()
         self._state = ""
         self._reported, self._reported_s = b"", -math.inf
+        self._kind = kind
         self._pacer = ReportPacer(kind)
         self.is_report_deferred = False
         self._command = f"{COMMANDS[kind]} {location}"
@@ -239,7 +240,14 @@ class Bridge:
                 f"but this command requires {policy}"
             )
             raise invalid_error(text, UNUSED_KEYSPACE_HINT)
+        if self.is_on_leaf and definition["defined"] and self._kind != "sync":
+            # Only `sql sync` works with grants of prefixes. This request needs one of the whole keyspace.
+            self.node.call("blob.check", keyspace=self.keyspace)
         return definition["defined"]
+
+    def creation_command(self, policy: str) -> str:
+        """Return the command with which a member creates the bridge's keyspace, as a leaf cannot."""
+        return f"peernode keyspace create {shlex.quote(self.keyspace)} --policy {policy}"
 
     def ensure_keyspace(self, policy: str) -> None:
         """Create the bridge's keyspace unless it exists. Raises PeernodeError, as `has_keyspace` does."""
@@ -252,7 +260,7 @@ class Bridge:
             name, user = shlex.quote(self.keyspace), error.details["leaf_of"]
             raise NotAllowed(
                 f"this node is a leaf, so a member must create the keyspace {self.keyspace!r} and grant it",
-                hint=f"on a member: peernode keyspace create {name} --policy {policy}; "
+                hint=f"on a member: {self.creation_command(policy)}; "
                 f"peernode user grant {user} write --keyspace {name}",
             ) from None
 

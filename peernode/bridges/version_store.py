@@ -4,6 +4,7 @@ siblings.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter
 from typing import Any, NamedTuple
@@ -27,6 +28,9 @@ class VersionStore:
     Any client can write to the keyspace, so reads omit versions whose body fails `is_valid`. `pack` and `unpack`
     convert between versions and stored values.
     """
+
+    granted_prefix: str | None = None
+    """The prefix that a leaf must be granted, or None if any prefix of a key will do."""
 
     def __init__(
         self,
@@ -65,7 +69,7 @@ class VersionStore:
         except PeernodeError as error:
             if refusals is not None and is_refusal_of_leaf(error):
                 if len(items) == 1:
-                    refusals[items[0]["key"]] = refusal_text(error)
+                    refusals[items[0]["key"]] = self._refusal_text(error, "write")
             elif not (isinstance(error, Conflict) and "key" in error.details):
                 raise
             single_results = (self._write([it], refusals) for it in items if len(items) > 1)
@@ -91,10 +95,19 @@ class VersionStore:
             return StoredVersions(tuple(filter(None, versions)), response.context, sibling_contexts=contexts)
         if isinstance(response, PeernodeError):
             if is_refusal_of_leaf(response):
-                return StoredVersions(doubt=refusal_text(response))
+                return StoredVersions(doubt=self._refusal_text(response, "read"))
             raise response
         version = self._parse(response["value"])
         return StoredVersions((version,) if version else (), response["version"])
+
+    def _refusal_text(self, error: PeernodeError, level: str) -> str:
+        text, command = error.message, error.hint
+        if command and self.granted_prefix is not None:
+            grant = f"{level} --keyspace {shlex.quote(self._keyspace)}"
+            grant += f" --prefix {self.granted_prefix}" if self.granted_prefix else ""
+            text = f"this node is a leaf, and lacks the grant: {grant}"
+            command = f"peernode user grant {error.details['leaf_of']} {grant}"
+        return f"{text}; a member grants it with: {command}" if command else text
 
     def _parse(self, value: bytes) -> ItemVersion | None:
         version = self._unpack(value)
@@ -107,10 +120,6 @@ class VersionStore:
 def is_refusal_of_leaf(error: PeernodeError) -> bool:
     """Return whether the daemon is a leaf, and has refused a request that its members would refuse."""
     return error.code == "not_allowed" and "leaf_of" in error.details
-
-
-def refusal_text(error: PeernodeError) -> str:
-    return f"{error.message}; a member grants it with: {error.hint}" if error.hint else error.message
 
 
 def batches(

@@ -132,14 +132,21 @@ class LeafRules:
         inside = [it for it in ranges if it.prefix.startswith(need.prefix)]
         if is_listing and (inside or (need.keyspace == DEFAULT_KEYSPACE and not need.prefix)):
             return next((_filling_error(it) for it in inside if not it.is_filled), None)
-        return self._missing_grant_error(need)
+        return self._missing_grant_error(need, is_listing=is_listing)
 
-    def _missing_grant_error(self, need: Permission) -> RequestError:
+    def _missing_grant_error(self, need: Permission, *, is_listing: bool) -> RequestError:
         need = replace(need, keyspace=need.keyspace[:KEY_BYTES_MAX], prefix=need.prefix[:KEY_BYTES_MAX])
         user = self._uplink.user
-        grant = suggested_grant(need, user)
+        unreplicated = self._uplink.status().unreplicated
+        scope = replace(need, prefix=b"").arguments().partition(" ")[2]
+        if any(f"{it} ".partition(" ")[2].startswith(f"{scope} ") for it in unreplicated):
+            text = (
+                f"a leaf holds only keyspaces without shards or voters, so it cannot serve {need.keyspace!r}"
+            )
+            return RequestError("not_allowed", text, "send the request to a member, or use another keyspace")
+        grant = need if is_listing else suggested_grant(need, user)  # a listing names its prefix itself
         text = f"this node is a leaf of the user {user}, and lacks the grant: {grant.arguments()}"
-        if unreplicated := self._uplink.status().unreplicated:
+        if unreplicated:
             text += f"; these grants have no effect on a leaf: {', '.join(unreplicated)}"
         return RequestError("not_allowed", text, grant_command(grant, user), details=(("leaf_of", user),))
 

@@ -186,6 +186,7 @@ class DirectoryMirror:
             bridge.ensure_keyspace("manual")
         elif not bridge.has_keyspace("manual"):
             text = f"no machine has shared a directory through the keyspace {bridge.keyspace!r} yet"
+            text += f"; if a leaf will, run on a member: {bridge.creation_command('manual')}"
             raise PeernodeError(text, retryable=True)
         if self._state_db.meta.get("is_new") and not bridge.is_read_only:
             # A file from an old machine image would win against its delete if it were sent before the delete

@@ -63,7 +63,10 @@ def await_store(bridge: Bridge) -> PageStore | None:
                 store = open_page_store(bridge.node, bridge.keyspace)
                 bridge.has_keyspace("lww" if store.has_sender else "coordinated")
                 return store
-            bridge.log_state(f"waiting for a writer to create the keyspace {bridge.keyspace!r}")
+            bridge.log_state(
+                f"waiting for a writer to create the keyspace {bridge.keyspace!r}; "
+                f"if the writer is a leaf, run on a member: {bridge.creation_command('lww')}"
+            )
             bridge.report(lambda: {"role": RECEIVES, "pages": 0, "total": None, "at_ms": None})
         bridge.wait(CHECK_INTERVAL_S)
     return None

@@ -28,6 +28,8 @@ MAYBE_RECREATED = (
 class DirectoryStore(VersionStore):
     """The versions of a directory's paths, with a stand-in for each forgotten delete of a recorded version."""
 
+    granted_prefix = ""
+
     def __init__(
         self,
         node: Client,
