@@ -36,8 +36,8 @@ SyncSender._send_next = send_next
 DIES_AFTER_SENDING = """
 import os, signal
 from peernode.bridges.version_store import VersionStore
-def write(self, items, write=VersionStore._write):
-    write(self, items)
+def write(self, *arguments, write=VersionStore._write):
+    write(self, *arguments)
     os.kill(os.getpid(), signal.SIGKILL)
 VersionStore._write = write
 """
