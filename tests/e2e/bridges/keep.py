@@ -226,8 +226,7 @@ class Administrator:
     def _await_role(self, bridge: BridgeProcess) -> None:
         def has_role() -> bool:
             self._bridges.restart_killed()
-            line = "".join(bridge.output.splitlines()[-1:])
-            is_settled = any(words in line for words in (" writes app.db", "copy of n"))
+            is_settled = any(words in last_state(bridge) for words in (" writes app.db", "copy of n"))
             return is_settled and statuses(self._bridges, bridge.node).get(bridge.node, {}).get(
                 "checked", False
             )

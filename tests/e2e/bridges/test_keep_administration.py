@@ -18,7 +18,7 @@ from peernode.bridges.child_command import running_pids
 from peernode.bridges.sql_keep import checksum_query
 
 from ...waiting import wait_until
-from .keep import RESTORES, back_up, check_status, rows, saved, write
+from .keep import RESTORES, back_up, check_status, last_state, rows, saved, write
 from .running import NODES, TIMEOUT_S, Bridges
 from .test_keep import SHORT_TTL, SLEEPER, TABLE, start_pair, wait_for_values
 
@@ -79,7 +79,7 @@ def writer_of(*both):
     """Wait until one of the bridges writes, and return its file."""
 
     def find():
-        return next((it for it in both if " writes app.db" in it.output.splitlines()[-1]), None)
+        return next((it for it in both if " writes app.db" in last_state(it)), None)
 
     return Path(wait_until(find, TIMEOUT_S, "a writer").words[2])
 
