@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
+from typing import TypeVar
 
 from ..client import Client, NotAllowed, PeernodeError
 from ..responses import SyncPeer
@@ -12,15 +14,12 @@ CATCH_UP_S = 2.0
 POLL_S = 0.05
 CATCHING_UP = "this node is still catching up with the cluster"
 
+T = TypeVar("T")
+
 
 def staleness_reasons(node: Client) -> list[str]:
     """Return the reasons why the daemon may lack other members' writes, after waiting briefly for it."""
-    until_s = time.monotonic() + CATCH_UP_S
-    while True:
-        reasons = [reason for peer in node.sync_status()["peers"] if (reason := _staleness_reason(peer))]
-        if not reasons or time.monotonic() > until_s:
-            return reasons
-        time.sleep(POLL_S)
+    return _await_none(lambda: list(filter(None, map(_staleness_reason, node.sync_status()["peers"]))))
 
 
 def becomes_current(node: Client) -> bool:
@@ -28,12 +27,17 @@ def becomes_current(node: Client) -> bool:
 
     One sample would not do, because a write that is on its way makes the daemon lack something for a moment.
     """
+    return not _await_none(
+        lambda: node.status().get("completeness", "current") != "current" or is_catching_up(node)
+    )
+
+
+def _await_none(find_obstacles: Callable[[], T]) -> T:
+    """Call `find_obstacles` until its result is false or `CATCH_UP_S` has passed, and return the last result."""
     until_s = time.monotonic() + CATCH_UP_S
-    while node.status().get("completeness", "current") != "current" or is_catching_up(node):
-        if time.monotonic() > until_s:
-            return False
+    while (obstacles := find_obstacles()) and time.monotonic() <= until_s:
         time.sleep(POLL_S)
-    return True
+    return obstacles
 
 
 def _staleness_reason(peer: SyncPeer) -> str:

@@ -135,7 +135,9 @@ def main(arguments: list[str] | None = None) -> None:
     signal.signal(
         signal.SIGCHLD, signal.SIG_DFL
     )  # if it stayed ignored, every child would seem to exit with 0
-    faulthandler.enable()  # a fatal signal would otherwise leave nothing in the log of a daemon or a bridge
+    # A fatal signal would otherwise leave nothing in the log of a daemon or a bridge. The other threads keep running,
+    # so reading their stacks could crash the handler, and end the process with another signal.
+    faulthandler.enable(all_threads=False)
     code = run(sys.argv[1:] if arguments is None else arguments)
     with suppress(OSError):
         sys.stdout.flush()

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import os
+import re
 import resource
 import shutil
 import signal
 from collections.abc import Iterator
+from contextlib import suppress
 
 import pytest
 
+from peernode import PeernodeError
 from peernode.system import daemon_registry
 
 from ...waiting import wait_until
@@ -163,10 +166,19 @@ def test_a_damaged_store_is_not_ready_for_reads(daemons: Daemons) -> None:
 
 
 def test_a_fatal_signal_is_logged(daemons: Daemons) -> None:
-    """A daemon that the kernel kills with SIGBUS leaves the signal and its stack in the log."""
-    a = daemons("a")
-    a.launch()
-    resource.prlimit(a.await_ready().pid, resource.RLIMIT_CORE, (0, 0))
-    a.process.send_signal(signal.SIGBUS)
-    assert a.wait() == -signal.SIGBUS
-    assert "Fatal Python error: Bus error" in a.log.read_text()
+    """A daemon that the kernel kills with SIGBUS leaves the signal and the stack of the faulting thread in the log.
+
+    The signal comes from a real fault: the store reads its mapped WAL index, of which nothing is left.
+    """
+    with mounted("tmpfs", daemons.home / "dev"):
+        a = daemons("a")
+        a.launch()
+        try:
+            resource.prlimit(a.await_ready().pid, resource.RLIMIT_CORE, (0, 0))
+            os.truncate(a.directory / "store.sqlite-shm", 0)
+            with suppress(PeernodeError), a.connect() as node:
+                node.get("k")
+            assert a.wait() == -signal.SIGBUS
+        finally:
+            a.kill()
+    assert re.search(r'Fatal Python error: Bus error\s+Stack .*\n  File ".*/store/', a.log.read_text())
