@@ -39,13 +39,21 @@ class Lookup:
     async def run(self, host: str, port: int, threads: trio.CapacityLimiter) -> None:
         try:
             async with threads:
-                self.targets = await _getaddrinfo(host, port)
+                self.targets = await self._find_targets(host, port)
         except OSError as error:
             self._error = error
             self.targets = self.targets if is_unanswered(error) else []
         except ValueError as error:  # a peer may advertise any text as its address
             self._error = ValueError(str(error))
         self.done.set()
+
+    async def _find_targets(self, host: str, port: int) -> list[Target]:
+        try:
+            return await _getaddrinfo(host, port)
+        except OSError as error:
+            if self.targets and not is_unanswered(error) and not await is_denied(host):
+                raise socket.gaierror(socket.EAI_AGAIN, "no answer from a name server") from None
+            raise
 
 
 class Resolver:
@@ -90,6 +98,27 @@ async def start_lookup(host: str, port: int) -> Lookup:
 def is_unanswered(error: OSError) -> bool:
     """Return whether a lookup has failed for lack of an answer, which says nothing about the name."""
     return isinstance(error, socket.gaierror) and error.errno == socket.EAI_AGAIN
+
+
+async def is_denied(name: str) -> bool:
+    """Return whether a name server of resolv.conf confirms that a name has no address.
+
+    The C library reports only the result of the last source in nsswitch.conf. With `files dns myhostname`, it
+    therefore calls every name unknown while the name servers are down.
+
+    Each call occupies a thread, so the caller must limit how many run at once.
+    """
+
+    def ask() -> bool:
+        from dns import exception, resolver  # most daemons never need this large package
+
+        try:
+            resolver.Resolver().resolve(name, search=True)
+        except (exception.DNSException, OSError, ValueError) as error:
+            return isinstance(error, resolver.NXDOMAIN | resolver.NoAnswer)
+        return False
+
+    return await trio.to_thread.run_sync(ask, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1))
 
 
 def _is_numeric(host: str) -> bool:

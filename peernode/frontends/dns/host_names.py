@@ -11,17 +11,13 @@ from __future__ import annotations
 
 import socket
 from collections import OrderedDict
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from math import inf
-from typing import TypeVar
 from weakref import WeakValueDictionary
 
 import trio
-from dns import resolver
-from dns.exception import DNSException
 
 from ...limits import (
     ADDRESSES_OF_NAME_MAX,
@@ -34,10 +30,9 @@ from ...limits import (
     DNS_SLOW_LOOKUPS_MAX,
 )
 from ...log import Log
-from ...net.resolver import is_unanswered
+from ...net.resolver import is_denied, is_unanswered
 
 Address = IPv4Address | IPv6Address
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -115,37 +110,26 @@ class HostNames:
     async def _look_up(self, owner: str, name: str, host: Host) -> None:
         started_s = trio.current_time()
         try:
-            host.addresses = await _in_thread(_resolve, name)
+            host.addresses = await _resolve_in_thread(name)
         except (OSError, ValueError) as error:  # a member may advertise any text as its address
             self._log.repeated("dns.host_not_found", owner, host=name, why=str(error))
             is_outage = isinstance(error, OSError) and is_unanswered(error)
-            if host.addresses and not is_outage and await _in_thread(_is_denied, name):
+            if host.addresses and not is_outage and await is_denied(name):
                 host.addresses = ()
         host.looked_up_s = trio.current_time()
         host.is_slow = host.looked_up_s > started_s + DNS_HOST_WAIT_S
 
 
-async def _in_thread(ask: Callable[[str], T], name: str) -> T:
+async def _resolve_in_thread(name: str) -> tuple[Address, ...]:
     """Run a blocking lookup in a thread that does not count against those of the rest of the daemon."""
-    return await trio.to_thread.run_sync(ask, name, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1))
+    return await trio.to_thread.run_sync(
+        _resolve, name, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1)
+    )
 
 
 def _resolve(name: str) -> tuple[Address, ...]:
     addresses = {ip_address(it[0]) for *_, it in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)}
     return tuple(sorted(addresses, key=lambda it: (it.version, it))[:ADDRESSES_OF_NAME_MAX])
-
-
-def _is_denied(name: str) -> bool:
-    """Return whether a name server of resolv.conf confirms that a name has no address.
-
-    The C library reports only the result of the last source in nsswitch.conf. With `files dns myhostname`, it
-    therefore calls every name unknown while the name servers are down.
-    """
-    try:
-        resolver.Resolver().resolve(name, search=True)
-    except (DNSException, OSError, ValueError) as error:
-        return isinstance(error, resolver.NXDOMAIN | resolver.NoAnswer)
-    return False
 
 
 @lru_cache(DNS_NAMES_KEPT)

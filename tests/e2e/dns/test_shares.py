@@ -100,7 +100,7 @@ def test_names_known_to_be_slow_leave_the_threads_free(monkeypatch):
     """However many services have names that time out again, a prompt name is looked up at once."""
     slow = [(f"s{it // DNS_OWNER_LOOKUPS_MAX}", f"slow{it}") for it in range(2 * DNS_LOOKUPS_MAX)]
 
-    async def look_up(_, name):
+    async def look_up(name):
         await trio.sleep(10 if name.startswith("slow") else 0)
         return (name,)
 
@@ -114,7 +114,7 @@ def test_names_known_to_be_slow_leave_the_threads_free(monkeypatch):
         await hosts.refresh("db", ["prompt"])
         assert hosts.addresses("db", "prompt") == ("prompt",)
 
-    monkeypatch.setattr(host_names, "_in_thread", look_up)
+    monkeypatch.setattr(host_names, "_resolve_in_thread", look_up)
     run_with_hosts(scenario)
 
 
@@ -122,7 +122,7 @@ def test_names_known_to_be_slow_leave_the_threads_free(monkeypatch):
 def test_one_service_cannot_fill_the_cache(monkeypatch, services, is_kept):
     """The last known address of a service outlasts any number of host names of one other. The cache is bounded."""
 
-    async def look_up(_, name):
+    async def look_up(name):
         if name != "known":
             await trio.sleep_forever()
         return (name,)
@@ -134,7 +134,7 @@ def test_one_service_cannot_fill_the_cache(monkeypatch, services, is_kept):
             await hosts.refresh(f"s{number}", [f"h{it}" for it in range(DNS_NAMES_KEPT // services)])
         assert bool(hosts.addresses("db", "known")) == is_kept
 
-    monkeypatch.setattr(host_names, "_in_thread", look_up)
+    monkeypatch.setattr(host_names, "_resolve_in_thread", look_up)
     run_with_hosts(scenario)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -27,6 +28,8 @@ class SlowNetwork:
     async def look_up(self, host: str, port: int) -> list[resolver.Target]:
         self.lookups += 1
         await trio.sleep(self.delay_s)
+        if not self.answer:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return [(socket.AF_INET, (self.answer, port))]
 
     async def connect(self, targets: list[resolver.Target], on_socket: object) -> object:
@@ -53,6 +56,22 @@ def test_only_the_first_dial_waits(network: SlowNetwork) -> None:
             await connect("hub:1", 0.5)
         network.answer = network.listening = "new"
         await connect("hub:1", 0.5)
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
+def test_only_a_name_server_takes_a_peers_address_away(network: SlowNetwork, monkeypatch) -> None:
+    """With `files dns myhostname`, the C library calls a name unknown during an outage. The peer is still dialed."""
+    network.delay_s = 0.0
+    monkeypatch.setattr(resolver, "is_denied", is_denied := AsyncMock(return_value=False))
+
+    async def main() -> None:
+        await connect("hub:1")
+        network.answer = ""
+        assert [await connect("hub:1") for _ in range(2)] == ["old", "old"]
+        is_denied.return_value = True
+        with pytest.raises(address.DialError, match="cannot resolve hub: Name or service not known"):
+            await connect("hub:1")
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
 

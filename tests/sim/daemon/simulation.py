@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from pathlib import Path
 from random import Random
+from unittest.mock import AsyncMock, patch
 
 import trio
 import trio.socket
@@ -23,6 +24,7 @@ from peernode.daemon.bootstrap import create_cluster, join_cluster
 from peernode.daemon.secret_start import enroll
 from peernode.daemon.serve import DaemonSetup, serve
 from peernode.log import Log
+from peernode.net import resolver
 from peernode.net.address import join_address
 from peernode.net.listener import open_listener
 from peernode.protocol.core.rows import Entry
@@ -321,7 +323,10 @@ def simulate(seed: int, directory: Path, scenario: Callable[[Simulation], Awaita
     was_seeded, trio_run._ALLOW_DETERMINISTIC_SCHEDULING = trio_run._ALLOW_DETERMINISTIC_SCHEDULING, True  # type: ignore[misc]
     try:
         trio_run._r.seed(seed)
-        trio.run(main, clock=trio.testing.MockClock(rate=0, autojump_threshold=0))
+        with patch.object(
+            resolver, "is_denied", AsyncMock(return_value=True)
+        ):  # no real name server is asked
+            trio.run(main, clock=trio.testing.MockClock(rate=0, autojump_threshold=0))
     finally:
         trio_run._ALLOW_DETERMINISTIC_SCHEDULING = was_seeded  # type: ignore[misc]
     return trace
