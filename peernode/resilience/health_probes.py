@@ -204,6 +204,7 @@ class DeadlineReader(io.RawIOBase):
 
     def __init__(self, sock: socket.socket, deadline_s: float) -> None:
         self._sock, self._deadline_s = sock, deadline_s
+        self.has_ended = False
 
     def makefile(self, mode: str) -> io.BufferedReader:
         """Stand in for the socket of an `HTTPResponse`."""
@@ -216,7 +217,9 @@ class DeadlineReader(io.RawIOBase):
         if (remaining_s := self._deadline_s - boot_time_s()) <= 0:
             raise TimeoutError
         self._sock.settimeout(remaining_s)
-        return self._sock.recv_into(buffer)
+        count = self._sock.recv_into(buffer)
+        self.has_ended = count == 0
+        return count
 
 
 def read_response(reader: DeadlineReader) -> int:
@@ -229,6 +232,8 @@ def read_response(reader: DeadlineReader) -> int:
         while response.status < FINAL_STATUS_MIN:  # `begin` skips only 100, and reads on only without headers
             response.headers = None  # type: ignore[assignment]
             response.begin()
+        if reader.has_ended:  # `begin` takes the end of the stream for the empty line that ends the headers
+            raise http.client.IncompleteRead(b"")
         body = response.read(BODY_BYTES_MAX)
         if response.length and len(body) < BODY_BYTES_MAX:
             raise http.client.IncompleteRead(body)

@@ -74,9 +74,19 @@ def test_a_server_that_hangs_after_its_status_is_down(response: bytes) -> None:
         assert "no complete response" in failure_of(HealthCheck(f"http://127.0.0.1:{port}", timeout_s=0.2))
 
 
-@pytest.mark.parametrize("response", [OK + b"Content-Length: 2\r\n\r\no", CHUNKED], ids=["short", "chunked"])
-def test_a_server_that_dies_in_its_body_is_down(response: bytes) -> None:
-    """A body that is shorter than announced is a failure."""
+def test_a_body_may_end_with_the_connection() -> None:
+    """A response without a length is complete when the server closes, even if it has no body."""
+    with serving(OK + b"\r\n", closes=True) as (port, _):
+        assert failure_of(HealthCheck(f"http://127.0.0.1:{port}", timeout_s=DEADLINE_S)) == ""
+
+
+@pytest.mark.parametrize(
+    "response",
+    [OK[:-3], OK, OK + b"Content-Le", OK + b"Content-Length: 2\r\n\r\no", CHUNKED],
+    ids=["in the status", "after the status", "in a header", "short", "chunked"],
+)
+def test_a_server_that_dies_in_its_response_is_down(response: bytes) -> None:
+    """Headers that do not end, and a body that is shorter than announced, are failures."""
     with serving(response, closes=True) as (port, _):
         check = HealthCheck(f"http://127.0.0.1:{port}", timeout_s=DEADLINE_S)
         assert failure_of(check) == "no valid HTTP response"
