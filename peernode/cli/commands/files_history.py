@@ -103,10 +103,12 @@ def history(context: Context, location: Path, path: str | None) -> int:
 def recover(context: Context, location: Path, path: str | None, before: str | None, dry_run: bool) -> int:
     """Bring back earlier versions from this machine's history, as new edits that reach all machines.
 
-    The file PATH gets its newest kept version. In DIR or its subdirectory PATH, so does each file that is missing, or
-    was replaced within ten minutes of the last change. With --before, each file gets the version that it had at that
-    time. Nothing is deleted, and the content that is replaced is kept in the history.
-    Paths that are left alone are named. Exit 3 if there is nothing to bring back, and 8 if something could not be.
+    If PATH is a file, it gets its newest version from the history. If PATH is a subdirectory of DIR or is omitted,
+    the command brings back the missing files there, and undoes the edits that were made within ten minutes of the
+    last change. With --before, each file gets the version that it had at that time instead.
+
+    Nothing is deleted, and content that is replaced goes into the history. The command names the paths that it leaves
+    alone. It exits with code 3 if there is nothing to bring back, and with 8 if it could not bring back a file.
 
     \b
     peernode files recover /etc/nginx/sites shop.conf

@@ -74,16 +74,17 @@ def request(
 ) -> int:
     """Send a request to responders and print their replies.
 
-    A responder is a client that runs `peernode reply` for TOPIC, on any node. None starts the request after it has
-    ended, or twice.
+    A responder is a client that runs `peernode reply` for TOPIC, on any node. A responder starts a request at most
+    once, and never after the request has ended.
 
     Without a selection, the command returns when all responders have replied, when --want replies have arrived, or
     when --timeout expires. It names the silent members on standard error, and exits with code 5 if there is no
     successful reply, or fewer than --want.
 
-    With --to, --tag or --all, only the selected members run the request, and each gets a line, even if it is stopped
-    or dead: its output, `failed`, `no responder`, `too old`, `not delivered` (it has not run and never will) or
-    `no answer` (it may still be running). --timeout applies to each batch. The exit code is 8 unless all succeed.
+    With --to, --tag or --all, only the selected members run the request. The command prints a line for each of them,
+    even if it is stopped or dead. The line shows the member's output, or one of `failed`, `no responder`, `too old`,
+    `not delivered` (the request has not run and never will) and `no answer` (it may still be running). --timeout
+    applies to each batch. The exit code is 8 unless all selected members succeed.
 
     \b
     peernode request uptime

@@ -85,9 +85,11 @@ def recover(
 ) -> int:
     """Write an earlier or the current state of a database of `sql keep` to a new file.
 
-    NEW is an ordinary database, whose checksum is verified. Nothing else changes. --before reads the history of this
-    machine's copy, and needs no daemon. Exit 3 if there is no such state, and 8 if NEW may have an older one,
-    because the right one is lost or this node may be behind.
+    The command creates NEW as an ordinary SQLite database, verifies its checksum, and changes nothing else. With
+    --before, it reads the history of FILE, which is this machine's copy, and needs no daemon.
+
+    It exits with code 3 if the requested state does not exist. It exits with code 8 if NEW may hold an older state
+    than the requested one, because that state is lost or this node may be behind.
 
     \b
     peernode sql recover app.db --before 14:05 --to before.db
