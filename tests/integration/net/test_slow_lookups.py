@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -24,6 +23,7 @@ class SlowNetwork:
     def __init__(self) -> None:
         self.delay_s, self.answer, self.listening = 5.0, "old", "old"
         self.lookups = 0
+        self.confirms_absence = False
 
     async def look_up(self, host: str, port: int) -> list[resolver.Target]:
         self.lookups += 1
@@ -31,6 +31,9 @@ class SlowNetwork:
         if not self.answer:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return [(socket.AF_INET, (self.answer, port))]
+
+    async def is_denied(self, name: str) -> bool:
+        return self.confirms_absence
 
     async def connect(self, targets: list[resolver.Target], on_socket: object) -> object:
         if (host := targets[0][1][0]) != self.listening:
@@ -42,6 +45,7 @@ class SlowNetwork:
 def network(monkeypatch: pytest.MonkeyPatch) -> SlowNetwork:
     slow = SlowNetwork()
     monkeypatch.setattr(resolver, "_getaddrinfo", slow.look_up)
+    monkeypatch.setattr(resolver, "is_denied", slow.is_denied)
     monkeypatch.setattr(address, "_connect_first", slow.connect)
     return slow
 
@@ -60,16 +64,15 @@ def test_only_the_first_dial_waits(network: SlowNetwork) -> None:
     trio.run(main, clock=MockClock(autojump_threshold=0))
 
 
-def test_only_a_name_server_takes_a_peers_address_away(network: SlowNetwork, monkeypatch) -> None:
+def test_only_a_name_server_takes_a_peers_address_away(network: SlowNetwork) -> None:
     """With `files dns myhostname`, the C library calls a name unknown during an outage. The peer is still dialed."""
     network.delay_s = 0.0
-    monkeypatch.setattr(resolver, "is_denied", is_denied := AsyncMock(return_value=False))
 
     async def main() -> None:
         await connect("hub:1")
         network.answer = ""
         assert [await connect("hub:1") for _ in range(2)] == ["old", "old"]
-        is_denied.return_value = True
+        network.confirms_absence = True
         with pytest.raises(address.DialError, match="cannot resolve hub: Name or service not known"):
             await connect("hub:1")
 

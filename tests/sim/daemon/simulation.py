@@ -13,8 +13,8 @@ from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from pathlib import Path
 from random import Random
-from unittest.mock import AsyncMock, patch
 
+import pytest
 import trio
 import trio.socket
 import trio.testing
@@ -309,6 +309,9 @@ def simulate(seed: int, directory: Path, scenario: Callable[[Simulation], Awaita
     """Run `scenario` to completion in virtual time, and return the trace hash."""
     trace = ""
 
+    async def is_denied(name: str) -> bool:
+        return True  # a simulated resolver calls only those names unknown that are, so no real name server is asked
+
     async def main() -> None:
         nonlocal trace
         async with trio.open_nursery() as nursery:
@@ -323,9 +326,8 @@ def simulate(seed: int, directory: Path, scenario: Callable[[Simulation], Awaita
     was_seeded, trio_run._ALLOW_DETERMINISTIC_SCHEDULING = trio_run._ALLOW_DETERMINISTIC_SCHEDULING, True  # type: ignore[misc]
     try:
         trio_run._r.seed(seed)
-        with patch.object(
-            resolver, "is_denied", AsyncMock(return_value=True)
-        ):  # no real name server is asked
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(resolver, "is_denied", is_denied)
             trio.run(main, clock=trio.testing.MockClock(rate=0, autojump_threshold=0))
     finally:
         trio_run._ALLOW_DETERMINISTIC_SCHEDULING = was_seeded  # type: ignore[misc]
