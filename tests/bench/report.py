@@ -14,7 +14,18 @@ from importlib.util import find_spec
 
 from .servers import ROOT
 
-PROGRAMS = ("redis-server", "redis-benchmark", "etcd", "serf", "consul", "syncthing", "dnsperf", "ip", "nft")
+PROGRAMS = (
+    "redis-server",
+    "redis-benchmark",
+    "etcd",
+    "etcdctl",
+    "serf",
+    "consul",
+    "syncthing",
+    "dnsperf",
+    "ip",
+    "nft",
+)
 PACKAGES = ("pytest", "redis")
 """Packages that the benchmarks import. pytest stands for all the test dependencies."""
 BENCHMARKS = (
@@ -23,6 +34,7 @@ BENCHMARKS = (
     "tests.bench.application_mix --nodes 1 --rounds 3 --commands 8000 --only hset zadd mix",
     "tests.bench.detection --only serf --rounds 12 --idle 60",
     "tests.bench.nat",
+    "tests.bench.leaves",
     "tests.bench.dns",
     "tests.bench.join",
     "tests.bench.sharding --nodes 3 6 --rounds 3",
