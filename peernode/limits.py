@@ -208,7 +208,7 @@ DNS_IDLE_S = 10.0
 DNS_SEND_BUFFER_BYTES = 64 * 1024
 """The kernel's send buffer for a DNS client, which holds the largest response."""
 DNS_NAMES_KEPT = 4096
-"""The host names whose addresses are cached, at most half of them for one service, and the encoded records."""
+"""The entries in each DNS cache, such as that of host names. One service may fill half of the cache of host names."""
 DNS_LOOKUPS_MAX = 32
 """Simultaneous lookups of host names. Each one occupies a thread."""
 DNS_SLOW_LOOKUPS_MAX = 8
@@ -236,7 +236,7 @@ DASHBOARD_EPHEMERAL_KEYS_MAX = 2000
 DASHBOARD_BRIDGES_MAX = 512
 """Bridges that the dashboard lists and remembers: eight on each member of the largest cluster with relays."""
 STOPPED_BRIDGE_KEPT_S = 7 * 86400
-"""How long a bridge that has stopped on a live member or a leaf is listed. Later, the stop counts as intended."""
+"""How long a stopped bridge of a live member or a leaf stays listed. After that, it is assumed to be retired."""
 WATCH_BYTES_PER_DAY = 750_000
 """The daily traffic of a metered member for answering all dashboards and `top` commands in the cluster.
 

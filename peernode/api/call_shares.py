@@ -3,8 +3,9 @@
 A call that surveys the members costs time for each member and shard, and the core keeps only a limited number of
 them. Such calls only read, so those beyond a user's share wait for their turn.
 
-Open requests, transactions and the other *pools* have a limit in the core, which knows no users. A user who has
-logged in is refused somewhat below that limit, and the rest is kept for the users who have hardly any.
+A *pool* is a resource that the core limits for the whole node, such as open requests or transactions. The core does
+not know about users, so this module refuses a logged-in user when a pool is four fifths full. The last fifth is
+reserved for users who hold very little of that pool.
 """
 
 from __future__ import annotations
@@ -66,7 +67,10 @@ class CallShares:
             self.hold(method, sink.user, start, respond)
 
     def hold(self, pool: str, user: str, start: Start, respond: Responder[Any]) -> None:
-        """Start a call that has one place in a pool until its outcome, or respond with the refusal."""
+        """Start a call, and count it against the share of `user` in `pool` until the call has responded.
+
+        If the user has no room in the pool, respond with an `overloaded` error instead.
+        """
         if not user:
             start(respond)
         elif (refusal := self.take(pool, holder := object(), user)) is None:
@@ -75,7 +79,11 @@ class CallShares:
             respond(refusal)
 
     def take(self, pool: str, holder: object, user: str, weight: int = 1) -> RequestError | None:
-        """Give `holder` a part of a pool, or return the refusal. Without a user, only the core's limit applies."""
+        """Reserve `weight` units of `pool` for `user`, until `release` is called with the same `holder`.
+
+        Returns an `overloaded` error if the user has no room in the pool. If `user` is empty, nothing is reserved,
+        and only the core's limit applies.
+        """
         return None if not user or self._permits[pool].take(holder, user, weight) else _overloaded(pool)
 
     def release(self, pool: str, holder: object) -> None:

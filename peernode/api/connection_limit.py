@@ -266,8 +266,8 @@ class ConnectionLimit:
 class Permits:
     """Limits how many connections do something costly at once, without letting one client exclude the others.
 
-    Any client can use `count` permits. A quarter as many again are kept for clients that have hardly any. A holder
-    takes `weight` permits.
+    The first `count` permits are open to every client. Another `count // 4` are reserved for clients that hold very
+    few. A `holder` is the connection or call that uses permits on behalf of a client, and it takes `weight` of them.
     """
 
     def __init__(self, count: int) -> None:
@@ -280,7 +280,7 @@ class Permits:
         return holder in self._holders or self._taken + weight <= self._count + reserve
 
     def take(self, holder: object, client: str, weight: int = 1) -> bool:
-        """Give `holder` its permits unless it has them, and return whether it has them now."""
+        """Give `holder` `weight` permits unless it already has some. Return False if too few are available."""
         if (is_available := self.is_available(holder, client, weight)) and holder not in self._holders:
             self._holders[holder] = client, weight
             self._held[client] += weight

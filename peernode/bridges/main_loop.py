@@ -241,12 +241,12 @@ class Bridge:
             )
             raise invalid_error(text, UNUSED_KEYSPACE_HINT)
         if self.is_on_leaf and definition["defined"] and self._kind != "sync":
-            # Only `sql sync` works with grants of prefixes. This request needs one of the whole keyspace.
+            # Every bridge except `sql sync` needs a grant on the whole keyspace. This call fails without one.
             self.node.call("blob.check", keyspace=self.keyspace)
         return definition["defined"]
 
     def creation_command(self, policy: str) -> str:
-        """Return the command with which a member creates the bridge's keyspace, as a leaf cannot."""
+        """Return the command that creates the bridge's keyspace. It must be run on a member, not on a leaf."""
         return f"peernode keyspace create {shlex.quote(self.keyspace)} --policy {policy}"
 
     def ensure_keyspace(self, policy: str) -> None:

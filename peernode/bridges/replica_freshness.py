@@ -23,9 +23,9 @@ def staleness_reasons(node: Client) -> list[str]:
 
 
 def becomes_current(node: Client) -> bool:
-    """Whether the daemon is current and has all announced writes, at any moment of a brief wait.
+    """Wait up to `CATCH_UP_S` until the daemon is current and not behind a live peer. Return False on timeout.
 
-    One sample would not do, because a write that is on its way makes the daemon lack something for a moment.
+    A single check would fail too often, because every write in transit leaves the daemon behind for a moment.
     """
     return not _await_none(
         lambda: node.status().get("completeness", "current") != "current" or is_catching_up(node)

@@ -30,7 +30,10 @@ class VersionStore:
     """
 
     granted_prefix: str | None = None
-    """The prefix that a leaf must be granted, or None if any prefix of a key will do."""
+    """The key prefix of the grant that is suggested when a leaf refuses a key. "" means the whole keyspace.
+
+    With None, the daemon's own suggestion for that key is shown.
+    """
 
     def __init__(
         self,

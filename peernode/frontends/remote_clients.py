@@ -2,7 +2,7 @@
 
 Each connection is relayed to the Unix socket frontend. It has the rights of its ticket's user or, if there is none,
 those that `run --socket-group` grants. A client is disconnected when it is revoked, or when the member that admitted
-it is revoked without keeping it.
+it is revoked and the revocation does not list the client as kept.
 """
 
 from __future__ import annotations

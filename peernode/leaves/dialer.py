@@ -77,7 +77,8 @@ class LeafDialer:
     async def _dial_round(self) -> float:
         """Try each address until a link comes up, and serve that. Return how long it has lasted."""
         for name in self._shuffled(self.credential.addresses):
-            self.credential.prefer(name)  # if it works, it is kept even though no member advertises it
+            # The preferred address stays in the saved list after a connection, even if no member advertises it.
+            self.credential.prefer(name)
             for address in self._shuffled(await expand_address(name)):
                 _, paused_until_s = self._refusals.get(address, (0.0, -inf))
                 if (

@@ -69,10 +69,9 @@ def open_leaf(data_dir: DataDir, seeds: tuple[str, ...], environment: Environmen
         data_dir.save_leaf_chain(issue_first_grant(cluster_key.private, node_key.node_id).chain)
     try:
         *earlier, (name, addresses) = data_dir.leaf_tickets().items()
-        for (
-            used,
-            _,
-        ) in earlier:  # their keys may still admit another user, as on a copy of another site's disk
+        # Delete the private keys from earlier tickets. They may still be valid for another user, for example if this
+        # disk is a copy of another site's disk.
+        for used, _ in earlier:
             shutil.rmtree(data_dir.uplink_directory(used), ignore_errors=True)
         return Credential.load(data_dir.uplink_directory(name), (*seeds, *addresses))
     except (OSError, ValueError) as error:

@@ -102,7 +102,7 @@ class SummarySender(ChannelHandler):
         self._notes.member_name, self._notes.cut_off_s = "", self._api.now().mono_s
 
     async def _observe_bridges(self) -> None:
-        """Notice also the bridges that start and stop while the leaf is offline."""
+        """Record the running bridges periodically, so that one that starts and stops offline is reported too."""
         while True:
             await trio.sleep(SUMMARY_CHECK_S)
             observe_bridges(self._api, set())

@@ -32,7 +32,7 @@ FINAL_STATUS_MIN = 200
 BODY_BYTES_MAX = 1024 * 1024
 """The most of a response's body that a probe reads. A service that has sent this much does not hang."""
 AUTHORITIES_KEPT_S = 10.0
-"""The shortest interval at which a check loads the certificate authorities again while they reject the service."""
+"""The minimum time between reloads of the CA certificates while a service's certificate fails verification."""
 
 
 def health_of(took_s: float | None, healthy_s: float, degraded_s: float) -> Health:
@@ -232,7 +232,7 @@ def read_response(reader: DeadlineReader) -> int:
         while response.status < FINAL_STATUS_MIN:  # `begin` skips only 100, and reads on only without headers
             response.headers = None  # type: ignore[assignment]
             response.begin()
-        if reader.has_ended:  # `begin` takes the end of the stream for the empty line that ends the headers
+        if reader.has_ended:  # `begin` mistakes the end of the stream for the end of the headers
             raise http.client.IncompleteRead(b"")
         body = response.read(BODY_BYTES_MAX)
         if response.length and len(body) < BODY_BYTES_MAX:

@@ -244,5 +244,5 @@ class SelectedRequests(Component):
 
 
 def share_bytes(total: int) -> int:
-    """Return how much of each answer is kept in a request to `total` members."""
+    """Return how many bytes of each member's answer are kept if a request goes to `total` members."""
     return min(VALUE_BYTES_MAX, REQUEST_REPLIES_BYTES_MAX // total)

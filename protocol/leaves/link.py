@@ -157,7 +157,7 @@ class UplinkStatus(msgspec.Struct, frozen=True):
     waiting_rows: int  # the rows that no member is known to hold, counted up to 10,000
     is_compared: bool  # whether all ranges were compared on this connection, and nothing was missed since
     upload_problem: str = ""  # why the member takes no more rows for now, if it has said so
-    refusal: str = ""  # why the latest write was moved to `REFUSED_KEYSPACE`
+    refusal: str = ""  # the reason for the most recent move of a write to `REFUSED_KEYSPACE`
 
 
 class KnownLeaf(msgspec.Struct, frozen=True):

@@ -51,7 +51,7 @@ class MirrorState(msgspec.Struct):
     While there is no link, it tells which rows wait for upload and so must not be purged.
     """
     refusal: str = ""
-    """Why the latest write was moved to `REFUSED_KEYSPACE`."""
+    """The reason for the most recent move of a write to `REFUSED_KEYSPACE`."""
 
 
 class Mirror:
@@ -215,7 +215,7 @@ class Mirror:
         if value is None and is_header(entry):  # the collection is too large for one value
             for row in self._hidden_rows(entry):
                 if row_kind(row.key) is not None and self.outbox.is_waiting(row):
-                    with suppress(MalformedRow):  # a tombstone
+                    with suppress(MalformedRow):  # a tombstone has no value to keep
                         member = decode_member(row)
                         self._keep(turn, (owner[0], owner[1] + b"/" + member.name), member.value)
 

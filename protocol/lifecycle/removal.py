@@ -152,8 +152,10 @@ class MemberRemoval(Component):
         With `with_invited`, the nodes that the target admitted are revoked too, except those on which this node's
         own membership depends. If an earlier revocation of the target exempted these nodes, each needs a statement
         of its own. In that case a member is revoked only if its own certificates name the target as its inviter.
-        Other nodes' certificates do not count, because a malicious member can sign for any key. Without
-        `with_invited`, the users' remote clients and leaves that the target admitted are kept, as far as they fit.
+        Other nodes' certificates do not count, because a malicious member can sign for any key.
+
+        Without `with_invited`, the statement lists the leaves and remote clients that the target admitted for a
+        user, so that they keep their access. A statement holds at most `MEMBERS_MAX` keys, and omits further ones.
 
         `label` names a target that is not a member in the messages of the nodes that it excludes.
         """

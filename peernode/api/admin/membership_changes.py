@@ -102,8 +102,9 @@ class RevokeResponse(ForgetResponse):
     """Response to `cluster.revoke`.
 
     `invited` lists remaining members that the revoked one admitted. `secrets`, if present, lists the ids of cluster
-    secrets with which its machine could join again. `kept` and `locked_out`, if present, name the users of the
-    leaves and remote clients that it admitted, by whether these keep their access or need new tickets.
+    secrets with which its machine could join again. `kept` and `locked_out`, if present, list user names. They
+    concern the leaves and remote clients that the revoked member admitted: those of a user in `kept` keep their
+    access, and those of a user in `locked_out` need new tickets.
     """
 
     invited: list[str]
@@ -307,7 +308,10 @@ def revoke(api: Api, params: ClusterRevoke, respond: Responder[RevokeResponse]) 
 
 
 def users_of_admitted_clients(api: Api, revocations: list[Revocation]) -> tuple[list[str], list[str]]:
-    """Return the users whose clients these revocations keep, and those whose clients they lock out."""
+    """Return two lists of the users whose leaves or remote clients were admitted by the revoked members.
+
+    The first names the users with a client that keeps its access, and the second those with one that is locked out.
+    """
     bans = [decode(it.statement, type=BanStatement) for it in revocations]
     listed, kept, locked_out = {client for ban in bans for client in ban.clients}, set[str](), set[str]()
     for ban in bans:

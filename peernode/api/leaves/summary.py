@@ -25,7 +25,7 @@ from .token_bucket import TokenBucket
 TEXT_CHARS_MAX = 200
 """The length of each text in a summary. The leaf's own `health` has the whole text."""
 ITEMS_MAX = 32
-"""The length to which a list is cut first, if a summary is too large, and the stopped bridges that are kept."""
+"""The most stopped bridges that a leaf remembers. A list in an oversized summary is also first cut to this length."""
 SUMMARY_BURST = 5
 """The summaries that may follow each other without a pause, as when a leaf and its bridges start."""
 SUMMARY_INTERVAL_S, METERED_SUMMARY_INTERVAL_S = 60.0, 600.0
@@ -79,16 +79,20 @@ class SummarySchedule:
 
 
 class SeenBridges:
-    """Remembers the bridges that have run since the daemon's start, because a report disappears with its bridge."""
+    """Remembers the bridges that have run on this leaf since the daemon started, to report those that have stopped.
+
+    A bridge's own status report cannot show that, because the report is deleted when the bridge exits.
+    """
 
     def __init__(self) -> None:
         self._seen_s: dict[BridgeSummary, float] = {}
-        """When each bridge last ran, most recent first. The key is its summary as a stopped bridge."""
+        """Maps each bridge's summary, with the state "stopped", to when it was last seen running, latest first."""
 
     def observe(self, running: list[BridgeSummary], now_s: float) -> list[BridgeSummary]:
         """Note the running bridges, and return the stopped ones.
 
-        A stopped bridge is forgotten after `STOPPED_BRIDGE_KEPT_S`, or when a new one takes its place or keyspace.
+        A stopped bridge is forgotten after `STOPPED_BRIDGE_KEPT_S`, or when a new bridge starts on the same
+        directory, database or keyspace.
         """
         current = {BridgeSummary(it.command, it.place, it.keyspace, "stopped"): now_s for it in running}
         started = current.keys() - self._seen_s.keys()

@@ -281,9 +281,8 @@ class PathMerger:
             version = version._replace(at_ms=max(self._clock.now_ms(), winner.at_ms + 1))
             record = recovered  # if sending fails, the retry must reach the same resolution
         overwritten = overwritten_by(version, record, stored) if version else None
-        if (
-            overwritten and on_disk.kind == FILE
-        ):  # before the upload, because a path has one transfer at a time
+        # Save the old content before uploading the new one, because a path has only one transfer at a time.
+        if overwritten and on_disk.kind == FILE:
             self._keeper.copy_from_daemon(path, overwritten)
         if version is None:
             self._restore_chunks(path, on_disk, signature, stored)
@@ -414,9 +413,10 @@ class PathMerger:
             self._large.upload(path, signature)
 
     def _keep_overwritten(self, path: bytes, record: PathRecord, old: PathState, new: ItemVersion) -> None:
-        """Keep the version that a local change replaces, while the daemon still has it.
+        """Add the state `old`, which the local change `new` replaces, to this machine's history.
 
-        If the users of all machines replace a version at the same time, no bridge removes it from a directory.
+        The machines that receive the change normally save the old version. If the file is edited on all machines
+        at the same time, none of them would, so the sender saves it too.
         """
         self._keeper.keep(self.timeline.replaced_here(path, record, old, new, new.date_ms), old.content)
 

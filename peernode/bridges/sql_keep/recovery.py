@@ -26,7 +26,7 @@ from .wal import write_all
 CATCH_UP_S = 10.0
 """How long the node may take to receive the pages of the cluster's version."""
 ARRIVAL_STALL_S = 600.0
-"""How long a base image that the daemon is fetching may make no progress. A chunk takes minutes on a slow link."""
+"""How long to wait for the daemon to fetch more of a base image. One chunk can take minutes on a slow link."""
 POLL_S = 0.1
 
 
@@ -86,7 +86,10 @@ def write_database(
 
 
 def await_image(store: SentStore, listener: ProgressListener) -> str:
-    """Wait while the sender's latest base image is arriving on this node. Return why it has not, or ""."""
+    """Wait until this node has the sender's latest base image, which is a full copy of the database.
+
+    Returns the reason if the transfer stalls, and an empty string if the image is complete or there is none.
+    """
     bytes_held, progress_s = 0, time.monotonic()
     while epochs := store.epochs():
         state = store.blobs().state(epochs[0].base.ref, wait_s=5 * POLL_S)

@@ -106,8 +106,9 @@ def backup(context: Context, target: str, is_partial: bool, identity: bool) -> i
     back up another node. The node checks its database first, and so does each member that serves a shard for the
     backup. If damage may have hidden or lost keys, no FILE is written.
 
-    With --identity, FILE is instead a tar archive of this node as of one moment, for `restore --identity`. Only root
-    and the daemon's user can make it, on the node's machine. Anyone who reads it can act as a member.
+    With --identity, FILE is instead a tar archive with a point-in-time copy of this node, for `restore --identity`.
+    Run that command on the node's machine, as root or as the daemon's user. The archive contains the node's private
+    keys, so anyone who can read it can act as a member.
 
     \b
     peernode backup all.jsonl
@@ -252,13 +253,13 @@ def cluster_clock(node: Client) -> Callable[[], float]:
     "--keyspace",
     metavar="NAME",
     callback=argument_parsers.text,
-    help="Restore only this keyspace, also if it is one of `files` or `sql sync`.",
+    help="Restore only this keyspace. A keyspace of `files` or `sql sync` needs this option.",
 )
 @click.option(
     "--prefix",
     default="",
     metavar="TEXT",
-    help="Restore only the keys with this prefix, this file or directory, or this table.",
+    help="Restore only the keys with this prefix. For `files`, give a path, and for `sql sync`, a table.",
 )
 @click.option(
     "--identity",
@@ -286,9 +287,9 @@ def restore(
     backup. No newer value is lost, so a restore is safe to repeat. With --overwrite, the values in FILE replace
     newer ones. Keys that are not in FILE are kept, except the pages of a `sql keep` database that is replaced.
 
-    The files of `files` and the rows of `sql sync` return only if --keyspace names their keyspace: deleted ones
-    always, and changed ones with --overwrite. They reach all machines as new versions. If --keyspace or --prefix
-    matches nothing in FILE, the exit code is 3.
+    Files that `peernode files` synchronizes, and rows of `sql sync`, are restored only if --keyspace names their
+    keyspace. Deleted files and rows then come back, and with --overwrite, changed ones are reverted too. They reach
+    all machines as new versions. If --keyspace or --prefix matches nothing in FILE, the exit code is 3.
 
     Missing keyspaces are created with their original policy. Voters that were chosen explicitly are kept if all of
     them are alive in this cluster. Keys keep their original expiry time, and expired keys are not restored.
@@ -296,8 +297,8 @@ def restore(
     FILE is verified first: if it is damaged or truncated, nothing is written. Input from a pipe is written as it
     arrives. FILE can be the output of `peernode backup` or `peernode kv export`, or lines selected from a backup.
 
-    With --identity, no daemon is needed: start the restored node with `peernode run`. It has forgotten all
-    enrollments and removals since the backup, unless another member has them.
+    With --identity, the command needs no daemon. Start the restored node with `peernode run` afterwards. That node
+    does not know who was admitted or removed after the backup, unless it can learn that from another member.
 
     \b
     peernode restore all.jsonl

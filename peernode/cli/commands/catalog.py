@@ -23,8 +23,8 @@ def catalog(context: Context, name: str | None) -> None:
     """List the instances of the service NAME, or of all services.
 
     `peernode register --service` adds an instance. Its state is starting, passing, failing or draining, and only
-    passing instances are offered to load balancers. One that passes, but whose address does not lead to it from this
-    node's network, is unreachable. The instances of dead members are not listed.
+    passing instances are offered to load balancers. A passing instance is shown as unreachable if it has a private
+    address that cannot be reached from this node's network. The instances of dead members are not listed.
 
     \b
     peernode catalog web

@@ -25,7 +25,7 @@ VERSION_COLUMNS_MAX, TAGS_COLUMNS_MAX, DETAILS_COLUMNS_MAX = 16, 48, 400
 
 @plain_group
 def leaf() -> None:
-    """List the leaves: sites that hold only what their user is granted."""
+    """List the leaves: nodes that store only the keys granted to one user."""
 
 
 @client_command("list")
@@ -34,7 +34,7 @@ def leaf() -> None:
     "away_ms",
     type=Duration(),
     metavar="10m",
-    help="List only leaves that have been away for longer, and exit with 8 if there are any.",
+    help="List only leaves that have been away for longer than this, and exit with 8 if there are any.",
 )
 def list_leaves(context: Context, away_ms: int | None) -> int:
     """List the leaves that have contacted any member.
@@ -42,9 +42,9 @@ def list_leaves(context: Context, away_ms: int | None) -> int:
     A leaf is "current" if it is connected and has been sent every change to its keys, "behind" while it is catching
     up, and otherwise "away". It is listed until `peernode user revoke` or `peernode user remove` ends its access.
 
-    VERSION, TAGS and DETAILS are what the leaf has last said about itself. DETAILS has its problems and its bridges,
-    each of which is idle, busy, stuck or stopped. An idle directory or database copy is shown as "equal" or
-    "differs" if a member has a bridge on the same keyspace. Use --json for all that the leaf has sent.
+    VERSION, TAGS and DETAILS come from the leaf's last report. DETAILS shows the leaf's problems, and whether each of
+    its `files` and `sql` commands is idle, busy, stuck or stopped. If a member has a copy of the same directory or
+    database, "equal" or "differs" replaces "idle". Use --json to see the whole report.
 
     \b
     peernode leaf list
@@ -52,7 +52,7 @@ def list_leaves(context: Context, away_ms: int | None) -> int:
     """
     with context.connect() as node:
         reports = []
-        with suppress(PeernodeError):  # the list needs no access to the reports
+        with suppress(PeernodeError):  # a user who may not read the reports still gets the list
             reports = survey_reports(node, "files")[0]
         leaves = [it for it in all_leaves(node) if away_ms is None or it["away_ms"] > away_ms]
         confirm_equality(node, leaves, reports)
@@ -75,16 +75,18 @@ def list_leaves(context: Context, away_ms: int | None) -> int:
 
 
 def confirm_equality(node: Client, leaves: list[Leaf], reports: list[Report]) -> None:
-    """Withdraw each "equal" that the members' directories do not confirm within the client's timeout.
+    """Reset `equal` to None for each directory in `leaves` that may have been compared with an outdated checksum.
 
-    The daemon compares with their stored `reports`, which lag behind a change. They must be read before `leaves`.
+    The daemon compares a leaf's checksum with the stored `reports` of the members' bridges, which lag behind a
+    change. This function asks those bridges for their current state, and keeps `equal` only if they confirm the
+    reports within the client's timeout. The caller must read `reports` before it reads `leaves`.
     """
     deadline_s = time.monotonic() + node.timeout_s
     equal = [it for row in leaves for it in row["bridges"] if it["equal"]]
     outdated = set()
     for keyspace in dict.fromkeys(it["keyspace"] for it in equal):
         stored = [it for it in reports if it["keyspace"] == keyspace]
-        with suppress(NotAllowed):  # such a user gets the daemon's comparison
+        with suppress(NotAllowed):  # if the user may not ask the bridges, the daemon's result stands
             if stored and (
                 time.monotonic() > deadline_s
                 or not reports_agree(stored + current_reports(node, keyspace, stored)[0])

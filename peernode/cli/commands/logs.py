@@ -87,7 +87,7 @@ def logs(context: Context, follow: bool, of_all: bool, last: int, level: str) ->
     """Print the recent log of this node, or of all members.
 
     A daemon keeps its last 1,000 lines in memory until it exits. With --follow --all, the lines of an unreachable
-    member are printed when it becomes reachable again. That also asks metered members, every 10 s.
+    member are printed when it becomes reachable again. If a member is metered, the logs are polled only every 10 s.
 
     \b
     peernode logs

@@ -151,7 +151,7 @@ def is_needed_by_sites(members: Sequence[Mapping[str, Any]]) -> bool:
 def forget(context: Context, name: str) -> None:
     """Remove a dead or departed member from all member lists.
 
-    This also ends its absence in `members --away`. The member rejoins automatically if it starts again.
+    `members --away` stops listing the member too. The member rejoins automatically if it starts again.
 
     \b
     peernode forget b
@@ -187,14 +187,14 @@ def warn_of_only_copies(context: Context, removed: dict[str, Any], remedy: str) 
 @click.option(
     "--with-invited",
     is_flag=True,
-    help="Also exclude the members, leaves and clients that this member admitted, which may be a thief's.",
+    help="Also ban the members, leaves and clients that this member admitted. A thief may have added some.",
 )
 def revoke(context: Context, name: str, key_file: Path | None, with_invited: bool) -> None:
     """Ban a member from the cluster permanently.
 
     All nodes disconnect from the member, and its identity key can never join again. The data that it wrote is kept.
     This command requires the cluster key. The first node generated that key and printed its path when it created
-    the cluster. Of the leaves and remote clients that the member has admitted, those with a user keep their access.
+    the cluster. Leaves and remote clients that the member admitted keep their access if their ticket named a user.
 
     Exit code 5 means that some members have not confirmed the ban yet. Repeat the command to wait again.
 
@@ -273,7 +273,7 @@ def read_key_file(file: Path) -> bytes:
     "away_ms",
     type=Duration(),
     metavar="10m",
-    help="List only members that have been away for longer, and exit with 8 if there are any.",
+    help="List only members that have been away for longer than this, and exit with 8 if there are any.",
 )
 def members(context: Context, state: str | None, tags: tuple[str, ...], away_ms: int | None) -> int:
     """List all known members, starting with this node.
@@ -281,7 +281,8 @@ def members(context: Context, state: str | None, tags: tuple[str, ...], away_ms:
     The WHY column gives the reason for each member's state. Use `members watch` to follow changes.
 
     --away also lists stopped members, and those that have been gone for so long that the member list has dropped
-    them. Time in which this node was down or cut off does not count. A node that is cut off lists itself.
+    them. The time during which this node was down or cut off does not count toward a member's absence. If this node
+    is cut off from the other members, it lists itself as away.
 
     \b
     peernode members

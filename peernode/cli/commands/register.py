@@ -59,7 +59,7 @@ ValueOf = Callable[[Verdict], bytes | None]
 @click.option(
     "--check-host",
     metavar="NAME",
-    help="The host name that HTTP checks request, and expect in a certificate.",
+    help="Send this host name in HTTP checks, and expect it in the server's certificate.",
 )
 @click.option(
     "--check-password-file",
@@ -119,8 +119,8 @@ def register(
     The key disappears from all nodes when CMD exits or crashes, when this command is killed, and while this node is
     dead. The command waits for the daemon to start, and writes the key again after the daemon restarts.
 
-    With checks, the instance is offered, or KEY exists, only from when all of them pass until three rounds in a row
-    fail. `peernode catalog` lists the instances.
+    With checks, the instance is offered to load balancers, or KEY is written, once all checks pass. It is withdrawn
+    when three rounds of checks in a row fail. `peernode catalog` lists the instances.
 
     \b
     peernode register --service web --port 8000 --check http://127.0.0.1:8000/healthz -- ./serve

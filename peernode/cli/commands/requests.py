@@ -186,10 +186,10 @@ def as_json(reply: Reply | MemberResult) -> object:
 def reply(context: Context, topic: str, command: tuple[str, ...], count: int | None) -> None:
     """Reply to requests with the output of CMD, until interrupted.
 
-    CMD runs for each `peernode request` to TOPIC, which can be a pattern, unless that request has already ended. It
+    CMD runs for each `peernode request` to TOPIC, unless that request has already ended. TOPIC can be a pattern. CMD
     receives the request data on standard input, and the same environment variables as with `subscribe`, such as
     PEERNODE_EVENT_TOPIC. One trailing newline is removed from its output. If CMD fails, the requester receives its
-    exit code and the end of its error output. CMD may restart the daemon.
+    exit code and the end of its error output. If CMD restarts the daemon, the reply is sent after the restart.
 
     \b
     peernode reply uptime -- uptime -p

@@ -83,8 +83,8 @@ def check_memory(context: click.Context, parameter: click.Parameter, size: int |
 @click.option(
     "--leaf",
     is_flag=True,
-    help="Run a leaf, which is no member and stores only what a user is granted. Its first start needs a --ticket "
-    "from `invite --client --user`. It opens no port for other nodes.",
+    help="Run as a leaf: a node that is not a member, and stores only the keys granted to one user. Its first "
+    "start needs a --ticket from `invite --client --user`. It opens no port for other nodes.",
 )
 @click.option(
     "--secret-file",
@@ -250,8 +250,8 @@ def check_memory(context: click.Context, parameter: click.Parameter, size: int |
 @click.option(
     "--no-compression",
     is_flag=True,
-    help="Never compress what this node exchanges with other members. By default, it is compressed if either end "
-    "is wan or metered.",
+    help="Never compress the traffic between this node and other members. By default, a connection is compressed "
+    "if either end has --network wan or metered.",
 )
 @click.option(
     "--network",

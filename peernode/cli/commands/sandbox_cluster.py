@@ -68,7 +68,8 @@ def cluster() -> None:
     type=click.IntRange(0, NODES_MAX),
     default=0,
     metavar="N",
-    help="Also start the leaves leaf1 to leafN. Each reads the keyspace prices, and writes NAME/ in sales.",
+    help="Also start the leaves leaf1 to leafN. Each may read the keyspace `prices`, and write the keys under its "
+    "own name, such as leaf1/, in the keyspace `sales`.",
 )
 def up(
     context: Context,

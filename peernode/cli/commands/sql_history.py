@@ -35,10 +35,11 @@ FILE_NAME = argument_parsers.FileName(dir_okay=False, path_type=Path)
 @client_command("history")
 @click.argument("file", metavar="FILE", type=FILE_NAME)
 def history(context: Context, file: Path) -> None:
-    """List the periods to which this machine's copy of `sql keep` can go back, oldest first.
+    """List the periods from which `sql recover` can restore a database, oldest first.
 
-    The times are those at which the writer published a state. A period is `missed` if this file was not following
-    the writer, and `lost` if its states can no longer be rebuilt.
+    FILE is a read-only copy that `sql keep` maintains on this machine. The times show when the writer published each
+    state of the database. A period is `missed` if FILE was not receiving the writer's changes, and `lost` if its
+    states can no longer be rebuilt.
 
     \b
     peernode sql history app.db
@@ -73,7 +74,8 @@ def history(context: Context, file: Path) -> None:
 @click.option(
     "--take-over",
     is_flag=True,
-    help="Let a later `sql keep NEW --send-only` replace the keyspace's sender, without further options.",
+    help="Mark NEW as the successor of the file that is being sent, so that `sql keep NEW --send-only` can replace "
+    "the current sender.",
 )
 def recover(
     context: Context,

@@ -45,7 +45,8 @@ A copy is seldom equal while the file is being written, so a small lag is normal
 @click.option(
     "--take-over",
     is_flag=True,
-    help="With --send-only: replace another sender, or a newer version, after saving that version next to FILE.",
+    help="With --send-only: send FILE even if the keyspace has another sender or a newer version. The cluster's "
+    "version is first saved next to FILE.",
 )
 @click.option(
     "--ttl",
@@ -71,7 +72,7 @@ A copy is seldom equal while the file is being written, so a small lag is normal
     type=Duration(),
     metavar="T",
     default=f"{FILE_HISTORY_DEFAULT_S // 86400}d",
-    help="Keep the states that a copy replaces for this long, for `sql recover`. 0 keeps none.",
+    help="How long a read-only copy keeps earlier states of the database for `sql recover`. 0 keeps none.",
 )
 def keep(
     context: Context,
@@ -95,7 +96,8 @@ def keep(
     If CMD exits by itself, this command exits with the same code, and another node takes over.
 
     With --send-only, FILE stays writable whatever happens to peernode or the network, and changes that are made
-    offline arrive later. Run the application by itself, and --receive-only wherever you want a copy.
+    offline arrive later. Start the application separately, not as CMD. On each machine that should have a copy, run
+    this command with --receive-only.
 
     \b
     peernode sql keep app.db -- ./serve

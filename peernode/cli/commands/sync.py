@@ -119,8 +119,8 @@ def skip(context: Context) -> None:
     definitions from another member. Skip this only if all other members are permanently gone. If one does return,
     keys written here in the meantime under the name of a coordinated keyspace become inaccessible.
 
-    It also stops waiting for the rest of a sync that broke off, which `peernode health` reports. Values whose
-    deletes were in that rest remain, and may appear as conflicts.
+    If `peernode health` reports an interrupted sync, this command also stops the wait for its missing part. If that
+    part contained deletes, the deleted values remain on this node, and may appear as conflicts.
 
     \b
     peernode sync skip

@@ -130,7 +130,7 @@ def checked_unit_name(context: click.Context, parameter: click.Parameter, name: 
     "name",
     metavar="NAME",
     callback=checked_unit_name,
-    help="Name of the unit. Default: peernode for `run`, or else derived from the command and what it serves.",
+    help="Name of the unit. Default: peernode for `run`, or else a name derived from the command's arguments.",
 )
 @click.argument("words", nargs=-1, metavar="[COMMAND [ITS OPTIONS]]")
 @click.pass_context
@@ -196,7 +196,10 @@ def unit_name(command: str, parsed: click.Context) -> str:
 
 
 def data_paths(parsed: click.Context) -> list[str]:
-    """Return the paths whose volumes must be mounted first. A daemon would take a missing one for a first start."""
+    """Return the paths whose file systems must be mounted before the unit starts.
+
+    A daemon that started earlier would find no data directory, and behave as on its first start.
+    """
     values = (daemon_registry.home(), *map(parsed.params.get, LOCATION_PARAMETERS))
     locations = (operator_commands.location_of(str(value)) for value in values if value)
     return [location for location in locations if location.startswith("/")]

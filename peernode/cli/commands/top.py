@@ -50,7 +50,7 @@ CLEAR_SCREEN = "\x1b[H\x1b[J"
     metavar="N",
     help="Exit after N updates. Default: unlimited for a table in a terminal, otherwise 1.",
 )
-@click.option("--ask", multiple=True, metavar="NAME", help="Ask this metered member for each update.")
+@click.option("--ask", multiple=True, metavar="NAME", help="Poll this metered member at every update.")
 def top(context: Context, every_ms: int, count: int | None, ask: tuple[str, ...]) -> None:
     """Show the load of every member, updated each second until interrupted.
 

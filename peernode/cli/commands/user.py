@@ -72,8 +72,8 @@ def add(
 ) -> None:
     """Add a user without passwords.
 
-    NAME has up to 63 lowercase letters, digits, dots, hyphens and underscores. An existing user keeps what it has,
-    and gets the grants that it lacks. For other kinds of grants, use `peernode user grant`.
+    NAME has up to 63 lowercase letters, digits, dots, hyphens and underscores. If the user already exists, the
+    command only adds the given grants. For other kinds of grants, use `peernode user grant`.
 
     \b
     peernode user add shop17 --read prices --write till/shop17 --read-topics fleet.

@@ -77,8 +77,8 @@ def watch(context: Context, states: tuple[str, ...], away_ms: int | None, comman
     failure is reported and the next change is processed.
 
     With --away, the state is `away` or `returned`, and CMD also receives PEERNODE_MEMBER_LAST_SEEN. Each absence
-    is reported once, even if the daemon restarts. At its start, the command reports those already away. A leaf has
-    the name of its user, and no address.
+    is reported once, even if the daemon restarts. At its start, the command reports the members and leaves that are
+    already away. A leaf is reported under the name of its user, and without an address.
 
     \b
     peernode members watch

@@ -64,7 +64,8 @@ class Credential:
         """Return the credential in `directory`, with the addresses that it has saved."""
         saved = (directory / "members").read_text(errors="replace").split()
         credential = cls(directory, tuple(dict.fromkeys((*saved, *ticket_addresses))), ticket_addresses)
-        credential._saved = {*saved}  # the next start may not be given the other addresses again
+        # Addresses that only the caller has given still have to be saved, because the next start may lack them.
+        credential._saved = {*saved}
         return credential
 
     @property

@@ -125,9 +125,8 @@ class Collector:
         pending = rules.staged_references(keyspace) | rules.prepared_references(keyspace)
         pending.update(blob.ref for blob in self._fetcher.running if blob.keyspace == keyspace)
         if (refused := self._context.catalog.get(REFUSED_ID)) is not None:
-            pending.update(
-                blob.ref for blob in refused.wanted
-            )  # they have yet to be copied from their keyspaces
+            # Keep the blobs of a leaf's refused writes until they have been copied to `local/refused`.
+            pending.update(blob.ref for blob in refused.wanted)
         if self._context.has_remote_members:
             pending |= space.bases_in_use(trio.current_time())
         blobs = space.begin_collection(sorted(pending), trio.current_time())

@@ -186,7 +186,10 @@ class Fetcher:
         return await self._ask_each(metered, blob, reason)
 
     async def _copy_refused(self, blob: Blob) -> None:
-        """Copy the blob of a leaf's refused write from the keyspace in which it was made. No member has it."""
+        """Copy the blob of a refused write into `local/refused`, from the keyspace in which this leaf wrote it.
+
+        The blob cannot be fetched from a member, because the members have not accepted the write.
+        """
         for keyspace in self._context.catalog.keys() - {blob.keyspace}:
             if (chunks := await self._disk.read_list(keyspace, blob.ref)) is not None:
                 for chunk_hash in (blob.ref.hash, *(chunk.hash for chunk in chunks)):

@@ -7,8 +7,9 @@ A revoked member still has its issuing certificate and could create new members.
 therefore invalid, except for the keys that the revocation exempts: members that it had admitted earlier. The check
 applies to each step of a chain separately, so nodes admitted by an exempt member are members too.
 
-A revocation can also keep the remote clients and leaves of users. They are not listed as exempt, because the revoked
-key could then sign a member's certificate for any of them.
+A revocation can also preserve the access of the leaves and remote clients that the member admitted for a user. Their
+keys have a separate list. If they were exempt, the revoked member could turn any of them into a member by signing a
+member certificate for its key.
 
 lifecycle/removal.py applies revocations to links and to the member table.
 """
@@ -54,8 +55,9 @@ class BanStatement(RevocationStatement, frozen=True):
     """A statement with the fields that 0.4 and 0.5 append, and that earlier versions ignore.
 
     `known` lists the cluster secrets that were in use, and the nodes that they had admitted. It is None if `node`
-    was no member, or if an earlier version wrote the statement. `clients` lists the keys for which `node`'s
-    certificates stay valid, but only those of a user's remote client or leaf.
+    was no member, or if an earlier version wrote the statement. `clients` lists the keys of the leaves and remote
+    clients that keep their access. A certificate that `node` signed for such a key stays valid only if it is a client
+    certificate that belongs to a user.
     """
 
     known: list[Id32] | None = None

@@ -78,9 +78,10 @@ class VersionKeeper:
                 archive.report_failure(path, error)
 
     def copy_from_daemon(self, path: bytes, overwritten: PathState) -> None:
-        """Keep the content of a large file that a local edit has overwritten. May raise TransferPending.
+        """Copy the previous content of a locally overwritten large file from the daemon into the history.
 
-        The daemon has that content only until the edit is sent. A failure does not hold the edit back.
+        Call this before the edit is sent, because the daemon may drop the old content afterwards. If the copy
+        fails, the failure is reported and the edit can still be sent. Raises TransferPending while the copy runs.
         """
         summary, archive, content = overwritten.summary, self._archive, overwritten.large_content
         if not archive.age_s or not content or summary.large_size > OVERWRITTEN_FILE_BYTES_MAX:
