@@ -39,6 +39,10 @@ from ...e2e.sharding.deadlines import LONG_DEADLINES
 
 RECORDING = patched(f"""
 {LONG_DEADLINES}
+# The dashboard's periodic read of the bridges' reports would be recorded as an access of the current request.
+from peernode.frontends.http.dashboard import bridge_memory
+bridge_memory.OBSERVE_S = float("inf")
+
 import sys
 sys.path.append({str(Path(__file__).parents[3])!r})
 from tests.integration.access.recording import install

@@ -11,15 +11,28 @@ from contextlib import suppress
 from itertools import count, cycle
 from pathlib import Path
 from typing import NamedTuple
+from unittest.mock import patch
 
 from peernode.client import Client, PeernodeError
+from peernode.sandbox.process import spawn
 
 from ...e2e.harness.clusters import Cluster, states
+from ...e2e.harness.patched_daemon import patched
 from ...waiting import DEADLINE_S, wait_until
 
 NODES = 6
 LEAVING = ("n3", "n4", "n5", "n6")
 """The nodes that the `leave` command removes, one for each output format."""
+
+PATIENT = patched("""
+from functools import partial
+from peernode import limits
+limits.DISK_SLOW_S = 50.0
+
+from peernode.daemon import serve
+serve.Config = partial(serve.Config, silence_s=50.0, stalled_s=50.0, silent_link_close_s=100.0)
+""")
+"""Keeps `health`, `doctor` and `files verify` from reporting a busy machine's slow syncs and stalled members."""
 
 
 class CommandCase(NamedTuple):
@@ -186,7 +199,10 @@ class Placeholders(Mapping[str, str]):
 
     def __init__(self, cluster: Cluster, directory: Path) -> None:
         self._cluster, self._directory = cluster, directory
-        cluster.up(NODES)
+        with patch(
+            "peernode.sandbox.launch.spawn", lambda command, *rest: spawn([*PATIENT, *command], *rest)
+        ):
+            cluster.up(NODES)
         self.node = cluster.connect("n1")
         self.node.create_keyspace("bank", "coordinated", voters=["n1"])
         self.node.create_keyspace("stock", "primary", voters=["n1"])

@@ -165,7 +165,8 @@ def test_without_any_daemon_the_hint_is_to_start_one(cli: Shell, tmp_path: Path)
 
 def test_members_as_json(cli: Shell) -> None:
     """`members --json` has the documented fields and lists the local node first."""
-    members = cli("members", "--node", "b", "--json").json
+    ask = ("members", "--node", "b", "--json")
+    members = wait_until(lambda: (it := cli(*ask).json)[-1]["state"] == "alive" and it)
 
     assert [(m["name"], m["state"], m["address"]) for m in members] == [
         ("b", "alive", cli.b.address),

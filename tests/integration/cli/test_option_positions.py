@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from ...e2e.harness.shell import CommandResult, Shell
+from ...waiting import wait_until
 from .in_process import in_process_shell
 
 pytestmark = pytest.mark.slow
@@ -52,6 +53,9 @@ def test_unknown_node_commits_nothing(cli: Shell) -> None:
     read = ["get", "gold", "--keyspace", "bank", "--level", "quorum"]
     assert cli(*read, "--node", "a").code == 3
     assert cli("--node", "a", "txn", "--keyspace", "bank", "-", stdin=WRITE).code == 0
+    wait_until(
+        lambda: cli("keyspace", "show", "bank", "--node", "b", "--json").json["policy"] == "coordinated"
+    )
     assert cli(*read, "--node", "b").out == b"1"
 
 

@@ -10,6 +10,8 @@ from ...e2e.harness.daemons import Daemons
 from ...e2e.harness.patched_daemon import patched
 
 RAISE_IN_CORE = """
+from peernode.frontends import poll_loop
+poll_loop.CLIENTS_BATCH_S = 60  # a pause must not put the two requests into separate batches
 from peernode.protocol.node import Node
 take = Node.handle_input
 def take_and_fail(self, turn, event):

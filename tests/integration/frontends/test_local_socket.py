@@ -188,12 +188,19 @@ def test_oversized_message_gets_an_error_and_a_disconnect(daemon: Daemon, raw: b
     assert response[2]["code"] == "too_large"
 
 
-def test_rejected_client_can_finish_sending(daemon: Daemon) -> None:
+LONG_DRAIN = """
+from peernode.frontends.socket import connection_registry
+connection_registry.CLOSE_S = 60
+"""
+
+
+def test_rejected_client_can_finish_sending(daemons: Daemons) -> None:
     """The daemon drains an oversized request before it closes the connection.
 
     Many clients give up after a failed send and would never read the error.
     """
-    with RawClient(daemon.directory / "sock") as client:
+    patient = daemons("patient").start(prefix=patched(LONG_DRAIN))
+    with RawClient(patient.directory / "sock") as client:
         client.sock.sendall(request("kv.put", {"key": "k", "value": b"v" * (8 * MIB)}))
 
         assert client.receive()[2]["code"] == "too_large"

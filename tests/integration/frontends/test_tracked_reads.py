@@ -59,6 +59,8 @@ def test_slow_reader_gets_a_full_invalidation(daemons: Daemons) -> None:
 NO_NOTIFICATION_BUFFER = """
 from peernode.frontends.socket import connection
 connection.CLIENT_NOTIFICATION_BYTES_MAX = 0
+from peernode.frontends import poll_loop
+poll_loop.CLIENTS_BATCH_S = 60  # a pause must not put the two requests into separate batches
 """
 
 

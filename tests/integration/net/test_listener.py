@@ -9,7 +9,9 @@ import struct
 
 import pytest
 import trio
+import trio.testing
 
+from peernode.limits import HANDSHAKE_S
 from peernode.log import Log
 from peernode.net.listener import TLS_HANDSHAKE, PeerListener, open_listener
 from peernode.runtime.fault_injection import (
@@ -41,7 +43,7 @@ def lose_large_packets(sock: trio.socket.SocketType) -> None:
 
 @pytest.mark.skipif(not can_drop_packets(), reason=CANNOT_DROP_PACKETS)
 @pytest.mark.trio
-async def test_handshake_timeout_resets_the_connection() -> None:
+async def test_handshake_timeout_resets_the_connection(mock_clock: trio.testing.MockClock) -> None:
     """A dialer that cannot receive the large certificate packet gets a reset when the handshake times out.
 
     Otherwise it would assume that the peer is paused, and would not redial after the path is repaired.
@@ -50,10 +52,12 @@ async def test_handshake_timeout_resets_the_connection() -> None:
     async def greet(sock: trio.socket.SocketType) -> None:
         await sock.recv(1)
         await sock.send(bytes(1400))
+        mock_clock.jump(HANDSHAKE_S)
+        mock_clock.rate = 1
         await trio.sleep_forever()
 
     listener = PeerListener(
-        {TLS_HANDSHAKE: greet}, lambda *_: None, Log("info", lambda: 0, io.StringIO()), 64, timeout_s=0.3
+        {TLS_HANDSHAKE: greet}, lambda *_: None, Log("info", lambda: 0, io.StringIO()), 64
     )
     with await open_listener("127.0.0.1", 0) as port, trio.socket.socket() as dialling:
         async with trio.open_nursery() as nursery:

@@ -74,6 +74,13 @@ async def arrivals() -> AsyncIterator[ReadLoop]:
         nursery.cancel_scope.cancel()
 
 
+@pytest.fixture
+def patient_close(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give a closing connection enough time to deliver megabytes on a busy machine."""
+    for module in ("link", "lingering_close"):
+        monkeypatch.setattr(f"peernode.net.{module}.CLOSE_S", DEADLINE_S)
+
+
 async def read(stream: TlsStream, until: Callable[[bytes], bool] = lambda _: False) -> bytes:
     """Read until `until` accepts the last 64 bytes or the connection ends, and return all bytes read."""
     received = bytearray()
@@ -87,6 +94,7 @@ async def read(stream: TlsStream, until: Callable[[bytes], bool] = lambda _: Fal
 
 
 @pytest.mark.trio
+@pytest.mark.usefixtures("patient_close")
 async def test_cancelled_write_does_not_corrupt_the_final_frame(secured: Ends) -> None:
     """A cancelled write is completed before the final frame, as half a TLS record would corrupt the stream."""
     near, far = secured
@@ -277,6 +285,7 @@ async def test_slow_peer_loses_only_bulk_messages(secured: Ends, arrivals: ReadL
 
 
 @pytest.mark.trio
+@pytest.mark.usefixtures("patient_close")
 async def test_stuck_peer_still_receives_the_close_reason(secured: Ends, arrivals: ReadLoop) -> None:
     """Control messages are never dropped: if too many are queued, the link is closed.
 
