@@ -33,6 +33,7 @@ from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import Daemon, Daemons, daemons_in
 from ..harness.hostile_peer import HostilePeer, dial
 from ..harness.patched_daemon import patched
+from .deadlines import IGNORES_STALLS
 
 pytestmark = pytest.mark.fresh_interpreter
 
@@ -52,7 +53,7 @@ class Cluster(NamedTuple):
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with daemons_in(tmp_path_factory.mktemp("home")) as daemons:
-        a = daemons("a").start()
+        a = daemons("a").start(prefix=IGNORES_STALLS)
         b = daemons("b").start("--seed", a.address)
         mallory = daemons("mallory").start("--seed", a.address)
         mallory.terminate()

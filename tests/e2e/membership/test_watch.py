@@ -19,13 +19,14 @@ from peernode.system.daemon_registry import process_started
 
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import Daemons, daemons_in, environment
+from .deadlines import IGNORES_STALLS
 
 
 @pytest.fixture
 def daemons(tmp_path: Path) -> Iterator[Daemons]:
     """A cluster in which only the founder, a, is running."""
     with daemons_in(tmp_path) as started:
-        started("a").start()
+        started("a").start(prefix=IGNORES_STALLS)
         yield started
 
 
@@ -140,7 +141,7 @@ def test_watch_survives_daemon_restart(daemons: Daemons) -> None:
         a.kill()
         wait_until(lambda: "waiting for it" in (daemons.home / "watch.err").read_text())
         b.terminate()
-        a.start()
+        a.start(prefix=IGNORES_STALLS)
         wait_until(lambda: a.state_of("b") == "left")  # only c can tell it
         c.terminate()
         wait_until(lambda: len(lines(out)) == 2, what=f"the changes, not {out.read_text()}")

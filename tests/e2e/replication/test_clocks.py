@@ -23,6 +23,7 @@ from ...waiting import wait_until
 from ..access.users import login_outcome, settled_login_outcome
 from ..harness import old_releases
 from ..harness.daemons import Daemon, Daemons
+from ..harness.patched_daemon import patched
 from ..harness.wrong_clock import Clock
 
 TOLERANCE_MS = 250
@@ -292,14 +293,27 @@ def test_rolled_back_node_restarts_with_higher_run(set_back: tuple[Daemon, Daemo
     assert b.terminate() == 0
 
 
+STOPS_AT_FIRST_LINK = """
+import os, signal
+from peernode.protocol.recovery.first_sync import FirstSync
+unsent = [signal.SIGTERM]
+def on_link_up(*arguments, original=FirstSync.on_link_up):
+    if unsent:
+        os.kill(os.getpid(), unsent.pop())
+    original(*arguments)
+FirstSync.on_link_up = on_link_up
+"""
+
+
 def test_stopping_node_does_not_restart_after_rollback(set_back: tuple[Daemon, Daemon, int]) -> None:
     """A node that learns of its rollback only while it is shutting down exits instead of restarting."""
     a, b, _ = set_back
     b.faults.write_text(json.dumps({"late_ms": {a.address: 500}}))
-    b.launch()
-    wait_until(lambda: "link.up" in b.log.read_text().rpartition("daemon.stopping")[2])
-    assert b.terminate() == 0
-    assert "run.outdated" in b.log.read_text()
+    logged = len(b.log.read_text())
+    b.launch(prefix=patched(STOPS_AT_FIRST_LINK))
+    assert b.wait() == 0
+    log = b.log.read_text()[logged:]
+    assert ("run.outdated" in log, log.count("daemon.started")) == (True, 1)
 
 
 def test_sigterm_during_rollback_restart_stops_the_node(set_back: tuple[Daemon, Daemon, int]) -> None:

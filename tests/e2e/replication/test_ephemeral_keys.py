@@ -47,16 +47,17 @@ def test_key_expires_when_its_node_dies(daemons: Daemons) -> None:
 def test_key_survives_while_its_node_is_suspect(daemons: Daemons) -> None:
     """An ephemeral key stays visible while its node is partitioned and suspect, and after it reconnects."""
     a, b, c = daemons.all
+    assert daemons.command("leave", "--node", "c").returncode == 0  # with c, a would soon declare b dead
+    assert c.wait() == 0
     with a.connect() as node, b.connect() as other:
-        other.put("backend/b", "here", while_alive=True, acks=2)
+        other.put("backend/b", "here", while_alive=True, acks=1)
         with node.watch("backend/") as changes:
             assert next_change(changes).value == b"here"
-            cut(b, a, c)
+            cut(b, a)
             cut(a, b)
-            cut(c, b)
             wait_until(lambda: a.state_of("b") == "suspect")
             assert node.get("backend/b").value == b"here"
-            for daemon in (a, b, c):
+            for daemon in (a, b):
                 cut(daemon)
             wait_until(lambda: a.state_of("b") == "alive")
             assert node.get("backend/b").value == b"here"

@@ -158,7 +158,7 @@ def test_concurrent_definitions_conflict_until_one_is_kept(daemons: Daemons) -> 
                 )
                 with pytest.raises(PeernodeError, match=theirs["id"]):
                     client.put("k", "v", keyspace="bank")
-                (reason,) = client.health()["reasons"]
+                (reason,) = wait_until(lambda c=client: len(it := c.health()["reasons"]) == 1 and it)
                 assert "'bank' was created 2 times with different definitions" in reason
             suggested = reason.rpartition(": peernode ")[2].split()
             assert suggested[:4] == ["keyspace", "keep", "bank", "--id"]
@@ -166,7 +166,7 @@ def test_concurrent_definitions_conflict_until_one_is_kept(daemons: Daemons) -> 
             assert result.returncode == 0, result.stderr
             for client in (on_a, on_b):
                 wait_until(lambda c=client: [info["id"] for info in c.keyspaces()] == [ours["id"]])
-                assert client.health()["healthy"]
+                wait_until(lambda c=client: c.health()["healthy"])
                 assert [value(client, "k", keyspace) for keyspace in ("bank", theirs["id"])] == [
                     b"ours",
                     b"theirs",

@@ -10,6 +10,7 @@ from peernode.client.errors import PeernodeError
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemons
+from ..harness.ordering import await_later_time
 
 
 @pytest.fixture
@@ -72,6 +73,7 @@ def test_touching_a_counter_loses_no_increments(pair: Daemons) -> None:
             assert node.touch("hits", 3600)
         for node in (on_a, on_b):
             node.incr("hits", 10)
-        for node in (on_a, on_b):
+        for node, other in ((on_a, on_b), (on_b, on_a)):
             wait_until(lambda n=node: n.get("hits").value == b"22", what="all that was counted")
+            await_later_time(node, than=other)  # the expiry may have been set by the other node's clock
             assert 3_500_000 < node.get("hits").expires_in_ms <= 3_600_000

@@ -13,6 +13,7 @@ from peernode.client import PeernodeError
 from peernode.client.session_token import merge_tokens
 
 from ..harness.daemons import daemons_in
+from ..harness.ordering import paused
 from .deadlines import PATIENT
 
 
@@ -142,11 +143,9 @@ def test_forwarder_keeps_nothing(zoned, big):
     assert zoned.c.get("confidential-key", keyspace=big).value == b"confidential-2"
 
     def has_secret(member):
-        files = [
-            member.log,
-            *(it for it in member.directory.rglob("*") if it.is_file() and it.suffix != ".new"),
-        ]
-        return any(b"confidential" in file.read_bytes() for file in files)
+        with paused(member.pid):  # each commit renames a file
+            files = [member.log, *(it for it in member.directory.rglob("*") if it.is_file())]
+            return any(b"confidential" in file.read_bytes() for file in files)
 
     holders = [name for name, member in zoned.members.items() if has_secret(member)]
     assert holders == zoned.c.locate(big, "confidential-key")["ready"]
