@@ -24,7 +24,7 @@ def test_measurement_has_no_misses_or_false_deaths(measure: Callable[[Plan, Tabl
     """In a short benchmark run, every observer detects the fault and no live node is declared dead."""
     table = Table("", *COLUMNS, servers=[""])
 
-    measure(Plan(rounds=1, size=2, loads=(False,), block_s=1.5), table)
+    measure(Plan(rounds=1, size=2, loads=(False,)), table)
 
     first, *more = table.rows.values()
     assert [row.values["missed", ""] for row in (first, *more)] == [[0]] * (1 + len(more))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ..e2e.harness.daemons import Daemons
+from ..e2e.harness.daemons import Daemon, Daemons
 from ..e2e.harness.leaves import add_leaf, await_uplink, invite_leaf, start_leaf, uplink_events
 from ..waiting import wait_until
 from . import SCHEMA_7
@@ -30,6 +30,11 @@ def test_release_neither_serves_a_leaf_nor_starts_as_one(
     wait_until(lambda: "a version before 0.5" in "".join(uplink_events(leaf)))
 
 
+def await_in_sync(daemon: Daemon) -> None:
+    with daemon.connect() as node:
+        wait_until(lambda: node.sync_status()["in_sync"], what=f"{daemon.name} to be in sync")
+
+
 def test_release_stores_a_revocation_that_keeps_leaves(
     daemons: Daemons, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -38,7 +43,7 @@ def test_release_stores_a_revocation_that_keeps_leaves(
     with released(released_code(SCHEMA_7, tmp_path_factory)):
         old = daemons("old").start("--seed", hub.address)
     leaf = add_leaf(daemons, lost, "shop", "read default")
-    wait_until(lambda: daemons.command("sync", "status", "--node", "hub").returncode == 0)
+    await_in_sync(hub)
     for daemon in (leaf, lost):
         daemon.kill()
     with hub.connect() as owner:
@@ -46,6 +51,6 @@ def test_release_stores_a_revocation_that_keeps_leaves(
     assert old.state_of("lost") == "left"
     old.terminate()
     old.start()
-    wait_until(lambda: daemons.command("sync", "status", "--node", "old").returncode == 0)
+    await_in_sync(old)
     hub.kill()
     await_uplink(start_leaf(leaf, "--seed", old.address))

@@ -17,7 +17,17 @@ from peernode.frontends.http.node_status import scrape_target
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons, cut
+from ..harness.patched_daemon import patched
 from ..http.http_client import HttpClient
+
+PATIENT = """
+from functools import partial
+from peernode.daemon import serve
+from peernode.protocol.kv import writes
+serve.Config = partial(serve.Config, survey_s=20.0)
+writes.REPLICATION_TIMEOUT_S = 20.0
+"""
+"""A patch with which a node waits for a stalled member, instead of answering without it."""
 
 
 def members(daemon: Daemon) -> dict[str, Any]:
@@ -35,9 +45,11 @@ def await_routes(sites: list[Daemon], relay: str) -> None:
         )
 
 
-def start_sites(daemons: Daemons, hub: Daemon, names: str) -> list[Daemon]:
+def start_sites(daemons: Daemons, hub: Daemon, names: str, prefix: tuple[str, ...] = ()) -> list[Daemon]:
     """Start sites that all have the same private address."""
-    return [daemons(it).start("--seed", hub.address, "--advertise", "127.0.1.1") for it in names]
+    return [
+        daemons(it).start("--seed", hub.address, "--advertise", "127.0.1.1", prefix=prefix) for it in names
+    ]
 
 
 def doctor(daemons: Daemons, name: str) -> Any:
@@ -89,7 +101,7 @@ def test_monitoring_describes_sites_and_opens_no_link(daemons: Daemons) -> None:
 def test_requests_include_sites_without_a_link(daemons: Daemons, request_name: str) -> None:
     """A request that concerns all members gives the right answer on a site that has no link to another."""
     a = daemons("a").start("--tag", "role=hub")
-    b, c = start_sites(daemons, a, "bc")
+    (b,), (c,) = start_sites(daemons, a, "b", patched(PATIENT)), start_sites(daemons, a, "c")
     await_routes([b, c], "a")
     with b.connect() as client, c.connect() as other:
         match request_name:

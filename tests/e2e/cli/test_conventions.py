@@ -18,6 +18,7 @@ from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import Daemons, environment
 from ..harness.patched_daemon import patched
 from ..harness.shell import CommandResult, Shell, reached, shell_in
+from ..redis.servers import free_port
 
 HEAVY = {"trio", "msgspec", "cryptography", "peernode.protocol"}
 UNUSED_BY_GET_AND_SET = {
@@ -274,7 +275,7 @@ def test_data_directory_name_need_not_be_utf8(daemons: Daemons, tmp_path: Path) 
 
 def test_the_port_is_kept(daemons: Daemons) -> None:
     """A restarted daemon listens on its previous port, so that its peers can find it."""
-    a = daemons("a").start()
+    a = daemons("a").start(listen=f"127.0.0.1:{free_port()}")  # the kernel gives it to nobody in between
     first = a.address
     a.terminate()
 

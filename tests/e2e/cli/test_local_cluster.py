@@ -224,7 +224,7 @@ def test_paused_node_can_be_resumed_and_stopped(cluster: LocalCluster) -> None:
     cluster.pause(["n2"])
     assert states(cluster) == {"n1": "running", "n2": "paused"}
     wait_until(lambda: members(cluster, "n1")["n2"] == "stalled")
-    assert [end.retransmissions for end in wait_until(lambda: link(cluster, "n1", "n2"))] == [0, 0]
+    assert {end.retransmissions for end in wait_until(lambda: link(cluster, "n1", "n2"))} == {0}
 
     cluster.resume(["n2"])
     assert states(cluster) == {"n1": "running", "n2": "running"}
@@ -251,7 +251,7 @@ def test_cut_drops_packets_both_ways_and_survives_a_restart(cluster: LocalCluste
     cluster.cut("n1", "n2")
     assert blocked_peers(cluster) == [["n2"], ["n1"], []]
     wait_until(lambda: is_silent(link(cluster, "n1", "n2")), what="both ends to send again and again")
-    assert [end.retransmissions for end in wait_until(lambda: link(cluster, "n1", "n3"))] == [0, 0]
+    assert {end.retransmissions for end in wait_until(lambda: link(cluster, "n1", "n3"))} == {0}
     put(cluster, "n1", "a")
     put(cluster, "n2", "b")
 
@@ -319,7 +319,8 @@ def test_a_partition_keeps_sides_apart_and_heals_to_equal_data(cluster: LocalClu
     for name in ("n1", "n2", "n3"):
         put(cluster, name, f"by-{name}")
     wait_until(lambda: keys(cluster, "n1") == keys(cluster, "n2") == [b"by-n1", b"by-n2"])
-    wait_until(lambda: is_silent(link(cluster, "n1", "n3")) and is_silent(link(cluster, "n2", "n3")))
+    for name in ("n1", "n2"):  # each closes its silent link once it has declared n3 dead, and then dials
+        wait_until(lambda it=name: is_silent(link(cluster, it, "n3")) or is_dialling(cluster, it, "n3"))
     assert keys(cluster, "n1") == keys(cluster, "n2") == [b"by-n1", b"by-n2"]
     assert keys(cluster, "n3") == [b"by-n3"]
     with cluster.connect("n1") as one, cluster.connect("n3") as other:

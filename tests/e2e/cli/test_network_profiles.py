@@ -14,6 +14,7 @@ from ...release import SCHEMA_6
 from ...waiting import wait_until
 from ..harness import old_releases
 from ..harness.daemons import Daemons
+from ..harness.ordering import await_keyspaces
 
 
 def parsed(*words: str) -> tuple[str, int | None]:
@@ -58,6 +59,7 @@ def test_profile_is_shown_and_sets_the_default_lease(daemons: Daemons) -> None:
         assert profiles == {"a": ("metered", 120_000), "b": ("lan", 20_000), "c": ("lan", 0)}
         assert on_a.acquire("a", wait=60).ttl_s == 250
         assert [it["name"] for it in on_a.keyspace("locks")["voters"]] == ["b"]
+        await_keyspaces((b, c), "locks")
         assert on_b.acquire("b", wait=60).ttl_s == on_c.acquire("c", wait=60).ttl_s == 50
         assert on_a.acquire("explicit", ttl=3, wait=60).ttl_s == 3
     assert "metered, dead after 120 s; " in daemons.command("members", "--node", "c").stdout

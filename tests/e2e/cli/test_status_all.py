@@ -16,7 +16,7 @@ def test_all_option_collects_reports_from_every_member(daemons: Daemons) -> None
     """--all shows a clock fault that only another member has detected, and still lists a dead member."""
     clock = Clock(daemons.home, "b", 0)
     a = daemons("a").start()
-    daemons("b").start("--seed", a.address, prefix=clock.prefix)
+    b = daemons("b").start("--seed", a.address, prefix=clock.prefix)
     c = daemons("c").start("--seed", a.address)
     daemons.await_links()
 
@@ -38,7 +38,7 @@ def test_all_option_collects_reports_from_every_member(daemons: Daemons) -> None
     )
 
     c.kill()
-    wait_until(lambda: a.state_of("c") == "dead")
+    wait_until(lambda: a.state_of("c") == b.state_of("c") == "dead")
     table = daemons.command("--node", "a", "status", "--all").stdout.splitlines()
     assert [line.split()[:2] for line in table] == [
         ["NAME", "STATE"],
@@ -53,6 +53,7 @@ def test_top_shows_which_node_writes(daemons: Daemons) -> None:
     """`top` shows a write rate only for the writing node, and a store rate for both nodes."""
     a, _ = daemons.start("ab")
     command = [sys.executable, "-P", "-m", "peernode", "--node", "b", "top", "--every", "300ms", "--json"]
+    command += ["--count", "1000"]  # in a pipe, the default is one report
     with ThreadPoolExecutor(1) as pool, a.connect() as node:
         top = subprocess.Popen(command, stdout=subprocess.PIPE, env=environment(daemons.home))
         with top:

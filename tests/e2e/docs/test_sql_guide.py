@@ -34,6 +34,8 @@ VARYING = {r"\d{4}-\d\d-\d\dT\S+Z|(?<=token )\d+|\b(241|262144)\b|[\d.]+ (s|[MG]
 """Times, fencing tokens, and sizes."""
 LONG_LEASE = {" -- ./serve": " --ttl 60s -- ./serve"}
 """Keeps a busy machine from losing its lease."""
+BUSY_TIMEOUT = {"^sqlite3": "sqlite3 -cmd '.timeout 30000'"}
+"""Lets `.restore` wait for a transaction of the bridge. By default it gives up after 0.3 s."""
 STOCK = "CREATE TABLE item (id text PRIMARY KEY, amount int); CREATE TABLE place (id text PRIMARY KEY)"
 
 
@@ -122,7 +124,7 @@ def test_sql_keep(machines):
         b.run(examples.take("peernode sql recover -k"))
         assert b.run("sqlite3 current.db 'SELECT text FROM note'") == "second\n"
         (b.directory / "copy.db").rename(a.directory / "copy.db")
-        a.run(examples.take("sqlite3 app.db '.restore"))
+        a.run(examples.take("sqlite3 app.db '.restore", BUSY_TIMEOUT))
         wait_for_notes("first\n")
 
 
@@ -162,7 +164,7 @@ def test_sql_sync(machines):
         a.run(examples.take("peernode sql resolve", {"[0-9a-f]{16}": re.findall("[0-9a-f]{16}", listed)[0]}))
         wait_for_amount(5)
 
-        a.run(examples.take("sqlite3 stock.db '.restore"))
+        a.run(examples.take("sqlite3 stock.db '.restore", BUSY_TIMEOUT))
         wait_for_amount(5)
         b.run_until(examples.take("peernode sql status"), says="stock.db")
         a.run_until(examples.take("peernode sql status stock.db"), says="all rows are synced")

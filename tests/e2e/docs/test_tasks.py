@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from .test_readme import TASKS, Shell, Step, blocks_of, run_section, run_step, shell_in, steps_of
+from .test_readme import TASKS, Shell, Step, blocks_of, run_step, shell_in, steps_of
 
 REPLACE = "docs/operations/replace-a-machine.md"
 
@@ -33,7 +33,11 @@ def expect(shell: Shell, command: str, *shown: str) -> None:
 @pytest.mark.parametrize("page", TASKS)
 def test_page(shell: Shell, page: str) -> None:
     """The examples on the page work. The first block starts their cluster."""
-    run_section(page, None, shell, {})
+    bindings: dict[str, str] = {}
+    for step in (step for block in blocks_of(page) for step in steps_of(block)):
+        if step.command == "peernode forget n3":  # `leave` returns before the node has told the others
+            expect(shell, "peernode members --state left", "...", "n3 left ...")
+        bindings |= run_step(step, shell, bindings)
 
 
 def test_replacing_a_lost_machine(shell: Shell) -> None:
