@@ -196,19 +196,25 @@ def test_overwritten_keys_and_counters_last(bridges, options):
         bridges.keyspace,
     )
     one, is_fww, keys = nodes[0], options.get("policy") == "fww", (b"changed", b"deleted")
+
+    def wait_for_values(*values):
+        wait_for_value(
+            lambda: [[it and it.value for it in node.get_many(keys, keyspace=name)] for node in nodes],
+            [list(values)] * 3,
+        )
+
     one.create_keyspace(name, **options)
     for key in keys:
         one.put(key, b"1", keyspace=name)
     assert bridges.command("backup", file).returncode == 0
+    wait_for_values(b"1", b"1")
     one.delete(b"deleted", keyspace=name)
     if "policy" in options:
         one.delete(b"changed", keyspace=name)
         one.put(b"changed", b"2", keyspace=name)
     else:
         assert bridges.command("kv", "incr", "changed", "--keyspace", name, node="n2").returncode == 0
+    wait_for_values(b"2", None)
     result = bridges.command("restore", file, "--keyspace", name, "--overwrite", "--json", node="n3")
     assert [json.loads(result.stdout)[it] for it in ("restored", "existing")] == [2 - is_fww, is_fww]
-    wait_for_value(
-        lambda: [[it and it.value for it in node.get_many(keys, keyspace=name)] for node in nodes],
-        [[b"2" if is_fww else b"1", b"1"]] * 3,
-    )
+    wait_for_values(b"2" if is_fww else b"1", b"1")

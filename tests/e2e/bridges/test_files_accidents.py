@@ -164,9 +164,11 @@ def test_modification_time_is_replicated(bridges):
     """`touch` reaches the other machine, in both directions, for a large file too, and runs no reload command."""
     reloads = bridges.directory / "reloads"
     pair = LargePair(bridges, run=("sh", "-c", f"ls {bridges.directory}/n2/sites >>{reloads}"))
+    # The reload for `small` could otherwise list the large file too.
+    wait_until(lambda: reloads.exists() and "small" in reloads.read_text(), TIMEOUT_S)
     (pair.one / "large").write_bytes(A)
     pair.wait_for({"large": A})
-    wait_until(lambda: reloads.exists() and "large" in reloads.read_text(), TIMEOUT_S)
+    wait_until(lambda: "large" in reloads.read_text(), TIMEOUT_S)
     inodes = [Path(pair.two, it).stat().st_ino for it in ("small", "large")]
     for source, target, time_s in (
         (pair.one, pair.two, 2e9),

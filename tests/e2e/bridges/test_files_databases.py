@@ -59,7 +59,7 @@ def test_a_kept_database_is_left_to_sql_keep(bridges):
     wait_for_equal(pair, [["app.db"]] * 2)
     assert pair.verify(pair.one) == (0, {})
     assert "left to `sql keep` or `sql sync` on n2: app.db" in bridges.command("files", "status").stdout
-    assert bridges.command("health").stdout == "healthy\n"
+    wait_for_value(lambda: bridges.command("health").stdout, "healthy\n")
 
     (lock := pair.two / "app.db-peernode.lock").unlink()
     wait_until(lock.exists, TIMEOUT_S, "a new lock file")

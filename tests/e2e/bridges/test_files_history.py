@@ -128,7 +128,7 @@ def test_author_recovers_a_large_file_that_it_has_overwritten(bridges):
     pair.wait_for({"big": A})
     (pair.one / "big").write_bytes(B)
     pair.wait_for({"big": B})
-    pair.shell("cd ../n1/sites; echo bad >big.tmp; mv big.tmp big")
+    pair.shell("cd ../n1; echo bad >big.tmp; mv big.tmp sites/big")
     pair.wait_for({"big": b"bad\n"})
     for row, content in zip(on_n2(pair, "history", root=pair.one), (A, B), strict=True):
         on_n2(pair, "recover", "big", "--before", row["time"], root=pair.one)

@@ -118,7 +118,8 @@ def test_a_receive_only_copy_recovers_what_a_sender_has_deleted(bridges):
     """Both forms of `recover` work in a keyspace without voters, and print which time the state has."""
     one, two, _ = create(bridges, 20)
     bridges.start("n1", "sql", "keep", one, "--send-only")
-    bridges.start("n2", "sql", "keep", two, "--receive-only")
+    # The file appears before its history does.
+    bridges.start("n2", "sql", "keep", two, "--receive-only").wait_for_output("receiving a read-only copy")
     wait_for_value(lambda: rows(two, "SELECT count(*) FROM t"), [(20,)])
     write(one, "DELETE FROM t WHERE id > 5")
     wait_for_value(lambda: sum(it["states"] for it in sql("history", two)[1]), 2)
@@ -149,6 +150,7 @@ def test_a_large_replica_recovers_what_it_deletes_as_the_writer(bridges):
     for number in (3, 4):
         pause_for(GAP_MS_MIN / 2000)
         write(one, f"UPDATE t SET n = {number} WHERE id < 150")
+        wait_for_equal(bridges, one, one)
     standby.start()
     wait_for_equal(bridges, one, two)
     assert writer.stop() == 0
@@ -175,6 +177,9 @@ def test_recovery_of_a_sent_file_says_when_it_may_be_old(bridges):
     write(one, "PRAGMA journal_mode=DELETE; PRAGMA page_size=1024; VACUUM; DELETE FROM t WHERE id > 9")
     sender.start()
     wait_for_value(lambda: sum(it["states"] for it in sql("history", two)[1]), 2)
+    # This waits until n3 has the new image, which it could not fetch once it is cut off.
+    sql("recover", "-k", bridges.keyspace, "--to", whole := two.with_name("whole.db"), node="n3")
+    assert rows(whole, "SELECT count(*) FROM t") == [(9,)]
     with bridges.split("n3"), bridges.cluster.connect("n3") as node:
         wait_for_value(lambda: sum(it["state"] == "alive" for it in node.members()), 1)
         code, result = sql("recover", "-k", bridges.keyspace, "--to", two.with_name("cut.db"), node="n3")

@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 import msgpack
 import pytest
 
-from peernode.bridge_reports import topic_of
+from peernode.bridge_reports import reports_agree, topic_of
 from peernode.bridges.files.comparison.convergence_check import directory_statuses
 from peernode.bridges.main_loop import read_reports
 from peernode.bridges.sql_keep import checksum_query
@@ -134,6 +134,8 @@ def test_sql_keep_starts_beside_a_malformed_report(bridges, node):
 def test_a_directory_without_a_readable_report_is_not_taken_for_equal(bridges, node):
     """A suspended bridge whose report was overwritten makes the status `no`, until it stores the report again."""
     pair = DirectoryPair(bridges, {"a": "1"})
+    # A report that is still on its way would replace the overwritten one.
+    wait_until(lambda: reports_agree(read_reports(node, "files")), TIMEOUT_S, "the final reports")
     (key,) = (it.key for it in node.scan("files/n2/", keyspace="bridges"))
     with suspended(pair.bridge):
         store(node, key, "{}")

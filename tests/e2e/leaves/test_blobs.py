@@ -16,6 +16,7 @@ from peernode.protocol.blobs.format import chunk_of, pack_chunk_list
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons, daemons_in
 from ..harness.leaves import add_leaf, start_leaf
+from ..harness.patched_daemon import patched
 from ..http.http_client import HttpClient
 
 CHUNK_BYTES = 600_000
@@ -100,10 +101,19 @@ def test_an_offline_leaf_uploads_only_the_last_version(daemons: Daemons) -> None
         wait_until(lambda: site.call("node.ok_to_stop")["ok"])
 
 
+STALLS_MIDWAY = patched("""
+import itertools, trio
+from peernode.leaves.blob_channel import BlobChannel
+read, numbers = BlobChannel._read, itertools.count()
+BlobChannel._read = lambda *arguments: read(*arguments) if next(numbers) < 10 else trio.sleep_forever()
+""")
+"""Makes a leaf serve a chunk list and nine chunks, so that its upload cannot finish before it is killed."""
+
+
 def test_a_broken_upload_resumes(daemons: Daemons) -> None:
     """After a crash in the middle, the leaf sends only the chunks that its member lacks."""
     web = HttpClient(hub := daemons("single")).start()
-    await_sync(leaf := add_leaf(daemons, hub, "crashing", "write big"))
+    await_sync(leaf := add_leaf(daemons, hub, "crashing", "write big", prefix=STALLS_MIDWAY))
     with leaf.connect() as site, hub.connect() as office:
         put_blob(site, "big", "a", data := content(4, 40))
         wait_until(lambda: traffic(web) > 8 * CHUNK_BYTES)

@@ -41,9 +41,10 @@ class Scene:
         for keyspace in ("cards", "local/notes"):
             self.owner.put("shop1/key", SECRET, keyspace=keyspace)
         self.owner.put("last", "1", keyspace="prices")
-        wait_until(
-            lambda: daemons.command("get", "last", "--keyspace", "prices", "--node", "shop1").returncode == 0
-        )
+        # Each range is filled separately, and is unavailable until then.
+        for name, key in {**dict.fromkeys(POLICY_OF, "shop1/plain"), "prices": "last"}.items():
+            words = ("get", key, "--keyspace", name, "--node", "shop1")
+            wait_until(lambda words=words: daemons.command(*words).returncode == 0)
         self.leaf.terminate()
         self.directory = self.leaf.directory
         self.await_other()
