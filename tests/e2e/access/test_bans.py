@@ -99,9 +99,11 @@ def test_ban_waits_for_a_witness(daemons):
 
 def test_secret_that_no_member_had_used_before_the_ban(daemons):
     """Its age shows when a node joins with it under a new name. A secret from after the ban is not reported."""
-    a, _ = daemons.start("ax")
-    wait_until(lambda: a.state_of("x") == "alive")
+    (a,) = daemons.start("a")
+    # The secret must be clearly older than the ban, whose time comes from the cluster's clock.
     old_options, old_id = create_secret(a, "old")
+    daemons.start("x")
+    wait_until(lambda: a.state_of("x") == "alive")
     with a.connect() as node:
         node.call("cluster.revoke", name="x")
         daemons("thief").start(*old_options)

@@ -171,7 +171,7 @@ def test_revoking_one_client_keeps_the_others(cluster: Daemons, owner: Client, m
     add_user(owner, "fleet")
     created = owner.call("ticket.create", user="fleet", uses=2)
     credential_for_sync(created["ticket"])
-    (first,) = listed(cluster.all[0], created)["admitted"]
+    (first,) = wait_until(lambda: listed(cluster.all[0], created)["admitted"])
     machine("second")
     credential_for_sync(created["ticket"])
     owner.call("user.revoke", name="fleet", id=first, wait_ms=0)

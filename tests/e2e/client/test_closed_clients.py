@@ -97,6 +97,8 @@ def test_closing_wakes_a_thread(daemon: Daemon, function: str, wait: Callable[[C
         thread = Thread(target=listen, daemon=True)
         thread.start()
         wait_until(lambda: is_in(thread, function))
+        if function == "hear":  # closing spares a subscription on which no thread is waiting yet
+            wait_until(lambda: any(it().has_waiters for it in node._channels._subscriptions))
         node.close()
         thread.join(DEADLINE_S)
 

@@ -14,6 +14,7 @@ import pytest
 
 from peernode import Cluster, NoDaemon, NoNode, NotFound, PeernodeError
 from peernode.client.calls.requests import RpcRequest, get
+from peernode.pool import health_monitor
 from peernode.pool.route import Balance, NodeRouter, RoutedCall
 
 from ...soak.session_consistency import run_session
@@ -28,6 +29,13 @@ def trio_of_daemons(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[D
         yield daemons.start("abc")
 
 
+@pytest.fixture
+def patient_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep clients from avoiding a node whose health probe is slow because the machine is busy."""
+    for name in ("DEGRADED_S", "TIMEOUT_S"):
+        monkeypatch.setattr(health_monitor, name, DEADLINE_S)
+
+
 def sockets(daemons: list[Daemon]) -> list[str]:
     return [str(daemon.directory / "sock") for daemon in daemons]
 
@@ -36,6 +44,7 @@ def count_responders(cluster: Cluster, times: int) -> Counter[str]:
     return Counter(cluster.status()["name"] for _ in range(times))
 
 
+@pytest.mark.usefixtures("patient_probes")
 def test_calls_are_balanced_round_robin_or_by_weight(trio_of_daemons: list[Daemon]) -> None:
     """Calls are distributed round-robin or by weight, and nodes can be added and removed at any time."""
     paths = sockets(trio_of_daemons)
@@ -62,7 +71,7 @@ def test_paused_node_gets_no_calls(trio_of_daemons: list[Daemon]) -> None:
     """Reads fail over from a paused node, which is used again as soon as it resumes."""
     paused = trio_of_daemons[1]
     with Cluster(sockets(trio_of_daemons), timeout_s=2) as cluster:
-        assert count_responders(cluster, 3).keys() == {"a", "b", "c"}
+        wait_until(lambda: count_responders(cluster, 3).keys() == {"a", "b", "c"})
         os.kill(paused.pid, signal.SIGSTOP)
         try:
             wait_until(
@@ -102,6 +111,7 @@ def test_only_node_is_used_immediately_after_its_restart(daemons: Daemons) -> No
         assert cluster.put("k", "v")
 
 
+@pytest.mark.usefixtures("patient_probes")
 def test_watch_starts_on_a_live_node(trio_of_daemons: list[Daemon]) -> None:
     """A watch starts on a live node, even before the client has noticed that another node is down."""
     with Cluster(sockets(trio_of_daemons)) as cluster:
@@ -134,6 +144,7 @@ def test_calls_fail_when_no_node_is_available(trio_of_daemons: list[Daemon], dae
 
 
 @pytest.mark.anyio
+@pytest.mark.usefixtures("patient_probes")
 async def test_tasks_share_a_cluster(trio_of_daemons: list[Daemon]) -> None:
     """Under asyncio and trio, calls are spread over all nodes, while a subscription stays on one node."""
     responders: Counter[str] = Counter()

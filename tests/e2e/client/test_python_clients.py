@@ -91,7 +91,7 @@ async def test_async_bulk_operations(cluster: Daemons) -> None:
 async def test_async_batch_survives_a_restart(cluster: Daemons) -> None:
     """Async `put_many` resends its batch after a daemon restart, and raises for an oversized value."""
     b = cluster.all[1]
-    async with peernode.connect(b.directory / "sock") as node:
+    async with peernode.connect(b.directory / "sock", timeout_s=DEADLINE_S) as node:
         b.kill()
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(node.put_many, [("again", "1")])

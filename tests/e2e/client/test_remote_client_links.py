@@ -14,10 +14,11 @@ from ...waiting import wait_until
 from ..harness.daemons import Daemons
 
 
-def probe_timers_s(port: str) -> list[int]:
-    """Return the whole seconds until the next keepalive probe, for both ends of each connection to a port."""
+def probe_timers_s(port: str) -> list[float]:
+    """Return the seconds until the next keepalive probe, for both ends of each connection to a port."""
     listed = subprocess.check_output(["ss", "-Htno", f"sport = :{port} or dport = :{port}"], text=True)
-    return [int(it or 0) for it in re.findall(r"keepalive,(?:(\d+)(?:sec|\.))?", listed)]
+    timers = re.findall(r"keepalive,(?:(\d+)(?:sec|\.))?(?:(\d+)ms)?", listed)
+    return [int(seconds or 0) + int(ms or 0) / 1000 for seconds, ms in timers]
 
 
 @pytest.mark.rotating
@@ -32,6 +33,8 @@ def test_only_the_owner_of_ephemeral_keys_is_probed_every_second(
     port = member.address.rpartition(":")[2]
     with peernode.connect_sync(ticket=ticket) as node:
         node.call("kv.put", key=b"here", value=b"yes", **{"while": "connection"})
-        wait_until(lambda: sum(it >= 2 for it in probe_timers_s(port)) == 3)
-        assert sorted(it >= 1 for it in probe_timers_s(port)) == [False, True, True, True]
+        timers_s = wait_until(
+            lambda: (found := probe_timers_s(port)) and sum(it >= 2 for it in found) == 3 and found
+        )
+        assert sorted(it > 1 for it in timers_s) == [False, True, True, True]
         assert node.get("here").value == b"yes"

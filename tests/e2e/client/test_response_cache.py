@@ -64,13 +64,14 @@ def read(answer: Any) -> tuple[bytes | None, str | None]:
 
 def play(one: Daemon, other: Daemon) -> None:
     """Write to both nodes while checking the cached responses of the first."""
-    done = Event()
+    done, written = Event(), {one: 0, other: 0}
 
     def work(daemon: Daemon, seed: int) -> None:
         random = Random(seed)
         with daemon.connect() as node:
             while not done.is_set():
                 write(node, random)
+                written[daemon] += 1
 
     writers = [Thread(target=work, args=it) for it in ((one, 1), (other, 2))]
     for writer in writers:
@@ -78,6 +79,9 @@ def play(one: Daemon, other: Daemon) -> None:
     try:
         with one.connect() as node:
             check(node, 300)
+            # On a slow disk, all checks so far may have preceded the first write.
+            enough = min(written.values()) + 30
+            wait_until(lambda: check(node, len(KEYS)) or min(written.values()) >= enough, what="the writes")
     finally:
         done.set()
         for writer in writers:

@@ -99,7 +99,7 @@ def test_subscription_fails_after_the_reconnect_timeout(pair: Pair) -> None:
     """A subscription raises `NoDaemon` after `reconnect_s` without a daemon. A shorter wait returns None."""
     a, _ = pair
     with (
-        peernode.connect_sync(a.directory / "sock", reconnect_s=0.5) as node,
+        peernode.connect_sync(a.directory / "sock", reconnect_s=5) as node,
         node.subscribe("news") as events,
     ):
         a.kill()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sqlite3
 from contextlib import closing
+from itertools import permutations
 
 import pytest
 
@@ -12,6 +13,7 @@ from ...waiting import wait_until
 from ..bridges.keep import write
 from ..bridges.test_health import bridge_process
 from ..harness.daemons import Daemons
+from ..harness.shell import reached
 from ..redis.packages.installed import INSTALL_S_MAX
 from .browser import MARKUP, browser_at, check_layout
 from .http_client import HttpClient
@@ -36,6 +38,8 @@ def test_watching_sends_nothing_to_a_metered_member(daemons: Daemons, tmp_path) 
     other = HttpClient(daemons("other")).start("--seed", hub.daemon.address)
     site = HttpClient(daemons("site")).start("--seed", hub.daemon.address, *METERED)
     daemons.await_links()
+    # Members agree on one collector only once each has dialed the others.
+    wait_until(lambda: all(reached(one, it.name) for one, it in permutations(daemons.all, 2)))
     with bridge_process(daemons, "--node", "hub", "files", str(tmp_path / "menu")):
         wait_until(lambda: copies(hub) == {"menu": ("current", False)})
         for web in (hub, other, site):
@@ -144,6 +148,8 @@ def test_the_page_tells_which_sites_have_the_current_version(daemons: Daemons, t
 
         south_bridge.kill()
         browser.wait_for_text("#bridges li li", "south stopped had the current version")
+        # A file that was saved earlier may lack the bridge of south. The absence of north causes another save.
+        (remembered := hub.daemon.directory / "bridges").unlink(missing_ok=True)
         north.terminate()
         browser.wait_for_text("#members tr:first-child", "north– left, last heard")
         browser.wait_for_text("#members tr:first-child", "last 127.0.0.1")
@@ -155,7 +161,7 @@ def test_the_page_tells_which_sites_have_the_current_version(daemons: Daemons, t
         check_layout(browser)
         assert browser("errors") == []
 
-        wait_until((hub.daemon.directory / "bridges").exists)
+        wait_until(remembered.exists)
         hub.daemon.kill()
         hub.start()
         wait_until(lambda: copies(hub).get(odd.name) == ("older", True))

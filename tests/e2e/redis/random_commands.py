@@ -139,10 +139,13 @@ class RequestGenerator:
     def ttl_s(self) -> str:
         """Return a TTL in seconds, or sometimes an edge-case value.
 
-        Regular TTLs are unique and 10 s apart, so results do not depend on when a server receives the request.
+        Regular TTLs are unique, 10 s apart and longer than a test, so results do not depend on when a server receives
+        the request.
         """
         self._unique += 10
-        return self.rng.choice((str(self._unique), str(self._unique), str(self._unique), self.integer()))
+        regular = str(self._unique)
+        drawn = self.rng.choice((regular, regular, regular, self.integer()))
+        return regular if drawn.isdigit() and 0 < int(drawn) < self._unique else drawn
 
     def expiry_s(self) -> str:
         return str(FAR_FUTURE_S + self.rng.randrange(5))

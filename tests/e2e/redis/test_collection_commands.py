@@ -171,7 +171,7 @@ def test_tracking_client_is_notified_of_remote_member_writes(pair):
     assert a.answer() == b">2\r\n$10\r\ninvalidate\r\n*1\r\n$7\r\ntracked\r\n"
 
 
-SLOW_LOAD = """
+SLOW_WORK = """
 import os, time
 from peernode.protocol.collections.queries import CollectionQueries
 def load_slowly(*arguments, load=CollectionQueries.load):
@@ -179,8 +179,19 @@ def load_slowly(*arguments, load=CollectionQueries.load):
         time.sleep(0.2)
     return load(*arguments)
 CollectionQueries.load = load_slowly
+
+from peernode.frontends.redis.commands import zsets
+def remove_slowly(*arguments, remove=zsets.remove_in_slices):
+    yield next(work := remove(*arguments))
+    while not os.path.exists({served!r}):
+        yield time.sleep(0.02)
+    return (yield from work)
+zsets.remove_in_slices = remove_slowly
 """
-"""Slows each step of loading an index until the file `served` exists. Otherwise a load can outrun a commit."""
+"""Slows loading an index, and holds a removal after its first slice, until the file `served` exists.
+
+Otherwise either can outrun a commit.
+"""
 
 
 @pytest.mark.rotating
@@ -196,10 +207,11 @@ def test_a_large_sorted_set_is_loaded_and_removed_while_others_are_served(daemon
             client("ZADD", "z", *(part for number in range(first, first + 1000) for part in (number, number)))
     node.terminate()
     served = tmp_path / "served"
-    node.start("--redis", str(port), prefix=patched(SLOW_LOAD.format(served=str(served))))
+    node.start("--redis", str(port), prefix=patched(SLOW_WORK.format(served=str(served))))
     with RespClient(port, 120) as client, RespClient(port, 120) as other:
 
         def in_turns(*commands: tuple[str | int, ...]) -> bytes:
+            served.unlink(missing_ok=True)
             client.sock.sendall(b"".join(map(encode, [("SET", "turn", "mine"), *commands, ("GET", "turn")])))
             client.answer()
             other("SET", "turn", "other")

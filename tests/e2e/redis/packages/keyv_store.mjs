@@ -9,7 +9,7 @@ const [first, second] = [FIRST, SECOND].map((port) => {
   store.on('error', () => {});
   return store;
 });
-await first.set('page', { title: 'start' }, 60_000);
+await first.set('page', { title: 'start' }, 600_000);
 await first.set('other', 1);
 await soon(async () => (await second.get('other')) === 1);
 assert.deepEqual(await second.get(['page', 'other', 'none']), [{ title: 'start' }, 1, undefined]);

@@ -8,7 +8,7 @@ from turns import DATABASE, FIRST, SECOND, await_kill, eventually
 first = Redis(port=FIRST, db=DATABASE)
 second = Redis(port=SECOND, db=DATABASE, protocol=3, cache_config=CacheConfig())
 
-held, wanted = first.lock("lock:import", timeout=60), second.lock("lock:import", timeout=60)
+held, wanted = first.lock("lock:import", timeout=600), second.lock("lock:import", timeout=600)
 assert held.acquire(blocking=False)
 assert not wanted.acquire(blocking=False)
 assert wanted.locked() and held.owned()

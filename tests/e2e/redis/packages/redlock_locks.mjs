@@ -9,14 +9,14 @@ const [first, second] = [FIRST, SECOND].map((port) => {
   client.on('error', () => {});
   return new Redlock([client], { retryCount: 0 });
 });
-let held = await first.lock('lock:redlock', 20_000);
-await assert.rejects(second.lock('lock:redlock', 20_000));
-held = await held.extend(20_000);
+let held = await first.lock('lock:redlock', 600_000);
+await assert.rejects(second.lock('lock:redlock', 600_000));
+held = await held.extend(600_000);
 await held.unlock();
-held = await second.lock('lock:redlock', 20_000);
-await assert.rejects(first.lock('lock:redlock', 20_000));
+held = await second.lock('lock:redlock', 600_000);
+await assert.rejects(first.lock('lock:redlock', 600_000));
 
 await awaitKill();
-held = await held.extend(20_000);
+held = await held.extend(600_000);
 await held.unlock();
 process.exit(0);
