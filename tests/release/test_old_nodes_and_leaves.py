@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from ..e2e.harness.daemons import Daemon, Daemons
+from ..e2e.harness.daemons import Daemons
 from ..e2e.harness.leaves import add_leaf, await_uplink, invite_leaf, start_leaf, uplink_events
+from ..e2e.harness.ordering import await_in_sync
 from ..waiting import wait_until
 from . import SCHEMA_7
 from .released import released, released_code
@@ -28,11 +29,6 @@ def test_release_neither_serves_a_leaf_nor_starts_as_one(
     assert leaf.wait() == 1
     start_leaf(leaf)
     wait_until(lambda: "a version before 0.5" in "".join(uplink_events(leaf)))
-
-
-def await_in_sync(daemon: Daemon) -> None:
-    with daemon.connect() as node:
-        wait_until(lambda: node.sync_status()["in_sync"], what=f"{daemon.name} to be in sync")
 
 
 def test_release_stores_a_revocation_that_keeps_leaves(

@@ -73,7 +73,7 @@ def test_procedure_locks_the_thief_out(daemons: Daemons, tmp_path: Path) -> None
 
         assert ticket in shell.run(page.take("peernode ticket list"))
         shell.run(page.take("peernode ticket revoke", {"ID": ticket}))
-        shell.run_until(page.take("peernode sync status"), says="in sync")
+        shell.run_until(page.take("peernode sync status"), says="  in sync")  # a cell, not "not in sync"
         for command, column in (("peernode user list", 0), ("peernode user log", 3)):
             lines = shell.run(page.take(command)).splitlines()
             assert {it.split()[column] for it in lines if MARK in it} == {"backdoor", "second-door"}

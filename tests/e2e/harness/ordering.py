@@ -52,6 +52,12 @@ def await_first_syncs(*daemons: Daemon) -> None:
             wait_until(lambda node=node: has_synced(node), what=f"the first sync of {daemon.name}")
 
 
+def await_in_sync(daemon: Daemon) -> None:
+    """Wait until the daemon reports that it has the same writes as its peers."""
+    with daemon.connect() as node:
+        wait_until(lambda: node.sync_status()["in_sync"], what=f"{daemon.name} to be in sync")
+
+
 def await_later_time(node: Client, *, than: Client) -> None:
     """Wait until the cluster time of `node` has passed the present cluster time of `than`.
 

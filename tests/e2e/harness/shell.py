@@ -15,6 +15,8 @@ from typing import Any, NamedTuple
 from ...waiting import DEADLINE_S, wait_until
 from .daemons import Daemon, daemons_in, environment
 
+END_OF_OUTPUT = b"<end of output>"
+
 
 class CommandResult(NamedTuple):
     """The exit code, stdout and stderr of a finished command."""
@@ -62,7 +64,12 @@ class Shell:
         try:
             command = [sys.executable, "-P", "-m", "peernode", *arguments]
             subprocess.run(command, stdout=theirs, env=environment(self.home), timeout=DEADLINE_S, check=True)
-            return os.read(ours, 65536)
+            # The kernel passes the output on in parts, so a marker shows where it ends.
+            os.write(theirs, END_OF_OUTPUT)
+            output = b""
+            while not output.endswith(END_OF_OUTPUT):
+                output += os.read(ours, 65536)
+            return output.removesuffix(END_OF_OUTPUT)
         finally:
             os.close(theirs)
             os.close(ours)

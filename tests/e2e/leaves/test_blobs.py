@@ -14,8 +14,9 @@ from peernode.client.blobs import BlobRef, Blobs, split_value
 from peernode.protocol.blobs.format import chunk_of, pack_chunk_list
 
 from ...waiting import wait_until
-from ..harness.daemons import Daemon, Daemons, daemons_in
+from ..harness.daemons import Daemons, daemons_in
 from ..harness.leaves import add_leaf, start_leaf
+from ..harness.ordering import await_in_sync
 from ..harness.patched_daemon import patched
 from ..http.http_client import HttpClient
 
@@ -57,21 +58,16 @@ def traffic(web: HttpClient) -> int:
     )
 
 
-def await_sync(leaf: Daemon) -> None:
-    with leaf.connect() as site:
-        wait_until(lambda: site.sync_status()["in_sync"])
-
-
 def test_a_changed_blob_travels_as_differences_in_both_directions(daemons: Daemons) -> None:
     """The leaf's blob also reaches a member to which the leaf is not connected."""
     hub, other = daemons.all[:2]
     web, data = HttpClient(daemons("both")), content(1)
     leaf = add_leaf(daemons, hub, "both", "write both", options=(*METERED, *web.options))
-    await_sync(leaf)
+    await_in_sync(leaf)
     with hub.connect() as office, other.connect() as second, leaf.connect() as site:
         put_blob(site, "both", "up/1", data)
         assert read_blob(office, "both", "up/1") == read_blob(second, "both", "up/1") == data
-        await_sync(leaf)
+        await_in_sync(leaf)
         assert site.call("sync.keys", keyspace="both")["items"][0]["holders"]
         before = traffic(web)
         put_blob(site, "both", "up/2", edited := b"new" + data[:-3])
@@ -86,7 +82,7 @@ def test_an_offline_leaf_uploads_only_the_last_version(daemons: Daemons) -> None
     hub = daemons("alone").start()
     with hub.connect() as office:
         office.create_keyspace("notes", "manual")
-    await_sync(leaf := add_leaf(daemons, hub, "offline", "write notes"))
+    await_in_sync(leaf := add_leaf(daemons, hub, "offline", "write notes"))
     hub.terminate()
     with leaf.connect() as site:
         first = put_blob(site, "notes", "a", content(2, 1))
@@ -113,7 +109,7 @@ BlobChannel._read = lambda *arguments: read(*arguments) if next(numbers) < 10 el
 def test_a_broken_upload_resumes(daemons: Daemons) -> None:
     """After a crash in the middle, the leaf sends only the chunks that its member lacks."""
     web = HttpClient(hub := daemons("single")).start()
-    await_sync(leaf := add_leaf(daemons, hub, "crashing", "write big", prefix=STALLS_MIDWAY))
+    await_in_sync(leaf := add_leaf(daemons, hub, "crashing", "write big", prefix=STALLS_MIDWAY))
     with leaf.connect() as site, hub.connect() as office:
         put_blob(site, "big", "a", data := content(4, 40))
         wait_until(lambda: traffic(web) > 8 * CHUNK_BYTES)
@@ -143,13 +139,13 @@ def test_a_hash_gives_no_access(daemons: Daemons, tmp_path: Path, policy: str) -
         foreign = put_blob(office, policy, "other/a", secret + b"rest")
         put_blob(office, policy, "shop/a", b"granted")
         prefix = ("env", f"PYTHONPATH={tmp_path}")
-        await_sync(leaf := add_leaf(daemons, hub, policy, f"write {policy} shop/", prefix=prefix))
+        await_in_sync(leaf := add_leaf(daemons, hub, policy, f"write {policy} shop/", prefix=prefix))
         with leaf.connect() as site:
             assert read_blob(site, policy, "shop/a") == b"granted"
             listed = pack_chunk_list([chunk_of(secret)])
             put_blob(site, policy, "shop/list", listed)
             for ref in (foreign, BlobRef(chunk_of(listed).hash, len(secret))):
-                await_sync(leaf)
+                await_in_sync(leaf)
                 site.put("shop/b", ref.packed, keyspace=policy)
                 wait_until(lambda: "cannot fetch the blob" in str(site.sync_status()["reasons"]))
                 assert "no key in the leaf's ranges" in wait_until(

@@ -12,9 +12,10 @@ from peernode.client.blobs import Blobs
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons
 from ..harness.leaves import add_leaf, start_leaf
+from ..harness.ordering import await_in_sync
 from ..redis.resp import RespClient
 from ..redis.servers import free_port
-from .test_blobs import await_sync, content, put_blob, read_blob
+from .test_blobs import content, put_blob, read_blob
 
 pytestmark = pytest.mark.rotating
 
@@ -23,13 +24,13 @@ pytestmark = pytest.mark.rotating
 def losing_grant(daemons: Daemons, keyspace: str, *options: str) -> Iterator[Daemon]:
     """Yield a leaf that is cut off. After the block, it connects again and finds its grant removed."""
     hub = daemons("hub").start()
-    await_sync(leaf := add_leaf(daemons, hub, "shop", f"write {keyspace}", options=options))
+    await_in_sync(leaf := add_leaf(daemons, hub, "shop", f"write {keyspace}", options=options))
     hub.terminate()
     yield leaf
     leaf.terminate()
     with hub.start(listen=hub.address).connect() as office:
         office.call("user.ungrant", name="shop", level="write", scope="keys", keyspace=keyspace)
-    await_sync(start_leaf(leaf))
+    await_in_sync(start_leaf(leaf))
 
 
 def test_a_refused_value_keeps_its_blob(daemons: Daemons) -> None:

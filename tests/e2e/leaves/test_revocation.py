@@ -18,6 +18,7 @@ from peernode.runtime.data_dir import DataDir
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import Daemon, Daemons
 from ..harness.leaves import add_leaf, await_uplink, invite_leaf, start_leaf, uplink_events
+from ..harness.ordering import await_in_sync
 from ..membership.test_revocation import close_reason
 
 
@@ -82,7 +83,7 @@ def test_revoking_a_member_keeps_its_leaves_and_the_clients_of_users(
     with lost.connect() as owner:
         credential_for_sync(open_ticket := owner.call("ticket.create", client=True)["ticket"])
     wait_until(lambda: hub.address in next(leaf.directory.glob("uplink/*/members")).read_text())
-    wait_until(lambda: daemons.command("sync", "status", "--node", "hub").returncode == 0)
+    await_in_sync(hub)
     lost.kill()
     done = daemons.command("revoke", "lost", "--node", "hub")
     assert "keep their access: app, south;" in done.stderr and "locked out" not in done.stderr

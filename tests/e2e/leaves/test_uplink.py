@@ -16,6 +16,7 @@ from ..harness.clusters import value
 from ..harness.daemons import Daemon, Daemons
 from ..harness.leaves import add_leaf, add_leaf_behind_nat, await_uplink, start_leaf, uplink_events
 from ..harness.nat import internet_in
+from ..harness.ordering import await_in_sync
 from ..harness.patched_daemon import patched
 from ..harness.suspend import Machine
 from ..redis.servers import free_port
@@ -136,7 +137,7 @@ def test_a_full_counter_is_reported_at_both_ends(daemons: Daemons) -> None:
     with hub.connect() as owner:
         owner.call("kv.incr", key="visits")
     leaf = add_leaf(daemons, hub, "shop", "write default")
-    wait_until(lambda: daemons.command("sync", "status", "--node", "shop").returncode == 0)
+    await_in_sync(leaf)
     with leaf.connect() as site:
         site.call("kv.incr", key="visits")
     cause = "because the counter has too many rows"
