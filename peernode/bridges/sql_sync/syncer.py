@@ -276,14 +276,16 @@ class DatabaseSyncer:
 
         A watch repeats those changes if it resumes at their token, so `sql status` would count them as incoming.
         """
-        bridge, checked, delay_s = self._bridge, self._token, TOKEN_CHECK_S[0]
+        bridge, delay_s = self._bridge, TOKEN_CHECK_S[0]
+        checked: str | None = None  # the last token at which a watch has repeated nothing
         while True:
             if self._token != checked:
-                checked = self._token
-                with closing(bridge.node.watch(keyspace=bridge.keyspace, resume=checked)) as repeated:
+                token, has_repeated = self._token, False
+                with closing(bridge.node.watch(keyspace=bridge.keyspace, resume=token)) as repeated:
                     while not repeated.is_complete and self._receive_changes(repeated, 1.0, may_resync=False):
-                        pass
-                delay_s = TOKEN_CHECK_S[0] if self._token == checked else min(2 * delay_s, TOKEN_CHECK_S[1])
+                        has_repeated = True
+                    checked = token if repeated.is_complete and not has_repeated else None
+                delay_s = TOKEN_CHECK_S[0] if checked else min(2 * delay_s, TOKEN_CHECK_S[1])
             yield delay_s
 
     def _retry_held(self) -> Iterator[float]:

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from contextlib import ExitStack, closing
 
+import pytest
+
 from ...waiting import wait_until
 from ..harness.daemons import environment
 from ..harness.patched_daemon import patched
@@ -22,14 +24,24 @@ SyncReceiver._start_next = lambda self, turn: Path({flag!r}).exists() or start(s
 """Makes a daemon miss the gossip of the key `gap`, and fetch nothing while the file `flag` exists."""
 
 
-def test_row_that_arrived_beyond_a_gap_does_not_stay_incoming(daemons):
-    """`sql status` counts nothing once the gap has closed, although no further row arrives."""
+@pytest.mark.parametrize("starts_late", [False, True])
+def test_row_that_arrived_beyond_a_gap_does_not_stay_incoming(daemons, starts_late):
+    """`sql status` counts nothing once the gap has closed, although no further row arrives.
+
+    That holds too if the row is the first thing that the bridge receives after a restart.
+    """
     flag, a = daemons.home / "hold", daemons("a").start()
     b = daemons("b").start("--seed", a.address, prefix=patched(HOLDS_A_GAP.format(flag=str(flag))))
 
     def incoming():
         status = daemons.command("--node", "b", "sql", "status", "--json").stdout
         return [it["incoming"] for it in json.loads(status)["sync"]]
+
+    def start(command):
+        process = subprocess.Popen([*command, "--table", "t", "-k", "t"], env=environment(daemons.home))
+        stack.enter_context(process)
+        stack.callback(process.kill)
+        return process
 
     with ExitStack() as stack, a.connect() as writer, b.connect() as reader:
         databases = []
@@ -38,14 +50,17 @@ def test_row_that_arrived_beyond_a_gap_does_not_stay_incoming(daemons):
             databases.append(stack.enter_context(closing(sqlite3.connect(path, 60, isolation_level=None))))
             databases[-1].execute("CREATE TABLE t (id text PRIMARY KEY)")
             command = [sys.executable, "-P", "-m", "peernode", "--node", name, "sql", "sync", path]
-            bridge = stack.enter_context(
-                subprocess.Popen([*command, "--table", "t", "-k", "t"], env=environment(daemons.home))
-            )
-            stack.callback(bridge.kill)
+            bridge = start(command)
             wait_until(lambda: incoming() == [0] * len(databases))
+        if starts_late:
+            bridge.kill()
+            wait_until(lambda: incoming() == [0])
         flag.touch()
         writer.put("gap", "")
         databases[0].execute("INSERT INTO t VALUES ('row')")
+        if starts_late:
+            wait_until(lambda: any(b"row" in it.key for it in reader.scan(keyspace="t")))
+            start(command)
         wait_until(lambda: databases[1].execute("SELECT * FROM t").fetchall())
         flag.unlink()
         wait_until(lambda: writer.put("later", "") and reader.get("gap") is not None)
