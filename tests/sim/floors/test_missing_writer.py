@@ -223,7 +223,7 @@ def row_arrives_below_an_announced_one(*, closes_gap=False):
     require(cluster.value(other, b"late"), "session: a seen key is missing")
 
 
-def stranded_tombstones_are_purged():
+def stranded_tombstones_are_purged(holders=1):
     """A member that has missed the deletes, and is away during their purge, still loses the keys."""
     swarm = Survivors("v v v n")
     keys, away = [b"key %d" % number for number in range(8)], swarm.nodes[3]
@@ -236,7 +236,8 @@ def stranded_tombstones_are_purged():
     for seq, key in enumerate(keys, 5):
         swarm.advance(0.01)
         tombstone = Entry(swarm.data, key, swarm.timestamp(0), author, 7, seq, None)
-        swarm.deliver_entry(swarm.holder, tombstone)
+        for voter in swarm.nodes[1 : 1 + holders]:
+            swarm.deliver_entry(voter, tombstone)
     swarm.advance(0.5)
     swarm.until(lambda: swarm.tombstones_on(swarm.holder) <= 1, 2 * SPREAD_S, "liveness: no purge")
     swarm.advance(SPREAD_S)
@@ -245,13 +246,18 @@ def stranded_tombstones_are_purged():
     require(not swarm.values_on(away).keys() & keys, "revival: a deleted key remains")
 
 
+def tombstones_are_stranded_on_both_voters():
+    """Neither voter makes copies of the tombstones, whose purge would put the absent member behind the horizon."""
+    stranded_tombstones_are_purged(holders=2)
+
+
 @caught_by(stranded_tombstones_are_purged, "liveness")
 def keeps_stranded_tombstones(patch):
     """A tombstone is purged only if a head of its own origin covers it."""
     patch.setattr(VotedTombstones, "is_announced", noop)
 
 
-@caught_by(stranded_tombstones_are_purged, "C1|revival")
+@caught_by(tombstones_are_stranded_on_both_voters, "C1|revival")
 def purge_puts_no_peer_behind_the_horizon(patch):
     """The purge of a stranded tombstone is recorded only under its own origin, which no head covers."""
     patch.setattr(VotedTombstones, "on_purged", noop)
