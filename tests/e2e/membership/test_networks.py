@@ -14,6 +14,7 @@ import pytest
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons
 from ..harness.network_namespaces import Host, hosts
+from ..harness.shell import reached
 
 
 def start_all(daemons: Daemons, machines: list[Host]) -> list[Daemon]:
@@ -89,6 +90,8 @@ def test_long_paused_member_is_not_declared_dead(daemons: Daemons) -> None:
         for host in machines:
             host.run("sysctl -qw net.core.somaxconn=4")
         *others, paused = start_all(daemons, machines)
+        # The silent link of a member that has never answered a dial would stay open.
+        wait_until(lambda: all(reached(other, paused.name) for other in others))
         os.kill(paused.pid, signal.SIGSTOP)
         for other in others:
             wait_until(lambda other=other: link_count(other) == 1)  # from now on, dials are the only evidence
