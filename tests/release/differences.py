@@ -139,5 +139,15 @@ WORDING = (
         "only the text of this error changed; its error code and exit code are the same",
         {"no key 'no/such' here": "no key 'no/such' here: the key was not found in this keyspace"},
     ),
+    Rewording(
+        (SCHEMA_7,),
+        "a comment suggests the unit's name, and 0.4 suggested the same one for different directories and databases",
+        {
+            f"peernode-{it}.service, then: systemctl enable --now peernode-{it}": (
+                f"peernode-{it}-...service, then: systemctl enable --now peernode-{it}-..."
+            )
+            for it in ("files", "sql")
+        },
+    ),
 )
 """Changes of wording only. The released tests still run, and check the new text instead of the old."""

@@ -448,4 +448,4 @@ def convert(value: Any, type: Any) -> Any:
 
 msgpack = SimpleNamespace(encode=encode, Encoder=lambda: msgpack, decode=decode, Decoder=Decoder)
 structs = SimpleNamespace(replace=replace, astuple=astuple)
-sys.modules["msgspec.structs"] = structs  # type: ignore[assignment]
+sys.modules.update({"msgspec.msgpack": msgpack, "msgspec.structs": structs})
