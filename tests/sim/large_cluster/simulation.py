@@ -449,11 +449,16 @@ class Simulation:
         mine.far, theirs.far = theirs, mine
         mine.ack_due_s = theirs.ack_due_s = self.now
         machine.endpoints[mine.link], target.endpoints[theirs.link] = mine, theirs
-        version = self.link_version
-        there = EstablishedLink(target.keys.node_id, version, (1, version), target.run, 0, False, (0, b""))
-        here = EstablishedLink(machine.keys.node_id, version, (1, version), machine.run, 0, False, (0, b""))
+        there, here = self._established(target), self._established(machine)
         self.handle(machine, LinkUp(mine.link, there, dial.address, dial.node is None))
         self.handle(target, LinkUp(theirs.link, here, None))
+
+    def _established(self, peer: Machine) -> EstablishedLink:
+        """Return what a handshake tells the other end about `peer`."""
+        version, predecessor = self.link_version, peer.node.components.identity.predecessor
+        return EstablishedLink(
+            peer.keys.node_id, version, (1, version), peer.run, predecessor, False, (0, b"")
+        )
 
 
 def names(machines: Iterable[Machine]) -> str:
