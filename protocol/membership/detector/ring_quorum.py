@@ -11,8 +11,8 @@ a result, both sides of a network partition have quorums, and the majority side 
 measure: the fraction of all members that are silent. Observers discover silent members step by step along the
 rings, and lose track of some. When many are silent, decisions therefore wait until the fraction is stable, and it
 must be well below one half. This wait does not apply if most of this node's failed dials are refused, which shows
-that the network works. Decisions also wait after dead members return, because those bring the stale reports that
-they made while partitioned.
+that the network works. Decisions also wait after a partition ends, on both of its sides, because the reports that
+were made during it are stale, and not all are refuted at once.
 
 A member that is about to be reported by a quorum refutes the reports, as in SWIM. It publishes a newer record,
 which spreads as fast as the reports did and invalidates them. A single report indicates a broken path between two
@@ -71,7 +71,11 @@ class RingDetector(QuorumDetector):
         self._dead_runs: dict[NodeId, int] = {}
         """For each dead member, the id of the run that was declared dead."""
         self._returned_s = -inf
-        """When a member that was declared dead last turned out to be alive without having restarted."""
+        """When a partition may last have ended.
+
+        That is when a dead member turned out to be alive without having restarted, or when the fraction of silent
+        members fell below `SILENT_MAX`.
+        """
         self._deferred: set[NodeId] = set()
         """The members that were evaluated while silence did not count as proof of death.
 
@@ -262,6 +266,8 @@ class RingDetector(QuorumDetector):
 
     def _update_silence_trust(self, now_s: float) -> None:
         silent = sum(map(self._is_silent, self._ring_reports)) / (self._overlay.live_count + 1)
+        if silent < SILENT_MAX <= self._silent_fraction:
+            self._returned_s = now_s
         if max(silent, self._silent_fraction) <= SILENT_FEW or self._is_mostly_refused():
             self._silent_fraction, self._trust_silence_from_s = 0.0, -inf
         elif silent >= SILENT_MAX:

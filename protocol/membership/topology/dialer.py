@@ -331,15 +331,16 @@ class Dialer:
     ) -> None:
         """Schedule a retry of a failed dial, with exponential backoff of at most `backoff_max_s`, after `pause_s`.
 
-        If there has been no contact with the member yet, the retry may wait longer, because the member may be about
-        to dial this node. A member that has a relay gets a further backoff, of at most `routed_max_s`.
+        In a full mesh, the retry may wait longer if there has been no contact with the member yet, because the member
+        may be about to dial this node. In a larger cluster, a member that replaces a failed neighbor has no reason
+        to. A member that has a relay gets a further backoff, of at most `routed_max_s`.
         """
         contact = self.by_node.get(node)
         self.overlay.avoid(node, now_s)
         self._resume_throttled(now_s)
         if isinstance(contact, DialInFlight):
             backoff_s = pause_s + min(backoff_max_s, self._backoff_s(contact.attempts))
-            backoff_s += 0.0 if had_contact else self._yield_delay_s(node)
+            backoff_s += self._yield_delay_s(node) if self.overlay.is_mesh and not had_contact else 0.0
             if node in self.overlay.routes:  # its address may belong to another device in this node's network
                 backoff_s += min(
                     2.0 ** min(contact.attempts, 16), self._config.redial_indirect_max_s, routed_max_s
