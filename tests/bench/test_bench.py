@@ -39,7 +39,7 @@ def test_application_mix_runs(tmp_path: Path) -> None:
     """The application mix measures every installed server, and they give the same replies to all of its loads."""
     servers = kinds(None)
 
-    table = application_mix.measure(servers, tmp_path, ["mix"], nodes=1, rounds=1, commands=100)
+    table = application_mix.measure(servers, tmp_path, ["hset"], nodes=1, rounds=1, commands=100)
 
     (row,) = table.rows.values()
     assert all(row.values["us", kind.name][0] > 0 for kind in servers)

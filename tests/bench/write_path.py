@@ -34,6 +34,7 @@ from .read_cost import SLICES, cpu_per_request
 from .results import Table
 from .servers import (
     START_S,
+    Node,
     Peernode,
     RedisProcess,
     Server,
@@ -310,6 +311,12 @@ def usage(servers: Sequence[Server]) -> dict[str, float]:
 
 
 def wait_for_empty_journals(servers: Sequence[Server]) -> None:
+    """Wait until SQLite has all writes. A delete shortens the time for which a journal is kept to a few seconds."""
+    for server in servers:
+        if isinstance(server, Node) and not has_empty_journal(server):
+            with server.connect() as client:
+                client.put("end of the round", "")
+                client.delete("end of the round")
     wait_until(lambda: all(map(has_empty_journal, servers)), START_S, "SQLite to catch up with the journal")
 
 
