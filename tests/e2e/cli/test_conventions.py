@@ -275,7 +275,7 @@ def test_data_directory_name_need_not_be_utf8(daemons: Daemons, tmp_path: Path) 
 
 def test_the_port_is_kept(daemons: Daemons) -> None:
     """A restarted daemon listens on its previous port, so that its peers can find it."""
-    a = daemons("a").start(listen=f"127.0.0.1:{free_port()}")  # the kernel gives it to nobody in between
+    a = daemons("a").start(listen=f"127.0.0.1:{free_port()}")  # not an ephemeral port, which may be taken
     first = a.address
     a.terminate()
 

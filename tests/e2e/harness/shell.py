@@ -64,7 +64,7 @@ class Shell:
         try:
             command = [sys.executable, "-P", "-m", "peernode", *arguments]
             subprocess.run(command, stdout=theirs, env=environment(self.home), timeout=DEADLINE_S, check=True)
-            # The kernel passes the output on in parts, so a marker shows where it ends.
+            # The kernel passes the output on in parts, so a known text shows where it ends.
             os.write(theirs, END_OF_OUTPUT)
             output = b""
             while not output.endswith(END_OF_OUTPUT):
