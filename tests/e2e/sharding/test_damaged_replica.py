@@ -1,5 +1,6 @@
 """Repairs, backups and exports after the disk of a running member has lost or altered rows."""
 
+import re
 import sqlite3
 from contextlib import closing
 
@@ -14,6 +15,19 @@ from ..harness.patched_daemon import patched
 from ..harness.shard_deadlines import LONGER_DEADLINES, TOLERATES_STALLS
 from .zoned_cluster import is_placed
 
+REPORTS_SCRUBS = """
+import sys
+from peernode.protocol.gc.digest_scrub import Scrubber
+step = Scrubber.scrub_step
+def step_and_report(self, turn):
+    was_at_rest = self.is_at_rest
+    step(self, turn)
+    if self.is_at_rest and not was_at_rest:
+        print("scrubbed", id(self), file=sys.stderr, flush=True)
+Scrubber.scrub_step = step_and_report
+"""
+"""A patch with which a daemon logs the end of each scrub, and names the store or shard replica by a number."""
+
 
 @pytest.mark.parametrize(
     ("keyspace", "table", "is_lost"),
@@ -21,8 +35,9 @@ from .zoned_cluster import is_placed
 )
 def test_damage_is_repaired_without_a_restart(daemons, keyspace, table, is_lost):
     """Once a read or an integrity check has noticed the damage, the row is fetched from the other member."""
-    a = daemons("a").start(prefix=patched(APPLIES_AT_ONCE))
-    b = daemons("b").start("--seed", a.address, prefix=patched(APPLIES_AT_ONCE))
+    prefix = patched(APPLIES_AT_ONCE + REPORTS_SCRUBS)
+    a = daemons("a").start(prefix=prefix)
+    b = daemons("b").start("--seed", a.address, prefix=prefix)
     daemons.await_links()
     with a.connect() as node:
         wait_until(lambda: len(node.members()) == 2, what="both member records")
@@ -31,12 +46,17 @@ def test_damage_is_repaired_without_a_restart(daemons, keyspace, table, is_lost)
         node.put("key", "intact", keyspace=keyspace)
         wait_until(lambda: node.call("sync.status")["in_sync"], what="the copy")
         primary = a if node.call("keyspace.locate", name="big", key=b"key")["primary"] == "a" else b
+    # A first scrub that is still to come would find the damage by itself, and repair it before the read.
+    wait_until(
+        lambda: len(set(re.findall(r"scrubbed \d+", primary.log.read_text()))) == 3,
+        what="the first scrubs of the store and of both shards",
+    )
     await_applied(primary, applies_at_once=True)
     file = primary.directory / "store.sqlite"
     with primary.connect() as node, closing(sqlite3.connect(file, timeout=60)) as database:
         with database:
             damage = f"DELETE FROM {table}" if is_lost else f"UPDATE {table} SET value = x'00'"
-            database.execute(f"{damage} WHERE key = ?", (b"key",))
+            assert database.execute(f"{damage} WHERE key = ?", (b"key",)).rowcount == 1
         with pytest.raises(PeernodeError):
             node.call("store.check", fresh=True) if is_lost else list(node.scan(keyspace=keyspace))
 
