@@ -17,7 +17,7 @@ from peernode.protocol.membership.record import MemberRecord
 from peernode.protocol.membership.ring_messages import FailureReports, PageEnd, RingReport, TableDigest
 from peernode.protocol.membership.table import Member, MemberState, MemberTable
 from peernode.protocol.membership.table_sync import TableSync
-from peernode.protocol.membership.topology.dialer import ActiveLink, Dialer
+from peernode.protocol.membership.topology.dialer import ActiveLink, Dialer, DialInFlight, ScheduledDial
 from peernode.protocol.types import CommitNumber, Instant, LinkId, NodeId
 
 ME, RUN = NodeId(b"me" * 16), 7
@@ -51,13 +51,21 @@ class LargeCluster:
             self.overlay.update_member(self.table.members[node])
 
     def report_closed(self, subject: NodeId, *reporters: NodeId, incarnation: int = 0) -> None:
-        report = RingReport(subject, RUN, incarnation, Evidence.CLOSED)
+        self.report([RingReport(subject, RUN, incarnation, Evidence.CLOSED)], *reporters)
+
+    def report(self, reports: list[RingReport], *reporters: NodeId) -> None:
+        """Deliver `reports` from each reporter, in place of its earlier ones."""
         for reporter in reporters:
             self.report_seqs[reporter] += 1
-            message = FailureReports([report])
+            message = FailureReports(reports)
             self.detector.on_failure_reports(
                 turn_at(0.0), LinkId(1), reporter, RUN, self.report_seqs[reporter], message, b"word"
             )
+
+    def refute(self, *nodes: NodeId) -> None:
+        for node in nodes:
+            self.table.members[node].incarnation += 1
+            self.detector.on_member_changed(node)
 
     def state_of(self, node: NodeId, now_s: float) -> MemberState:
         """Run the failure detector at `now_s`, and return the state of `node`."""
@@ -110,6 +118,20 @@ def test_lost_neighbour_is_replaced_by_next_on_ring(large: LargeCluster) -> None
     large.overlay.mark_reached(lost)
     large.overlay.recompute(0.0)
     assert lost in large.overlay.neighbors
+
+
+@pytest.mark.parametrize("is_mesh", [True, False])
+def test_retry_yields_to_the_lower_id_only_in_a_mesh(large: LargeCluster, *, is_mesh: bool) -> None:
+    """A retry waits for a new peer to dial first only in a mesh. A replacement neighbour has no reason to dial."""
+    peer = unobserved_member(large)
+    assert peer < ME
+    large.overlay.is_mesh = is_mesh
+    large.dialer.by_node[peer] = DialInFlight(0, 0.0)
+    backoff_max_s = large.config.redial_min_s
+    large.dialer.schedule_redial(peer, 0.0, backoff_max_s, had_contact=False)
+    retry = large.dialer.by_node[peer]
+    assert isinstance(retry, ScheduledDial)
+    assert (retry.dial_s > backoff_max_s) is is_mesh
 
 
 def test_mass_failure_widens_the_neighbourhood(large: LargeCluster) -> None:
@@ -200,9 +222,27 @@ def test_newer_record_invalidates_reports(large: LargeCluster) -> None:
     subject = unobserved_member(large)
     large.report_closed(subject, *sorted(large.overlay.observers_of(subject)))
     assert large.state_of(subject, 0.0) is MemberState.SUSPECT
-    large.table.members[subject].incarnation = 1
-    large.detector.on_member_changed(subject)
+    large.refute(subject)
     assert large.state_of(subject, 5.0) is MemberState.ALIVE
+
+
+def test_smaller_side_waits_for_refutations_after_a_partition(large: LargeCluster) -> None:
+    """When a partition heals, its smaller side gives the last members 5 s to refute the reports against them."""
+    late, crashed = [node for node in OTHERS if not large.overlay.observes(node)][:2]
+    observers = large.overlay.observers_of(late) | large.overlay.observers_of(crashed)
+    prompt = sorted(set(OTHERS) - observers - {late, crashed})[:60]
+    larger_side = [late, crashed, *prompt]
+    reports = [RingReport(node, RUN, 0, Evidence.UNREACHABLE) for node in larger_side]
+    large.report(reports, *sorted(set(OTHERS) - set(larger_side)))
+    assert {large.state_of(late, now_s) for now_s in (0.0, 10.0, 20.0)} == {MemberState.SUSPECT}
+    large.refute(*prompt)
+    assert {large.state_of(late, now_s) for now_s in (30.0, 30.1, 31.0, 34.5, 34.9)} == {MemberState.SUSPECT}
+    large.refute(late)
+    assert [large.state_of(crashed, now_s) for now_s in (35.0, 35.3)] == [
+        MemberState.SUSPECT,
+        MemberState.DEAD,
+    ]
+    assert large.state_of(late, 35.3) is MemberState.ALIVE
 
 
 def test_earlier_reports_of_new_observer_count_immediately(large: LargeCluster) -> None:
