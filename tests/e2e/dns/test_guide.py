@@ -122,7 +122,7 @@ def machine_of(server: NameServer, stack: ExitStack) -> Machine:
 
 @pytest.mark.fast
 def test_every_example_has_a_test():
-    """The page has no further examples. That of systemd-resolved is not run: its package takes over the machine."""
+    """The page has no further examples. That of systemd-resolved is not run: Debian 13 has only systemd 257."""
     check_sections(PAGE, ("Look up a service", "nginx", "HAProxy", "systemd-resolved", "Unbound"))
 
 
