@@ -195,6 +195,7 @@ class Membership(Component):
         """Register a link after its handshake. Return False if it is closed as a duplicate."""
         node = established.peer
         run = established.run
+        was_direct = self.dialer.direct_link(node) is not None
         is_kept = self.dialer.on_link_up(turn, link, established, dialled)
         active = self.dialer.active_link(node)
         if is_kept and active is not None:
@@ -210,6 +211,10 @@ class Membership(Component):
         else:  # the peer may have dialed because the old link is broken
             self.heartbeats.ask(node, turn.now.mono_s, at_once=True)
         member = self.table.members.get(node)
+        if member is not None and was_direct and self.dialer.direct_link(node) is None:
+            member.direct_until_s = (
+                turn.now.mono_s
+            )  # the peer has noticed first that the direct link is broken
         if member is not None and member.run == run:
             if member.state is MemberState.ALIVE and established.via is None:
                 member.reason = "linked"

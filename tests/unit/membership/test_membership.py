@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from peernode.protocol.core.effects import DialOutcome, Disconnect, Effect, MemberChanged, Send, Shutdown
 from peernode.protocol.errors import CloseReason
-from peernode.protocol.inputs import AddressChanged, DialFailed, Probed
+from peernode.protocol.inputs import AddressChanged, DialFailed, LinkUp, Probed
 from peernode.protocol.lifecycle.drain import Leave
 from peernode.protocol.membership.detector.evidence import TcpAckState
 from peernode.protocol.membership.record import Heartbeat, LeaveAck, MemberRecord
+from peernode.protocol.types import LinkId
 from peernode.protocol.wire.frames import HEADER
 
 from ..fixtures.node import Peer, Rig, dialled, effects_of, heartbeat, payloads, sent_messages
@@ -68,6 +70,19 @@ def test_address_change_is_announced() -> None:
     (record,) = payloads(with_b().handle(AddressChanged("new:1")), MemberRecord)
     assert isinstance(record, MemberRecord)
     assert record.address == "new:1"
+
+
+@pytest.mark.parametrize(
+    ("silent_s", "via", "has_broken"),
+    [(5.0, C.node_id, True), (0.0, C.node_id, False), (5.0, None, False)],
+    ids=["replaced", "kept", "reconnected directly"],
+)
+def test_direct_link_has_broken_if_a_relayed_one_replaces_it(silent_s, via, has_broken) -> None:
+    """The peer may give up a silent link first. This node then never closes it, but must still report its end."""
+    rig = with_b()
+    rig.wait(silent_s)
+    rig.handle(LinkUp(LinkId(99), replace(B.established(), via=via), None, False, B.keys.credential))
+    assert (rig.member(B).direct_until_s == rig.now_s) is has_broken
 
 
 # stalled
