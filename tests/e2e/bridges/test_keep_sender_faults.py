@@ -56,6 +56,7 @@ def test_a_file_that_is_moved_away_keeps_its_transactions(bridges):
     wait_for_equal(till, copy)
     moved = till.rename(till.with_name("moved.db"))
     sender.wait_for_output("missing, empty or older")
+    wait_for_problem(bridges, "missing")
     assert dump(moved) == dump(copy)
     moved.rename(till)
     wait_until(lambda: "missing" not in bridges.command("health").stdout, TIMEOUT_S)
