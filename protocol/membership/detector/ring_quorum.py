@@ -73,8 +73,8 @@ class RingDetector(QuorumDetector):
         self._returned_s = -inf
         """When a partition may last have ended.
 
-        That is when a dead member turned out to be alive without having restarted, or when the fraction of silent
-        members fell below `SILENT_MAX`.
+        That is when a dead member turned out to be alive without having restarted, or when the silence of many
+        members ceased to suggest a partition.
         """
         self._deferred: set[NodeId] = set()
         """The members that were evaluated while silence did not count as proof of death.
@@ -266,9 +266,9 @@ class RingDetector(QuorumDetector):
 
     def _update_silence_trust(self, now_s: float) -> None:
         silent = sum(map(self._is_silent, self._ring_reports)) / (self._overlay.live_count + 1)
-        if silent < SILENT_MAX <= self._silent_fraction:
-            self._returned_s = now_s
-        if max(silent, self._silent_fraction) <= SILENT_FEW or self._is_mostly_refused():
+        if silent <= SILENT_FEW or self._is_mostly_refused():
+            if self._silent_fraction > SILENT_FEW:
+                self._returned_s = now_s
             self._silent_fraction, self._trust_silence_from_s = 0.0, -inf
         elif silent >= SILENT_MAX:
             self._silent_fraction, self._trust_silence_from_s = silent, inf

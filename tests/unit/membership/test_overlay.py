@@ -226,23 +226,46 @@ def test_newer_record_invalidates_reports(large: LargeCluster) -> None:
     assert large.state_of(subject, 5.0) is MemberState.ALIVE
 
 
-def test_smaller_side_waits_for_refutations_after_a_partition(large: LargeCluster) -> None:
-    """When a partition heals, its smaller side gives the last members 5 s to refute the reports against them."""
-    late, crashed = [node for node in OTHERS if not large.overlay.observes(node)][:2]
-    observers = large.overlay.observers_of(late) | large.overlay.observers_of(crashed)
-    prompt = sorted(set(OTHERS) - observers - {late, crashed})[:60]
-    larger_side = [late, crashed, *prompt]
-    reports = [RingReport(node, RUN, 0, Evidence.UNREACHABLE) for node in larger_side]
-    large.report(reports, *sorted(set(OTHERS) - set(larger_side)))
-    assert {large.state_of(late, now_s) for now_s in (0.0, 10.0, 20.0)} == {MemberState.SUSPECT}
-    large.refute(*prompt)
-    assert {large.state_of(late, now_s) for now_s in (30.0, 30.1, 31.0, 34.5, 34.9)} == {MemberState.SUSPECT}
+def partition(large: LargeCluster, size: int) -> list[NodeId]:
+    """Report `size` members as unreachable, and return them. The observers of the first two stay on this side."""
+    unobserved = [node for node in OTHERS if not large.overlay.observes(node)]
+    observers = large.overlay.observers_of(unobserved[0]) | large.overlay.observers_of(unobserved[1])
+    other_side = [*unobserved[:2], *(node for node in unobserved[2:] if node not in observers)][:size]
+    assert len(other_side) == size
+    reports = [RingReport(node, RUN, 0, Evidence.UNREACHABLE) for node in other_side]
+    large.report(reports, *sorted(set(OTHERS) - set(other_side)))
+    return other_side
+
+
+@pytest.mark.parametrize(
+    ("size", "refutations"),
+    [(60, {30.0: 58}), (60, {25.1: 30, 30.0: 28}), (30, {2.0: 28}), (14, {2.0: 2})],
+    ids=["smaller side", "in two steps", "larger side", "just above the threshold"],
+)
+def test_last_members_have_time_to_refute_after_a_partition(
+    large: LargeCluster, size: int, refutations: dict[float, int]
+) -> None:
+    """When a partition heals, each side gives the last members 5 s to refute the reports against them."""
+    late, crashed, *prompt = partition(large, size)
+    assert large.state_of(late, 0.0) is MemberState.SUSPECT
+    for healed_s, count in refutations.items():
+        assert large.state_of(late, healed_s - 0.5) is MemberState.SUSPECT
+        large.refute(*(prompt.pop() for _ in range(count)))
+        assert large.state_of(late, healed_s) is MemberState.SUSPECT
+    assert {large.state_of(late, healed_s + it) for it in (0.1, 1.0, 4.5, 4.9)} == {MemberState.SUSPECT}
     large.refute(late)
-    assert [large.state_of(crashed, now_s) for now_s in (35.0, 35.3)] == [
-        MemberState.SUSPECT,
-        MemberState.DEAD,
-    ]
-    assert large.state_of(late, 35.3) is MemberState.ALIVE
+    assert large.state_of(crashed, healed_s + 5.0) is MemberState.SUSPECT
+    assert large.state_of(crashed, healed_s + 5.3) is MemberState.DEAD
+    assert large.state_of(late, healed_s + 5.3) is MemberState.ALIVE
+
+
+def test_one_refused_dial_does_not_cut_short_the_healing_of_a_partition(large: LargeCluster) -> None:
+    """A node whose links have recovered, except that to a crashed neighbor, still waits for the refutations."""
+    late, *_ = partition(large, 60)
+    assert large.state_of(late, 0.0) is MemberState.SUSPECT
+    crashed = large.table.members[min(large.overlay.observed)]
+    crashed.suspicion = Suspicion("refused", Evidence.CLOSED, 0.0, is_refused=True)
+    assert {large.state_of(late, now_s) for now_s in (30.0, 30.3, 34.9)} == {MemberState.SUSPECT}
 
 
 def test_earlier_reports_of_new_observer_count_immediately(large: LargeCluster) -> None:
