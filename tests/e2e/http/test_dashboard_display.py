@@ -94,6 +94,22 @@ def test_phone_has_navigation(browser: Browser) -> None:
     check_layout(browser)
 
 
+@pytest.mark.rotating
+def test_tap_survives_an_update_of_its_button(browser: Browser) -> None:
+    """A button of the bar works although the page scrolls to its section while the button is held down."""
+    browser("page.setViewportSize({width: 360, height: 640})")
+    browser.reload()
+    browser.wait_for_text("#sections", "Logins")
+    browser("page.evaluate('scrollTo(0, document.body.scrollHeight)')")
+    browser("page.locator('#sections [data-id=verdict][aria-current=false]').hover()")
+    browser("page.mouse.down()")
+    browser("page.evaluate('scrollTo(0, 0)')")
+    browser.wait_for_text('#sections [aria-current="true"]', "Health")
+    browser("page.mouse.up()")
+    assert browser("page.evaluate('document.activeElement.id')") == "verdict"
+    check_layout(browser)
+
+
 def test_invisible_characters_are_escaped_everywhere(browser: Browser, node: Client) -> None:
     """No invisible character of a key, value, member, service, lock, bridge, event or keyspace reaches the page."""
     text, emoji = f"a{INVISIBLE}z", "👩\u200d💻 ❤\ufe0f می\u200cروم"

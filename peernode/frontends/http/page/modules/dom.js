@@ -31,14 +31,21 @@ export function show(id, items, placeholder) {
 }
 
 // Only what has changed is replaced, so that an update interrupts no click, selection or scrolling.
+// An element that keeps its `data-id` is not replaced even if its other attributes change.
 function patchChildren(parent, children) {
   children.forEach((child, index) => {
     const old = parent.childNodes[index];
+    if (child.dataset?.id && child.dataset.id === old?.dataset?.id) copyAttributes(child, old);
     if (!old) parent.append(child);
     else if (!old.cloneNode().isEqualNode(child.cloneNode())) old.replaceWith(child);
     else if (!old.isEqualNode(child)) patchChildren(old, [...child.childNodes]);
   });
   while (parent.childNodes.length > children.length) parent.lastChild.remove();
+}
+
+function copyAttributes(source, target) {
+  for (const name of target.getAttributeNames()) if (!source.hasAttribute(name)) target.removeAttribute(name);
+  for (const { name, value } of source.attributes) if (target.getAttribute(name) !== value) target.setAttribute(name, value);
 }
 
 export function setText(id, text, className = byId(id).className) {
