@@ -23,7 +23,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The leaf of {{ $labels.user }} has been away for {{ $value | humanizeDuration }}"
-          description: "Run 'peernode leaf list --away 10m' to see its last contact. If it is permanently gone, run 'peernode user remove NAME'."
+          description: "Run 'peernode leaf list --away 10m' to see its last contact. If it is permanently gone, run 'peernode user revoke NAME ID'."
       - alert: PeernodeIsolated
         expr: peernode_isolated == 1
         for: 1m

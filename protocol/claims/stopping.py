@@ -61,9 +61,10 @@ class StopCheck:
                 "this node has not yet reached its cluster, and knows nothing about the members"
             )
         elif not peers:
-            verdict.warnings.append(
-                "no other member stores data, so all keys are unavailable while this node is down"
-            )
+            if not self._root.config.is_leaf:  # a leaf has no peers, but its members hold its keys
+                verdict.warnings.append(
+                    "no other member stores data, so all keys are unavailable while this node is down"
+                )
         elif obstacle := self._obstacle(ROOT_STORE, self._root, own, survey, peers):
             verdict.reasons.append(f"the keyspaces that every member stores {obstacle}")
         elif self._root.completeness.state.awaits_first_sync:

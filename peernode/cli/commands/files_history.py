@@ -101,7 +101,9 @@ def history(context: Context, location: Path, path: str | None) -> int:
 )
 @click.option("--dry-run", is_flag=True, help="Only list what would be brought back.")
 def recover(context: Context, location: Path, path: str | None, before: str | None, dry_run: bool) -> int:
-    """Bring back earlier versions from this machine's history, as new edits that reach all machines.
+    """Bring back earlier versions from this machine's history, as new edits of its directory.
+
+    The edits reach all machines, unless the directory is receive-only.
 
     If PATH is a file, it gets its newest version from the history. If PATH is a subdirectory of DIR or is omitted,
     the command brings back the missing files there, and undoes the edits that were made within ten minutes of the

@@ -273,7 +273,8 @@ def read_key_file(file: Path) -> bytes:
     "away_ms",
     type=Duration(),
     metavar="10m",
-    help="List only members that have been away for longer than this, and exit with 8 if there are any.",
+    help="List only members that have been away for longer than this, and exit with 8 if there are any. "
+    "For leaves, use `peernode leaf list --away`.",
 )
 def members(context: Context, state: str | None, tags: tuple[str, ...], away_ms: int | None) -> int:
     """List all known members, starting with this node.

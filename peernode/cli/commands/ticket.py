@@ -35,7 +35,8 @@ def invite(context: Context, ttl: int, uses: int, client: bool, user: str | None
 
     With --client, print a ticket for a client on a machine that runs no node. The client can use keys, events,
     locks and the cache, but cannot invite others. Pass the ticket to `peernode tunnel`, or to
-    connect_sync(ticket=...) in Python.
+    connect_sync(ticket=...) in Python. With --user, the ticket can also enroll a leaf: pass it to
+    `peernode run --leaf`.
 
     \b
     peernode invite

@@ -195,7 +195,7 @@ def password(context: Context, name: str, ttl: int | None, from_file: str | None
 @NAME
 @click.argument("credential_id", metavar="ID", callback=argument_parsers.version)
 def revoke(context: Context, name: str, credential_id: str) -> None:
-    """Revoke a password, ticket or remote client of a user, and close its connections.
+    """Revoke a password, ticket, leaf or remote client of a user, and close its connections.
 
     `peernode user show NAME` lists the ids. Exit code 5 means that some members have not confirmed the revocation
     yet. Repeat the command to wait again.
@@ -233,7 +233,7 @@ def user_note(found: dict[str, Any]) -> str:
 @client_command("show")
 @NAME
 def show(context: Context, name: str) -> None:
-    """Show a user's grants, and the ids of its passwords, tickets and remote clients."""
+    """Show a user's grants, and the ids of its passwords, tickets and clients, which include leaves."""
     with context.connect() as node:
         (found,) = node.call("user.list", name=name)
     if context.output.is_json:

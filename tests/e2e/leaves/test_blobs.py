@@ -95,6 +95,7 @@ def test_an_offline_leaf_uploads_only_the_last_version(daemons: Daemons) -> None
             assert read_blob(office, "notes", "a") == content(3, 1)
             assert not Blobs(office, "notes").state(first).bytes_held
         wait_until(lambda: site.call("node.ok_to_stop")["ok"])
+        assert site.call("node.ok_to_stop")["warnings"] == []
 
 
 STALLS_MIDWAY = patched("""
