@@ -98,15 +98,16 @@ def test_phone_has_navigation(browser: Browser) -> None:
 def test_tap_survives_an_update_of_its_button(browser: Browser) -> None:
     """A button of the bar works although the page scrolls to its section while the button is held down."""
     browser("page.setViewportSize({width: 360, height: 640})")
-    browser.reload()
     browser.wait_for_text("#sections", "Logins")
-    browser("page.evaluate('scrollTo(0, document.body.scrollHeight)')")
-    browser("page.locator('#sections [data-id=verdict][aria-current=false]').hover()")
+    browser("page.locator('#browser').evaluate((it) => it.scrollIntoView())")
+    browser.wait_for_text('#sections [aria-current="true"]', "Keys")
+    button = browser("page.locator('#sections [data-id=rates-title]').boundingBox()")
+    browser(f"page.mouse.move({button['x'] + button['width'] / 2}, {button['y'] + button['height'] / 2})")
     browser("page.mouse.down()")
-    browser("page.evaluate('scrollTo(0, 0)')")
-    browser.wait_for_text('#sections [aria-current="true"]', "Health")
+    browser("page.locator('#rates-card').evaluate((it) => it.scrollIntoView())")
+    browser.wait_for_text('#sections [aria-current="true"]', "Rates")
     browser("page.mouse.up()")
-    assert browser("page.evaluate('document.activeElement.id')") == "verdict"
+    assert browser("page.evaluate('document.activeElement.id')") == "rates-title"
     check_layout(browser)
 
 

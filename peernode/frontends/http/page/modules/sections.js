@@ -10,6 +10,7 @@ function showSections() {
   const wasCurrent = byId("sections").querySelector("[aria-current=true]")?.textContent;
   show("sections", sections.map((it) =>
     html("button", { type: "button", "data-id": it.getAttribute("aria-labelledby"), "aria-current": it === current }, it.dataset.name)));
+  if (byId("sections").matches(":active")) return; // a button that is held down must stay under the finger
   const button = byId("sections").children[sections.indexOf(current)];
   if (button && button.textContent !== wasCurrent) byId("sections").scrollLeft = button.offsetLeft - (innerWidth - button.offsetWidth) / 2;
 }
