@@ -59,6 +59,7 @@ class Member(msgspec.Struct):
     next_probe_s: float = 0.0  # the earliest time for the next probe of its address
     probe_attempts: int = 0  # the number of address probes, capped; the exponent of their backoff
     last_seen_s: float = 0.0  # its last sign of life or, before the first, when we learned of it
+    excused_s: float = 0.0  # how far this node's isolation has moved `last_seen_s` past the last sign of life
     had_contact: bool = False  # whether we have had direct contact with its current run
     rtt_ms: float | None = None  # its recent minimum round-trip time
     last_heartbeat: tuple[int, int, float] | None = None  # (run, timestamp, arrival time)

@@ -125,6 +125,7 @@ class Observer:
         """Treat a newer member record as a sign of life, whichever peer relayed it."""
         seen_s = now_s + slack_s(member.record.dead_after_s)
         member.last_seen_s, member.suspicion = seen_s if restarted else max(member.last_seen_s, seen_s), None
+        member.excused_s = 0.0
         if restarted:
             member.had_contact = False
         elif member.state is MemberState.DEAD:
@@ -297,7 +298,8 @@ class Observer:
                 and member.suspicion.evidence is not Evidence.CLOSED
             ):
                 member.had_contact = False
-                if not member.record.is_behind_nat:  # see reprieves.py
+                if not member.record.is_behind_nat:  # it is dialed again, and gets the full time to answer
+                    member.excused_s += turn.now.mono_s - member.last_seen_s
                     member.last_seen_s = turn.now.mono_s
                 member.suspicion = Suspicion("the member was not reached since this node was isolated")
 
@@ -349,10 +351,11 @@ class Observer:
 
     def _mark_alive(self, member: Member, now_s: float) -> None:
         member.last_seen_s, member.had_contact, member.suspicion, member.silent_answers = now_s, True, None, 0
+        member.excused_s = 0.0
 
     def _note_dial_answered(self, member: Member, now_s: float) -> None:
         member.last_seen_s = max(member.last_seen_s, now_s + slack_s(member.record.dead_after_s))
-        member.had_contact = True
+        member.had_contact, member.excused_s = True, 0.0
         member.silent_answers += 1
         if member.suspicion is not None:
             reason = "the member accepts connections, but sends nothing on its link"

@@ -41,7 +41,7 @@ class Reprieves:
 
         A peer keeps reporting contact for `silence_s` after the last sign of life, so that time is subtracted.
         """
-        return max(member.last_seen_s, member.heard_until_s - self._config.silence_s)
+        return max(member.last_seen_s - member.excused_s, member.heard_until_s - self._config.silence_s)
 
     def tolerated_s(self, member: Member) -> float:
         return max(self._config.unlinked_s, member.record.dead_after_s)

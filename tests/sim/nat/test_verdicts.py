@@ -129,6 +129,24 @@ def another_link_keeps_stalling(layout="H a b", stall_s=4.0):
         require_deaths(swarm, victim)
 
 
+def stalls_isolate_the_only_observer(layout="H H a"):
+    """A member without the mark of NAT is declared dead, although its only observer is isolated in every 10 s."""
+    swarm = ProxySwarm(0, layout, quiet_plan(layout))
+    hub, victim, flaky = swarm.hosts.values()
+    swarm.start()
+    partition(swarm, [victim.name], [flaky.name])
+    apart = set(swarm.blocked)
+    swarm.until(lambda: swarm.sees(victim, MemberState.ALIVE), 20.0, "the cluster does not form")
+    swarm.crash(victim, power=False)
+    for _ in range(5):
+        swarm.advance(7.0)
+        cut_off(swarm, flaky)
+        swarm.advance(3.0)
+        swarm.unblock(*(swarm.blocked - apart))
+    require(swarm.views.state(hub.name, victim.name) is MemberState.DEAD, f"N2: {victim.name} is not dead")
+    require_deaths(swarm, victim)
+
+
 def site_returns_in_a_chain():
     """A site that has returned is no longer dead for a site at the other end of a chain, which cannot hear it."""
     swarm = formed("H H H a a b")
@@ -246,6 +264,8 @@ SCENARIOS = {
     "own-outage": site_tolerates_its_own_outage,
     "stalls": another_link_keeps_stalling,
     "long-stalls": partial(another_link_keeps_stalling, "H a b c", 7.0),
+    "isolating-stalls": stalls_isolate_the_only_observer,
+    "isolating-stalls, new site": partial(stalls_isolate_the_only_observer, "H a b"),
     "chain": site_returns_in_a_chain,
     "heard-first": site_is_heard_before_it_links,
     "only-heard": partial(site_is_heard_before_it_links, reaches_hub=False),
