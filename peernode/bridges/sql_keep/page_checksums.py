@@ -27,6 +27,7 @@ SCHEMA_COOKIE_OFFSET = 40
 VALID_FOR_OFFSET = 92
 SQLITE_VERSION_OFFSET = 96
 """Offsets of the SQLite header fields (sqlite.org/fileformat2.html, 1.3) that each replica maintains separately."""
+RESERVED_BYTES_OFFSET = 20
 ROLLBACK_MODE, WAL_MODE, READ_ONLY_MODE = b"\1\1", b"\2\2", b"\3\2"
 """Values of the header's write and read version bytes. SQLite refuses to write if the write version is above 2."""
 
@@ -203,3 +204,11 @@ def with_header(first_page: bytes, flags: bytes, count: int, counter: int, schem
 def page_bytes_of(first_page: bytes) -> int:
     size = int.from_bytes(first_page[16:18])
     return 65536 if size == 1 else size
+
+
+def has_page_trailer(first_page: bytes) -> bool:
+    """Return whether an extension of SQLite, such as the checksum VFS or a cipher, appends data to each page.
+
+    That data covers the header, which each copy rewrites, so the application could not open a copy.
+    """
+    return any(first_page[len(first_page) - first_page[RESERVED_BYTES_OFFSET] :])
