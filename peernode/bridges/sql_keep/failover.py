@@ -23,7 +23,6 @@ from ...client.lease_renewer import auto_renew
 from ...limits import (
     BASE_IMAGE_FILE_BYTES_MIN,
     KEEP_TTL_MS_DEFAULT,
-    KEPT_FILE_BYTES_MAX,
     LEASE_PER_OUTAGE,
     LOCK_TTL_MS_MAX,
 )
@@ -44,6 +43,7 @@ from .database import SqliteFile
 from .page_checksums import FileHead
 from .page_patch import incoming_path
 from .page_store import HEAD_KEY, PageStore
+from .preconditions import check_file_system, check_size
 from .reporter import Reporter
 from .standby import LocalCopy, sidecar_path
 from .tamper_detection import FileTampered, QuietPeriod, lstat_or_none
@@ -53,7 +53,6 @@ from .writer import PageShipper
 TRANSIENT_ERRORS = (OSError, sqlite3.OperationalError)
 """The errors after which the bridge retries, such as a full disk or a locked file."""
 LOCKS_KEYSPACE = "locks"
-NETWORK_FILE_SYSTEMS = ("nfs", "nfs4", "cifs", "smb3", "fuse.sshfs")
 POLL_S = 0.02
 """The interval at which the writer polls the file for new commits."""
 LOCK_RETRY_S = 0.15
@@ -115,22 +114,9 @@ def check_preconditions(path: Path, command: list[str]) -> None:
             f"cannot write {path}",
             "check that its directory exists, and that this user can write to the directory and the file",
         )
-    # A replicated file that has outgrown the limit must still start.
-    is_new = path.exists() and not sidecar_path(path).exists()
-    if is_new and (size := path.stat().st_size) > KEPT_FILE_BYTES_MAX:
-        text = f"{path} is too large ({size >> 20} MiB); the limit is {KEPT_FILE_BYTES_MAX >> 20} MiB"
-        raise PeernodeError(
-            text, code="too_large", hint="shrink or split the database; every member has to store a full copy"
-        )
-    with suppress(OSError):  # /proc/mounts exists only on Linux
-        mounts = [line.split()[1:3] for line in Path("/proc/mounts").read_text(errors="replace").splitlines()]
-        enclosing = [(mount_point, kind) for mount_point, kind in mounts if path.is_relative_to(mount_point)]
-        _, kind = max(reversed(enclosing), key=lambda mount: len(mount[0]), default=("", ""))
-        if kind in NETWORK_FILE_SYSTEMS:
-            raise invalid_error(
-                f"{path} is on a network file system ({kind}), where SQLite's WAL does not work",
-                "move the file to a local disk",
-            )
+    if not sidecar_path(path).exists():  # a replicated file that has outgrown the limit must still start
+        check_size(path)
+    check_file_system(path)
 
 
 class LeaseExpired(Conflict):
