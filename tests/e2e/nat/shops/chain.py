@@ -37,7 +37,7 @@ PROGRAMS = {
     ' "$root/units" "$@"',
     "mail": 'echo "$2" >>"$root/mail"',
     "pip": """case $1 in
-        wheel) head -c 1500000 /dev/urandom >"$4/peernode-0.5.1-py3-none-any.whl" ;;
+        wheel) head -c 1500000 /dev/urandom >"$4/peernode-0.6.1-py3-none-any.whl" ;;
         install) for wheel; do :; done; cp "$wheel" "$root/opt/installed" ;;
     esac""",
 }
