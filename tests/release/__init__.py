@@ -6,11 +6,12 @@ VERSIONS = {
     "66f572b": "0.2.0",
     "63cf05c": "0.3.0",
     "ab6a6e6": "0.4.0",
+    "fc707a0": "0.5.0",
 }
 """The version that each released commit reports."""
 
-COMMITS = SCHEMA_3, SCHEMA_4, SCHEMA_5, SCHEMA_6, SCHEMA_7 = tuple(VERSIONS)
-"""The released commits, oldest first. Each is named after the highest database schema that it writes."""
+COMMITS = SCHEMA_3, SCHEMA_4, SCHEMA_5, SCHEMA_6, SCHEMA_7, PROTOCOL_8 = tuple(VERSIONS)
+"""The released commits, oldest first. Each is named after the schema that it added, or else after its protocol."""
 
 NEWEST = COMMITS[-1]
 

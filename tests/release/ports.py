@@ -8,7 +8,8 @@ from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from ..e2e.harness.daemons import Daemon, daemons_in
+from ..e2e.harness.daemons import Daemon, Daemons, daemons_in
+from ..e2e.harness.leaves import add_leaf
 from ..e2e.http.http_client import HttpClient
 from ..e2e.redis.resp import RespClient, split_array
 from ..e2e.redis.servers import free_port
@@ -26,6 +27,7 @@ def ports(home: Path) -> dict[str, Any]:
         daemons("b").start("--seed", web.daemon.address)
         commands = redis_commands(redis_port)
         populate_metrics(web.daemon)
+        populate_leaf_metrics(daemons, web.daemon)
         return {"HTTP routes": routes(web), "metrics": metrics(web), "Redis commands": commands}
 
 
@@ -52,6 +54,17 @@ def populate_metrics(daemon: Daemon) -> None:
         wait_until(
             lambda: any(not it["self"] and it["rtt_ms"] is not None for it in node.members()),
             what="a round-trip time",
+        )
+
+
+def populate_leaf_metrics(daemons: Daemons, hub: Daemon) -> None:
+    """Enroll a leaf, and wait until `hub` has its summary. Do nothing on a release without leaves."""
+    with hub.connect() as node:
+        if "leaf.list" not in node.call("api.info")["methods"]:
+            return
+        add_leaf(daemons, hub, "shop")
+        wait_until(
+            lambda: any(it["healthy"] is not None for it in node.call("leaf.list")["items"]), what="a summary"
         )
 
 

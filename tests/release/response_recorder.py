@@ -19,7 +19,7 @@ from ..waiting import wait_until
 DYNAMIC_MAPS = ("faults", "fields", "members", "offsets_ms", "refused", "refusing_seeds", "tags")
 """Fields that hold maps whose keys are data, such as node names, instead of fixed field names."""
 
-MAYBE_NULL = ("last_sync_ms", "markers", "percent", "rtt_ms", "user_keys")
+MAYBE_NULL = ("last_seen_ms", "last_sync_ms", "markers", "percent", "rtt_ms", "user_keys")
 """Numeric fields that are null until a first measurement exists."""
 
 MAYBE_NULL_STRINGS = ("cause",)
@@ -172,10 +172,12 @@ class BackgroundCommand:
     def __init__(self, recorder: ResponseRecorder, command: str, process: subprocess.Popen[bytes]) -> None:
         self._recorder, self._command, self._process = recorder, command, process
 
-    def first_line(self) -> Any:
+    def first_line(self, variant: str = "") -> Any:
+        """Wait for a line of output, and record it. A `variant` is recorded under a name of its own."""
         assert self._process.stdout is not None
         output = json.loads(self._process.stdout.readline())
-        record_shape(self._recorder.commands, self._command, output)
+        name = f"{self._command}: {variant}" if variant else self._command
+        record_shape(self._recorder.commands, name, output)
         return output
 
     def wait(self) -> None:

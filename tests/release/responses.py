@@ -15,6 +15,7 @@ from .response_recorder import ResponseRecorder
 from .responses_0_2 import SINCE_0_2
 from .responses_0_3 import SINCE_0_3
 from .responses_0_4 import SINCE_0_4
+from .responses_0_5 import SINCE_0_5, absences
 
 
 def record_responses(home: Path) -> dict[str, Any]:
@@ -33,6 +34,7 @@ def record_responses(home: Path) -> dict[str, Any]:
                 *SINCE_0_2,
                 *SINCE_0_3,
                 *SINCE_0_4,
+                *SINCE_0_5,
                 members,
             ):
                 exercise(recorder)
@@ -184,5 +186,6 @@ def members(recorder: ResponseRecorder) -> None:
     recorder.run("health")
     recorder.run("doctor")
     recorder.call("node.health")
+    absences(recorder)
     recorder.call("cluster.forget", name="n2")
     recorder.run("cluster restart", "n2")

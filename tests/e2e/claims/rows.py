@@ -25,7 +25,7 @@ from peernode.client import Client
 from peernode.runtime.fault_injection import set_packet_loss
 
 from ...integration.net.certificates import ROOT, Issued, install
-from ...release import NEWEST, SCHEMA_6
+from ...release import NEWEST, SCHEMA_6, SCHEMA_7
 from ...soak.store_growth import tombstone_gc_prefix
 from ...waiting import wait_until
 from ..access.users import add_user, login_outcome
@@ -549,6 +549,12 @@ def reports_of_anonymous_clients(bed: Testbed, name: str) -> list[str]:
 @fault
 def previous_release(bed: Testbed) -> Moments:
     yield from released_replica(bed, NEWEST)
+
+
+@fault
+def release_0_4(bed: Testbed) -> Moments:
+    """This release keeps no roster, and does not record unfinished syncs."""
+    yield from released_replica(bed, SCHEMA_7)
 
 
 @fault

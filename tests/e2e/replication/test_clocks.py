@@ -18,7 +18,7 @@ import pytest
 from peernode.client import Client, PeernodeError
 
 from ...integration.net.certificates import ROOT, Issued, install
-from ...release import NEWEST
+from ...release import SCHEMA_7
 from ...waiting import wait_until
 from ..access.users import login_outcome, settled_login_outcome
 from ..harness import old_releases
@@ -224,7 +224,7 @@ def test_a_site_that_boots_behind_does_not_move_its_hub(daemons: Daemons, tmp_pa
 def test_ranks_start_when_the_last_member_is_upgraded(daemons: Daemons, tmp_path: Path) -> None:
     """Beside a member of 0.4, a synchronized clock counts like any other, so that both agree on the time."""
     try:
-        code = old_releases.code_of(NEWEST, tmp_path / "release")
+        code = old_releases.code_of(SCHEMA_7, tmp_path / "release")
     except old_releases.NoHistory as missing:
         old_releases.skip(missing)
     clock = Clock(tmp_path, "b", 0)
