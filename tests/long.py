@@ -26,8 +26,8 @@ class Part(NamedTuple):
 
 PARTS = {
     "faults": Part(
-        "every claim under every fault, and broken catch-ups",
-        ("-n", "3", "tests/e2e/claims", "tests/e2e/interruption"),
+        "every claim under every fault, broken catch-ups, and all setups of SQLite beside a sender",
+        ("-n", "3", "tests/e2e/claims", "tests/e2e/interruption", "tests/e2e/bridges/passive"),
     ),
     "networks": Part("sites behind real routers", ("-n", "3", "--dist", "loadfile", "tests/e2e/nat")),
     "releases": Part("the guard of every release", ("-n", "2", "--dist", "loadfile", "tests/release")),

@@ -193,7 +193,7 @@ class Bridge:
         )
         if self._retry_problem():
             with suppress(PeernodeError):  # the daemon may be the cause
-                self._publish()
+                self.publish()
         time.sleep(RETRY_DELAY_S)
 
     def _retry_problem(self) -> list[str]:
@@ -304,7 +304,7 @@ class Bridge:
         self.warn("link", self._link_problem())
         place = self.location if self.location.startswith("/") else without_passwords(self.location)
         self._report = {"node": self.name, "place": place, "keyspace": self.keyspace, **fields()}
-        self._publish()
+        self.publish()
 
     def _link_problem(self) -> str:
         if self._path is None or (target := os.path.realpath(self._path)) == self.location:
@@ -314,7 +314,7 @@ class Bridge:
             "restore the link, or restart the command with --keyspace to replicate the new target"
         )
 
-    def _publish(self) -> None:
+    def publish(self) -> None:
         """Send the heartbeat and store the last report, if they have changed or are due again."""
         if not self.may_report:
             return
@@ -386,10 +386,14 @@ def exclusive_lock(lock: Path, location: str) -> Iterator[None]:
         try:
             fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except (BlockingIOError, PermissionError):
-            raise invalid_error(
-                f"another peernode process is already replicating {location}", "stop that process first"
-            ) from None
+            raise already_replicating_error(location) from None
         yield
+
+
+def already_replicating_error(location: str) -> PeernodeError:
+    return invalid_error(
+        f"another peernode process is already replicating {location}", "stop that process first"
+    )
 
 
 def own_name(node: Client) -> str:

@@ -35,7 +35,7 @@ class Machine:
     def __init__(self, daemon: Daemon, code: str) -> None:
         self.daemon, self._code = daemon, code
         self.directory = daemon.home / f"{daemon.name}-files"
-        self.directory.mkdir()
+        self.directory.mkdir(exist_ok=True)
         self.log = daemon.home / f"{daemon.name}-bridge.log"
         self.bridge: subprocess.Popen[bytes] | None = None
 

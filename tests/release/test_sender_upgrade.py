@@ -1,4 +1,4 @@
-"""A till keeps writing while its daemons fail and are upgraded from version 0.4, and the copy ends equal."""
+"""A till keeps writing while its daemons fail and its sender is upgraded or downgraded, and the copy ends equal."""
 
 import sqlite3
 import subprocess
@@ -7,11 +7,13 @@ from contextlib import closing
 
 import pytest
 
-from ..e2e.bridges.keep import dump, write
+from peernode.bridges.sql_keep.sent_store import SentStore
+
+from ..e2e.bridges.keep import dump, rows, write
 from ..e2e.bridges.running import repeating
 from ..e2e.harness.daemons import cut, environment
 from ..waiting import wait_until
-from . import SCHEMA_7
+from . import PROTOCOL_8, SCHEMA_7
 from .released import released, released_code
 from .test_old_bridges import DEADLINE_S, Machine
 
@@ -100,3 +102,39 @@ def test_a_till_writes_through_an_outage_a_reboot_a_power_cut_and_an_upgrade(mac
             check=False,
         )
     assert result.returncode and "requires coordinated" in result.stderr
+
+
+def test_a_sender_of_0_5_is_upgraded_and_downgraded_without_an_upload(daemons, tmp_path_factory):
+    """Each sender is killed, so 0.5 leaves a WAL. Today's does not switch the file back, but follows if told to."""
+    code = released_code(PROTOCOL_8, tmp_path_factory)
+    with released(code):
+        shop, hq = daemons.start(("shop", "hq"))
+    old, new, receiver = Machine(shop, code), Machine(shop, ""), Machine(hq, code)
+    till, copy, images = old.directory / "till.db", receiver.directory / "shop.db", set()
+    write(till, "CREATE TABLE sale AS SELECT randomblob(2000000) AS receipt")
+
+    def sell():
+        write(till, "INSERT INTO sale VALUES (randomblob(50))")
+
+    try:
+        receiver.start_bridge(*KEEP, copy, "--receive-only")
+        for turn, machine in enumerate((old, new, old, new)):
+            machine.start_bridge(*KEEP, till, "--send-only")
+            wait_until(lambda: "shop sends" in machine.log.read_text(), DEADLINE_S, "the sender")  # noqa: B023
+            assert rows(till, "PRAGMA journal_mode") == [("wal",)]
+            if turn == 1:
+                assert rows(till, "PRAGMA journal_mode=DELETE") == [("delete",)]
+            for _ in range(2):
+                sell()
+                wait_until(lambda: dump(copy) == dump(till), DEADLINE_S, "equal files")
+            with shop.connect() as node:
+                images.add(SentStore(node, "till").epochs()[0].base.ref)
+            machine.kill_bridge()
+            machine.log.unlink()
+            if machine is new:
+                sell()
+    finally:
+        for machine in (old, new, receiver):
+            machine.kill_bridge()
+    assert len(images) == 1
+    assert not [*daemons.home.rglob("*.lost-*"), *daemons.home.glob(".sql/*/state")]

@@ -2,30 +2,43 @@
 
 from __future__ import annotations
 
+import os
 import sqlite3
 import time
-from contextlib import closing, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from random import SystemRandom
 
 from ...bridge_reports import RECEIVES, SENDS, Report
 from ...client import Changes, PeernodeError
 from ...text.progress import ProgressBar
+from ..database_lock import locked_for_sending
 from ..main_loop import Bridge, invalid_error, read_reports
 from ..replica_freshness import is_behind
 from .database import SqliteFile
 from .failover import exclusive_use
+from .page_checksums import READ_ONLY_MODE, flags_of
 from .page_store import PageStore
+from .passive.obstacles import NoSnapshot, Obstacle
+from .passive.reader import PassiveFile
+from .passive.wal_holder import WalHolder
+from .preconditions import check_file_system, check_size
 from .reporter import Reporter
-from .sender import Sender, SendingRefused
-from .sender_state import read_state
+from .sender import Sender
+from .sender_state import SenderFiles
 from .sent_store import SentStore, open_page_store
 from .standby import LocalCopy
-from .tamper_detection import FileTampered, QuietPeriod
+from .succession import SendingRefused
+from .tamper_detection import FileTampered
 from .transfer import Transfer, TransferCancelled
 
 POLL_S = 0.05
 """The interval at which a sender looks for new commits, and at which a copy answers `sql status`."""
+BUSY_POLL_S = 0.01
+"""The interval at which a sender looks for a pause once a write has kept it from reading."""
+LAST_READ_S = 1.0
+"""How long a sender that is being stopped tries to read the last commit."""
 CHECK_INTERVAL_S = 0.5
 """How often both roles read the local node's keys, and a sender audits its file, even without a known change."""
 BEHIND_LOGGED_S, BEHIND_WARNING_S = 2.0, 30.0
@@ -35,19 +48,43 @@ BEHIND_LOGGED_S, BEHIND_WARNING_S = 2.0, 30.0
 def send(bridge: Bridge, bar: ProgressBar, *, may_take_over: bool) -> int:
     """Publish the bridge's SQLite file until the bridge is stopped. Return the exit code. Raises PeernodeError."""
     path = Path(bridge.location)
-    # A connection that waits for a lock to switch to WAL mode would shut out the application's readers meanwhile.
-    with exclusive_use(path, []), closing(SqliteFile(path, busy_timeout_s=0)) as file:
+    with sole_sender(path), closing(PassiveFile(path)) as file:
         SendingLoop(bridge, file, bar, may_take_over).run()
     return bridge.exit_code
+
+
+@contextmanager
+def sole_sender(path: Path) -> Iterator[None]:
+    """Check that the file can be sent, and keep other bridges from it during the block. Raises PeernodeError."""
+    if not os.access(path.parent, os.X_OK) or (os.path.lexists(path) and not os.access(path, os.R_OK)):
+        raise invalid_error(
+            f"cannot read {path}", "check that its directory exists, and that this user can read the file"
+        )
+    check_file_system(path)
+    files = SenderFiles(path)
+    with ExitStack() as stack:
+        try:
+            if files.load() is None:  # a replicated file that has outgrown the limit must still start
+                check_size(path)
+            files.create_directory()
+            stack.enter_context(locked_for_sending(path))
+        except OSError as error:
+            raise invalid_error(
+                f"cannot keep the state of a sender: {error}",
+                "set PEERNODE_HOME to a lasting directory that this user can write",
+            ) from None
+        files.remove_temporaries()
+        yield
 
 
 def receive(bridge: Bridge, bar: ProgressBar, *, may_discard: bool, history_s: float) -> int:
     """Keep a read-only copy until the bridge is stopped. Return the exit code. Raises PeernodeError."""
     path = Path(bridge.location)
     with exclusive_use(path, []), closing(SqliteFile(path)) as file:
-        if read_state(path) is not None and not may_discard:
+        if (files := SenderFiles(path)).load() is not None and path.exists() and not may_discard:
             hint = "pass --send-only, or pass --discard to save the file and replace it"
             raise invalid_error(f"{path} was last used with --send-only", hint)
+        files.forget()
         if (store := await_store(bridge)) is not None:
             local = LocalCopy(bridge, file, store, may_discard, history_s, is_receive_only=True)
             with closing(local.history):
@@ -78,54 +115,82 @@ class SendingLoop:
     A `SendingRefused` at the start ends the command. A later one is only reported as a problem.
     """
 
-    def __init__(self, bridge: Bridge, file: SqliteFile, bar: ProgressBar, may_take_over: bool) -> None:
+    def __init__(self, bridge: Bridge, file: PassiveFile, bar: ProgressBar, may_take_over: bool) -> None:
         self._bridge, self._file, self._may_take_over = bridge, file, may_take_over
         store = SentStore(bridge.node, bridge.keyspace)
         self._sender = Sender(bridge, file, store, SystemRandom(), may_take_over=may_take_over)
+        self._holder = WalHolder(file.path)
         self._reporter = Reporter(bridge, file, bar, self._describe, stores_version=False)
-        self._has_started = False
+        self._has_keyspace = self._has_started = False
         self._due_s, self._current_s = 0.0, time.monotonic()
+        self._stepped_total: int | None = None
+        """The checksum of the snapshot that the last step of the sender has dealt with."""
+        self._awaited: str | Obstacle | None = ""
+        """What that snapshot waits for. It is "" if the cluster has it, and None after an error or a refusal."""
         file.on_progress = self._report_progress
 
     def run(self) -> None:
-        with closing(self._reporter), suppress(TransferCancelled):
+        with (
+            closing(self._reporter),
+            closing(self._holder),
+            closing(self._sender),
+            suppress(TransferCancelled),
+        ):
             while not self._bridge.is_stopped:
-                with self._bridge.tolerating(OSError, sqlite3.DatabaseError):
+                with self._bridge.tolerating(OSError):
                     self._step()
                 with self._bridge.tolerating():
                     self._reporter.publish()
-                self._bridge.wait(POLL_S)
-            with suppress(OSError, sqlite3.DatabaseError, FileTampered, PeernodeError):
-                self._sender.step(time.monotonic())
+                self._bridge.wait(BUSY_POLL_S if self._file.awaits_pause else POLL_S)
+            with suppress(OSError, NoSnapshot, PeernodeError):
+                if self._has_keyspace and self._file.await_snapshot(LAST_READ_S):
+                    self._sender.step(time.monotonic())
 
     def _step(self) -> None:
-        bridge = self._bridge
+        file = self._file
+        if not self._has_keyspace:
+            self._prepare_keyspace()
+            self._has_keyspace = True
+        if is_due := time.monotonic() >= self._due_s:
+            self._due_s = time.monotonic() + CHECK_INTERVAL_S
+        if is_due and file.obstacle is None:
+            file.audit()
+        file.refresh()
+        if file.obstacle == Obstacle.NO_DATABASE and not self._has_started:
+            raise invalid_error(f"{file.path} is not a SQLite database", file.obstacle.remedy(file.path.name))
+        is_retry = file.obstacle is None and self._awaited == Obstacle.BUSY
         try:
-            if not self._has_started:
-                self._prepare_keyspace()
-            if time.monotonic() >= self._due_s:
-                self._due_s = time.monotonic() + CHECK_INTERVAL_S
-                self._file.audit()
-            elif not (self._file.first_page and self._file.has_changed):
-                return
-            self._note_progress(self._sender.step(time.monotonic()))
-            bridge.warn("refusal", "")
+            if file.has_snapshot and (is_due or is_retry or file.checksums.total != self._stepped_total):
+                self._stepped_total = file.checksums.total
+                self._send()
+        finally:
+            self._hold_wal_if_starved()
+        if self._awaited is not None:
+            self._note_progress(self._awaited or file.obstacle or "")
+
+    def _send(self) -> None:
+        bridge, self._awaited = self._bridge, None
+        try:
+            self._awaited = self._sender.step(time.monotonic())
+        except NoSnapshot as overwritten:
+            self._awaited = overwritten.obstacle
+            return
         except SendingRefused as refusal:
             if not (self._has_started or is_behind(bridge.node, allows_lag=True)):
                 raise
             bridge.warn("refusal", f"{refusal.message}; {refusal.hint}")
-        except FileTampered as tampered:
-            bridge.log(f"{tampered}; restart the programs that have it open")
-            self._sender.reopen()  # at once, before an application combines the new file with the old WAL
-            quiet = QuietPeriod(self._file.path)
-            while not quiet.is_reached():
-                time.sleep(POLL_S)
-        except sqlite3.DatabaseError as error:
-            if self._has_started or isinstance(error, sqlite3.OperationalError):
-                raise
-            text = f"SQLite cannot open {self._file.path} as a database: {error}"
-            raise invalid_error(text, "check the path") from None
+        else:
+            bridge.warn("refusal", "")
         self._has_started = True
+
+    def _hold_wal_if_starved(self) -> None:
+        holder, file = self._holder, self._file
+        was_holding = holder.is_holding
+        holder.update(is_starved=Obstacle.BUSY in (file.obstacle, self._awaited))
+        if holder.is_holding and not was_holding:
+            self._bridge.log(f"keeping a connection to {file.path.name} open until its writes pause")
+        if holder.awaits_snapshot:
+            file.hurry()
 
     def _prepare_keyspace(self) -> None:
         """Create the keyspace unless it exists, and refuse to start beside a sender that is running."""
@@ -140,17 +205,19 @@ class SendingLoop:
                     hint="give each file its own --keyspace, or pass --take-over to replace that sender",
                 )
 
-    def _note_progress(self, awaited: str) -> None:
+    def _note_progress(self, awaited: str | Obstacle) -> None:
         name, now_s = self._file.path.name, time.monotonic()
-        if not (awaited and self._file.has_data):
+        is_empty = self._file.obstacle is None and not self._file.has_data
+        if not awaited or is_empty:
             self._current_s = now_s
+        remedy = "see `peernode sync status`"
+        if isinstance(awaited, Obstacle):
+            remedy, awaited = awaited.remedy(name), awaited.awaited(name)
         if not awaited:
             self._bridge.log_state(f"{self._bridge.name} sends {name}")
-        elif now_s > self._current_s + BEHIND_LOGGED_S or not self._file.has_data:
+        elif now_s > self._current_s + BEHIND_LOGGED_S or is_empty:
             self._bridge.log_state(f"waiting for {awaited}")
-        problem = (
-            f"the copies of {name} are behind: its changes wait for {awaited}; see `peernode sync status`"
-        )
+        problem = f"the copies of {name} are behind: its changes wait for {awaited}; {remedy}"
         self._bridge.warn("behind", problem if now_s > self._current_s + BEHIND_WARNING_S else "")
 
     def _report_progress(self, transfer: Transfer) -> None:
@@ -159,7 +226,13 @@ class SendingLoop:
         self._reporter.report_progress(transfer)
 
     def _describe(self) -> Report:
-        return {"role": SENDS, "at_ms": None, "problems": self._sender.problems}
+        problems = self._sender.problems
+        if flags_of(self._file.first_page) == READ_ONLY_MODE:
+            problems.append(
+                f"{self._file.path.name} is the read-only copy of a `sql keep` that was killed, so no application "
+                f"can write it; replace it by NEW after: peernode sql recover -k {self._bridge.keyspace} --to NEW"
+            )
+        return {"role": SENDS, "at_ms": None, "problems": problems}
 
 
 class ReceivingLoop:

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import struct
 from array import array
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import reduce
 from hashlib import blake2b
 from operator import xor
 from typing import NamedTuple
 
 from ...limits import WRITER_TERMS_KEPT
-from .page_collections import PageMap
+from .page_collections import BLOCK_PAGES, PageMap
 
 MAGIC = b"SQLite format 3\0"
 WORD = struct.Struct(">I")
@@ -27,7 +27,8 @@ SCHEMA_COOKIE_OFFSET = 40
 VALID_FOR_OFFSET = 92
 SQLITE_VERSION_OFFSET = 96
 """Offsets of the SQLite header fields (sqlite.org/fileformat2.html, 1.3) that each replica maintains separately."""
-RESERVED_BYTES_OFFSET = 20
+RESERVED_BYTES_OFFSET, FREE_PAGES_OFFSET, AUTO_VACUUM_OFFSET = 20, 36, 52
+"""Offsets of header fields that are the same in all replicas."""
 ROLLBACK_MODE, WAL_MODE, READ_ONLY_MODE = b"\1\1", b"\2\2", b"\3\2"
 """Values of the header's write and read version bytes. SQLite refuses to write if the write version is above 2."""
 
@@ -140,6 +141,13 @@ class PageChecksums:
     def total_of(self, numbers: range) -> int:
         return reduce(xor, self.of_range(numbers), 0)
 
+    def differences(self, others: array[int]) -> Iterator[tuple[int, int]]:
+        """Yield the page number and the checksum for each of `others` that this file does not have."""
+        for start in range(0, len(others), BLOCK_PAGES):
+            block = others[start : start + BLOCK_PAGES]
+            if block != self._checksums[start : start + BLOCK_PAGES]:
+                yield from (it for it in enumerate(block, start + 1) if it[1] != self.get(it[0]))
+
     def total_with(self, checksums: PageMap, count: int) -> int | None:
         """Return the file checksum that applying `checksums` and resizing to `count` pages would give.
 
@@ -185,6 +193,16 @@ def checksums_of(numbers: range, pages: bytes) -> array[int]:
 
 def header_word(first_page: bytes, offset: int) -> int:
     return int.from_bytes(first_page[offset : offset + WORD.size])
+
+
+def flags_of(first_page: bytes) -> bytes:
+    """Return the header's write and read version bytes, such as `WAL_MODE`."""
+    return first_page[FLAGS_OFFSET : FLAGS_OFFSET + 2]
+
+
+def has_data(first_page: bytes, count: int) -> bool:
+    """Return whether a database is nonempty: it has several pages, or a schema entry such as a view on page 1."""
+    return count > 1 or any(first_page[103:105])
 
 
 def with_header(first_page: bytes, flags: bytes, count: int, counter: int, schema: int) -> bytes:

@@ -13,7 +13,15 @@ from pathlib import Path
 from ...client import PeernodeError
 from ..main_loop import invalid_error
 from .history.records import Mark
-from .page_checksums import ROLLBACK_MODE, FileHead, PageChecksums, page_checksum, with_header
+from .page_checksums import (
+    ROLLBACK_MODE,
+    WAL_MODE,
+    FileHead,
+    PageChecksums,
+    flags_of,
+    page_checksum,
+    with_header,
+)
 from .page_fetcher import PageFetcher
 from .page_patch import PagePatch
 from .page_store import PageStore
@@ -51,6 +59,18 @@ def check_target(target: Path) -> None:
             raise invalid_error(f"{path} already exists", "give --to the name of a new file")
 
 
+def ordinary_header(first_page: bytes, state: Mark | FileHead) -> bytes:
+    """Return page 1 for a writable database with the content of `state`.
+
+    A sender's version keeps the schema cookie and the journal mode of its file, because an application may have
+    chosen WAL mode once and rely on it. Failover and copies impose that mode, so it says nothing in other states.
+    """
+    if isinstance(state, FileHead) and state.previous_ms is not None:
+        flags = WAL_MODE if flags_of(first_page) == WAL_MODE else ROLLBACK_MODE
+        return with_header(first_page, flags, state.pages, 1, state.schema)
+    return with_header(first_page, ROLLBACK_MODE, state.pages, 1, 1)
+
+
 def write_database(
     target: Path, state: Mark | FileHead, pages: Iterable[tuple[int, bytes]], listener: ProgressListener
 ) -> None:
@@ -65,7 +85,7 @@ def write_database(
             with_progress(range(state.pages), state.pages, size, "writing", listener), pages, strict=False
         ):
             if number == 1:
-                first_page = with_header(page, ROLLBACK_MODE, state.pages, 1, 1)
+                first_page = ordinary_header(page, state)
             else:
                 write_all(file, page, (number - 1) * size)
         written = (page_checksum(it + 1, os.pread(file, size, it * size)) for it in range(1, state.pages))

@@ -14,13 +14,15 @@ from ..database_lock import restore_lock_file
 from ..main_loop import REPORT_REFRESH_S, Bridge
 from .checksum_query import SqlStatusResponder
 from .database import SqliteFile
+from .passive.obstacles import Obstacle
+from .passive.reader import PassiveFile
 from .tamper_detection import FileTampered
 from .transfer import Transfer, show_progress
 
 TRANSFER_REPORTED_AFTER_S = 0.25
 """An operation that ends sooner is not reported as a transfer, and `sql status` waits for its result."""
 IN_TRANSFER = -1
-"""The file checksum in the reports of a bridge that is busy with a transfer. It equals that of no version."""
+"""The checksum in the reports on a file that is being transferred or written. It equals that of no version."""
 
 
 class Reporter:
@@ -33,7 +35,7 @@ class Reporter:
     def __init__(
         self,
         bridge: Bridge,
-        file: SqliteFile,
+        file: SqliteFile | PassiveFile,
         bar: ProgressBar,
         describe: Callable[[], Report],
         *,
@@ -67,22 +69,27 @@ class Reporter:
                 self._busy_since_s = time.monotonic() + REPORT_REFRESH_S
 
     def _respond(self, stored: Callable[[], Report], current: Callable[[], Report]) -> None:
-        restore_lock_file(self._file.path)
+        if isinstance(self._file, SqliteFile):
+            restore_lock_file(self._file.path)
         self._responder = self._responder or SqlStatusResponder(self._bridge.node)
         self._bridge.report(stored)
         self._responder.respond(current)
 
     def _current_report(self) -> Report:
         """Reread the file and return a status report. Its checksum, `total`, is None if reading fails."""
-        is_read = False
+        total = None
         with suppress(OSError, sqlite3.DatabaseError, FileTampered):
-            if self._file.first_page:
-                self._file.refresh()
-            is_read = not self._file.is_replaced
-        report = self._report() | {"place": self._bridge.location}
-        if not is_read:
-            report["total"] = None
-        return report
+            total = self._current_total()
+        return self._report() | {"place": self._bridge.location, "total": total}
+
+    def _current_total(self) -> int | None:
+        file = self._file
+        if isinstance(file, PassiveFile):
+            file.refresh()
+            return {None: file.checksums.total, Obstacle.BUSY: IN_TRANSFER}.get(file.obstacle)
+        if file.first_page:
+            file.refresh()
+        return None if file.is_replaced else file.checksums.total
 
     def _report(self) -> Report:
         version = {"pages": self._file.page_count, "total": self._file.checksums.total}

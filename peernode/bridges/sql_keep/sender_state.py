@@ -1,59 +1,51 @@
-"""What a sender remembers of its own writes, and the rules by which it refuses to replace the cluster's version.
+"""What a sender remembers of its own writes, and where it keeps that.
 
-The state is synced to the sidecar file before each write. A record that it does not list was therefore written by
-another sender, by a clone of this machine, or by this machine before its disk was restored from an old copy.
+The state is synced before each write. A record that it does not list was therefore written by another sender, by a
+clone of this machine, or by this machine before its disk was restored from an old copy.
+
+A sender has a directory in the peernode home, and creates nothing next to its database. If a sidecar file is there
+already, from version 0.5 or from `sql recover --take-over`, the state stays in that file, in the format of 0.5.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import time
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import count
 from pathlib import Path
 
 from ...limits import SENT_VERSIONS_SAVED_MAX, WRITER_TERMS_KEPT
-from .database import SqliteFile
-from .page_checksums import SCHEMA_COOKIE_OFFSET, FileHead, header_word
-from .page_patch import PagePatch
+from ..database_lock import sender_directory
+from .page_checksums import FileHead
+from .passive.file_mark import FileMark
 from .raw_file_writer import sync_directory
 from .sent_format import RANDOM_BITS, TERM_SHIFT
 from .standby import sidecar_path
 from .wal import write_all
 
-FREE_PAGES_OFFSET, AUTO_VACUUM_OFFSET = 36, 52
-LEAF_PAGE_TYPES = 0x0A, 0x0D
 SECTOR_BYTES = 512
+TEMPORARY_PREFIX = ".temporary-"
 
 
 @dataclass
 class SenderState:
-    """The content of a sender's sidecar file. `of` names the cluster and the keyspace, as it does for a copy."""
+    """The record of one sender. `of` names the cluster and the keyspace, as it does for a copy."""
 
     of: str
     term: int
     """A number that each takeover raises. Epochs of earlier terms are obsolete, including those of other senders."""
     sent: dict[int, int]
     """For the fence of each own epoch, the number of records that may have been written."""
+    mark: FileMark | None = None
+    """The file as it was last sent. A sidecar file lacks this, and is itself restored along with its database."""
     is_refused: bool = False
     """Whether the file was found to be empty or old. Further writes to it must not hide that."""
     saved_total: int | None = None
-    """The checksum of the cluster's version that was last saved next to the file."""
+    """The checksum of the cluster's version that was last saved."""
     saved_names: list[str] = field(default_factory=list)
-
-    def saved_paths(self, database: Path) -> list[Path]:
-        """Return the versions that were saved next to the file, and that the operator has not removed."""
-        return [path for it in self.saved_names if (path := database.with_name(it)).exists()]
-
-    def add_saved(self, path: Path) -> None:
-        """Record that a version was saved at `path`.
-
-        If `SENT_VERSIONS_SAVED_MAX` exist already, the latest of them is deleted, to spare the application's disk.
-        """
-        earlier = [it for it in self.saved_paths(path) if it != path]
-        if len(earlier) >= SENT_VERSIONS_SAVED_MAX:
-            earlier.pop().unlink()
-        self.saved_names = [it.name for it in (*earlier, path)]
 
     def may_replace(self, fence: int, records: int) -> bool:
         """Return whether an epoch with this many records is this sender's own, or one that it has taken over."""
@@ -69,38 +61,94 @@ class SenderState:
         self.sent = {it: records for it, records in self.sent.items() if it in kept} | {fence: 0}
         return fence
 
-    def save_count(self, database: Path, fence: int, records: int) -> None:
-        """Save the number of records of an epoch that has been saved before.
 
-        Usually only digits within one sector change. They are overwritten in place, which needs one sync and not two.
+class SenderFiles:
+    """The state, the saved versions and the temporary files of the sender of `database`, a resolved path."""
+
+    def __init__(self, database: Path) -> None:
+        self._database, self._sidecar = database, sidecar_path(database)
+        self.directory = sender_directory(database)
+        self._state_path = self.directory / "state"
+
+    def create_directory(self) -> None:
+        """Create the sender's directory, with a link that tells which database it belongs to. Raises OSError."""
+        if not (link := self.directory / "database").is_symlink():
+            for directory in reversed((self.directory, *self.directory.parents[:2])):
+                directory.mkdir(0o700, parents=True, exist_ok=True)
+            link.symlink_to(self._database)
+            sync_directory(self.directory.parent)
+
+    def remove_temporaries(self) -> None:
+        """Delete what a killed sender has left."""
+        for path in self.directory.glob(f"{TEMPORARY_PREFIX}*"):
+            path.unlink()
+
+    def temporary(self, name: str) -> Path:
+        return self.directory / f"{TEMPORARY_PREFIX}{name}"
+
+    def load(self) -> SenderState | None:
+        """Return the state of a database that has been sent, or None for any other."""
+        states = filter(None, map(_read_state, (self._state_path, self._sidecar)))
+        return max(states, key=lambda it: (it.term, max(it.sent.items(), default=())), default=None)
+
+    def load_for(self, owner: str) -> SenderState | None:
+        """Return the state for the keyspace `owner`, or that of a database which has vanished from its old path."""
+        for path in (self._state_path, self._sidecar):
+            if (state := _read_state(path)) and state.of == owner:
+                return latest if (latest := self.load()) and latest.of == owner else state
+        for directory in self._others(owner):
+            if not (directory / "database").exists():
+                for path in (*directory.glob("*.lost-*"), directory / "state"):
+                    path.rename(self.directory / path.name)
+                return _read_state(self._state_path)
+        return None
+
+    def has_other_database(self, owner: str) -> bool:
+        """Return whether this home has the state with which another database was sent to the keyspace `owner`."""
+        return bool(self._others(owner))
+
+    def forget(self) -> None:
+        """Delete the state in the home, because the database now has another role or another history."""
+        self._state_path.unlink(missing_ok=True)
+
+    def save(self, state: SenderState) -> None:
+        """Store the state durably. Raises OSError."""
+        if os.access(self._sidecar, os.W_OK) and os.access(self._sidecar.parent, os.W_OK):
+            write_sidecar(self._database, state)
+        else:
+            self.create_directory()
+            _write_state(self._state_path, vars(state))
+
+    def saved_paths(self, state: SenderState) -> list[Path]:
+        """Return the saved versions that the operator has not removed. Version 0.5 put them next to the database."""
+        places = self.directory, self._database.parent
+        return [path for name in state.saved_names for it in places if (path := it / name).exists()]
+
+    def new_saved_path(self) -> Path:
+        name = f"{self._database.name}.lost-{time.strftime('%Y%m%d-%H%M%S')}"
+        names = (f"{name}-{it}" if it > 1 else name for it in count(1))
+        return next(path for it in names if not (path := self.directory / it).exists())
+
+    def add_saved(self, state: SenderState, path: Path) -> None:
+        """Record that a version was saved at `path`.
+
+        If `SENT_VERSIONS_SAVED_MAX` exist already, the latest of them is deleted, to spare the disk.
         """
-        self.sent[fence] = records
-        content = json.dumps(vars(self)).encode()
-        with suppress(FileNotFoundError), sidecar_path(database).open("r+b", buffering=0) as file:
-            saved = file.readall()
-            if len(saved) == len(content) and saved[SECTOR_BYTES:] == content[SECTOR_BYTES:]:
-                write_all(file.fileno(), content[:SECTOR_BYTES], 0)
-                os.fsync(file.fileno())
-                return
-        self.save(database)
+        earlier = [it for it in self.saved_paths(state) if it != path]
+        if len(earlier) >= SENT_VERSIONS_SAVED_MAX and os.access(earlier[-1].parent, os.W_OK):
+            earlier.pop().unlink()
+        state.saved_names = [it.name for it in (*earlier, path)]
 
-    def save(self, database: Path) -> None:
-        path = sidecar_path(database)
-        with (temporary := Path(f"{path}.new")).open("wb") as file:
-            file.write(json.dumps(vars(self)).encode())
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(path)
-        sync_directory(path.parent)
+    def _others(self, owner: str) -> list[Path]:
+        others = (
+            it for it in self.directory.parent.glob(f"*{self.directory.suffix}") if it != self.directory
+        )
+        return [it for it in others if (state := _read_state(it / "state")) and state.of == owner]
 
 
-def read_state(database: Path) -> SenderState | None:
-    """Return the state of a database that has been sent, or None for any other."""
-    with suppress(FileNotFoundError, ValueError, TypeError, AttributeError):
-        state = SenderState(**json.loads(sidecar_path(database).read_bytes()))
-        state.sent = {int(fence): int(records) for fence, records in state.sent.items()}
-        return state
-    return None
+def write_sidecar(database: Path, state: SenderState) -> None:
+    """Store the state next to the database, without the fields that version 0.5 rejects. Raises OSError."""
+    _write_state(sidecar_path(database), {name: it for name, it in vars(state).items() if name != "mark"})
 
 
 def successor_state(cluster_id: str, keyspace: str, head: FileHead) -> SenderState:
@@ -108,32 +156,32 @@ def successor_state(cluster_id: str, keyspace: str, head: FileHead) -> SenderSta
     return SenderState(f"{cluster_id} {keyspace}", (head.fence >> TERM_SHIFT) + 1, {}, saved_total=head.total)
 
 
-def is_older(file: SqliteFile, head: FileHead) -> bool:
-    """Return whether no series of transactions can have led from the version `head` to the file.
-
-    SQLite never lowers the schema cookie. Without auto-vacuum, only VACUUM and a restore shrink a file, and both
-    raise the cookie.
-    """
-    schema = header_word(file.first_page, SCHEMA_COOKIE_OFFSET)
-    may_shrink = schema > head.schema or header_word(file.first_page, AUTO_VACUUM_OFFSET)
-    return schema < head.schema or (len(file.checksums) < head.pages and not may_shrink)
+def _read_state(path: Path) -> SenderState | None:
+    with suppress(FileNotFoundError, ValueError, TypeError, AttributeError):
+        state = SenderState(**json.loads(path.read_bytes()))
+        state.sent = {int(fence): int(records) for fence, records in state.sent.items()}
+        state.mark = FileMark(*state.mark) if state.mark else None
+        return state
+    return None
 
 
-def holds_less(file: SqliteFile, patch: PagePatch, head: FileHead) -> bool:
-    """Return whether the file uses fewer pages than the version `head`, or as many pages for fewer rows.
-
-    That is true of a backup from before the last insert, but also after a delete. `patch` has the differing pages.
-    """
-    first_page = patch.read(1) if 1 in patch.checksums else file.first_page
-    used = len(file.checksums) - header_word(file.first_page, FREE_PAGES_OFFSET)
-    used_before = head.pages - header_word(first_page, FREE_PAGES_OFFSET)
-    if used != used_before:
-        return used < used_before
-    # A page that the application has changed again meanwhile cannot be read, and does not count.
-    pages = ((file.read_page(it), it) for it in patch.checksums if it <= head.pages)
-    return sum(_cells(page) - _cells(patch.read(it)) for page, it in pages if page) < 0
-
-
-def _cells(page: bytes) -> int:
-    """Return the number of entries in a leaf of a b-tree (sqlite.org/fileformat2.html, 1.6), or 0 for other pages."""
-    return int.from_bytes(page[3:5]) if page[0] in LEAF_PAGE_TYPES else 0
+def _write_state(path: Path, fields: dict[str, object]) -> None:
+    """Replace a file durably. Usually only one sector changes, which is overwritten with one sync instead of two."""
+    content = json.dumps(fields).encode()
+    content += b" " * (-len(content) % SECTOR_BYTES)
+    with suppress(FileNotFoundError), path.open("r+b", buffering=0) as file:
+        saved = file.readall()
+        sectors = (slice(at, at + SECTOR_BYTES) for at in range(0, len(content), SECTOR_BYTES))
+        differing = [it for it in sectors if saved[it] != content[it]]
+        if len(saved) == len(content) and len(differing) <= 1:
+            for sector in differing:
+                write_all(file.fileno(), content[sector], sector.start)
+            os.fsync(file.fileno())
+            return
+    with (temporary := Path(f"{path}.new")).open("wb") as file:
+        os.fchmod(file.fileno(), 0o644)  # the sender of a recovered file may be another user
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+    temporary.replace(path)
+    sync_directory(path.parent)

@@ -3,28 +3,30 @@
 from __future__ import annotations
 
 import os
-import sqlite3
 import time
 from contextlib import closing, suppress
 from itertools import islice
 from pathlib import Path
 
 from ...client import Client
-from ..database_lock import lock_path
+from ..database_lock import is_replicating
 from ..main_loop import invalid_error
-from .database import SqliteFile
+from .kept_files import keyspace_of_file, running_sender
 from .page_checksums import FileHead, FileSnapshot
 from .page_collections import PageSet
 from .page_fetcher import PageFetcher
 from .page_patch import PagePatch
 from .page_store import PageStore
+from .passive.obstacles import Obstacle
+from .passive.reader import PassiveFile
+from .sender_state import SenderFiles
 from .sent_store import open_page_store
-from .standby import keyspace_of
-from .tamper_detection import FileTampered
 from .transfer import ProgressListener
 
 CATCH_UP_S = 2.0
 """How long a file that is being written may take to match one of the cluster's versions."""
+SNAPSHOT_S = 5.0
+"""How long to wait for a moment at which the file can be read."""
 REPAIR_S = 60.0
 """How long to wait for the running bridge to replace a corrupt file."""
 POLL_S = 0.02
@@ -34,39 +36,37 @@ PAGES_NAMED_MAX = 10
 def differences(node: Client, path: Path, listener: ProgressListener, *, repair: bool) -> list[str]:
     """Return a sentence for each way in which the file differs from the cluster's version. Raises PeernodeError.
 
-    A repair is left to the running bridge, which reads every page when the time of its file changes.
+    A repair is left to the running bridge, which reads every page when the time of its file changes. A sender's
+    file is the original, and is never touched.
     """
-    keyspace = keyspace_of(path, node.status()["cluster_id"])
+    keyspace = keyspace_of_file(node, path)
     if keyspace is None:
         raise invalid_error(f"{path} is not replicated in this cluster", "check --node and --cluster")
     page_store = open_page_store(node, keyspace)
     messages = compare(page_store, path, listener)
-    if messages and repair:
+    sender = running_sender(node, path)
+    if messages and repair and not (sender or SenderFiles(path).load()):
         with suppress(FileNotFoundError):
             os.utime(path)
         until_s = time.monotonic() + REPAIR_S
-        while messages and is_running(path) and time.monotonic() < until_s:
+        while messages and is_replicating(path) and time.monotonic() < until_s:
             time.sleep(CATCH_UP_S / 4)
             messages = compare(page_store, path, listener)
-    if messages and not is_running(path):
+    if messages and not (sender or is_replicating(path)):
         messages.append("`sql keep` is not running for this file; start it to bring the file up to date")
     return messages
 
 
 def compare(page_store: PageStore, path: Path, listener: ProgressListener) -> list[str]:
     try:
-        with closing(SqliteFile(path)) as file:
+        with closing(PassiveFile(path)) as file:
             file.on_progress = listener
             return compare_open(page_store, file)
-    except PermissionError as error:
-        raise invalid_error(
-            f"cannot open {path}: {error.strerror}", "run this command as the user that runs `sql keep`"
-        ) from None
-    except (OSError, sqlite3.Error, FileTampered) as error:
+    except OSError as error:
         return [f"the file cannot be read: {error}"]
 
 
-def compare_open(page_store: PageStore, file: SqliteFile) -> list[str]:
+def compare_open(page_store: PageStore, file: PassiveFile) -> list[str]:
     """Compare an open file with the cluster's version, and return a message for each difference.
 
     Both may be changing, so their checksums are sampled for a while. They are considered equal if any checksum
@@ -77,7 +77,14 @@ def compare_open(page_store: PageStore, file: SqliteFile) -> list[str]:
         head = page_store.head(quorum=True)
         if head is None or not head.is_whole:
             return ["the cluster has no complete copy of the file yet"]
-        file.refresh()
+        if not file.await_snapshot(SNAPSHOT_S):
+            assert file.obstacle is not None
+            if file.obstacle == Obstacle.NO_PERMISSION:
+                raise invalid_error(
+                    f"cannot read {file.path}", "run this command as the user that runs `sql keep`"
+                )
+            name = file.path.name
+            return [f"reading the file waits for {file.obstacle.awaited(name)}; {file.obstacle.remedy(name)}"]
         if not file.first_page:
             return ["the file is missing or empty"]
         local.add(file.checksums.total)
@@ -104,7 +111,7 @@ def compare_open(page_store: PageStore, file: SqliteFile) -> list[str]:
     ]
 
 
-def fetch(page_store: PageStore, file: SqliteFile, oldest: FileSnapshot) -> tuple[FileHead, PageSet] | None:
+def fetch(page_store: PageStore, file: PassiveFile, oldest: FileSnapshot) -> tuple[FileHead, PageSet] | None:
     """Read all pages from the keyspace. Return their head record and the page numbers that differ locally.
 
     Returns None if the pages are incomplete or do not match the head record. The same holds if this node's replica,
@@ -121,13 +128,3 @@ def fetch(page_store: PageStore, file: SqliteFile, oldest: FileSnapshot) -> tupl
             until_s = until_s or time.monotonic() + CATCH_UP_S
             time.sleep(POLL_S)
     return None
-
-
-def is_running(path: Path) -> bool:
-    """Return whether a bridge holds the lock of this file."""
-    try:
-        with lock_path(path).open("a") as lock:
-            os.lockf(lock.fileno(), os.F_TEST, 0)
-    except (BlockingIOError, PermissionError):
-        return True
-    return False

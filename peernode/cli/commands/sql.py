@@ -10,7 +10,6 @@ import click
 
 from ...bridges.main_loop import Bridge, survey_reports
 from ...bridges.sql_keep.checksum_query import statuses
-from ...bridges.sql_keep.standby import sidecar_path
 from ...bridges.sql_sync import operator_commands
 from ...bridges.sql_sync import verify as verifying
 from ...bridges.sql_sync.row_versions import LAST, POLICIES, as_text
@@ -21,7 +20,7 @@ from ..global_options import Context, client_command, plain_group
 from ..log_timestamps import with_timestamps
 from ..output import EXIT_DEGRADED, one_line
 from .sql_history import history, recover
-from .sql_keep import keep, show_keep_status, verify_replica
+from .sql_keep import is_kept, keep, show_keep_status, verify_replica
 
 DATABASE = "FILE_OR_URL"
 
@@ -102,7 +101,7 @@ def status(context: Context, database: str | None, with_synced: bool) -> None:
     peernode sql status stock.db
     """
     if database is not None and (
-        operator_commands.URL.match(database) or not sidecar_path(Path(database).resolve()).exists()
+        operator_commands.URL.match(database) or not is_kept(context, Path(database).resolve())
     ):
         with operator_commands.connected(database) as backend:
             rows = verifying.status(backend, database, context.connect, with_synced=with_synced)
@@ -160,7 +159,7 @@ def verify(context: Context, database: str, repair: bool) -> int:
     peernode sql verify stock.db
     peernode sql verify stock.db --repair
     """
-    if not operator_commands.URL.match(database) and sidecar_path(path := Path(database).resolve()).exists():
+    if not operator_commands.URL.match(database) and is_kept(context, path := Path(database).resolve()):
         return verify_replica(context, path, repair=repair)
     with context.connect() as node, operator_commands.connected(database) as backend:
         if repair:

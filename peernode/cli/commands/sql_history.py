@@ -15,10 +15,10 @@ from ...bridges.cluster_clock import ClusterClock
 from ...bridges.main_loop import invalid_error
 from ...bridges.sql_keep.history.reader import Period, open_history, periods
 from ...bridges.sql_keep.history.segments import history_path, list_segments
+from ...bridges.sql_keep.kept_files import keyspace_of_file
 from ...bridges.sql_keep.recovery import await_image, check_target, write_current, write_database
-from ...bridges.sql_keep.sender_state import successor_state
+from ...bridges.sql_keep.sender_state import SenderFiles, successor_state, write_sidecar
 from ...bridges.sql_keep.sent_store import SentStore, open_page_store
-from ...bridges.sql_keep.standby import keyspace_of
 from ...bridges.sql_keep.tamper_detection import FileTampered
 from ...bridges.sql_keep.transfer import ProgressListener, show_progress
 from ...client import NoDaemon, NotFound, PeernodeError
@@ -156,7 +156,7 @@ def recover_current(
     take_over: bool,
 ) -> dict[str, Any]:
     with context.connect() as node:
-        keyspace = keyspace or (keyspace_of(file.resolve(), node.status()["cluster_id"]) if file else None)
+        keyspace = keyspace or (keyspace_of_file(node, file.resolve()) if file else None)
         if keyspace is None:
             raise invalid_error(
                 f"{file} is not replicated in this cluster", "name its keyspace with --keyspace"
@@ -190,7 +190,9 @@ def recover_current(
             )
         head = write_current(page_store, head, target, listener)
         if take_over:
-            successor_state(node.status()["cluster_id"], keyspace, head).save(target)
+            # Next to the file, a sender finds this whichever user and home it runs with.
+            write_sidecar(target, successor_state(node.status()["cluster_id"], keyspace, head))
+            SenderFiles(target.resolve()).forget()
     warnings = [f"the cluster may have a later version than this node: {it}" for it in warnings]
     notes = [f"the sender {head.writer} cannot be reached, and may have later changes"] * (
         head.writer in absent

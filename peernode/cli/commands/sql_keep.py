@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -10,11 +11,16 @@ from typing import Any
 import click
 
 from ...bridge_reports import WRITER_ROLES
+from ...bridges.database_lock import lock_path
 from ...bridges.main_loop import Bridge
 from ...bridges.sql_keep.failover import keep as keep_file
 from ...bridges.sql_keep.fixed_roles import receive, send
+from ...bridges.sql_keep.kept_files import running_sender
+from ...bridges.sql_keep.sender_state import SenderFiles
+from ...bridges.sql_keep.standby import sidecar_path
 from ...bridges.sql_keep.transfer import show_progress
 from ...bridges.sql_keep.verify import differences
+from ...client import NoDaemon
 from ...limits import FILE_HISTORY_DEFAULT_S
 from ...text.progress import ProgressBar, progress_text
 from .. import argument_parsers
@@ -46,7 +52,7 @@ A copy is seldom equal while the file is being written, so a small lag is normal
     "--take-over",
     is_flag=True,
     help="With --send-only: send FILE even if the keyspace has another sender or a newer version. The cluster's "
-    "version is first saved next to FILE.",
+    "version is first saved in the peernode home.",
 )
 @click.option(
     "--ttl",
@@ -95,9 +101,9 @@ def keep(
 
     If CMD exits by itself, this command exits with the same code, and another node takes over.
 
-    With --send-only, FILE stays writable whatever happens to peernode or the network, and changes that are made
-    offline arrive later. Start the application separately, not as CMD. On each machine that should have a copy, run
-    this command with --receive-only.
+    With --send-only, FILE is only read, so the application keeps writing whatever happens to peernode or the network.
+    Changes that are made offline arrive later. Start the application separately, not as CMD. On each machine that
+    should have a copy, run this command with --receive-only.
 
     \b
     peernode sql keep app.db -- ./serve
@@ -143,6 +149,17 @@ def keep(
 
 def progress_bar(context: Context) -> ProgressBar:
     return ProgressBar(quiet=context.output.is_json or context.output.quiet)
+
+
+def is_kept(context: Context, path: Path) -> bool:
+    """Return whether the resolved path is a database of `sql keep`, as opposed to one of `sql sync` or of neither."""
+    if sidecar_path(path).exists():
+        return True
+    if SenderFiles(path).load() is not None and not lock_path(path).exists():
+        return True
+    with suppress(NoDaemon), context.connect() as node:
+        return running_sender(node, path) is not None
+    return False
 
 
 def verify_replica(context: Context, path: Path, *, repair: bool) -> int:

@@ -1,9 +1,9 @@
 """What administrators, applications and the machine do to the file of a `sql keep --send-only`."""
 
 import os
+import re
 import shutil
 import signal
-import sqlite3
 import subprocess
 import sys
 from contextlib import ExitStack, closing, contextmanager
@@ -12,12 +12,14 @@ from pathlib import Path
 
 import pytest
 
+from peernode.bridges.database_lock import sender_directory
 from peernode.bridges.sql_keep.sent_store import SentStore
 
 from ...waiting import wait_until
 from ..harness.daemons import environment
 from ..harness.full_disk import enlarge, fill_up, small_disk
-from .keep import RESTORES, back_up, dump, rows, write
+from .keep import RESTORES, back_up, dump, write
+from .passive.application import Application
 from .running import TIMEOUT_S
 from .test_keep import TABLE, wait_for_values
 from .test_keep_roles import start_roles, wait_for_equal
@@ -28,7 +30,7 @@ BULK = "CREATE TABLE bulk AS SELECT randomblob(300000)"
 
 
 def saved_versions(till):
-    return [dump(it) for it in till.parent.glob("*.lost-*")]
+    return [dump(it) for it in sender_directory(till).glob("*.lost-*")]
 
 
 def wait_for_problem(bridges, text):
@@ -37,7 +39,7 @@ def wait_for_problem(bridges, text):
 
 @pytest.mark.parametrize("way", ["cp", "mv"])
 def test_a_backup_that_is_put_in_place_stays_as_it_is(bridges, way):
-    """The sender does not checkpoint the old file's WAL into it, and saves the version that it replaces."""
+    """The sender saves the version that it replaces."""
     till, copy, sender, _ = start_roles(bridges)
     backup = back_up(till, bridges.directory / "backup.db")
     write(till, "INSERT INTO t VALUES ('second')")
@@ -50,7 +52,7 @@ def test_a_backup_that_is_put_in_place_stays_as_it_is(bridges, way):
 
 
 def test_a_file_that_is_moved_away_keeps_its_transactions(bridges):
-    """They are in a WAL that exists only because the sender has the file open. The copies stay."""
+    """The copies stay as they are until it is back."""
     till, copy, sender, _ = start_roles(bridges)
     write(till, "INSERT INTO t VALUES ('second')")
     wait_for_equal(till, copy)
@@ -107,28 +109,6 @@ def test_a_restart_needs_no_new_image(bridges, daemons):
     assert dump(restored) == dump(till)
 
 
-def test_the_switch_to_wal_mode_keeps_no_reader_waiting(bridges):
-    """While one connection of the application reads, the sender must not queue for the exclusive lock."""
-    till = bridges.directory / "n1/app.db"
-    write(till, TABLE)
-    with closing(sqlite3.connect(till, isolation_level=None)) as report:
-        report.executescript("BEGIN; SELECT * FROM t")
-        sender = bridges.start("n1", "sql", "keep", till, "--send-only")
-
-        def has_tried():
-            assert not is_locked_for(till, 1.0)
-            return "database is locked" in sender.output
-
-        wait_until(has_tried, TIMEOUT_S)
-    sender.wait_for_output("n1 sends")
-
-
-def is_locked_for(path, timeout_s):
-    """Try to read in another process, because the connections of one process share their locks."""
-    script = f"import sqlite3; sqlite3.connect({str(path)!r}, {timeout_s}).execute('SELECT * FROM t')"
-    return subprocess.run([sys.executable, "-c", script], capture_output=True, check=False).returncode != 0
-
-
 @contextmanager
 def two_machines(daemons, till, copy):
     """Yield a function that starts a sender on the first daemon. A copy runs on the second."""
@@ -148,11 +128,9 @@ def two_machines(daemons, till, copy):
             process.wait()
 
 
-@pytest.mark.parametrize("full", ["daemon", "file"])
-def test_health_reports_a_full_disk(daemons, tmp_path, full):
-    """The copy falls behind while the disk of the daemon or of the file is full, and then catches up."""
-    disk = daemons.home / "dev/shop" if full == "daemon" else tmp_path / "disk"
-    till, copy = (tmp_path if full == "daemon" else disk) / "till.db", tmp_path / "copy.db"
+def test_health_reports_a_full_disk(daemons, tmp_path):
+    """The copy falls behind while the daemon's disk is full, and then catches up."""
+    disk, till, copy = daemons.home / "dev/shop", tmp_path / "till.db", tmp_path / "copy.db"
 
     def health():
         return daemons.command("--node", "shop", "health").stdout
@@ -163,16 +141,11 @@ def test_health_reports_a_full_disk(daemons, tmp_path, full):
         write(till, TABLE)
         stack.enter_context(two_machines(daemons, till, copy))()
         wait_for_values(copy, "first")
-        write(till, f"{BULK}; PRAGMA wal_checkpoint(RESTART)")  # the application reuses this WAL
-        wait_for_equal(till, copy)
-        write(till, "PRAGMA wal_checkpoint(RESTART)")
         fill_up(disk / "ballast")
 
         def is_reported():
-            write(till, f"INSERT INTO t VALUES (hex(randomblob({500000 if full == 'daemon' else 1})))")
-            write(
-                till, "DELETE FROM t WHERE rowid < (SELECT max(rowid) FROM t); PRAGMA wal_checkpoint(RESTART)"
-            )
+            write(till, "INSERT INTO t VALUES (hex(randomblob(500000)))")
+            write(till, "DELETE FROM t WHERE rowid < (SELECT max(rowid) FROM t)")
             return "till.db" in health()
 
         wait_until(is_reported, TIMEOUT_S, "a problem in `health`")
@@ -182,39 +155,40 @@ def test_health_reports_a_full_disk(daemons, tmp_path, full):
         wait_until(lambda: "till.db" not in health(), TIMEOUT_S, "good health")
 
 
+def test_a_sender_needs_no_space_beside_its_file(daemons, tmp_path):
+    """The application's disk is full from the start, and it still updates rows in place."""
+    till, copy = tmp_path / "disk/till.db", tmp_path / "copy.db"
+    daemons.start(("shop", "hq"))
+    with small_disk(till.parent, 16), two_machines(daemons, till, copy) as start_sender:
+        write(till, TABLE)
+        fill_up(till.with_name("ballast"))
+        start_sender()
+        wait_for_values(copy, "first")
+        write(till, "PRAGMA journal_mode=MEMORY; UPDATE t SET a = 'other'")
+        wait_for_values(copy, "other")
+
+
 @pytest.mark.skipif(not shutil.which("strace"), reason="strace is not installed")
-def test_a_power_cut_takes_nothing_that_was_sent(daemons, tmp_path):
-    """The application never syncs. Its WAL keeps only what the sender has synced, and the daemon is killed too."""
-    till, copy, trace = tmp_path / "till.db", tmp_path / "copy.db", tmp_path / "trace"
-    wal = Path(f"{till}-wal")
-    shop, _ = daemons.start(("shop", "hq"))
-    write(till, TABLE)
-
-    def wal_syncs():
-        return trace.read_text().count(f"{wal}>")
-
-    with two_machines(daemons, till, copy) as start_sender:
-        tracer = start_sender(("strace", "-f", "-y", "-e", "trace=fsync", "-o", str(trace)))
+@pytest.mark.parametrize(("mode", "log"), [("WAL", "till.db-wal"), ("TRUNCATE", "till.db-journal")])
+def test_a_power_cut_takes_nothing_that_was_sent(daemons, tmp_path, mode, log):
+    """The application never syncs, so the sender syncs its log, its file and its directory before each write."""
+    till, copy, trace = tmp_path / "till/till.db", tmp_path / "copy.db", tmp_path / "trace"
+    daemons.start(("shop", "hq"))
+    till.parent.mkdir()
+    with closing(Application()) as app, two_machines(daemons, till, copy) as start_sender:
+        app.open(till, f"PRAGMA synchronous=OFF; PRAGMA journal_mode={mode}; {TABLE}")
+        tracer = start_sender(
+            ("strace", "-f", "-y", "-s", "99", "-e", "fsync,sendto,sendmsg", "-o", str(trace))
+        )
         wait_for_values(copy, "first")
         sender = int(Path(f"/proc/{tracer.pid}/task/{tracer.pid}/children").read_text())
         try:
-            syncs, size = wal_syncs(), wal.stat().st_size
-            write(till, f"PRAGMA synchronous=OFF; {BULK}")
-            wait_for_equal(till, copy)
-            size = wal.stat().st_size if wal_syncs() > syncs else size
+            earlier = len(trace.read_text())
+            app.run("INSERT INTO t VALUES ('second')")
+            wait_for_values(copy, "first", "second")
         finally:
             os.kill(sender, signal.SIGKILL)
             tracer.wait()
-        address = shop.address
-        shop.kill()
-        with closing(sqlite3.connect(till)) as database:  # closing it would checkpoint
-            database.executescript("PRAGMA synchronous=OFF; INSERT INTO t VALUES ('lost')")
-            files = {till: till.read_bytes(), wal: wal.read_bytes()[: size + 100]}
-        for path, content in files.items():
-            path.write_bytes(content)
-        shop.start(listen=address)
-        start_sender()
-        write(till, "INSERT INTO t VALUES ('second')")
-        wait_for_values(copy, "first", "second")
-        assert dump(copy) == dump(till) and rows(copy, "SELECT count(*) FROM bulk") == [(1,)]
-        assert saved_versions(till) == []
+    calls = trace.read_text()[earlier:]
+    synced = re.findall(r"fsync\(\d+<.*/(.*?)>", calls[: re.search(r"kv\.put.*log/", calls).start()])
+    assert synced == [log, "till.db", "till", "state"]

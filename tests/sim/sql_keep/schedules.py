@@ -33,6 +33,11 @@ def run_faults(simulation, steps):
         shop.write(random.choice(STATEMENTS), random.choice((20, 20, 200, 900)))
         shop.run()
 
+    def write_during_a_step():
+        shop.meanwhile = partial(shop.write, random.choice(STATEMENTS))
+        write(shop)
+        shop.meanwhile = lambda: None
+
     def toggle_link():
         node = random.choice(simulation.cluster.nodes)
         node.is_online = not node.is_online or random.random() < 0.5
@@ -41,6 +46,7 @@ def run_faults(simulation, steps):
         lambda: write(random.choice(simulation.shops)): 30,
         lambda: random.choice(simulation.shops).run(): 10,
         lambda: shop.write(random.choice(STATEMENTS)): 4,
+        write_during_a_step: 10,
         simulation.deliver_some: 50,
         lambda: simulation.sync(shop, random.choice(simulation.offices)): 8,
         lambda: random.choice(simulation.offices).run(): 20,
@@ -86,7 +92,7 @@ def lost_machine(simulation):
     assert new.refusal is not None, "newest: a second sender has started"
     new.kill()
     new.run(may_take_over=True)
-    assert [*map(read, new.path.parent.glob("*.lost-*"))] == [saved], "newest: the old version was not saved"
+    assert new.saved_versions() == [saved], "newest: the old version was not saved"
     simulation.end(new)
     simulation.shop.write()
     simulation.settle(simulation.shop, new)

@@ -2,7 +2,7 @@
 
 | Invariant | Meaning |
 |---|---|
-| `application` | No write of a sender's application fails, and its file keeps what it has committed. |
+| `application` | No write of a sender's application fails, and only that application changes its directory. |
 | `whole` | Once a node other than a sender's has held a whole version, one of them always does. |
 | `committed` | A copy, and the version on any node, is a state that an application has committed. |
 | `forward` | A copy does not go back to an earlier state of the same file. |
@@ -15,6 +15,7 @@ import os
 import shutil
 import sqlite3
 import tempfile
+import zlib
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from random import Random
@@ -28,9 +29,15 @@ from peernode.bridges.sql_keep.fixed_roles import update_copy
 from peernode.bridges.sql_keep.page_checksums import ROLLBACK_MODE, PageChecksums, with_header
 from peernode.bridges.sql_keep.page_fetcher import PageFetcher
 from peernode.bridges.sql_keep.page_patch import PagePatch
-from peernode.bridges.sql_keep.sender import Sender, SendingRefused
+from peernode.bridges.sql_keep.passive import file_scan, recent_pages
+from peernode.bridges.sql_keep.passive.obstacles import NoSnapshot
+from peernode.bridges.sql_keep.passive.probes import Stamp
+from peernode.bridges.sql_keep.passive.reader import PassiveFile
+from peernode.bridges.sql_keep.sender import Sender
+from peernode.bridges.sql_keep.sender_state import SenderFiles
 from peernode.bridges.sql_keep.sent_store import SentStore
 from peernode.bridges.sql_keep.standby import LocalCopy
+from peernode.bridges.sql_keep.succession import SendingRefused
 from peernode.client import PeernodeError
 
 from .nodes import KEYSPACE, Cluster, Killed
@@ -89,6 +96,9 @@ class Shop(Machine):
     def __init__(self, simulation, name, clock=0):
         super().__init__(simulation, name, clock)
         self.refusal, self._content, self._durable = None, None, None
+        self.files, self.journal_mode = SenderFiles(self.path), simulation.random.choice(("DELETE", "WAL"))
+        self.meanwhile = lambda: None
+        """What the application does between a snapshot and its upload."""
 
     def write(self, sql="INSERT INTO sale (item) VALUES (?)", size=40):
         simulation, is_new = self.simulation, not self.path.exists()
@@ -97,7 +107,9 @@ class Shop(Machine):
             with closing(sqlite3.connect(self.path, timeout=0, isolation_level=None)) as database:
                 database.executescript("PRAGMA synchronous=OFF")
                 if is_new:
-                    database.executescript(f"{SCHEMA}; INSERT INTO mark VALUES (0)")
+                    database.executescript(
+                        f"{SCHEMA}; INSERT INTO mark VALUES (0); PRAGMA journal_mode={self.journal_mode}"
+                    )
                 else:
                     assert content_of(database) == self._content, "application: its file has changed"
                 if sql != "VACUUM":
@@ -112,52 +124,74 @@ class Shop(Machine):
         simulation.origins.setdefault(self._content, (before, simulation.now_s * 1000))
         simulation.largest = max(simulation.largest, self._page_count() * PAGE_BYTES)
         if is_new:
-            self._durable = self._files()
+            self._durable = self.backup()
 
     def run(self, *, may_take_over=False):
         """Do one step of the sender, after starting it if necessary."""
         if self.role is None:
-            self.file, store = SqliteFile(self.path), SentStore(self.node, KEYSPACE)
-            self.file.sync = lambda: setattr(self, "_durable", self._files())
+            self.file, store = PassiveFile(self.path), SentStore(self.node, KEYSPACE)
+            self.files.create_directory()
+            self.file.sync = lambda: setattr(self, "_durable", self.backup())
             random = self.simulation.random
             self.role = Sender(self._bridge(), self.file, store, random, may_take_over=may_take_over)
             self.simulation.starts += 1
         self.simulation.now_s += 1
         self.refusal = None
+        self.file.hurry()
+        before = self._directory()
+        self.file.refresh()
+        assert self.file.obstacle is None, f"newest: the file cannot be read: {self.file.obstacle}"
+        assert self._directory() == before, "application: reading has changed its files"
+        self.meanwhile()
+        before = self._directory()
         try:
             self.role.step(self.simulation.now_s)
         except SendingRefused as refusal:
             self.refusal = refusal
-        except PeernodeError:
+        except (PeernodeError, NoSnapshot):
             pass
         except Killed:
             self.kill()
+        assert self._directory() == before, "application: sending has changed its files"
 
     def image(self):
         """Return a copy of the whole disk."""
-        return self._files("till.db-peernode"), dict(self.node.rows), dict(self.node.chunks_held)
+        return (self.backup(), self.files.load()), dict(self.node.rows), dict(self.node.chunks_held)
 
     def restore(self, image):
-        files, rows, chunks = image
+        (files, state), rows, chunks = image
         self.node.rows, self.node.chunks_held = dict(rows), dict(chunks)
         self.replace_database(files)
+        self.files.forget()
+        if state is not None:
+            state.mark = None  # the files of a disk image have the inodes and the times that they had
+            self.files.save(state)
+
+    def saved_versions(self):
+        return [*map(read, self.files.directory.glob("*.lost-*"))]
+
+    def kill(self):
+        if self.role is not None:
+            self.role.close()
+        super().kill()
 
     def cut_power(self):
         """Lose the commits that were not synced."""
         self.replace_database(self._durable)
 
-    def replace_database(self, files):
-        self.kill()
-        for suffix in ("", "-wal", "-shm"):
-            Path(f"{self.path}{suffix}").unlink(missing_ok=True)
-        for name, content in files.items():
-            self.path.with_name(name).write_bytes(content)
-        self._content = read(self.path) if files else None
-        self._durable = self._files()
+    def replace_database(self, content, *, is_stopped=True):
+        """Overwrite the file in place, which leaves the least evidence, or delete it if `content` is None."""
+        if is_stopped:
+            self.kill()
+        self.path.unlink() if content is None else self.path.write_bytes(content)
+        self._content = None if content is None else read(self.path)
+        self._durable = content
 
-    def _files(self, *others):
-        paths = (self.path.with_name(it) for it in ("till.db", "till.db-wal", *others))
-        return {it.name: it.read_bytes() for it in paths if it.exists()}
+    def backup(self):
+        return self.path.read_bytes() if self.path.exists() else None
+
+    def _directory(self):
+        return {it.name: it.read_bytes() for it in self.path.parent.iterdir()}
 
     def _page_count(self):
         with closing(sqlite3.connect(self.path)) as database:
@@ -293,6 +327,12 @@ class Simulation:
         self._had_whole = has_whole
 
 
+def exact_stamp(file):
+    """Return a stamp whose times change with every change of the content, however little real time has passed."""
+    content = os.pread(file, 1 << 30, 0)
+    return Stamp(os.fstat(file).st_ino, len(content), (time := zlib.crc32(content)), time, content[:100])
+
+
 @contextmanager
 def simulated(seed=0):
     """Yield a simulation in which small files have several chunks, records and epochs."""
@@ -305,6 +345,10 @@ def simulated(seed=0):
         patch.setattr(sent_format, "SENT_LOG_BYTES_MIN", LOG_BYTES_MIN)
         patch.setattr(sent_format, "SENT_RECORD_BYTES_MAX", 3 * PAGE_BYTES)
         patch.setattr(sent_format, "SENT_PAGE_CACHE_BYTES", 4 * PAGE_BYTES)
+        patch.setattr(recent_pages, "RECENT_BYTES_MAX", 2 * PAGE_BYTES)
+        patch.setattr(file_scan, "BLOCK_BYTES", 2 * PAGE_BYTES)
+        patch.setattr(Stamp, "of", exact_stamp)
+        patch.setattr(Stamp, "is_settled", True)
         simulation = Simulation(home, seed)
         try:
             yield simulation

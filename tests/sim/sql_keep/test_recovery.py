@@ -113,7 +113,11 @@ def saves_no_pages(patch):
     patch.setattr(HistoryRecorder, "save_replaced", noop)
 
 
-@caught_by(Seeded(play_with_history, range(10)), "gap")
+def sale_during_an_outage():
+    assert gaps_after(write_while_offline, 1) == 1, "gap: none is shown"
+
+
+@caught_by(sale_during_an_outage, "gap")
 def names_the_previous_version_after_an_outage(patch):
     """A sender does not notice that it has held changes back."""
 

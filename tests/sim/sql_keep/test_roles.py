@@ -6,11 +6,11 @@ from functools import partial
 
 import pytest
 
-from peernode.bridges.sql_keep import sender, sender_state, sent_store
+from peernode.bridges.sql_keep import sender, sender_state, sent_store, succession
 from peernode.bridges.sql_keep.base_image import pack_chunk
 from peernode.bridges.sql_keep.page_checksums import page_checksum
 from peernode.bridges.sql_keep.sender import Sender
-from peernode.bridges.sql_keep.sender_state import SenderState
+from peernode.bridges.sql_keep.sender_state import SenderFiles, SenderState
 from peernode.bridges.sql_keep.sent_format import (
     Commit,
     ImageRecord,
@@ -21,6 +21,7 @@ from peernode.bridges.sql_keep.sent_format import (
 )
 from peernode.bridges.sql_keep.sent_store import Epoch, SentStore
 from peernode.bridges.sql_keep.standby import LocalCopy
+from peernode.bridges.sql_keep.succession import Succession
 
 from ..mutation import Seeded, after_init, caught_by, mutants_of, noop, scripts_of, wrap
 from . import schedules
@@ -131,12 +132,12 @@ def power_cut(simulation):
     simulation.end()
 
 
-def starts_with(simulation, files):
+def starts_with(simulation, content):
     shop = simulation.shop
     shop.write(size=2000)
     simulation.end()
     newest = read(shop.path)
-    shop.replace_database(files)
+    shop.replace_database(content)
     simulation.settle()
     shop.write(size=9000)
     shop.kill()
@@ -148,32 +149,32 @@ def starts_with(simulation, files):
 @scripted
 def older_file(simulation):
     """A backup replaces the file. The application then makes it larger than the cluster's version."""
-    starts_with(simulation, simulation.shop._files())
+    starts_with(simulation, simulation.shop.backup())
 
 
 @scripted
 def missing_file(simulation):
     """The file is deleted, and the application creates a new one."""
-    starts_with(simulation, {})
+    starts_with(simulation, None)
 
 
 @scripted
 def older_file_of_equal_size(simulation):
     """A backup that an update could also have produced is sent, after the cluster's version has been saved."""
-    shop, backup = simulation.shop, simulation.shop._files()
+    shop, backup = simulation.shop, simulation.shop.backup()
     shop.write("UPDATE mark SET n = n")
     simulation.end()
     newest, simulation.may_go_back = read(shop.path), True
     shop.replace_database(backup)
     simulation.end()
-    assert [*map(read, shop.path.parent.glob("*.lost-*"))] == [newest], "newest: the version was not saved"
+    assert shop.saved_versions() == [newest], "newest: the version was not saved"
     assert shop.role.problems
 
 
 @scripted
 def older_file_from_an_earlier_epoch(simulation):
     """The backup lacks a row, and equals no version that the cluster still stores."""
-    shop, backup = simulation.shop, simulation.shop._files()
+    shop, backup = simulation.shop, simulation.shop.backup()
     for _ in range(20):
         shop.write("INSERT INTO mark VALUES (0)")
         shop.run()
@@ -181,7 +182,7 @@ def older_file_from_an_earlier_epoch(simulation):
     newest, simulation.may_go_back = read(shop.path), True
     shop.replace_database(backup)
     simulation.end()
-    assert [*map(read, shop.path.parent.glob("*.lost-*"))] == [newest], "newest: the version was not saved"
+    assert shop.saved_versions() == [newest], "newest: the version was not saved"
 
 
 @scripted
@@ -206,7 +207,7 @@ def deletes_before_each_start(simulation):
         shop.kill()
         shop.write("DELETE FROM sale WHERE id > 1")
         simulation.end()
-    assert len([*shop.path.parent.glob("*.lost-*")]) == 3, "bounded: saved versions accumulate"
+    assert len(shop.saved_versions()) == 3, "bounded: saved versions accumulate"
 
 
 @scripted
@@ -373,7 +374,7 @@ def sends_unsynced_commits(patch):
 @caught_by(older_file, "forward")
 def accepts_an_older_file(patch):
     """A file is never taken for an old one."""
-    patch.setattr(sender, "is_older", noop)
+    patch.setattr(succession, "is_older", noop)
 
 
 @caught_by(older_file, "newest")
@@ -387,13 +388,13 @@ def forgets_a_refusal(patch):
 @caught_by(lost_machine, "newest")
 def replaces_without_saving(patch):
     """The cluster's version is not saved before a doubtful file replaces it."""
-    patch.setattr(Sender, "_save_current", noop)
+    patch.setattr(Succession, "_save_current", noop)
 
 
 @caught_by(older_file_from_an_earlier_epoch, "newest")
 def ignores_missing_rows(patch):
     """Only the size of a file makes it doubtful."""
-    patch.setattr(sender, "holds_less", noop)
+    patch.setattr(succession, "holds_less", noop)
 
 
 @caught_by(deletes_before_each_start, "bounded")
@@ -441,14 +442,9 @@ def trusts_the_page_count(patch):
 
 
 @caught_by(RANDOM, "application")
-def makes_the_file_read_only(patch):
-    """A sender that is cut off behaves like a writer that has lost its lease."""
-
-    def step(original, it, now_s):
-        it._file.set_read_only(it._store.is_cut_off())
-        return original(it, now_s)
-
-    wrap(patch, Sender, "step", step)
+def keeps_its_state_beside_the_file(patch):
+    """The sender writes a sidecar file."""
+    patch.setattr(SenderFiles, "save", lambda it, state: sender_state.write_sidecar(it._database, state))
 
 
 MUTANTS = mutants_of(__name__)

@@ -2,7 +2,8 @@
 
 A database that `sql keep` or `sql sync` manages is skipped with its side files, because replacing any of them damages
 it. The evidence is its lock file. That exists before the database does and while its bridge is stopped, and does not
-depend on the user, the peernode home or the path by which the bridge has reached the database.
+depend on the user, the peernode home or the path by which the bridge has reached the database. A sender creates no
+such file, and is recognized by its directory in the same peernode home.
 
 Any other database is copied like an ordinary file, so one that is in use deserves a warning.
 """
@@ -16,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ....limits import REPORTED_NAMES_MAX
-from ...database_lock import LOCK_SUFFIX
+from ...database_lock import LOCK_SUFFIX, SENDER_SUFFIX, home_directory, name_in_home
 from ..path_versions import display_path
 
 LOCK = LOCK_SUFFIX.encode()
@@ -36,6 +37,7 @@ class Databases:
 
     def __init__(self, root: Path) -> None:
         self._root = os.fsencode(root) + b"/"
+        self._home = home_directory()
         self.skipped: set[bytes] = set()
         """The paths for which `is_managed` is true, whether or not they exist."""
         self._managed: set[bytes] = set()
@@ -49,7 +51,7 @@ class Databases:
         """
         side = SIDE_FILE.search(path)
         names = (path.removesuffix(LOCK), path[: side.start()]) if side else (path.removesuffix(LOCK),)
-        managed = [it for it in names if self._exists(it + LOCK)]
+        managed = [it for it in names if self._has_bridge(it)]
         if not managed and not path.endswith(LOCK):
             return False
         self._managed.update(managed)
@@ -65,8 +67,8 @@ class Databases:
             self._logs[path] = time.monotonic() + JOURNAL_MEMORY_S * path.endswith(b"-journal")
 
     def refresh(self) -> bool:
-        """Forget the databases whose lock files are gone. Return whether there were any."""
-        if all(self._exists(it + LOCK) for it in self._managed):
+        """Forget the databases whose lock files or senders are gone. Return whether there were any."""
+        if all(map(self._has_bridge, self._managed)):
             return False
         paths, self.skipped, self._managed = self.skipped, set(), set()
         for path in paths:
@@ -85,6 +87,10 @@ class Databases:
             if (time.monotonic() < until_s or self._exists(log)) and self._exists(database_of(log))
         }
         return set(map(database_of, self._logs))
+
+    def _has_bridge(self, path: bytes) -> bool:
+        sender = f"{self._home}/{name_in_home(self._root + path)}{SENDER_SUFFIX}"
+        return self._exists(path + LOCK) or os.access(sender, os.F_OK)
 
     def _exists(self, path: bytes) -> bool:
         return os.access(self._root + path, os.F_OK)

@@ -10,13 +10,12 @@ import os
 import re
 import time
 from contextlib import suppress
-from hashlib import blake2b
 from pathlib import Path
 
 from ....limits import FILE_HISTORY_BYTES_MAX
-from ....system import daemon_registry
 from ....system.disk_usage import disk_usage
 from ...age_clock import DOWNTIME_SHARE, AgeClock, Reading
+from ...database_lock import home_directory, name_in_home
 from ...history_space import available_bytes
 from ..raw_file_writer import sync_directory
 from ..wal import write_all
@@ -31,8 +30,7 @@ SEGMENTS_MIN = 16
 
 def history_path(database: Path) -> Path:
     """Return where the history of the resolved path `database` is kept."""
-    name = blake2b(os.fsencode(database), digest_size=8).hexdigest()
-    return daemon_registry.home().resolve() / ".sql" / f"{name}.history"
+    return home_directory() / f"{name_in_home(database)}.history"
 
 
 def list_segments(directory: Path) -> dict[str, int]:

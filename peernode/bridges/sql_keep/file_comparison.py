@@ -1,0 +1,159 @@
+"""Evidence on whether a sender's file has come from the cluster's version, or from an older one such as a backup."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+
+from .page_checksums import (
+    AUTO_VACUUM_OFFSET,
+    FREE_PAGES_OFFSET,
+    SCHEMA_COOKIE_OFFSET,
+    FileHead,
+    PageReader,
+    header_word,
+)
+from .page_patch import PagePatch
+from .passive.reader import PassiveFile
+
+TABLE_INTERIOR, INDEX_LEAF, TABLE_LEAF = 0x05, 0x0A, 0x0D
+"""The first byte of a b-tree page (sqlite.org/fileformat2.html, 1.6)."""
+TREE_DEPTH_MAX = 20
+"""SQLite's own limit, which ends a search in a damaged file."""
+
+
+def is_older(file: PassiveFile, head: FileHead) -> bool:
+    """Return whether no series of transactions can have led from the version `head` to the file.
+
+    SQLite never lowers the schema cookie. Without auto-vacuum, only VACUUM and a restore shrink a file, and both
+    raise the cookie.
+    """
+    schema = header_word(file.first_page, SCHEMA_COOKIE_OFFSET)
+    may_shrink = schema > head.schema or header_word(file.first_page, AUTO_VACUUM_OFFSET)
+    return schema < head.schema or (len(file.checksums) < head.pages and not may_shrink)
+
+
+def holds_less(file: PassiveFile, read: PageReader, patch: PagePatch, head: FileHead) -> bool:
+    """Return whether the file uses fewer pages than the version `head`, or as many pages for fewer rows.
+
+    That is true of a backup from before the last insert, but also after a delete. `patch` has the differing pages,
+    and `read` the file's.
+    """
+    first_page = patch.read(1) if 1 in patch.checksums else file.first_page
+    used = len(file.checksums) - header_word(file.first_page, FREE_PAGES_OFFSET)
+    used_before = head.pages - header_word(first_page, FREE_PAGES_OFFSET)
+    if used != used_before:
+        return used < used_before
+    return (
+        sum(_entries(read(it)) - _entries(patch.read(it)) for it in patch.checksums if it <= head.pages) < 0
+    )
+
+
+def reuses_row_id(file: PassiveFile, patch: PagePatch, head: FileHead) -> bool:
+    """Return whether the last row of a table in the version `head` has other content in the file, and successors.
+
+    That is true of a backup to which the application has added more rows than it lacked, but also after an update
+    of that row. `patch` has the differing pages. Raises NoSnapshot.
+    """
+
+    def read_earlier(number: int) -> bytes:
+        return patch.read(number) if number in patch.checksums else file.read(number)
+
+    for number in (it for it in patch.checksums if 1 < it <= head.pages):
+        with suppress(IndexError):  # the page is free, or only looks like a part of a table
+            row_id, content = _rows_near(read_earlier, head.pages, number, None)[-1]
+            if _rows_near(file.read, len(file.checksums), number, None)[-1][0] > row_id:
+                rows = dict(_rows_near(file.read, len(file.checksums), number, row_id))
+                if rows.get(row_id, content) != content:
+                    return True
+    return False
+
+
+def is_intact(database: Path) -> bool:
+    """Return whether SQLite finds no damage in a database that no program is using."""
+    with closing(_connect(database)) as connection:
+        for check in ("quick_check", "integrity_check"):  # only the second compares indexes with their tables
+            try:
+                if connection.execute(f"PRAGMA {check}(1)").fetchall() != [(b"ok",)]:
+                    return False
+            except sqlite3.OperationalError:  # the check needs an application-defined collation or module
+                break
+            except sqlite3.DatabaseError:
+                return False
+    return True
+
+
+def has_all_rows(database: Path, earlier: Path, *, allows_updates: bool = False) -> bool:
+    """Return whether a database has every row of an earlier one, in the same order, as it does after VACUUM.
+
+    With `allows_updates`, a table that has as many rows as before may have other content.
+    """
+    with (
+        suppress(sqlite3.DatabaseError),
+        closing(_connect(database)) as new,
+        closing(_connect(earlier)) as old,
+    ):
+        tables = old.execute("SELECT name FROM sqlite_master WHERE type = 'table' AND rootpage").fetchall()
+        for (name,) in tables:
+            source = 'FROM "{}" NOT INDEXED'.format(name.decode(errors="replace").replace('"', '""'))
+            counts = {it.execute(f"SELECT count(*) {source}").fetchone() for it in (old, new)}
+            if not (allows_updates and len(counts) == 1):
+                remaining = new.execute(f"SELECT * {source}")
+                if not all(row in remaining for row in old.execute(f"SELECT * {source}")):
+                    return False
+        return True
+    return False
+
+
+def _connect(database: Path) -> sqlite3.Connection:
+    connection = sqlite3.connect(f"{database.as_uri()}?immutable=1", uri=True)
+    connection.text_factory = bytes
+    connection.execute("PRAGMA writable_schema=ON")  # the schema may come from a newer SQLite
+    return connection
+
+
+def _entries(page: bytes) -> int:
+    """Return the number of entries in a leaf of a b-tree, or 0 for other pages."""
+    return int.from_bytes(page[3:5]) if page[0] in (INDEX_LEAF, TABLE_LEAF) else 0
+
+
+def _rows_near(read: PageReader, pages: int, number: int, row_id: int | None) -> list[tuple[int, bytes]]:
+    """Descend from a page of a table to the leaf for `row_id`, or to the last one, and return its rows.
+
+    A row is its id and the part of its content that is never moved to overflow pages.
+    """
+    for _ in range(TREE_DEPTH_MAX):
+        page = read(number) if 1 < number <= pages else b"\0"
+        if page[0] == TABLE_LEAF:
+            return [_row_at(page, it) for it in _cell_offsets(page, 8)]
+        if page[0] != TABLE_INTERIOR:
+            break
+        left = (
+            it for it in _cell_offsets(page, 12) if row_id is not None and _varint(page, it + 4)[0] >= row_id
+        )
+        number = header_word(page, next(left, 8))
+    return []
+
+
+def _cell_offsets(page: bytes, header_bytes: int) -> Iterator[int]:
+    end = min(len(page), header_bytes + 2 * int.from_bytes(page[3:5]))
+    return (int.from_bytes(page[at : at + 2]) for at in range(header_bytes, end, 2))
+
+
+def _row_at(page: bytes, offset: int) -> tuple[int, bytes]:
+    size, offset = _varint(page, offset)
+    row_id, offset = _varint(page, offset)
+    local_bytes = size if size <= len(page) - 35 else (len(page) - 12) * 32 // 255 - 23
+    return row_id, page[offset : offset + local_bytes]
+
+
+def _varint(page: bytes, offset: int) -> tuple[int, int]:
+    """Return the variable-length integer at `offset`, and the offset after it."""
+    value = 0
+    for at in range(offset, offset + 8):
+        value = value << 7 | page[at] & 0x7F
+        if page[at] < 0x80:
+            return value, at + 1
+    return value << 8 | page[offset + 8], offset + 9

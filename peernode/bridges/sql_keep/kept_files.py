@@ -1,0 +1,34 @@
+"""Finds out whether a path is a database of `sql keep`, and in which keyspace, without opening that database."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from ...bridge_reports import SENDS, Report
+from ...client import Client, NotAllowed
+from ..main_loop import own_name, read_reports
+from .sender_state import SenderFiles
+from .standby import keyspace_of
+
+
+def keyspace_of_file(node: Client, path: Path) -> str | None:
+    """Return the keyspace in which the node's cluster replicates the file at a resolved path, if it does."""
+    cluster_id = node.status()["cluster_id"]
+    if report := running_sender(node, path):
+        return str(report["keyspace"])
+    if state := SenderFiles(path).load():
+        cluster, _, keyspace = state.of.partition(" ")
+        if cluster == cluster_id:
+            return keyspace
+    return keyspace_of(path, cluster_id)
+
+
+def running_sender(node: Client, path: Path) -> Report | None:
+    """Return the report of the file's sender on this node. It also shows one that runs with another user's home."""
+    with suppress(NotAllowed):
+        wanted = own_name(node), str(path), SENDS
+        return next(
+            (it for it in read_reports(node, "keep") if (it["node"], it["place"], it["role"]) == wanted), None
+        )
+    return None

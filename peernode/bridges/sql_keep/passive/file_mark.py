@@ -1,0 +1,28 @@
+"""Tells a database that SQLite has updated from one that was replaced, for example by a restore."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class FileMark(NamedTuple):
+    """Facts about a database file that transactions change only in one direction.
+
+    `total` is the file checksum, and `counter` the change counter in the header. `next_counter` is the lowest value
+    that it can have once the content has changed, because SQLite does not raise it with every kind of commit.
+    """
+
+    total: int
+    inode: int
+    generation: int
+    counter: int
+    next_counter: int
+    mtime_ns: int
+    ctime_ns: int
+
+    def may_follow(self, earlier: FileMark) -> bool:
+        """Return whether transactions can have changed the file from the time of `earlier` to that of this mark."""
+        is_backdated = self.mtime_ns < earlier.mtime_ns and self.ctime_ns > earlier.ctime_ns  # as by `cp -a`
+        is_same_file = (self.inode, self.generation) == (earlier.inode, earlier.generation)
+        is_later = is_same_file and self.counter >= earlier.next_counter and not is_backdated
+        return is_later or self.total == earlier.total

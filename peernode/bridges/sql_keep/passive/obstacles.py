@@ -1,0 +1,54 @@
+"""The reasons why no committed state of a database can be read at present, and their remedies."""
+
+from __future__ import annotations
+
+from enum import Enum
+
+
+class Obstacle(Enum):
+    """What a reader waits for, and what an operator can do if it lasts. `FILE` stands for the database's name."""
+
+    BUSY = (
+        "a pause in the writes to FILE",
+        "have the application use WAL mode, keep one connection open, and leave checkpoints to SQLite",
+    )
+    LOCKED = (
+        "a program to release its lock on FILE",
+        "end its transaction; with locking_mode=EXCLUSIVE, use a journal file or WAL mode; "
+        "remove FILE.lock if a crash has left it",
+    )
+    HOT_JOURNAL = (
+        "the rollback of an interrupted transaction in FILE-journal",
+        "start the application, or open the database once with SQLite",
+    )
+    HIDDEN_WAL = (
+        "a program to close FILE, because its WAL is not in the same directory",
+        "mount the whole directory into its container, or run: PRAGMA journal_mode=DELETE",
+    )
+    FOREIGN_WAL = (
+        "the removal of FILE-wal, which may not belong to FILE",
+        "after a crash, start the application; if FILE was replaced, or is mounted alone into a container, "
+        "stop all programs that use it, and move FILE-wal and FILE-shm away",
+    )
+    NO_PERMISSION = (
+        "permission to read FILE with its -journal, -wal and -shm files",
+        "run this command as their owner, or give the directory a default ACL that lets this user read",
+    )
+    NO_DATABASE = (
+        "FILE to become a SQLite database",
+        "check the path; an encrypted or damaged file cannot be sent",
+    )
+
+    def awaited(self, name: str) -> str:
+        return self.value[0].replace("FILE", name)
+
+    def remedy(self, name: str) -> str:
+        return self.value[1].replace("FILE", name)
+
+
+class NoSnapshot(Exception):
+    """A read of the database has been discarded, and can be tried again later."""
+
+    def __init__(self, obstacle: Obstacle = Obstacle.BUSY) -> None:
+        super().__init__(obstacle.name)
+        self.obstacle = obstacle

@@ -1,0 +1,112 @@
+"""Decides from the locks and the journal of a database whether a writer may have left it half changed."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from ..page_checksums import flags_of
+from ..tamper_detection import TruncationTripwire, is_same_file
+from .obstacles import NoSnapshot, Obstacle
+from .probes import (
+    HEADER_BYTES,
+    RESERVED_BYTE,
+    SHARED_BYTE,
+    Stamp,
+    generation_of,
+    lock_on,
+    open_existing,
+    opened,
+)
+from .wal_reader import WalEnd, WalEndFinder, WalFile
+
+WAL_READ_VERSION = b"\2"
+
+
+class OpenDatabase:
+    """A database file that is open for reading. Its journal and its WAL come and go, and are opened by name."""
+
+    def __init__(self, path: Path, descriptor: int) -> None:
+        self._path, self.descriptor = path, descriptor
+        self._tripwire = TruncationTripwire(descriptor)
+        self.generation, self.wal_ends = generation_of(descriptor), WalEndFinder(path, descriptor)
+
+    @classmethod
+    def open(cls, path: Path) -> OpenDatabase | None:
+        """Open the file, or return None if it is missing or empty. Raises OSError and NoSnapshot."""
+        if (descriptor := open_existing(path)) is None:
+            return None
+        database = None
+        try:
+            if (size := os.fstat(descriptor).st_size) >= HEADER_BYTES:
+                database = cls(path, descriptor)
+            elif size:
+                raise NoSnapshot(Obstacle.NO_DATABASE)
+        finally:
+            if database is None:
+                os.close(descriptor)
+        return database
+
+    def close(self) -> None:
+        self._tripwire.close()
+        os.close(self.descriptor)
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether the path names another file now, or a program such as `cp` has truncated this one."""
+        return not is_same_file(self._path, self.descriptor) or self._tripwire.is_tripped
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether a lock or a journal shows that a connection may be keeping the database to itself."""
+        return (
+            lock_on(self.descriptor, SHARED_BYTE) != fcntl.F_UNLCK
+            or self._has_dot_file
+            or os.path.lexists(f"{self._path}-journal")
+        )
+
+    @contextmanager
+    def wal(self, page_bytes: int) -> Iterator[WalFile | None]:
+        with opened(self._path, "-wal") as descriptor:
+            yield None if descriptor is None else WalFile(descriptor, page_bytes)
+
+    def find_last_commit(self, stamp: Stamp, wal: WalFile | None) -> WalEnd | None:
+        """Return the end of the WAL, or None if the file has the last commit. Raises NoSnapshot."""
+        with opened(self._path, "-journal") as journal:
+            if not is_same_file(self._path, self.descriptor):  # the logs may be those of its successor
+                raise NoSnapshot
+            self._check_journal(journal)
+            # SQLite uses a WAL that has content, whatever the header says.
+            if flags_of(stamp.header)[1:] != WAL_READ_VERSION and not (
+                wal and os.fstat(wal.descriptor).st_size
+            ):
+                self._check_lock(journal)
+                return None
+        end = self.wal_ends.find(wal)
+        if end is None:
+            self._check_lock(wal and wal.descriptor)
+        return end
+
+    @property
+    def _has_dot_file(self) -> bool:
+        """Whether the directory exists with which the `unix-dotfile` VFS locks a database."""
+        return os.path.isdir(f"{self._path}.lock")  # noqa: PTH112
+
+    def _check_journal(self, journal: int | None) -> None:
+        """A journal with a header is harmless only while its writer has the reserved lock, and no higher one."""
+        if journal is None or not any(os.pread(journal, 1, 0)):
+            return
+        is_reserved = lock_on(self.descriptor, RESERVED_BYTE) != fcntl.F_UNLCK
+        if lock_on(self.descriptor, SHARED_BYTE) == fcntl.F_WRLCK or self._has_dot_file:
+            raise NoSnapshot(Obstacle.LOCKED)
+        if not is_reserved:
+            raise NoSnapshot(Obstacle.HOT_JOURNAL)
+
+    def _check_lock(self, log: int | None) -> None:
+        """With `locking_mode=EXCLUSIVE`, the lock stays. A log that was emptied after the last write then decides."""
+        is_locked = lock_on(self.descriptor, SHARED_BYTE) == fcntl.F_WRLCK or self._has_dot_file
+        if is_locked and (log is None or os.fstat(log).st_mtime_ns < os.fstat(self.descriptor).st_mtime_ns):
+            raise NoSnapshot(Obstacle.LOCKED)

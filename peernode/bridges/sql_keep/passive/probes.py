@@ -1,0 +1,88 @@
+"""Observes the files of a database and the locks on them, without changing either."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import struct
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+FLOCK = struct.Struct("hhqqi0q")
+RESERVED_BYTE, SHARED_BYTE = (1 << 30) + 1, (1 << 30) + 2
+"""The bytes of a database file on which SQLite takes its reserved lock, and its shared or exclusive lock."""
+HEADER_BYTES = 100
+FS_IOC_GETVERSION = 0x80007601 | struct.calcsize("l") << 16
+SETTLE_NS = 20_000_000
+"""Two ticks of the kernel's slowest clock. Until a timestamp is this old, another write can get the same one."""
+COARSE_SETTLE_NS = 2_000_000_000
+"""The additional wait on a file system that stores whole seconds, or pairs of them like FAT."""
+
+
+class Stamp(NamedTuple):
+    """What any write to a file changes, provided that the stamp had settled before that write."""
+
+    inode: int
+    size: int
+    mtime_ns: int
+    ctime_ns: int
+    header: bytes
+
+    @classmethod
+    def of(cls, file: int) -> Stamp:
+        status = os.fstat(file)
+        header = os.pread(file, HEADER_BYTES, 0)
+        return cls(status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns, header)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether a write from now on would get another timestamp."""
+        is_coarse = not self.mtime_ns % 1_000_000_000 and not self.ctime_ns % 10_000_000
+        return abs(time.time_ns() - self.ctime_ns) > SETTLE_NS + is_coarse * COARSE_SETTLE_NS
+
+
+def open_existing(path: Path | str) -> int | None:
+    """Open a file for reading, or return None if it is missing. Its owner and root preserve the access time."""
+    flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+    with suppress(FileNotFoundError):
+        with suppress(PermissionError):
+            return os.open(path, flags | os.O_NOATIME)
+        return os.open(path, flags)
+    return None
+
+
+@contextmanager
+def opened(database: Path, suffix: str) -> Iterator[int | None]:
+    """Yield the descriptor of the database's name with a suffix such as `-wal`, or None if that file is missing."""
+    file = open_existing(f"{database}{suffix}")
+    try:
+        yield file
+    finally:
+        if file is not None:
+            os.close(file)
+
+
+def lock_on(file: int, offset: int) -> int:
+    """Return `F_RDLCK` or `F_WRLCK` if anyone has locked this byte of the file, and otherwise `F_UNLCK`."""
+    query = FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, offset, 1, 0)
+    return int(FLOCK.unpack(fcntl.fcntl(file, fcntl.F_OFD_GETLK, query))[0])
+
+
+def generation_of(file: int) -> int:
+    """Return the number that tells files apart which have had the same inode, or 0 if the file system has none."""
+    with suppress(OSError):
+        return int(struct.unpack_from("I", fcntl.ioctl(file, FS_IOC_GETVERSION, bytes(8)))[0])
+    return 0
+
+
+def sync(file: int) -> None:
+    """Flush an open file or directory to the disk, unless its file system cannot be written at all."""
+    try:
+        os.fsync(file)
+    except OSError as error:
+        if error.errno not in (errno.EROFS, errno.EINVAL):
+            raise

@@ -1,0 +1,348 @@
+"""Takes snapshots of a database: committed states, of which only the page checksums are kept.
+
+With a rollback journal, or an empty WAL, the file is a committed state whenever no writer is active in it. A scan
+counts if that was so at its start, and the file's stamp is unchanged at its end. It therefore needs a pause. Right
+after a write, the next one could leave the stamp as it is, so a scan then also has to agree with a second one.
+
+With a WAL, checkpoints may change the file during a scan, but only in pages that are in the WAL. A scan counts if all
+frames have been read meanwhile, and they take precedence. From then on, reading new frames suffices.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from .. import page_checksums
+from ..file_permissions import PERMISSIONS
+from ..page_checksums import (
+    CHANGE_COUNTER_OFFSET,
+    FREE_PAGES_OFFSET,
+    PAGE_COUNT_OFFSET,
+    VALID_FOR_OFFSET,
+    PageChecksums,
+    flags_of,
+    header_word,
+    page_checksum,
+)
+from ..page_collections import PageMap, PageSet
+from ..sent_format import PAGE_SIZES
+from ..transfer import ProgressListener, ignore_progress
+from .file_mark import FileMark
+from .file_scan import FileScan
+from .obstacles import NoSnapshot, Obstacle
+from .open_database import OpenDatabase
+from .probes import HEADER_BYTES, Stamp, opened, sync
+from .recent_pages import RecentPages
+from .wal_reader import WalBroken, WalEnd, WalFile, WalFollower
+
+LASTING_S = 1.0
+"""An obstacle is named, and a file counts as gone, after this long. Until then, its writer is merely busy."""
+SCANNED_TWICE_BYTES_MAX = 16 << 20
+"""A larger file is not scanned twice, because waiting for its stamp to settle takes less time."""
+RETRY_S = 0.01
+AUDIT_PAGES = 64
+"""The number of pages that one call of `PassiveFile.audit` verifies against their checksums."""
+
+
+class PassiveFile:
+    """The last snapshot of the database at `path`. A missing or empty file is a snapshot without pages.
+
+    `changed` accumulates the numbers of the pages that differed between snapshots, until `forget_changes`.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.checksums, self.changed = path, PageChecksums(), PageSet()
+        self.first_page, self.mode, self.has_snapshot = b"", 0, False
+        self.obstacle: Obstacle | None = None
+        """Why the last `refresh` has failed. If it is None, the snapshot was current at that time."""
+        self.mark: FileMark | None = None
+        """The mark of the last snapshot with pages. The caller may set it to one from an earlier process."""
+        self.is_suspect = False
+        """Whether something other than a transaction has changed the file. The caller resets it."""
+        self.was_swapped = False
+        """Whether that was a rename amid transactions, some of which no snapshot has shown. The caller resets it."""
+        self.on_progress: ProgressListener = ignore_progress
+        self._open: OpenDatabase | None = None
+        self._scan, self._recent = FileScan(0), RecentPages()
+        self._follower: WalFollower | None = None
+        self._scanned: Stamp | None = None
+        """The stamp under which the file has the checksums in `_scan`."""
+        self._whole: Stamp | None = None
+        """The stamp under which the file is the last snapshot by itself."""
+        self._doubted = 0
+        """A page that did not have its checksum on the disk. A later commit must explain that."""
+        self._is_replaced, self._has_missed_writes, self._audited = False, False, 0
+        self._failure: Obstacle | None = None
+        self._failure_since_s = self._absent_since_s = 0.0
+        self._had_visible_wal = False
+
+    def close(self) -> None:
+        if self._open is not None:
+            self._open.close()
+        self._open = self._follower = self._scanned = self._whole = None
+
+    @property
+    def page_bytes(self) -> int:
+        return page_checksums.page_bytes_of(self.first_page)
+
+    @property
+    def page_count(self) -> int:
+        return len(self.checksums)
+
+    @property
+    def has_data(self) -> bool:
+        return page_checksums.has_data(self.first_page, self.page_count)
+
+    @property
+    def awaits_pause(self) -> bool:
+        """Whether the next `refresh` would succeed if the writes paused for a moment."""
+        return self.obstacle == Obstacle.BUSY and self._scan.has_credit
+
+    def refresh(self) -> None:
+        """Take a snapshot of the last commit, or else keep the previous one and set `obstacle`. Raises OSError."""
+        try:
+            self._take_snapshot()
+        except (NoSnapshot, PermissionError) as error:
+            obstacle = error.obstacle if isinstance(error, NoSnapshot) else Obstacle.NO_PERMISSION
+            if obstacle != self._failure:
+                self._failure, self._failure_since_s = obstacle, time.monotonic()
+            self.obstacle = (
+                obstacle if time.monotonic() >= self._failure_since_s + LASTING_S else Obstacle.BUSY
+            )
+        else:
+            self.obstacle, self._failure, self.has_snapshot = None, None, True
+
+    def await_snapshot(self, timeout_s: float) -> bool:
+        """Call `refresh` until it succeeds or the time is up, at any cost in CPU time. Return whether it did."""
+        until_s = time.monotonic() + timeout_s
+        while True:
+            self.hurry()
+            self.refresh()
+            if self.obstacle is None or time.monotonic() > until_s:
+                return self.obstacle is None
+            time.sleep(RETRY_S)
+
+    def hurry(self) -> None:
+        """Let the next `refresh` scan the file even if scans have used their share of the CPU."""
+        self._scan.hurry()
+
+    def read(self, number: int) -> bytes:
+        """Return a page of the snapshot. Raises NoSnapshot if the application has overwritten it meanwhile."""
+        if number == 1:  # its checksum omits a part of the header
+            return self.first_page
+        return self._recent.get(self.checksums.get(number) or 0) or self._read_from_disk(number)
+
+    def forget_changes(self) -> None:
+        self.changed.clear()
+        self._recent.clear()
+
+    def audit(self) -> None:
+        """Read the next few pages, so that `refresh` finds changes that have left no trace in the timestamps."""
+        start = self._audited if self._audited < self.page_count else 0
+        self._audited = min(start + AUDIT_PAGES, self.page_count)
+        with suppress(NoSnapshot, PermissionError):
+            for number in range(start + 1, self._audited + 1):
+                self._read_from_disk(number)
+
+    def sync(self) -> None:
+        """Make the snapshot survive a power cut, whatever the application's setting of `synchronous`."""
+        with (
+            opened(self.path, "-wal") as wal,
+            suppress(PermissionError),
+            opened(self.path, "-journal") as journal,
+        ):
+            for log in (wal, journal):
+                if log is not None:
+                    sync(log)
+        if self._open is not None:
+            sync(self._open.descriptor)
+        # A commit may consist in deleting the journal.
+        with suppress(PermissionError), opened(self.path.parent, "") as directory:
+            if directory is not None:
+                sync(directory)
+
+    def _take_snapshot(self) -> None:
+        if self._open is not None and self._open.is_replaced:
+            last_ns = os.fstat(self._open.descriptor).st_mtime_ns
+            self._has_missed_writes = self.mark is not None and self.mark.mtime_ns != last_ns
+            self.close()
+            self._is_replaced = True
+        self._open = database = self._open or OpenDatabase.open(self.path)
+        if database is None:
+            self._accept_absence()
+            return
+        self._absent_since_s, stamp = 0.0, Stamp.of(database.descriptor)
+        is_settled = stamp.is_settled
+        with database.wal(page_checksums.page_bytes_of(stamp.header)) as wal:
+            end = database.find_last_commit(stamp, wal)
+            if self._follower is not None and self._follow(self._follower, wal, end, stamp):
+                return
+            if not _is_header(stamp.header):
+                raise NoSnapshot(Obstacle.NO_DATABASE)
+            if page_checksums.page_bytes_of(stamp.header) != self._scan.page_bytes:
+                self._scan, self._scanned = FileScan(page_checksums.page_bytes_of(stamp.header)), None
+            if self._doubted:
+                self._scanned = None
+            if wal is not None and end is not None and end.frames:
+                self._scan_with_wal(database, wal, end)
+            elif stamp != self._whole or self._doubted:
+                self._scan_alone(database, stamp, is_settled=is_settled, has_wal=wal is not None)
+
+    def _accept_absence(self) -> None:
+        if self.first_page:
+            self._absent_since_s = self._absent_since_s or time.monotonic()
+            if time.monotonic() < self._absent_since_s + LASTING_S:  # it may be about to be replaced
+                raise NoSnapshot
+            self.checksums, self.first_page, self.is_suspect = PageChecksums(), b"", True
+
+    def _follow(self, follower: WalFollower, wal: WalFile | None, end: WalEnd | None, stamp: Stamp) -> bool:
+        """Accept the commits since the last snapshot. Return False if the file has to be scanned instead."""
+        self._follower = None
+        try:
+            follower.advance(wal, end)
+        except WalBroken:
+            return False
+        written, follower.written = follower.written, PageMap()
+        if 0 < self._doubted <= follower.page_count and self._doubted not in written:
+            self._is_replaced = True
+            return False
+        if written:
+            self._accept(written, follower.first_page or self.first_page, follower.page_count, stamp)
+        self._follower, self._doubted = follower, 0
+        return True
+
+    def _scan_with_wal(self, database: OpenDatabase, wal: WalFile, end: WalEnd) -> None:
+        follower = WalFollower(self._recent, self.on_progress)
+
+        def follow() -> None:
+            with database.wal(wal.page_bytes) as current:
+                follower.advance(current, database.wal_ends.find(current))
+
+        # The stamp is read after the end of the WAL, so it would show the checkpoint of any earlier WAL.
+        is_scanned = (stamp := Stamp.of(database.descriptor)) == self._scanned
+        if not is_scanned:
+            self._scan.require_credit()
+        follower.advance(wal, end)
+        if not is_scanned:
+            self._scanned = None
+            self._scan.run(database.descriptor, follow, self._recent, self.on_progress)
+        found = self._scanned_changes(follower.page_count)
+        found.update(follower.written.items())
+        self._accept(found, follower.first_page or self._scan.first_page, follower.page_count, stamp)
+        self._follower, follower.written = follower, PageMap()
+
+    def _scan_alone(self, database: OpenDatabase, stamp: Stamp, *, is_settled: bool, has_wal: bool) -> None:
+        """Accept the file, which was a committed state by itself at some moment after `stamp` was taken."""
+        header, count = stamp.header, stamp.size // self._scan.page_bytes
+        if header_word(header, CHANGE_COUNTER_OFFSET) == header_word(header, VALID_FOR_OFFSET):
+            if header_word(header, PAGE_COUNT_OFFSET) > count:
+                raise NoSnapshot(Obstacle.NO_DATABASE)
+            count = header_word(header, PAGE_COUNT_OFFSET) or count
+        if not count:
+            raise NoSnapshot(Obstacle.NO_DATABASE)
+        is_wal_mode = has_wal or flags_of(header) != page_checksums.ROLLBACK_MODE
+        # A rollback does not restore free pages, and one exclusive lock covers many commits with one count.
+        counts_commits = not (is_wal_mode or header_word(header, FREE_PAGES_OFFSET) or database.is_in_use)
+        # The last connection deletes its WAL after writing the file, unless that WAL is in another directory.
+        had_visible_wal = has_wal or self.path.parent.stat().st_ctime_ns >= stamp.mtime_ns
+        earlier = self.checksums.total if self.first_page else None
+        if stamp != self._scanned:
+            self._scan_still_file(database, stamp, is_settled)
+        self._is_replaced = self._is_replaced or stamp == self._whole
+        self._accept(self._scanned_changes(count), self._scan.first_page, count, stamp, counts_commits)
+        self._scanned = self._whole = stamp if is_settled else None
+        if earlier not in (None, self.checksums.total):
+            self.is_suspect = self.is_suspect or (
+                is_wal_mode and self._had_visible_wal and not had_visible_wal
+            )
+            self._had_visible_wal = is_wal_mode and had_visible_wal
+
+    def _scan_still_file(self, database: OpenDatabase, stamp: Stamp, is_settled: bool) -> None:
+        def validate() -> None:
+            if Stamp.of(database.descriptor) != stamp:
+                raise NoSnapshot
+
+        if not is_settled and stamp.size > SCANNED_TWICE_BYTES_MAX:
+            raise NoSnapshot
+        self._scan.require_credit()
+        self._scanned = None
+        self._scan.run(database.descriptor, validate, self._recent, self.on_progress)
+        if not is_settled:
+            with database.wal(self._scan.page_bytes) as wal:
+                end = database.find_last_commit(stamp, wal)
+            if (end and end.frames) or self._scan.run(
+                database.descriptor, validate, self._recent, self.on_progress
+            ):
+                raise NoSnapshot
+
+    def _scanned_changes(self, count: int) -> PageMap:
+        """Return the checksums of the first `count` pages of the file, where they differ from the last snapshot."""
+        scanned, zeros = self._scan.checksums[:count], bytes(self._scan.page_bytes)
+        found = PageMap(self.checksums.differences(scanned))
+        found.update((it, page_checksum(it, zeros)) for it in range(len(scanned) + 1, count + 1))
+        return found
+
+    def _accept(
+        self, found: PageMap, first_page: bytes, count: int, stamp: Stamp, counts_commits: bool = False
+    ) -> None:
+        """Make a snapshot of the last one, with `count` pages of which those in `found` have new checksums."""
+        assert self._open is not None
+        if self._open.is_replaced:
+            raise NoSnapshot
+        # SQLite never writes the page that holds its lock bytes.
+        unwritten = (it for it in range(self.page_count + 1, count + 1) if it not in found)
+        found.update([(it, page_checksum(it, bytes(len(first_page)))) for it in unwritten])
+        differing = PageMap(
+            it for it in found.items() if it[0] <= count and it[1] != self.checksums.get(it[0])
+        )
+        self.checksums.update(differing, count)
+        self.changed.update(differing)
+        self.changed.truncate(count)
+        if flags_of(first_page) != flags_of(self.first_page):
+            self.changed.update([1])
+        counter = header_word(first_page, CHANGE_COUNTER_OFFSET)
+        mark = FileMark(
+            self.checksums.total,
+            stamp.inode,
+            self._open.generation,
+            counter,
+            counter + counts_commits,
+            stamp.mtime_ns,
+            stamp.ctime_ns,
+        )
+        if self.mark is not None and ((self._is_replaced and differing) or not mark.may_follow(self.mark)):
+            is_renamed = self._is_replaced and mark.inode != self.mark.inode
+            # The result of VACUUM INTO has a change counter of 1.
+            self.was_swapped = is_renamed and (self._has_missed_writes or counter > 1)
+            self.is_suspect = True
+        self.first_page, self.mark = first_page, mark
+        self.mode = os.fstat(self._open.descriptor).st_mode & PERMISSIONS
+        self._is_replaced, self._doubted, self._whole = False, 0, None
+
+    def _read_from_disk(self, number: int) -> bytes:
+        if self._open is None:
+            raise NoSnapshot
+        expected, size = self.checksums.get(number), self.page_bytes
+        if self._follower is not None and (index := self._follower.frames.get(number)) is not None:
+            with self._open.wal(size) as wal:
+                page = wal.page(index).ljust(size, b"\0") if wal else bytes(size)
+            if page_checksum(number, page) == expected:
+                return page
+        page = os.pread(self._open.descriptor, size, (number - 1) * size).ljust(size, b"\0")
+        if page_checksum(number, page) != expected:
+            self._doubted = number
+            raise NoSnapshot
+        return page
+
+
+def _is_header(header: bytes) -> bool:
+    """Return whether these are the first bytes of a database with a rollback journal or an ordinary WAL."""
+    return (
+        len(header) == HEADER_BYTES
+        and header.startswith(page_checksums.MAGIC)
+        and page_checksums.page_bytes_of(header) in PAGE_SIZES
+        and flags_of(header)[1] in (1, 2)
+    )

@@ -1,0 +1,158 @@
+"""Keeps the WAL of a database in existence while short connections write to it without pause.
+
+The last connection to close deletes the WAL. If each transaction has its own connection, a reader therefore finds no
+frames to follow, and no pause in which to scan a large file. One idle connection solves that. It is the only case in
+which a sender uses SQLite on the file, and it ends at the first pause.
+
+The connection lives in a child process, because closing any descriptor of a file releases all of its process's locks
+on it (sqlite.org/howtocorrupt.html, 2.2). The child also closes the database properly if the sender is killed.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import sqlite3
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from pathlib import Path
+
+from inotify_simple import INotify, flags
+
+from ..page_checksums import page_bytes_of
+from ..tamper_detection import TruncationTripwire, is_same_file
+from ..wal import DatabaseBusy, WalFiles, prevent_checkpoint_on_close
+from .probes import HEADER_BYTES
+
+WATCHED_AFTER_S, HELD_AFTER_S = 5.0, 20.0
+"""How long a reader must have starved before it counts the application's connections, and before it holds one."""
+CONNECTIONS_MIN = 5
+"""The number of closed connections which shows that they are short, and that their WAL is next to the file."""
+PAUSE_S = 0.5
+"""The time without a commit after which the connection is closed."""
+PATIENCE_S = 30.0
+"""How long the connection is kept despite pauses, until the sender has its first snapshot."""
+UNCHECKPOINTED_FRAMES_MAX = 2000
+"""Twice SQLite's default for a checkpoint. An application with more relies on closing to empty its WAL."""
+POLL_S = 0.02
+
+
+class WalHolder:
+    """Decides when a connection to the database at `path` is needed, and runs the process that has it."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._fed_s, self._connections = time.monotonic(), 0
+        self._inotify: INotify | None = None
+        self._process: subprocess.Popen[bytes] | None = None
+        self._has_told = False
+
+    def close(self) -> None:
+        """Close the connection, if there is one, and wait until that is done."""
+        self._stop_counting()
+        if self._process is not None:
+            self._process.communicate()
+            self._process = None
+
+    @property
+    def is_holding(self) -> bool:
+        return self._process is not None
+
+    @property
+    def awaits_snapshot(self) -> bool:
+        """Whether a connection is being kept, even through pauses, for a snapshot that has not been sent yet."""
+        return self.is_holding and not self._has_told
+
+    def update(self, *, is_starved: bool) -> None:
+        """Call this after each attempt to read. `is_starved` means that it has failed for lack of a pause."""
+        if self._process is not None and self._process.poll() is not None:
+            self.close()
+        if self._process is not None:
+            if not (is_starved or self._has_told) and self._process.stdin:
+                self._has_told = True
+                with suppress(BrokenPipeError):
+                    self._process.stdin.write(b"\n")
+        elif not is_starved:
+            self._stop_counting()
+        elif time.monotonic() > self._fed_s + WATCHED_AFTER_S and self._may_connect():
+            has_closed = self._count_connections()
+            is_due = self._connections >= CONNECTIONS_MIN and time.monotonic() > self._fed_s + HELD_AFTER_S
+            if has_closed and is_due:
+                self._stop_counting()
+                command = sys.executable, "-P", "-m", __name__, str(self._path)
+                self._process, self._has_told = subprocess.Popen(command, 0, stdin=subprocess.PIPE), False
+
+    def _may_connect(self) -> bool:
+        """Return whether the files that SQLite creates for this user would have the owner of the database."""
+        is_writable = os.access(self._path, os.W_OK) and os.access(self._path.parent, os.W_OK)
+        return is_writable and os.geteuid() in (0, self._path.stat().st_uid)
+
+    def _count_connections(self) -> bool:
+        """Count the deletions of the WAL index, and return whether there were new ones."""
+        self._inotify = self._inotify or INotify()
+        self._inotify.add_watch(self._path.parent, flags.DELETE)
+        closed: int = sum(it.name == f"{self._path.name}-shm" for it in self._inotify.read(timeout=0))
+        self._connections += closed
+        return closed > 0
+
+    def _stop_counting(self) -> None:
+        if self._inotify is not None:
+            self._inotify.close()
+        self._inotify, self._fed_s, self._connections = None, time.monotonic(), 0
+
+
+def hold(path: Path) -> None:
+    """Keep a connection open until the writes pause, or standard input ends. A line there reports a snapshot."""
+    file = os.open(path, os.O_RDWR | os.O_NOFOLLOW)
+    tripwire = TruncationTripwire(file)
+
+    def is_replaced() -> bool:
+        return tripwire.is_tripped or not is_same_file(path, file)
+
+    with closing(sqlite3.connect(f"{path.as_uri()}?mode=rw", uri=True, isolation_level=None)) as connection:
+        connection.execute("PRAGMA writable_schema=ON")  # the schema may come from a newer SQLite
+        connection.execute("PRAGMA schema_version").fetchall()
+        wal = WalFiles(path, page_bytes_of(os.pread(file, HEADER_BYTES, 0)))
+        has_paused = _await_release(wal, is_replaced)
+        if not tripwire.is_tripped:  # this checkpoint blocks no writer, unlike the one of closing
+            connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+        if is_replaced():  # SQLite would apply the WAL to the new content
+            wal.unlink()
+        if is_replaced() or not has_paused:  # the application's next connection deletes the WAL
+            prevent_checkpoint_on_close(file)
+
+
+def _await_release(wal: WalFiles, is_replaced: Callable[[], bool]) -> bool:
+    """Wait until the connection should be closed. Return whether the application has stopped writing."""
+    seen, written_s = None, time.monotonic()
+    needed_until_s, is_ending = written_s + PATIENCE_S, False
+    while not is_replaced():
+        if is_ending:
+            time.sleep(POLL_S)
+        elif select.select([sys.stdin], [], [], POLL_S)[0]:
+            needed_until_s, is_ending = 0.0, not os.read(sys.stdin.fileno(), 1)
+        with suppress(DatabaseBusy):
+            index, checkpointed = wal.read_index()
+            if seen is not None and index != seen and is_ending:
+                return False
+            if index != seen:
+                seen, written_s = index, time.monotonic()
+            if time.monotonic() > needed_until_s:
+                if time.monotonic() > written_s + PAUSE_S:
+                    return True
+                if index.frames - checkpointed > UNCHECKPOINTED_FRAMES_MAX:
+                    return False
+    return False
+
+
+if __name__ == "__main__":
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # the sender ends this process
+        signal.signal(number, signal.SIG_IGN)
+    try:
+        hold(Path(sys.argv[1]))
+    except (OSError, sqlite3.Error) as error:
+        sys.exit(f"cannot keep a connection to {sys.argv[1]}: {error}")

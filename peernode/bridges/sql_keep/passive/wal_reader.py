@@ -1,0 +1,253 @@
+"""Follows the commits in the write-ahead log (WAL) of a database, without being one of its connections.
+
+A connection would hold a read mark, which keeps SQLite from resetting the WAL and overwriting it from the start.
+Without one, frames count only if the first of them still has its salt after all have been read.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Iterator
+from itertools import count
+from pathlib import Path
+from typing import NamedTuple
+
+from ..page_checksums import page_checksum
+from ..page_collections import PageMap
+from ..transfer import ProgressListener, with_progress
+from ..wal import CHECKSUM, FRAME, FRAME_BYTES, HEADER, HEADER_BYTES, INDEX, MAGIC, WalIndexHeader, checksum
+from .obstacles import NoSnapshot, Obstacle
+from .probes import SHARED_BYTE, Stamp, lock_on, opened
+from .recent_pages import RecentPages
+
+INDEX_USERS_BYTE = 128
+"""The byte of the WAL index (the -shm file) on which each connection holds a shared lock."""
+INDEX_READS_MAX = 3
+"""Attempts to read the header of the WAL index between two of its updates."""
+OUTDATED_NS = 2_000_000_000
+"""An unused WAL is doubted if the database file was written this much later. Copying both takes a moment too."""
+
+
+class WalEnd(NamedTuple):
+    """The end of the last commit in a WAL. Each reset of the WAL changes `salt`.
+
+    `commits` counts transactions across resets. It is None if no connection maintains the WAL index.
+    """
+
+    salt: bytes
+    frames: int
+    checksums: tuple[int, int]
+    commits: int | None = None
+
+
+class WalBroken(NoSnapshot):
+    """Frames were overwritten or removed before they had been read, so the database file must be scanned."""
+
+
+class WalFile(NamedTuple):
+    """An open WAL."""
+
+    descriptor: int
+    page_bytes: int
+
+    def header(self, index: int, salt: bytes) -> tuple[int, int] | None:
+        """Return a frame's page number and, if it ends a commit, the page count. Return None if it lacks `salt`."""
+        header = os.pread(self.descriptor, FRAME.size, self._offset(index))
+        return FRAME.unpack(header)[:2] if header[8:] == salt else None
+
+    def has_frame(self, index: int, salt: bytes) -> bool:
+        return self.header(index, salt) is not None
+
+    def headers(self, salt: bytes, begin: int) -> Iterator[tuple[int, int]]:
+        """Yield what `header` returns for the frames from `begin` on, as long as they have `salt`."""
+        for index in count(begin):
+            if (header := self.header(index, salt)) is None:
+                return
+            yield header
+
+    def committed_frames(self, salt: bytes, begin: int) -> int:
+        """Return the index after the last frame from `begin` on that has `salt` and ends a commit."""
+        frames = enumerate(self.headers(salt, begin), begin + 1)
+        return max((end for end, (_, pages) in frames if pages), default=begin)
+
+    def page(self, index: int) -> bytes:
+        return os.pread(self.descriptor, self.page_bytes, self._offset(index) + FRAME_BYTES)
+
+    def frame(self, index: int) -> bytes:
+        return os.pread(self.descriptor, FRAME_BYTES + self.page_bytes, self._offset(index))
+
+    def _offset(self, index: int) -> int:
+        return HEADER_BYTES + index * (FRAME_BYTES + self.page_bytes)
+
+
+class WalEndFinder:
+    """Finds the last commit in the WAL of the open database `file`."""
+
+    def __init__(self, path: Path, file: int) -> None:
+        self._path, self._file = path, file
+        self._verified: WalEnd | None = None
+        """The last commit that the checksums of the frames have confirmed."""
+        self._unused: tuple[tuple[Stamp, Stamp], WalEnd | Obstacle | None] | None = None
+        """The stamps of the file and of a WAL that no program had open, and the result for them."""
+
+    def find(self, wal: WalFile | None) -> WalEnd | None:
+        """Return the end of the WAL, or None if the database file is whole by itself. Raises NoSnapshot."""
+        with opened(self._path, "-shm") as index:
+            lock = lock_on(self._file, SHARED_BYTE)
+            users = fcntl.F_UNLCK if index is None else lock_on(index, INDEX_USERS_BYTE)
+            if index is not None and users != fcntl.F_UNLCK:
+                if lock == fcntl.F_UNLCK:
+                    raise NoSnapshot(Obstacle.FOREIGN_WAL)
+                if users == fcntl.F_WRLCK:  # the first connection is rebuilding the index
+                    raise NoSnapshot
+                # Checksums could confirm the commit of a killed writer, which the other connections then overwrite.
+                return _indexed_end(index)
+        if lock == fcntl.F_RDLCK:
+            raise NoSnapshot(Obstacle.HIDDEN_WAL)
+        if wal is None:
+            return None
+        return self._recover(wal) if lock == fcntl.F_WRLCK else self._find_in_unused(wal)
+
+    def _find_in_unused(self, wal: WalFile) -> WalEnd | None:
+        """Examine a WAL that a crash has left. The file may since have been written with another WAL."""
+        stamps = file_stamp, wal_stamp = Stamp.of(self._file), Stamp.of(wal.descriptor)
+        if self._unused is not None and self._unused[0] == stamps:
+            result = self._unused[1]
+        else:
+            is_settled = file_stamp.is_settled and wal_stamp.is_settled
+            result = end = self._recover(wal)
+            if end and file_stamp.mtime_ns > wal_stamp.mtime_ns + OUTDATED_NS:
+                result = None if self._is_checkpointed(wal, end) else Obstacle.FOREIGN_WAL
+            self._unused = (stamps, result) if is_settled else None
+        if isinstance(result, Obstacle):
+            raise NoSnapshot(result)
+        return result
+
+    def _is_checkpointed(self, wal: WalFile, end: WalEnd) -> bool:
+        latest, pages = PageMap(), 0
+        for index, (number, pages_after) in zip(range(end.frames), wal.headers(end.salt, 0), strict=False):
+            latest.update([(number, index)])
+            pages = pages_after
+        return all(
+            wal.page(index) == os.pread(self._file, wal.page_bytes, (number - 1) * wal.page_bytes)
+            for number, index in latest.items()
+            if number <= pages
+        )
+
+    def _recover(self, wal: WalFile) -> WalEnd | None:
+        """Find the last commit by the checksums of the frames, as the next connection would."""
+        header = os.pread(wal.descriptor, HEADER_BYTES, 0)
+        if len(header) < HEADER_BYTES:
+            return None
+        magic, _, page_bytes, _, salt = HEADER.unpack_from(header)
+        if magic & ~1 != MAGIC:
+            return None
+        order = ">" if magic & 1 else "<"
+        sums = checksum(header[: HEADER.size], (0, 0), order)
+        if sums != CHECKSUM.unpack_from(header, HEADER.size) or page_bytes != wal.page_bytes:
+            raise NoSnapshot(Obstacle.FOREIGN_WAL)
+        end = self._verified
+        if end is None or end.salt != salt or not wal.has_frame(end.frames - 1, salt):
+            end = WalEnd(salt, 0, sums)
+        sums = end.checksums
+        for index in range(end.frames, wal.committed_frames(salt, end.frames)):
+            frame = wal.frame(index)
+            if len(frame) < FRAME_BYTES + page_bytes:
+                break
+            sums = checksum(frame[:8] + frame[FRAME_BYTES:], sums, order)
+            if sums != CHECKSUM.unpack_from(frame, FRAME.size):
+                break
+            if FRAME.unpack_from(frame)[1]:
+                end = WalEnd(salt, index + 1, sums)
+        if os.pread(wal.descriptor, HEADER_BYTES, 0) != header or not os.fstat(wal.descriptor).st_nlink:
+            raise NoSnapshot
+        self._verified = end if end.frames else None
+        return self._verified
+
+
+class WalFollower:
+    """Reads each commit from the start of one WAL on, also across its resets.
+
+    `written` has the checksums of the pages that these commits have written, until the caller replaces it.
+    `page_count` and `first_page` are those of the last commit, and `first_page` is empty if none has written it.
+    """
+
+    def __init__(self, recent: RecentPages, listener: ProgressListener) -> None:
+        self._recent, self._listener = recent, listener
+        self._end: WalEnd | None = None
+        self.written, self.page_count, self.first_page = PageMap(), 0, b""
+        self.frames = PageMap()
+        """For each page that the WAL holds, the index of its latest frame."""
+
+    def advance(self, wal: WalFile | None, end: WalEnd | None) -> None:
+        """Read the commits up to `end`. Raises WalBroken, after which this object is of no further use."""
+        known = self._end
+        if end == known and end is not None:
+            return
+        if wal is None or end is None:
+            raise WalBroken
+        if known is None:
+            self._read(wal, end.salt, range(end.frames))
+        elif known.salt == end.salt and known.frames <= end.frames:
+            self._read(wal, end.salt, range(known.frames, end.frames))
+        else:
+            self._cross_reset(wal, known, end)
+        self._end = end
+
+    def _cross_reset(self, wal: WalFile, known: WalEnd, end: WalEnd) -> None:
+        """Read the tail from before the reset, which usually survives. The count of commits shows if it is whole."""
+        if (expected := _commits_between(known, end)) is None:
+            raise WalBroken
+        commits = self._read(
+            wal, known.salt, range(known.frames, wal.committed_frames(known.salt, known.frames))
+        )
+        self.frames = PageMap()
+        commits += self._read(wal, end.salt, range(end.frames))
+        if commits != expected:
+            raise WalBroken
+
+    def _read(self, wal: WalFile, salt: bytes, indexes: range) -> int:
+        """Read consecutive frames that end with a commit, and return the number of commits."""
+        latest, commits = PageMap(), 0
+        for index in indexes:
+            if (header := wal.header(index, salt)) is None or not header[0]:
+                raise WalBroken
+            latest.update([(header[0], index)])
+            if header[1]:
+                self.page_count, commits = header[1], commits + 1
+        for number in with_progress(latest, len(latest), wal.page_bytes, "reading", self._listener):
+            page = wal.page(latest.get(number) or 0)
+            if len(page) < wal.page_bytes:
+                raise WalBroken
+            self.written.update([(number, found := page_checksum(number, page))])
+            self._recent.add(found, page)
+            if number == 1:
+                self.first_page = page
+        if indexes and not wal.has_frame(indexes[0], salt):
+            raise WalBroken
+        self.frames.update(latest.items())
+        return commits
+
+
+def _commits_between(before: WalEnd, after: WalEnd) -> int | None:
+    """Return the number of commits between two ends, if one reset separates them. It raises the salt by one."""
+    resets = (int.from_bytes(after.salt[:4]) - int.from_bytes(before.salt[:4])) % (1 << 32)
+    if resets != 1 or before.commits is None or after.commits is None:
+        return None
+    return (after.commits - before.commits) % (1 << 32)
+
+
+def _indexed_end(index: int) -> WalEnd:
+    """Return the last commit according to a WAL index that is in use. Its header is stored twice."""
+    size = INDEX.size
+    for _ in range(INDEX_READS_MAX):
+        copies = os.pread(index, 2 * size, 0)
+        if len(copies) == 2 * size and copies[:size] == copies[size:]:
+            header = WalIndexHeader(*INDEX.unpack_from(copies))
+            stated = memoryview(copies[size - CHECKSUM.size : size]).cast("I")
+            if header.is_valid and checksum(copies[: size - CHECKSUM.size], (0, 0), "=") == tuple(stated):
+                return WalEnd(
+                    header.salt, header.frames, (header.checksum_1, header.checksum_2), header.commits
+                )
+    raise NoSnapshot

@@ -1,0 +1,186 @@
+"""An older file never passes for a newer one, although a sender's state is not next to its file."""
+
+import shutil
+import sqlite3
+import subprocess
+from contextlib import closing
+
+import pytest
+
+from peernode.bridges.database_lock import sender_directory
+
+from ....waiting import wait_until
+from ..keep import dump, rows, write
+from ..running import TIMEOUT_S
+from .application import SCHEMA
+from .test_applications import NOBODY, WITHOUT_PRIVILEGES, needs_root
+
+pytestmark = pytest.mark.rotating
+
+
+class Till:
+    """A file with 300 sales, whose sender and copy are running."""
+
+    def __init__(self, bridges, mode="DELETE"):
+        self.path, self.copy = bridges.directory / "n1/till.db", bridges.directory / "n2/till.db"
+        self.bridges, self.backup = bridges, bridges.directory / "backup"
+        write(self.path, f"PRAGMA journal_mode={mode}; {SCHEMA}")
+        self.sell(300)
+        bridges.start("n2", "sql", "keep", self.copy, "--receive-only")
+        self.sender = bridges.start("n1", "sql", "keep", self.path, "--send-only")
+        self.wait_for_copy()
+
+    def sell(self, count):
+        sale = "INSERT INTO sale (cents, receipt) VALUES (7, hex(randomblob(20)));"
+        write(self.path, f"PRAGMA synchronous=OFF; {sale * count}")
+
+    def wait_for_copy(self):
+        wait_until(lambda: dump(self.copy) == dump(self.path), TIMEOUT_S, "equal files")
+
+    def go_on(self):
+        """Make five sales that the backup lacks, and return the version that the cluster then has."""
+        self.sell(5)
+        self.wait_for_copy()
+        return dump(self.copy)
+
+    def saved(self):
+        return [dump(it) for it in sender_directory(self.path).glob("*.lost-*")]
+
+    def expect_saved(self, newest):
+        self.wait_for_copy()
+        assert self.saved() == [newest]
+        wait_until(lambda: "is saved in" in self.bridges.command("health").stdout, TIMEOUT_S)
+
+
+RESTORES = {
+    "new files": "rm -r n1 && cp -a backup n1",
+    "in place": "cp -a backup/. n1",
+}
+
+
+@pytest.mark.parametrize(
+    ("mode", "way", "sales"),
+    [
+        ("DELETE", "new files", 40),
+        ("DELETE", "in place", 5),
+        ("DELETE", "in place", 400),
+        ("WAL", "new files", 5),
+        ("WAL", "in place", 40),
+    ],
+)
+def test_a_restored_directory_is_noticed_after_further_sales(bridges, mode, way, sales):
+    """The till has at least as many rows again when the sender starts."""
+    till = Till(bridges, mode)
+    shutil.copytree(till.path.parent, till.backup)
+    newest = till.go_on()
+    assert till.sender.stop() == 0
+    subprocess.run(RESTORES[way], shell=True, cwd=bridges.directory, check=True)
+    till.sell(sales)
+    till.sender.start()
+    till.expect_saved(newest)
+
+
+@pytest.mark.parametrize("sales", [0, 40])
+def test_a_backup_from_vacuum_into_does_not_pass_for_a_compaction(bridges, sales):
+    """It has a higher schema cookie than the cluster's version, and is renamed into place."""
+    till = Till(bridges)
+    write(till.path, f"VACUUM INTO '{till.backup}'")
+    if sales:
+        newest, till.path = till.go_on(), till.backup
+        till.sell(sales)
+        till.path = bridges.directory / "n1/till.db"
+    else:
+        write(till.path, "UPDATE sale SET cents = 8 WHERE id = 9")
+        till.wait_for_copy()
+        newest = dump(till.copy)
+    till.backup.rename(till.path)
+    till.expect_saved(newest)
+
+
+@pytest.mark.parametrize("is_old", [False, True], ids=["newer file", "older file"])
+def test_after_a_lost_home_only_a_file_with_all_rows_is_sent(bridges, is_old):
+    """The till has gone on selling in both cases."""
+    till = Till(bridges)
+    shutil.copy(till.path, till.backup)
+    newest = till.go_on()
+    assert till.sender.stop() == 0
+    shutil.rmtree(sender_directory(till.path))
+    if is_old:
+        shutil.copy(till.backup, till.path)
+    till.sell(40)
+    till.sender.start()
+    if is_old:
+        assert till.sender.process.wait(TIMEOUT_S) == 6 and "was lost" in till.sender.output
+        assert dump(till.copy) == newest
+    else:
+        till.wait_for_copy()
+        assert till.saved() == []
+
+
+def test_a_moved_directory_keeps_its_sender(bridges):
+    """The state follows a file whose old path is gone, but not a copy beside the original."""
+    till = Till(bridges)
+    assert till.sender.stop() == 0
+    shutil.copytree(till.path.parent, till.backup)
+    other = bridges.start("n1", "sql", "keep", till.backup / "till.db", "--send-only")
+    assert other.process.wait(TIMEOUT_S) == 6
+    till.path = till.path.parent.rename(bridges.directory / "moved") / "till.db"
+    write(till.path, "UPDATE sale SET cents = 8 WHERE id = 9")
+    bridges.start("n1", "sql", "keep", till.path, "--send-only")
+    till.wait_for_copy()
+    assert till.saved() == []
+
+
+@needs_root
+@pytest.mark.parametrize("mode", ["DELETE", "WAL"])
+def test_another_user_recovers_the_file_for_its_application(bridges, mode):
+    """The sender finds the takeover although it has another home, and cannot write the directory."""
+    till, new = Till(bridges, mode), bridges.directory / "n3/till.db"
+    newest = till.go_on()
+    assert till.sender.stop() == 0
+    result = bridges.command("sql", "recover", "-k", bridges.keyspace, "--to", new, "--take-over", node="n3")
+    assert result.returncode == 0 and not sender_directory(new).exists()
+    for pragma in ("journal_mode", "schema_version"):
+        assert rows(new, f"PRAGMA {pragma}") == rows(till.path, f"PRAGMA {pragma}")
+    new.chmod(0o644)
+    subprocess.run(["chown", "-R", str(NOBODY), new.parent], check=True)
+    old, till.path = till.path, new
+    assert dump(new) == newest
+    till.sell(3)
+    till.sender = bridges.start("n3", "sql", "keep", new, "--send-only", prefix=WITHOUT_PRIVILEGES)
+    till.wait_for_copy()
+    assert till.sender.stop() == 0
+    till.sender.start()
+    till.go_on()
+    assert till.saved() == []
+    assert bridges.start("n1", "sql", "keep", old, "--send-only").process.wait(TIMEOUT_S) == 6
+
+
+def test_a_recovered_file_has_the_latest_journal_mode(bridges):
+    """No checksum covers the mode, so it must also survive a new image that shares its first chunk."""
+    till, new = Till(bridges), bridges.directory / "new.db"
+    write(
+        till.path,
+        "CREATE TABLE picture AS SELECT zeroblob(2000000); CREATE TABLE log AS SELECT zeroblob(3000000) a",
+    )
+    till.wait_for_copy()
+    write(till.path, "PRAGMA journal_mode=WAL; UPDATE log SET a = randomblob(3000000)")
+    till.wait_for_copy()
+    assert bridges.command("sql", "recover", "-k", bridges.keyspace, "--to", new, node="n2").returncode == 0
+    assert rows(new, "PRAGMA journal_mode") == [("wal",)]
+
+
+def test_a_file_with_page_checksums_is_refused(bridges):
+    """The checksum VFS reserves the last eight bytes of each page, and would reject the header of a copy."""
+    path = bridges.directory / "n1/till.db"
+    with closing(sqlite3.connect(path)) as database:
+        database.execute("PRAGMA user_version=1")
+    page = bytearray(path.read_bytes())
+    page[20], page[105:107] = 8, (len(page) - 8).to_bytes(2)
+    path.write_bytes(page)
+    write(path, SCHEMA)
+    with path.open("r+b") as file:
+        file.seek(len(page) - 8)
+        file.write(b"checksum")
+    result = bridges.command("sql", "keep", path, "-k", bridges.keyspace, "--send-only")
+    assert result.returncode == 6 and "checksum VFS" in result.stderr

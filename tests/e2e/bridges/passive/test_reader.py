@@ -1,0 +1,388 @@
+"""A snapshot is always a committed state, wherever the application gets between two reads. Each rule has a mutant."""
+
+import os
+import tempfile
+from contextlib import ExitStack, closing
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from peernode.bridges.sql_keep.page_collections import PageSet
+from peernode.bridges.sql_keep.passive import file_scan, probes, reader, recent_pages, wal_reader
+from peernode.bridges.sql_keep.passive.file_scan import FileScan
+from peernode.bridges.sql_keep.passive.obstacles import NoSnapshot, Obstacle
+from peernode.bridges.sql_keep.passive.open_database import OpenDatabase
+from peernode.bridges.sql_keep.passive.probes import Stamp
+from peernode.bridges.sql_keep.passive.reader import PassiveFile
+from peernode.bridges.sql_keep.passive.spool import Spool
+from peernode.bridges.sql_keep.passive.wal_reader import WalEndFinder, WalFile
+
+from ....sim.mutation import caught_by, mutants_of, noop, scripts_of, wrap
+from ....waiting import wait_until
+from .application import REPRICE, SALE, SCHEMA, STATE, Application, insert, transaction
+from .snapshots import Replica
+
+pytestmark = pytest.mark.fast
+
+SPILL = f"PRAGMA cache_size=5; BEGIN; {REPRICE}"
+WAL = "PRAGMA journal_mode=WAL"
+
+
+class Scene:
+    """A database of 200 kB with an open connection, and a reader that has not read it yet."""
+
+    def __init__(self, stack, patch, setup):
+        self.path, self.patch = Path(stack.enter_context(tempfile.TemporaryDirectory()), "till.db"), patch
+        self._stack, self.scans = stack, 0
+        self.file = stack.enter_context(closing(PassiveFile(self.path)))
+        self.replica, self.app = Replica(self.file), self.start()
+        self.app.run(f"{SCHEMA}; {transaction(insert(1500))}; {setup}")
+
+        def count(run, *arguments):
+            self.scans += 1
+            return run(*arguments)
+
+        wrap(patch, FileScan, "run", count)
+
+    def start(self, path=None):
+        self._stack.callback((app := Application()).close)
+        app.open(path or self.path, "PRAGMA synchronous=OFF")
+        return app
+
+    def look(self):
+        """Wait until the file's timestamps have settled, and try once. Return the state, or else the obstacle."""
+        file = os.open(self.path, os.O_RDONLY)
+        wait_until(lambda: Stamp.of(file).is_settled)
+        os.close(file)
+        return self.glance()
+
+    def glance(self):
+        self.file.hurry()
+        self.file.refresh()
+        try:
+            return self.file.obstacle or self.replica.update()
+        except NoSnapshot:
+            raise AssertionError("committed: the pages of a new snapshot cannot be read") from None
+
+    def expect_current(self):
+        ((commits, cents, _),) = self.app.run(STATE)
+        assert (found := self.look()) == (commits, cents), f"committed: {found} is not the last commit"
+        assert not self.file.is_suspect, "trusted: a transaction was taken for a replacement"
+
+    def expect(self, obstacle):
+        assert (found := self.look()) == obstacle, f"committed: {found} instead of {obstacle}"
+
+    def within_scan(self, script):
+        scripts = [script]
+        self.file.on_progress = lambda it: it.bytes_done > 100_000 and scripts and self.app.run(scripts.pop())
+
+
+def scripted(setup=""):
+    def decorate(script):
+        def scenario():
+            with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
+                patch.setattr(file_scan, "VALIDATED_BLOCKS", 1)
+                patch.setattr(reader, "LASTING_S", 0)
+                script(Scene(stack, patch, setup))
+
+        scenario.__name__ = script.__name__
+        return scenario
+
+    return decorate
+
+
+@scripted()
+def commit_within_a_scan(scene):
+    scene.within_scan(transaction(REPRICE))
+    scene.expect(Obstacle.BUSY)
+    scene.expect_current()
+
+
+@scripted()
+def open_transaction(scene):
+    """Nothing has reached the file yet, so the last commit can be read."""
+    scene.app.run(f"BEGIN; {insert(1)}")
+    assert scene.look()[0] == 1
+
+
+@scripted()
+def killed_with_spilled_pages(scene):
+    scene.app.run(SPILL)
+    scene.expect(Obstacle.LOCKED)
+    scene.app.kill()
+    scene.expect(Obstacle.HOT_JOURNAL)
+    scene.app = scene.start()
+    scene.expect_current()
+
+
+@scripted("PRAGMA journal_mode=MEMORY")
+def spilled_without_a_journal(scene):
+    scene.app.run(SPILL)
+    scene.expect(Obstacle.LOCKED)
+    scene.app.run("ROLLBACK")
+    scene.expect_current()
+
+
+@scripted("PRAGMA locking_mode=EXCLUSIVE")
+def exclusive_lock(scene):
+    """The change counter stands still."""
+    for _ in range(3):
+        scene.app.run(SALE)
+        scene.expect_current()
+
+
+@scripted(f"PRAGMA locking_mode=EXCLUSIVE; {SALE}")
+def writes_within_one_tick(scene):
+    """Neither the timestamps nor the header show the second commit."""
+    scene.patch.setattr(probes, "time", SimpleNamespace(time_ns=lambda: 7))
+    wrap(scene.patch, Stamp, "of", lambda of, file: of(file)._replace(mtime_ns=7, ctime_ns=7, size=1 << 20))
+    scene.within_scan(transaction("UPDATE sale SET cents = cents + 1 WHERE id IN (1, 1400)"))
+    assert scene.glance() == Obstacle.BUSY, "committed: a file was read right after a write"
+
+
+@scripted()
+def no_wait_for_the_timestamp(scene):
+    """A small file can be read between two commits that follow each other within one tick."""
+    scene.patch.setattr(Stamp, "is_settled", False)
+    for commits in (2, 3):
+        scene.app.run(SALE)
+        assert scene.glance()[0] == commits
+
+
+@scripted(f"{WAL}; {SALE}")
+def checkpoint_within_a_scan(scene):
+    """One scan suffices, although the WAL is also reset meanwhile."""
+    scene.within_scan(f"{transaction(REPRICE)}; PRAGMA wal_checkpoint; {SALE}")
+    assert scene.look()[0] == 4, "committed: the commits during a scan are missing"
+    scene.expect_current()
+    assert scene.scans == 1
+
+
+@scripted(f"{WAL}; {transaction(REPRICE)}")
+def reset_with_an_unread_tail(scene):
+    """The file is scanned again only if the frames before a reset are gone."""
+    scene.expect_current()
+    scene.app.run(f"{transaction(insert(90))}; PRAGMA wal_checkpoint; {SALE}")
+    scene.expect_current()
+    assert scene.scans == 1
+    scene.app.run(f"{transaction(insert(90))}; PRAGMA wal_checkpoint(TRUNCATE); {SALE}")
+    scene.expect_current()
+
+
+@scripted(f"{WAL}; {SALE}")
+def reset_while_frames_are_read(scene):
+    scene.expect_current()
+    scene.app.run(transaction(insert(90)))
+    scripts = [f"PRAGMA wal_checkpoint; {transaction(REPRICE)}"]
+    wrap(
+        scene.patch,
+        WalFile,
+        "page",
+        lambda page, *it: (scripts and scene.app.run(scripts.pop()), page(*it))[1],
+    )
+    scene.look()
+    scene.expect_current()
+
+
+@scripted(f"{WAL}; {SALE}")
+def writer_killed_before_the_index(scene):
+    """The frames of its commit are whole, but the remaining connection will overwrite them."""
+    with Path(f"{scene.path}-shm").open("r+b", buffering=0) as index:
+        before, writer = index.read(96), scene.start()
+        writer.run(SALE)
+        writer.kill()
+        os.pwrite(index.fileno(), before, 0)
+    scene.expect_current()
+
+
+@scripted(f"{WAL}; {SALE}; {SPILL}")
+def wal_after_a_crash(scene):
+    scene.app.kill()
+    assert scene.look()[0] == 2, "committed: the last commit in the WAL is missing"
+
+
+def hide_wal(scene):
+    """Open the file by a name in another directory, as a container does that mounts only the file."""
+    (inside := scene.path.with_name("container")).mkdir()
+    os.link(scene.path, inside / "till.db")
+    scene.app = scene.start(inside / "till.db")
+    scene.app.run(transaction(REPRICE))
+
+
+@scripted(WAL)
+def hidden_wal(scene):
+    scene.app.disconnect()
+    hide_wal(scene)
+    scene.expect(Obstacle.HIDDEN_WAL)
+    scene.app.disconnect()
+    assert scene.look()[0] == 2
+
+
+@scripted(f"{WAL}; {SALE}")
+def outdated_wal(scene):
+    """A crash has left a WAL, and a container has since written the file with its own."""
+    scene.app.kill()
+    os.utime(f"{scene.path}-wal", (1, 1))
+    hide_wal(scene)
+    scene.app.disconnect()
+    scene.expect(Obstacle.FOREIGN_WAL)
+    Path(f"{scene.path}-wal").unlink()
+    assert scene.look()[0] == 2
+
+
+@scripted(f"{WAL}; {SALE}; PRAGMA wal_checkpoint")
+def checkpointed_wal_after_a_crash(scene):
+    scene.app.kill()
+    os.utime(f"{scene.path}-wal", (1, 1))
+    assert scene.look()[0] == 2
+
+
+@scripted()
+def overwritten_pages(scene):
+    """A page that is not in memory is read again, and never in a later version."""
+    scene.patch.setattr(recent_pages, "RECENT_BYTES_MAX", 8192)
+    scene.expect_current()
+    with closing(Spool(scene.file, scene.path.with_name("spool"))) as spool:
+        pages, content = PageSet(range(2, scene.file.page_count + 1)), scene.path.read_bytes()
+        scene.app.run(transaction("UPDATE sale SET cents = 0 WHERE id = 700"))
+        try:
+            spool.hold(pages)
+        except NoSnapshot:
+            scene.expect_current()
+            content = scene.path.read_bytes()
+        assert b"".join(map(spool.hold(pages), pages)) == content[4096:], "committed: a page is too new"
+
+
+def damage(scene):
+    with scene.path.open("r+b") as file:
+        os.pwrite(file.fileno(), b"damage", 20 * 4096 + 4000)
+
+
+def expect_suspicion(scene):
+    scene.file.audit()
+    wait_until(lambda: scene.file.await_snapshot(0))
+    assert scene.file.is_suspect, "noticed: a change without SQLite counts as a commit"
+
+
+@scripted()
+def damage_with_a_journal(scene):
+    scene.expect_current()
+    damage(scene)
+    expect_suspicion(scene)
+
+
+@scripted(f"{WAL}; {SALE}")
+def damage_beside_a_wal(scene):
+    scene.expect_current()
+    damage(scene)
+    expect_suspicion(scene)
+
+
+@scripted(WAL)
+def damage_between_connections(scene):
+    for _ in range(2):
+        scene.app.open(scene.path, SALE)
+        scene.app.disconnect()
+        scene.look()
+    assert not scene.file.is_suspect
+    damage(scene)
+    expect_suspicion(scene)
+
+
+@caught_by(commit_within_a_scan, "committed")
+@caught_by(checkpoint_within_a_scan, "committed")
+def never_validates_a_scan(patch):
+    """A scan counts whatever has happened meanwhile."""
+    wrap(patch, FileScan, "run", lambda run, it, file, _, *others: run(it, file, noop, *others))
+
+
+@caught_by(killed_with_spilled_pages, "committed")
+def ignores_the_journal(patch):
+    """A hot journal does not keep the file from being read."""
+    patch.setattr(OpenDatabase, "_check_journal", noop)
+
+
+@caught_by(spilled_without_a_journal, "committed")
+def ignores_the_lock(patch):
+    """Only a journal file shows a writer."""
+    patch.setattr(OpenDatabase, "_check_lock", noop)
+
+
+@caught_by(writes_within_one_tick, "committed")
+def trusts_a_new_timestamp(patch):
+    """One scan suffices right after a write."""
+    patch.setattr(Stamp, "is_settled", True)
+
+
+@caught_by(exclusive_lock, "trusted")
+def expects_the_counter_to_move(patch):
+    """A lasting lock is overlooked."""
+    patch.setattr(OpenDatabase, "is_in_use", False)
+
+
+@caught_by(reset_with_an_unread_tail, "committed")
+def does_not_count_commits(patch):
+    """The frames that have survived a reset count as all."""
+    patch.setattr(wal_reader, "_commits_between", lambda *_: pytest.approx(0, abs=1000))
+
+
+@caught_by(reset_while_frames_are_read, "committed")
+def does_not_look_for_a_reset(patch):
+    """Frames count even if they were overwritten while they were read."""
+    patch.setattr(WalFile, "has_frame", lambda *_: True)
+
+
+@caught_by(writer_killed_before_the_index, "committed")
+def ignores_the_index(patch):
+    """Checksums decide which frames are committed, also while there are connections."""
+    patch.setattr(WalEndFinder, "find", lambda it, wal: it._recover(wal))
+
+
+@caught_by(wal_after_a_crash, "committed")
+@caught_by(hidden_wal, "committed")
+def needs_no_wal(patch):
+    """The file counts as whole by itself."""
+    patch.setattr(WalEndFinder, "find", noop)
+
+
+@caught_by(outdated_wal, "committed")
+def applies_any_wal(patch):
+    """An unused WAL is applied to a file that was written later."""
+    patch.setattr(wal_reader, "OUTDATED_NS", 1 << 63)
+
+
+@caught_by(overwritten_pages, "committed")
+def does_not_verify_pages(patch):
+    """A page is sent as it is now."""
+    patch.setattr(
+        PassiveFile, "_read_from_disk", lambda it, number: it.path.read_bytes()[(number - 1) * 4096 :][:4096]
+    )
+
+
+@caught_by(damage_beside_a_wal, "noticed")
+def never_audits(patch):
+    """Only the WAL is read."""
+    patch.setattr(PassiveFile, "audit", noop)
+
+
+MUTANTS = mutants_of(__name__)
+OTHERS = (
+    no_wait_for_the_timestamp,
+    open_transaction,
+    checkpointed_wal_after_a_crash,
+    damage_with_a_journal,
+    damage_between_connections,
+)
+
+
+@pytest.mark.parametrize("script", [*scripts_of(MUTANTS), *OTHERS], ids=lambda it: it.__name__)
+def test_script(script):
+    """The reader takes the last commit, or says what it waits for."""
+    script()
+
+
+@pytest.mark.parametrize("mutant", MUTANTS, ids=str)
+def test_mutant_is_caught(mutant):
+    """Each mutant fails the check that is meant to catch it."""
+    mutant.assert_caught()
