@@ -2,7 +2,7 @@
 
 While this node is the writer, the bridge never writes to the file or takes its write lock, because SQLite would
 then fail application transactions that begin with a read. The bridge's connection only keeps the WAL in existence,
-and pins a snapshot while pages are read.
+pins a snapshot while pages are read, and runs the checkpoints that it keeps a closing application from running.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from itertools import chain
 from itertools import count as count_from
 from pathlib import Path
 
+from ..sqlite_sharing import is_wal_newer, passes_integrity_check, save_without_wal, saved_copy_path
 from . import page_checksums
 from .base_image import chunk_ranges, fingerprint
 from .file_permissions import PERMISSIONS, FileOwner, assign_owner, copy_owner
@@ -37,14 +38,18 @@ from .page_checksums import (
 )
 from .page_collections import PageMap, PageSet
 from .page_patch import PagePatch
-from .raw_file_writer import create
-from .tamper_detection import SUFFIXES, FileTampered, TruncationTripwire, is_same_file, lstat_or_none
+from .raw_file_writer import create, rename
+from .tamper_detection import QUIET_S, FileTampered, TruncationTripwire, is_same_file, lstat_or_none
 from .transfer import REPORTED_PAGES, ProgressListener, Transfer, ignore_progress, with_progress
 from .wal import DatabaseBusy, WalFiles, WalIndexHeader, prevent_checkpoint_on_close
 
 BUSY_TIMEOUT_S = 2.0
 CHECKPOINT_TIMEOUT_MS = 20
 """How long a standby's checkpoint waits for readers before it leaves the applied changes in the WAL."""
+CHECKPOINT_SHARE = 0.1
+"""The largest fraction of its time that a writer spends on checkpoints."""
+WAL_FRAMES_MAX = 1000
+"""A longer WAL is worth delaying new connections for. This is SQLite's default for `wal_autocheckpoint`."""
 SAMPLE_PAGES = 128
 """After a checkpoint, this many recently changed pages and this many others are compared with their checksums."""
 AUDIT_PAGES = 256
@@ -61,10 +66,11 @@ class SqliteFile:
     called.
     """
 
-    def __init__(self, path: Path, busy_timeout_s: float = BUSY_TIMEOUT_S) -> None:
-        self._busy_timeout_s = busy_timeout_s
+    def __init__(self, path: Path) -> None:
         self.path, self.checksums, self.changed = path, PageChecksums(), PageSet()
         self.on_progress: ProgressListener = ignore_progress
+        self.on_switch: Callable[[], None] = lambda: None
+        """Called when the file has been switched to WAL mode."""
         self.page_count = 0
         """The size of the database in pages. Unlike `checksums`, it is known while the pages are being read."""
         self.first_page = b""
@@ -79,6 +85,10 @@ class SqliteFile:
         """Whether the content of the open file was changed without SQLite."""
         self._checkpointed = 0
         """How many WAL frames had been checkpointed into the database file at the last snapshot."""
+        self._committed_s = self._checkpoint_due_s = 0.0
+        """When a snapshot last found a commit, and the earliest time for the next `checkpoint`."""
+        self.reread_count = 0
+        """How often all pages had to be read again, because the WAL was reset before its commits were read."""
         self._recent: dict[int, None] = {}
         """The most recently changed pages. An older backup is most likely to differ in these."""
         self._audited = 0
@@ -145,17 +155,16 @@ class SqliteFile:
         return self._wal.read_index()[0] != self._last_index or self._signature != self._current_signature()
 
     @property
+    def is_checkpoint_due(self) -> bool:
+        """Whether the file lacks commits of the WAL, and the application has closed it or pauses."""
+        now_s = time.monotonic()
+        if self._wal is None or self._checkpointed >= self.frames or now_s < self._checkpoint_due_s:
+            return False
+        return now_s > self._committed_s + QUIET_S or not self._wal.is_shared
+
+    @property
     def is_intact(self) -> bool:
-        assert self._connection is not None
-        for check in ("quick_check", "integrity_check"):  # only the second compares indexes with their tables
-            try:
-                if self._connection.execute(f"PRAGMA {check}(1)").fetchall() != [("ok",)]:
-                    return False
-            except sqlite3.OperationalError:  # the check needs an application-defined collation or module
-                break
-            except sqlite3.DatabaseError:
-                return False
-        return True
+        return passes_integrity_check(self._connect())
 
     def check(self) -> None:
         """Raise FileTampered if the file or its WAL was replaced, or the file was truncated. Reads no pages."""
@@ -253,10 +262,34 @@ class SqliteFile:
             self._wal.sync()
         os.fsync(self._file)
 
+    def checkpoint(self) -> bool:
+        """Copy the WAL into the file without the write lock. Return whether no frame is left to copy.
+
+        The file is then complete by itself. The next commit resets the WAL, and until then SQLite ignores it.
+        """
+        assert self._wal is not None
+        began_s, copied = time.monotonic(), self._checkpointed
+        self._copy_frames()
+        if self._checkpointed < self.frames > WAL_FRAMES_MAX:  # the application commits faster than that
+            with suppress(DatabaseBusy), self._wal.holding_off_connections():
+                self._copy_frames()
+        self._checkpoint_due_s = began_s + (time.monotonic() - began_s) / CHECKPOINT_SHARE
+        if self.frames > self._checkpointed == copied:  # a reader still needs the old pages
+            self._checkpoint_due_s += QUIET_S
+        return self._checkpointed == self.frames
+
+    def _copy_frames(self) -> None:
+        self.refresh()
+        self._connect().execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+        with self.snapshot():
+            pass
+
     def use_wal(self) -> None:
         """Switch the file to WAL mode."""
         if self._wal is None:
-            self._connect().executescript("PRAGMA journal_mode=WAL")
+            run = self._connect().execute
+            if run("PRAGMA journal_mode").fetchall() != run("PRAGMA journal_mode=WAL").fetchall():
+                self.on_switch()
             with self.snapshot():
                 if self._wal is None:
                     raise OSError(f"SQLite cannot enable WAL mode for {self.path}")
@@ -318,7 +351,7 @@ class SqliteFile:
 
     def save_copy(self, read: PageReader, count: int) -> Path:
         """Write `count` pages from `read` to a new database, `FILE.lost-TIME`, and return its path."""
-        name = self._saved_copy_path()
+        name = saved_copy_path(self.path)
         first_page = with_header(read(1), page_checksums.ROLLBACK_MODE, count, 1, 1)
         prepare = partial(copy_owner, self.status)
         create(name, self._temporary, self._copy_reader(first_page, read, count), count, prepare)
@@ -361,15 +394,26 @@ class SqliteFile:
         """Rename whatever is at the path, and close the database. Return the new name, or None if nothing was there.
 
         A file that has replaced the database is separated from the old WAL. It is renamed before the connection is
-        closed, because SQLite would otherwise checkpoint that WAL into it.
+        closed, because SQLite would otherwise checkpoint that WAL into it. If the application has gone on with the
+        new file, the WAL has its commits and stays with it.
         """
-        if self._wal is not None and (self.is_overwritten or self.is_replaced):
+        if self._has_adopted_wal:
+            save_without_wal(self.path)
+        elif self._wal is not None and (self.is_overwritten or self.is_replaced):
             self._wal.unlink()
-        name = self._saved_copy_path() if lstat_or_none(self.path) else None
+        name = saved_copy_path(self.path) if lstat_or_none(self.path) else None
         if name:
             rename(self.path, name)
         self._disconnect()
         return name
+
+    @property
+    def _has_adopted_wal(self) -> bool:
+        """Whether another file has replaced the database when it needed no WAL, and the WAL was written since."""
+        is_complete = self._wal is not None and self._checkpointed == self.frames
+        return (
+            is_complete and self.is_replaced and self.path.is_file() and is_wal_newer(self.path, self._file)
+        )
 
     @property
     def _has_wal(self) -> bool:
@@ -408,7 +452,7 @@ class SqliteFile:
     def _connect(self) -> sqlite3.Connection:
         if self._connection is None:
             self._file = os.open(self.path, os.O_RDWR | os.O_NOFOLLOW)
-            self._connection = sqlite3.connect(self.path, timeout=self._busy_timeout_s, isolation_level=None)
+            self._connection = sqlite3.connect(self.path, timeout=BUSY_TIMEOUT_S, isolation_level=None)
             self._connection.execute("PRAGMA writable_schema=ON")  # the schema may come from a newer SQLite
         return self._connection
 
@@ -459,6 +503,7 @@ class SqliteFile:
             count = min(header_word(first_page, PAGE_COUNT_OFFSET), max(count, now.pages if now else 0))
         self.page_count = count
         if written is None:
+            self.reread_count += before is not None
             found = self._checksum_all(read, count, size)
         else:
             written.update(range(len(self.checksums) + 1, count + 1))
@@ -469,6 +514,8 @@ class SqliteFile:
         self.check()  # last, so that all frames that were read precede any tampering
         self._record_pages(first_page, checksums, count)
         self.changed.update(checksums)
+        if now != before:
+            self._committed_s = time.monotonic()
         self._last_index, self._checkpointed, self._signature = now, checkpointed, signature
         return read
 
@@ -542,23 +589,10 @@ class SqliteFile:
         self.check()
         self._connection.executescript(
             f"PRAGMA busy_timeout={CHECKPOINT_TIMEOUT_MS}; PRAGMA wal_checkpoint(TRUNCATE);"
-            f"PRAGMA busy_timeout={self._busy_timeout_s * 1000:.0f}"
+            f"PRAGMA busy_timeout={BUSY_TIMEOUT_S * 1000:.0f}"
         )
         self._signature = self._current_signature()
 
     def _current_signature(self) -> tuple[int, int]:
         status = os.fstat(self._file)
         return status.st_size, status.st_mtime_ns
-
-    def _saved_copy_path(self) -> Path:
-        name = f"{self.path}.lost-{time.strftime('%Y%m%d-%H%M%S')}"
-        return next(
-            path for it in count_from(1) if not (path := Path(f"{name}-{it}" if it > 1 else name)).exists()
-        )
-
-
-def rename(database: Path, name: Path) -> None:
-    """Rename a database together with its -wal, -shm and -journal files."""
-    for suffix in reversed(SUFFIXES):
-        with suppress(FileNotFoundError):
-            Path(f"{database}{suffix}").rename(f"{name}{suffix}")

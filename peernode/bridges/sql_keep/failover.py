@@ -38,9 +38,10 @@ from ..child_command import (
 )
 from ..database_lock import lock_path
 from ..main_loop import Bridge, exclusive_lock, invalid_error, read_reports
+from ..sqlite_sharing import MOUNT_REMEDY, SecondWal, SharingGuard
 from .checksum_query import ready_applications, refresh_reports
 from .database import SqliteFile
-from .page_checksums import FileHead
+from .page_checksums import FileHead, has_page_trailer, page_bytes_of
 from .page_patch import incoming_path
 from .page_store import HEAD_KEY, PageStore
 from .preconditions import check_file_system, check_size
@@ -68,6 +69,7 @@ UNANSWERED_PAUSE_S = 60.0
 EXPIRED = "the writer's lease has expired, because the writer lock was not renewed in time"
 LEASE_LOSS_WINDOW_S = 600.0
 """A lease that expires twice within this time is probably too short."""
+SQLITE_MAGIC = b"SQLite format 3\0"
 REPLACEMENTS_WINDOW_S = 60.0
 REPLACEMENTS_MAX = 5
 """A writer gives up if its file is replaced this many times within `REPLACEMENTS_WINDOW_S`.
@@ -91,10 +93,14 @@ def keep(
     Returns the exit code. Raises PeernodeError.
     """
     path = Path(bridge.location)
+    with suppress(OSError), path.open("rb") as file:  # `exclusive_use` reports a file that cannot be read
+        check_page_format(path, file.read(1 << 16))
+    guard = SharingGuard(bridge, starts_application=bool(command))
+    guard.refuse_hazards()
     with exclusive_use(path, command):
         page_store = PageStore(bridge.node, bridge.keyspace)
         local = LocalCopy(bridge, SqliteFile(path), page_store, may_discard, history_s)
-        return SqliteFailover(bridge, local, page_store, command, ttl_s, stop_timeout_s, bar).run()
+        return SqliteFailover(bridge, local, guard, page_store, command, ttl_s, stop_timeout_s, bar).run()
 
 
 @contextmanager
@@ -119,6 +125,16 @@ def check_preconditions(path: Path, command: list[str]) -> None:
     check_file_system(path)
 
 
+def check_page_format(path: Path, start: bytes) -> None:
+    """Raise PeernodeError if the application could not open a replica of the file that begins with `start`."""
+    first_page = start[: page_bytes_of(start)]
+    if first_page.startswith(SQLITE_MAGIC) and len(first_page) > 100 and has_page_trailer(first_page):
+        raise invalid_error(
+            f"{path} is written with a checksum or encryption extension, which would reject its replicas",
+            "copy the data to a file without that extension, as `sqlite3 OLD .dump | sqlite3 NEW` does",
+        )
+
+
 class LeaseExpired(Conflict):
     """The writer may no longer write, because it did not renew the writer lock in time."""
 
@@ -133,6 +149,7 @@ class SqliteFailover:
         self,
         bridge: Bridge,
         local: LocalCopy,
+        guard: SharingGuard,
         page_store: PageStore,
         command: list[str],
         ttl_s: float | None,
@@ -144,6 +161,7 @@ class SqliteFailover:
         self._page_store = page_store
         self._local = local
         self._file = local.file
+        self._guard = guard
         self._command = command
         self._ttl_s = ttl_s or KEEP_TTL_MS_DEFAULT / 1000
         self._has_default_ttl = ttl_s is None
@@ -168,13 +186,20 @@ class SqliteFailover:
         self._writer_lease: Lease | None = None
         """The lease under which pages are being published. Its expiry cancels the transfer."""
         self._file.on_progress = self._report_progress
+        self._file.on_switch = guard.announce_wal_mode
+        local.on_rejection = guard.note_saved
+        self._has_logged_reread = False
 
     def run(self) -> int:
         """Run until the bridge is stopped or the user's command exits. Return the exit code."""
         try:
             while not self._bridge.is_stopped and self._exit_code is None:
                 # The next `refresh` handles tampering.
-                with self._bridge.tolerating(*TRANSIENT_ERRORS), suppress(FileTampered):
+                with (
+                    self._bridge.tolerating(*TRANSIENT_ERRORS),
+                    suppress(FileTampered),
+                    self._guard.giving_way(),
+                ):
                     self._prepare_first_file()
                     self._local.refresh()
                     self._check_replacements()
@@ -332,6 +357,7 @@ class SqliteFailover:
                 watchdog_for(process_tree) as watchdog,
                 auto_renew(self._node.path, self._node.timeout_s, lease),
             ):
+                self._check_sharing()
                 head = self._page_store.head(quorum=True)
                 if head is not None and not self._local.follow(head, quorum=True):
                     return
@@ -353,13 +379,34 @@ class SqliteFailover:
                 self._count_loss()
         except FileTampered:
             self._replacements_s.append(time.monotonic())
+        except SecondWal:
+            if not self._command:
+                raise
+            self._guard.rescue()
+            text = f"{self._name} cannot be replicated, because a program writes it through a mount of only this file"
+            raise invalid_error(text, MOUNT_REMEDY) from None
         finally:
             self._role = "copy"
             if self._local.is_source and not self._bridge.is_stopped and self._exit_code is None:
                 self._has_lost_lease = True
                 self._file.set_read_only()
 
+    def _check_sharing(self) -> None:
+        """Close the file and raise SecondWal if there is one, so that its program can checkpoint when it closes.
+
+        A program that only holds a lock may be a reader, which is no reason to stop the command.
+        """
+        if self._command and not self._guard.mounts:
+            return
+        try:
+            self._guard.check()
+        except SecondWal:
+            self._local.release()
+            self._guard.let_go()
+            raise
+
     def _start_shipping(self, head: FileHead | None, lease: Lease) -> None:
+        check_page_format(self._file.path, self._file.first_page)
         self._file.use_wal()
         self._local.adopt_owner(quorum=True)
         if head is not None and head.writer != self._bridge.name:
@@ -391,7 +438,18 @@ class SqliteFailover:
         finally:
             self._writer_lease = None
         self._local.at_ms = self._shipper.head.at_ms
+        self._local.checkpoint()
+        self._explain_reread()
         return is_busy
+
+    def _explain_reread(self) -> None:
+        is_large = self._file.page_count * self._file.page_bytes >= BASE_IMAGE_FILE_BYTES_MIN
+        if self._file.reread_count and is_large and not self._has_logged_reread:
+            self._has_logged_reread = True
+            self._bridge.log(
+                f"read all of {self._name} again, because its WAL was reset before it was replicated; the "
+                "application's wal_checkpoint(TRUNCATE) causes such reads and waits for them, so use PASSIVE"
+            )
 
     def _run_writer(
         self, lease: Lease, watchdog: CommandWatchdog, child: subprocess.Popen[bytes] | None
@@ -409,6 +467,7 @@ class SqliteFailover:
 
         while not self._bridge.is_stopped:
             code = None if child is None else child.poll()
+            self._check_sharing()
             self._check_may_write(lease, watchdog)
             if code is not None:
                 self._exit_code = shell_exit_code(code)
@@ -555,6 +614,7 @@ class SqliteFailover:
 
     def _publish_status(self, role: str) -> None:
         self._role = role
+        self._guard.watch()
         self._reporter.publish()
 
     def _report_progress(self, transfer: Transfer) -> None:

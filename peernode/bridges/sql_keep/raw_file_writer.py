@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from .page_checksums import PageReader
@@ -76,6 +77,13 @@ def fill(path: Path, read: PageReader, count: int) -> None:
             raise
     finally:
         os.close(file)
+
+
+def rename(database: Path, name: Path) -> None:
+    """Rename a database together with its -wal, -shm and -journal files."""
+    for suffix in reversed(SUFFIXES):
+        with suppress(FileNotFoundError):
+            Path(f"{database}{suffix}").rename(f"{name}{suffix}")
 
 
 def remove_logs(path: Path) -> None:

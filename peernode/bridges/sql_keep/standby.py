@@ -10,12 +10,13 @@ from __future__ import annotations
 import json
 import sqlite3
 import time
+from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from pathlib import Path
 
 from ...client import PeernodeError
 from ..main_loop import Bridge, invalid_error
-from .database import SqliteFile, rename
+from .database import SqliteFile
 from .file_permissions import RECEIVED_PERMISSIONS, FileOwner
 from .history.recorder import HistoryRecorder
 from .page_checksums import FileHead, FileSnapshot, PageChecksums, PageReader
@@ -23,6 +24,7 @@ from .page_collections import PageSet
 from .page_fetcher import PageFetcher
 from .page_patch import PagePatch
 from .page_store import PageStore
+from .raw_file_writer import rename
 from .tamper_detection import FileTampered, QuietPeriod
 from .transfer import Transfer, TransferCancelled
 
@@ -72,6 +74,10 @@ class LocalCopy:
         """The published snapshot that the file last matched, and the next one if an update was in progress."""
         self._salt, self._frames = "", 0
         """The salt and frame count of the WAL when the sidecar file was last written."""
+        self._is_checkpointed = False
+        """Whether those frames are all in the database file, so that the next commit resets the WAL."""
+        self.on_rejection: Callable[[Path, str], None] = lambda _saved, _problem: None
+        """Called with the new name of a file that had replaced the writer's, and a description."""
         self._may_replace = self._read_sidecar() or may_discard
         self._schema: tuple[int, int] | None = None
         self.is_source = False
@@ -156,7 +162,7 @@ class LocalCopy:
         if self.is_source and (saved := self._save_unpublished()):
             self._bridge.log(f"the last transactions of {name} were not replicated; they are in {saved}")
         self.history.detach()
-        moved, self.is_source = file.move_aside(), False
+        moved, was_source, self.is_source = file.move_aside(), self.is_source, False
         if (not head.is_whole and head.writer == self._writer_name) if head else not self._snapshots:
             if moved:
                 rename(moved, file.path)
@@ -165,6 +171,12 @@ class LocalCopy:
             )
             file.refresh()
             return
+        if moved and was_source:
+            problem = (
+                f"{tampered} on the writer, so it lacks what was committed to the new file; "
+                "to compact or restore it, use VACUUM or `.restore`"
+            )
+            self.on_rejection(moved, problem)
         moved_text = f" The file found at its path is not used, and is now {moved}." if moved else ""
         self._bridge.log_state(  # as a state, so that the role is logged again when the file is back
             f"{tampered} while it was in use.{moved_text} The cluster's version takes its place; restart other "
@@ -195,13 +207,31 @@ class LocalCopy:
     def record_snapshots(self, *snapshots: FileSnapshot) -> None:
         """Record in the sidecar file which published snapshots the local file matches or is about to match."""
         if list(snapshots) != self._snapshots:
-            temporary = Path(f"{self._sidecar}.new")
-            self._salt = self.file.salt
-            self._frames = self.file.frames
-            wal = {"salt": self._salt, "frames": self._frames}
-            temporary.write_text(json.dumps({"of": self._owner, "moments": snapshots, **wal}))
-            temporary.replace(self._sidecar)
-        self._snapshots, self._may_replace = list(snapshots), True
+            if self.file.salt not in ("", self._salt):
+                self.file.sync()  # `_fetch` recognizes a WAL that a power cut has shortened, but not an emptied one
+            self._salt, self._frames = self.file.salt, self.file.frames
+            self._write_sidecar(list(snapshots), is_checkpointed=False)
+        self._may_replace = True
+
+    def checkpoint(self) -> None:
+        """As the writer, copy the published commits from the WAL into the file, if that is due."""
+        if self.file.is_checkpoint_due and not self.file.changed:
+            self._write_sidecar(self._snapshots, is_checkpointed=True)
+            if not self.file.checkpoint() or self.file.changed:
+                self._write_sidecar(self._snapshots, is_checkpointed=False)
+
+    def release(self) -> None:
+        """Close the file. The next `follow` treats changes as if they were made while no bridge was running."""
+        self.history.detach()
+        self.file.close()
+        self.is_source = False
+
+    def _write_sidecar(self, snapshots: list[FileSnapshot], *, is_checkpointed: bool) -> None:
+        wal = {"salt": self._salt, "frames": self._frames, "checkpointed": is_checkpointed}
+        temporary = Path(f"{self._sidecar}.new")
+        temporary.write_text(json.dumps({"of": self._owner, "moments": snapshots, **wal}))
+        temporary.replace(self._sidecar)
+        self._snapshots, self._is_checkpointed = snapshots, is_checkpointed
 
     def follow(self, head: FileHead, *, quorum: bool = False) -> bool:
         """Update the local file to `head` or later. Return whether this node could continue writing from `head`.
@@ -276,8 +306,8 @@ class LocalCopy:
             )
             ancestor = None
         keeps_local = was_writer and ancestor is None and file.has_data and file.is_intact
-        has_same_wal = was_writer and ancestor is None and bool(self._salt) and self._salt == file.salt
-        if has_same_wal and file.frames < self._frames:
+        has_same_wal = was_writer and ancestor is None and self._has_same_wal
+        if has_same_wal and file.salt == self._salt and file.frames < self._frames:
             # A power cut has removed published transactions from the WAL.
             keeps_local = has_same_wal = False
         if file.first_page and not has_same_wal:
@@ -321,6 +351,14 @@ class LocalCopy:
                 file.create(patch, matched.pages, mode, self._writer_owner())
         self._mark_caught_up(matched)
         return matched.snapshot == head.snapshot
+
+    @property
+    def _has_same_wal(self) -> bool:
+        """Whether the WAL has every commit since the sidecar was written. A reset adds 1 to its first salt."""
+        if not self._salt or not (salt := self.file.salt):
+            return False
+        is_next = int(salt[:8], 16) == int(self._salt[:8], 16) + 1
+        return salt == self._salt or (self._is_checkpointed and is_next)
 
     def _check_wal_explains(self, patch: PagePatch, head: FileHead) -> None:
         """Raise FileTampered if the database was replaced by a backup while a killed writer's WAL remained.
@@ -445,4 +483,5 @@ class LocalCopy:
                 return False
             self._snapshots = [FileSnapshot(*it) for it in sidecar["moments"]]
             self._salt, self._frames = sidecar.get("salt", ""), sidecar.get("frames", 0)
+            self._is_checkpointed = sidecar.get("checkpointed", False)
         return True

@@ -18,6 +18,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple
 
+from ..sqlite_sharing import ATTACHED_BYTE, is_read_locked
 from .file_permissions import copy_owner
 from .page_collections import PageSet
 from .tamper_detection import is_same_file
@@ -166,6 +167,27 @@ class WalFiles:
                 return None
         is_complete = sum(it.commits for it in parts) == (now.commits - before.commits) % (1 << 32)
         return PageSet(chain.from_iterable(it.pages for it in parts)) if is_complete else None
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether another process has a connection to the database."""
+        return is_read_locked(self._index, ATTACHED_BYTE)
+
+    @contextmanager
+    def holding_off_connections(self) -> Iterator[None]:
+        """Delay new connections during the block. Raises DatabaseBusy if another process has one.
+
+        Unlike the write lock, this fails no transaction: SQLite retries for 10 s, whatever its busy timeout.
+        """
+        offset, length = ATTACHED_BYTE
+        try:
+            fcntl.lockf(self._index, fcntl.LOCK_EX | fcntl.LOCK_NB, length, offset)
+        except (BlockingIOError, PermissionError):
+            raise DatabaseBusy("another process has the database open") from None
+        try:
+            yield
+        finally:
+            fcntl.lockf(self._index, fcntl.LOCK_SH, length, offset)  # as this process's connection had it
 
     @contextmanager
     def write_lock(self) -> Iterator[WalIndexHeader]:

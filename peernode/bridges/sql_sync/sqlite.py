@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sqlite3
-from collections.abc import Collection
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Collection, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from ..database_lock import lock_path, restore_lock_file
 from ..main_loop import exclusive_lock, invalid_error
+from ..sqlite_sharing import SharingGuard, is_wal_newer, passes_integrity_check, save_without_wal
 from . import primary_key_changes
 from .backend import (
     Backend,
@@ -61,7 +63,9 @@ class SqliteBackend(Backend):
                 f"the file {path} does not exist",
                 "create the database and its tables first; only rows are replicated, not the schema",
             )
-        self._path, self._inode = path, path.stat().st_ino
+        self._path = path
+        self.guard: SharingGuard | None = None
+        """Set by the bridge, whose connection lasts."""
         self._changed_rows = 0
         self._synced: set[str] = set()
         self._idle_signature: tuple[int, int] | None = None
@@ -69,6 +73,7 @@ class SqliteBackend(Backend):
         self._connection = sqlite3.connect(
             path, timeout=BUSY_TIMEOUT_S, isolation_level=None, cached_statements=500
         )
+        self._file = os.open(path, os.O_PATH)  # closing such a descriptor releases no locks
         self._connection.text_factory = lambda it: it.decode(errors="surrogateescape")
         try:
             self.run("PRAGMA foreign_keys=OFF")
@@ -83,7 +88,30 @@ class SqliteBackend(Backend):
             ) from None
 
     def close(self) -> None:
-        self._connection.close()
+        try:
+            if self.guard is not None and self._is_replaced:
+                self._leave_replaced(self.guard)
+        finally:
+            self._connection.close()
+            os.close(self._file)
+
+    def _leave_replaced(self, guard: SharingGuard) -> None:
+        """Keep the old file's WAL from the file that has replaced it, or report the damage if it is too late."""
+        if not is_wal_newer(self._path, self._file) and self._empty_wal():
+            return
+        with suppress(FileNotFoundError):
+            saved = save_without_wal(self._path)
+            self._connection.close()
+            with closing(sqlite3.connect(self._path, timeout=BUSY_TIMEOUT_S)) as replacement:
+                is_intact = passes_integrity_check(replacement)
+            if is_intact:
+                saved.unlink()
+            else:
+                problem = (
+                    f"{self._path.name} was replaced while its WAL was in use, and is damaged; stop the application, "
+                    "and restore the undamaged copy with `.restore`; next time, use VACUUM or `.restore`"
+                )
+                guard.note_saved(saved, problem)
 
     def run(self, sql: str, *arguments: object) -> list[Any]:
         try:
@@ -98,10 +126,18 @@ class SqliteBackend(Backend):
     def begin(self, *, writes: bool) -> None:
         self.run("BEGIN IMMEDIATE" if writes else "BEGIN")
 
+    @contextmanager
+    def transaction(self, *, writes: bool = False) -> Iterator[None]:
+        with super().transaction(writes=writes):
+            yield
+            if writes:  # a file that has just replaced this one shares its WAL
+                self._check_file()
+
     def claim(self) -> AbstractContextManager[None]:
         with suppress(sqlite3.OperationalError):
             # WAL mode is optional, but without it readers and the bridge block each other.
-            self.run("PRAGMA journal_mode=WAL")
+            if self.run("PRAGMA journal_mode") != self.run("PRAGMA journal_mode=WAL") and self.guard:
+                self.guard.announce_wal_mode()
         return exclusive_lock(lock_path(self._path), str(self._path))
 
     def schema_version(self) -> object:
@@ -116,19 +152,29 @@ class SqliteBackend(Backend):
         """
         self._check_file()
         if self._idle_signature is None:
-            self.run("PRAGMA busy_timeout = 0")
-            self.run("PRAGMA wal_checkpoint(TRUNCATE)")
-            self.run(f"PRAGMA busy_timeout = {BUSY_TIMEOUT_S * 1000:.0f}")
+            self._empty_wal()
             self._check_file()
+
+    def _empty_wal(self) -> bool:
+        """Checkpoint and truncate the WAL. Return False if another connection has prevented that."""
+        self.run("PRAGMA busy_timeout = 0")
+        ((is_busy, _, _),) = self.run("PRAGMA wal_checkpoint(TRUNCATE)")
+        self.run(f"PRAGMA busy_timeout = {BUSY_TIMEOUT_S * 1000:.0f}")
+        return not is_busy
+
+    @property
+    def _is_replaced(self) -> bool:
+        with suppress(FileNotFoundError):
+            return not os.path.samestat(self._path.stat(), os.fstat(self._file))
+        return True
 
     def _check_file(self) -> None:
         """Raise an error if the file was replaced. SQLite would not notice, and keep using cached pages."""
-        try:
-            status = self._path.stat()
-        except FileNotFoundError:
-            status = None
-        if status is None or status.st_ino != self._inode:
+        if self.guard is not None:
+            self.guard.check()
+        if self._is_replaced:
             raise sqlite3.OperationalError(f"{self._path} was removed or replaced")
+        status = os.fstat(self._file)
         before, self._idle_signature = self._idle_signature, (status.st_size, status.st_ctime_ns)
         with suppress(FileNotFoundError):
             if Path(f"{self._path}-wal").stat().st_size:

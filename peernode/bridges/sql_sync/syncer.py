@@ -13,7 +13,7 @@ import os
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -21,6 +21,7 @@ from typing import Any
 from ...client import Changes, PeernodeError
 from ...limits import BRIDGE_BATCH_KEYS_MAX
 from ..main_loop import REPORT_INTERVAL_S, Bridge, invalid_error
+from ..sqlite_sharing import SharingGuard
 from ..version_store import VersionStore
 from .backend import Backend, SyncedTable
 from .comparison import TableComparison
@@ -30,6 +31,7 @@ from .old_deletes import OldRowDeletes
 from .operator_commands import backend_for, counts, problems
 from .restore_detection import expire_sent_lines, publish_progress
 from .row_versions import is_valid_body, store_key_prefix
+from .sqlite import SqliteBackend
 
 POLL_S, IDLE_POLL_S = 0.03, 0.2
 """The interval for polling the change log, and the longer one used after `IDLE_S` without local changes."""
@@ -79,12 +81,18 @@ def sync(bridge: Bridge, address: str, names: list[str], policy: str, *, has_exp
     Raises PeernodeError if the database or a table is unsupported.
     """
     backend_class, open_backend = backend_for(address)
+    guard = SharingGuard(bridge) if backend_class is SqliteBackend else None
+    if guard is not None:
+        guard.refuse_hazards()
     is_first = True
     while not bridge.is_stopped:
         with (
             bridge.tolerating(*backend_class.transient_errors),
+            guard.giving_way() if guard else nullcontext(),
             closing(open_backend() if is_first else reopen(backend_class, open_backend, names)) as backend,
         ):
+            if isinstance(backend, SqliteBackend):
+                backend.guard = guard
             if is_first:  # later, such an error may be due to a migration in progress
                 with backend.transaction():
                     if errors := describe_tables(backend, names)[1]:

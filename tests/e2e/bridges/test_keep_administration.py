@@ -134,6 +134,8 @@ def test_unpublished_transactions_are_saved_after_a_restore(bridges, tool, is_ki
     wait_until(lambda: node.get("page/0000000001", keyspace=bridges.keyspace), TIMEOUT_S)
     write(path, "INSERT INTO t VALUES ('second')")
     wait_until(lambda: node.get("log/0000000000", keyspace=bridges.keyspace), TIMEOUT_S)
+    wait_until(lambda: json.loads(Path(f"{path}-peernode").read_bytes())["checkpointed"], TIMEOUT_S)
+    wait_until(lambda: node.request(checksum_query.TOPIC, want=1), TIMEOUT_S)  # the checkpoint has ended
     writer.process.send_signal(signal.SIGSTOP)
     write(path, "INSERT INTO t VALUES ('late')")
     if is_killed:
@@ -154,7 +156,7 @@ def test_a_wal_that_a_power_cut_has_shortened_reverts_nothing(bridges):
     """The writer's file lacks a transaction that the cluster has, so the cluster's version wins."""
     path = bridges.directory / "n1/app.db"
     write(path, TABLE)
-    writer = bridges.start("n1", "sql", "keep", path, "--ttl", SHORT_TTL)
+    writer = bridges.start("n1", "sql", "keep", path, "--ttl", SHORT_TTL, changes=("never_checkpoints",))
     writer.wait_for_output("n1 writes")
     (node,) = bridges.cluster.clients("n1")
     wait_until(lambda: node.get("page/0000000001", keyspace=bridges.keyspace), TIMEOUT_S)

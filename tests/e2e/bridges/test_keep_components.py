@@ -131,7 +131,7 @@ def test_a_standby_asks_for_a_held_lock_only_after_it_has_changed():
     """Each attempt costs a round trip to the voters, so none is made while the same lease is still running."""
     node = Mock()
     node.acquire.side_effect = Conflict("held", retryable=True, details={"retry_ms": 3_600_000})
-    failover = SqliteFailover(Mock(node=node), Mock(), Mock(), [], 2.0, 1.0, Mock())
+    failover = SqliteFailover(Mock(node=node), Mock(), Mock(), Mock(), [], 2.0, 1.0, Mock())
     for version in "aaabbb":
         node.get.return_value.version = version
         assert failover._acquire() is None
