@@ -11,6 +11,11 @@ from ....waiting import DEADLINE_S, wait_until
 from .chain import PAGE, Box, Chain, Recipe, query, text_of
 
 SHARED, PRIVATE = "files /srv/shared: equal", "files /srv/private: equal"
+SALE_AS_TILL = (
+    "unshare --mount sh -ec 'mount -n --bind /srv/till /mnt; setpriv --reuid=4242 --regid=4242 --clear-groups "
+    """sqlite3 /mnt/till.db "INSERT INTO sale (total) VALUES (100)"'"""
+)
+"""Only root can enter the test's directory, so the till's is mounted elsewhere."""
 TILL_UNIT = "[Service]\nExecStart=/bin/true\n"
 
 
@@ -145,10 +150,10 @@ def replace_a_stolen_box(chain: Chain, stolen: Box) -> Box:
     *services, sender = chain.recipe.commands("1", 1)
     ticket, new = chain.server.run(add_user, invite).strip(), chain.new_box("shop17")
     new.router.run("tc qdisc add dev port0 root tbf rate 1mbit burst 8kb latency 400ms")
-    new.run(*services, *chain.recipe.commands("9", 1), replacing={"TICKET": ticket})
+    new.run(*services, *chain.recipe.commands("9", 1), replacing={"TICKET": ticket, "till:": "4242:4242"})
     assert query(new.till, "SELECT * FROM sale") == query(stolen.till, "SELECT * FROM sale")
     new.router.run("tc qdisc del dev port0 root")
-    new.sell(1)
+    new.run(SALE_AS_TILL)
     new.run(sender)
     chain.await_sales(new)
     wait_until(lambda: text_of(new.srv / "private/till.conf") == "pin of the card reader")
