@@ -39,6 +39,7 @@ BENCHMARKS = (
     "tests.bench.join",
     "tests.bench.sharding --nodes 3 6 --rounds 3",
     "tests.bench.bridges keep 1000",
+    "tests.bench.sender",
     "tests.bench.bridges sync 20",
     "tests.bench.bridges files 10",
     "tests.bench.large_files --rounds 1",

@@ -100,6 +100,9 @@ class Node:
     def status(self):
         return {"completeness": "current"}
 
+    def sync_status(self):
+        return {"peers": [{"state": "alive", "behind": bool(self.missing_from(it))} for it in self._peers()]}
+
     # Blobs and Upload
 
     def state(self, ref):

@@ -345,7 +345,7 @@ def simulated(seed=0):
         patch.setattr(sent_format, "SENT_LOG_BYTES_MIN", LOG_BYTES_MIN)
         patch.setattr(sent_format, "SENT_RECORD_BYTES_MAX", 3 * PAGE_BYTES)
         patch.setattr(sent_format, "SENT_PAGE_CACHE_BYTES", 4 * PAGE_BYTES)
-        patch.setattr(recent_pages, "RECENT_BYTES_MAX", 2 * PAGE_BYTES)
+        patch.setattr(recent_pages, "RECENT_BYTES_MAX", 3 * PAGE_BYTES)
         patch.setattr(file_scan, "BLOCK_BYTES", 2 * PAGE_BYTES)
         patch.setattr(Stamp, "of", exact_stamp)
         patch.setattr(Stamp, "is_settled", True)

@@ -9,6 +9,8 @@ import pytest
 from peernode.bridges.sql_keep import sender, sender_state, sent_store, succession
 from peernode.bridges.sql_keep.base_image import pack_chunk
 from peernode.bridges.sql_keep.page_checksums import page_checksum
+from peernode.bridges.sql_keep.passive.file_mark import FileMark
+from peernode.bridges.sql_keep.passive.recent_pages import RecentPages
 from peernode.bridges.sql_keep.sender import Sender
 from peernode.bridges.sql_keep.sender_state import SenderFiles, SenderState
 from peernode.bridges.sql_keep.sent_format import (
@@ -183,6 +185,73 @@ def older_file_from_an_earlier_epoch(simulation):
     shop.replace_database(backup)
     simulation.end()
     assert shop.saved_versions() == [newest], "newest: the version was not saved"
+
+
+@scripted
+def older_file_that_has_grown_again(simulation):
+    """The application adds more rows to a backup than it lacked, before the sender starts."""
+    shop = simulation.shop
+    shop.write(size=5)
+    backup = shop.backup()
+    shop.write(size=5)
+    simulation.end()
+    newest, simulation.may_go_back = read(shop.path), True
+    shop.replace_database(backup)
+    for _ in range(30):
+        shop.write(size=5)
+    simulation.end()
+    assert shop.saved_versions() == [newest], "newest: the version was not saved"
+
+
+@scripted
+def older_file_after_updates(simulation):
+    """Only the change counter shows that the file is older, because the cluster no longer stores its version."""
+    shop = simulation.shop
+    sell(shop, 1)
+    shop.write("PRAGMA user_version=1")
+    backup = shop.backup()
+    sell(shop, 40, simulation.sync)
+    shop.write("PRAGMA user_version=2")
+    simulation.end()
+    newest, simulation.may_go_back = read(shop.path), True
+    shop.replace_database(backup)
+    simulation.end()
+    assert shop.saved_versions() == [newest], "newest: the version was not saved"
+
+
+@scripted
+def lost_home(simulation):
+    """The sender continues with a file that has every row, and then refuses an older one that has grown again."""
+    shop, backup = simulation.shop, simulation.shop.backup()
+    shop.write()
+    simulation.end()
+    shop.kill()
+    shop.files.forget()
+    simulation.end()
+    newest = read(shop.path)
+    shop.replace_database(backup)
+    shop.files.forget()
+    for _ in range(3):
+        shop.write()
+    simulation.settle()
+    simulation.check_copies(newest)
+
+
+@scripted
+def sales_during_an_image(simulation):
+    """The application updates a row between each snapshot and its upload, in a file of many chunks."""
+    shop = simulation.shop
+    shop.write(size=30_000)
+    shop.write("UPDATE sale SET item = ? WHERE id = 1", 20)
+    shop.meanwhile = partial(shop.write, "UPDATE sale SET item = ? WHERE id = 1", 20)
+    for _ in range(3):
+        shop.run()
+    simulation.sync()
+    assert len(simulation.version_on(simulation.offices[0])[1]) > 30_000, (
+        "newest: the image is never complete"
+    )
+    shop.meanwhile = noop
+    simulation.end()
 
 
 @scripted
@@ -395,6 +464,30 @@ def replaces_without_saving(patch):
 def ignores_missing_rows(patch):
     """Only the size of a file makes it doubtful."""
     patch.setattr(succession, "holds_less", noop)
+
+
+@caught_by(older_file_that_has_grown_again, "newest")
+def ignores_row_ids(patch):
+    """A file with more rows counts as newer."""
+    patch.setattr(succession, "reuses_row_id", noop)
+
+
+@caught_by(older_file_after_updates, "newest")
+def ignores_the_mark(patch):
+    """The change counter and the inode of the last version are not compared."""
+    patch.setattr(FileMark, "may_follow", lambda *_: True)
+
+
+@caught_by(lost_home, "forward|newest")
+def continues_with_any_file(patch):
+    """After the loss of its home, a sender does not compare the rows."""
+    patch.setattr(succession, "has_all_rows", lambda *_, **__: True)
+
+
+@caught_by(sales_during_an_image, "newest")
+def remembers_no_pages(patch):
+    """The pages that have just changed are read from the file again."""
+    patch.setattr(RecentPages, "get", noop)
 
 
 @caught_by(deletes_before_each_start, "bounded")
