@@ -536,7 +536,7 @@ SENT_PAGE_CACHE_BYTES = 4 << 20
 SENT_SEGMENTS_MAX = 64
 """Restarts of a sender that continue one log. Each adds about 30 bytes to the record of its image."""
 SENT_VERSIONS_SAVED_MAX = 3
-"""Versions that a sender keeps next to its file because the file may have been older. Each has the file's size."""
+"""Versions that a sender keeps because its file may have been older. Each has the file's size."""
 SENT_EPOCHS_READ_MAX = 16
 """Base images of one keyspace that are considered, the latest first. A sender keeps at most two."""
 WRITER_TERMS_KEPT = 32

@@ -42,9 +42,9 @@ def sender_directory(database: Path) -> Path:
 @contextmanager
 def locked_for_writing(database: Path) -> Iterator[None]:
     """Keep other bridges from a database during the block. Raises PeernodeError if one is running."""
+    if _is_locked(sender_directory(database) / "lock"):
+        raise already_replicating_error(str(database))
     with exclusive_lock(lock_path(database), str(database)):
-        if _is_locked(sender_directory(database) / "lock"):
-            raise already_replicating_error(str(database))
         yield
 
 

@@ -28,10 +28,8 @@ from ..client import PeernodeError
 from .database_lock import lock_path
 from .file_mounts import FileMount, MountFinder
 from .main_loop import RETRY_DELAY_S, Bridge, invalid_error
+from .sqlite_locks import ATTACHED_BYTE, SHARED_BYTES, is_read_locked, packed_lock
 
-FLOCK = struct.Struct("hhqqi0q")
-SHARED_BYTES, ATTACHED_BYTE = ((1 << 30) + 2, 510), (128, 1)
-"""The offset and length of the read locks that each connection holds on the database and on the -shm file."""
 WAL_PROGRESS = struct.Struct("=16xI76xI")
 """The numbers of committed and of checkpointed frames, at the start of the -shm file."""
 SAMPLE_S, UNSHARED_SAMPLES_MIN = 0.1, 20
@@ -195,7 +193,7 @@ class SharingGuard:
 
     def _set_shared_lock(self, kind: int) -> None:
         with suppress(BlockingIOError):  # the other program is running its last checkpoint
-            fcntl.fcntl(self._files[""], fcntl.F_OFD_SETLK, FLOCK.pack(kind, os.SEEK_SET, *SHARED_BYTES, 0))
+            fcntl.fcntl(self._files[""], fcntl.F_OFD_SETLK, packed_lock(kind, SHARED_BYTES))
 
     def _save(self, wal: int, problem: str) -> None:
         saved = saved_copy_path(self._path)
@@ -262,12 +260,6 @@ def can_owner_write_wal(path: Path, database: os.stat_result) -> bool:
     except KeyError:  # a user of a container
         groups = [database.st_gid]
     return bool(database.st_mode & stat.S_IWGRP) and gid in groups
-
-
-def is_read_locked(file: int, span: tuple[int, int]) -> bool:
-    """Return whether another process has a read lock on these bytes, in whichever namespace it runs."""
-    found = fcntl.fcntl(file, fcntl.F_GETLK, FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, *span, 0))
-    return bool(FLOCK.unpack(found)[0] == fcntl.F_RDLCK)
 
 
 def is_wal_newer(path: Path, replaced: int) -> bool:

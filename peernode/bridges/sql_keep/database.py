@@ -32,6 +32,7 @@ from .page_checksums import (
     PageChecksums,
     PageReader,
     checksums_of,
+    flags_of,
     header_word,
     page_checksum,
     with_header,
@@ -135,12 +136,11 @@ class SqliteFile:
 
     @property
     def has_data(self) -> bool:
-        """Whether the database is nonempty: it has several pages, or a schema entry such as a view on page 1."""
-        return len(self.checksums) > 1 or any(self.first_page[103:105])
+        return page_checksums.has_data(self.first_page, len(self.checksums))
 
     @property
     def is_read_only(self) -> bool:
-        return self.first_page[FLAGS_OFFSET : FLAGS_OFFSET + 2] == page_checksums.READ_ONLY_MODE
+        return flags_of(self.first_page) == page_checksums.READ_ONLY_MODE
 
     @property
     def is_replaced(self) -> bool:
@@ -293,7 +293,7 @@ class SqliteFile:
             with self.snapshot():
                 if self._wal is None:
                     raise OSError(f"SQLite cannot enable WAL mode for {self.path}")
-        if self.first_page[FLAGS_OFFSET : FLAGS_OFFSET + 2] == page_checksums.ROLLBACK_MODE:
+        if flags_of(self.first_page) == page_checksums.ROLLBACK_MODE:
             # SQLite has found a WAL, and has left the header unchanged.
             self._commit(PageMap(), lambda _: b"", len(self.checksums), False, is_new_schema=False)
 

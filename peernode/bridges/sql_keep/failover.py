@@ -36,12 +36,12 @@ from ..child_command import (
     shell_exit_code,
     watchdog_for,
 )
-from ..database_lock import lock_path
-from ..main_loop import Bridge, exclusive_lock, invalid_error, read_reports
+from ..database_lock import locked_for_writing
+from ..main_loop import Bridge, invalid_error, read_reports
 from ..sqlite_sharing import MOUNT_REMEDY, SecondWal, SharingGuard
 from .checksum_query import ready_applications, refresh_reports
 from .database import SqliteFile
-from .page_checksums import FileHead, has_page_trailer, page_bytes_of
+from .page_checksums import MAGIC, FileHead, has_page_trailer, page_bytes_of
 from .page_patch import incoming_path
 from .page_store import HEAD_KEY, PageStore
 from .preconditions import check_file_system, check_size
@@ -69,7 +69,6 @@ UNANSWERED_PAUSE_S = 60.0
 EXPIRED = "the writer's lease has expired, because the writer lock was not renewed in time"
 LEASE_LOSS_WINDOW_S = 600.0
 """A lease that expires twice within this time is probably too short."""
-SQLITE_MAGIC = b"SQLite format 3\0"
 REPLACEMENTS_WINDOW_S = 60.0
 REPLACEMENTS_MAX = 5
 """A writer gives up if its file is replaced this many times within `REPLACEMENTS_WINDOW_S`.
@@ -107,7 +106,7 @@ def keep(
 def exclusive_use(path: Path, command: list[str]) -> Iterator[None]:
     """Check that the file can be replicated, and keep other bridges from it during the block."""
     check_preconditions(path, command)
-    with exclusive_lock(lock_path(path), str(path)):
+    with locked_for_writing(path):
         incoming_path(path).unlink(missing_ok=True)
         yield
 
@@ -128,7 +127,7 @@ def check_preconditions(path: Path, command: list[str]) -> None:
 def check_page_format(path: Path, start: bytes) -> None:
     """Raise PeernodeError if the application could not open a replica of the file that begins with `start`."""
     first_page = start[: page_bytes_of(start)]
-    if first_page.startswith(SQLITE_MAGIC) and len(first_page) > 100 and has_page_trailer(first_page):
+    if first_page.startswith(MAGIC) and len(first_page) > 100 and has_page_trailer(first_page):
         raise invalid_error(
             f"{path} is written with a checksum or encryption extension, which would reject its replicas",
             "copy the data to a file without that extension, as `sqlite3 OLD .dump | sqlite3 NEW` does",

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 
+from ..sqlite_sharing import passes_integrity_check
 from .page_checksums import (
     AUTO_VACUUM_OFFSET,
     FREE_PAGES_OFFSET,
@@ -74,15 +75,7 @@ def reuses_row_id(file: PassiveFile, patch: PagePatch, head: FileHead) -> bool:
 def is_intact(database: Path) -> bool:
     """Return whether SQLite finds no damage in a database that no program is using."""
     with closing(_connect(database)) as connection:
-        for check in ("quick_check", "integrity_check"):  # only the second compares indexes with their tables
-            try:
-                if connection.execute(f"PRAGMA {check}(1)").fetchall() != [(b"ok",)]:
-                    return False
-            except sqlite3.OperationalError:  # the check needs an application-defined collation or module
-                break
-            except sqlite3.DatabaseError:
-                return False
-    return True
+        return passes_integrity_check(connection)
 
 
 def has_all_rows(database: Path, earlier: Path, *, allows_updates: bool = False) -> bool:
@@ -95,6 +88,7 @@ def has_all_rows(database: Path, earlier: Path, *, allows_updates: bool = False)
         closing(_connect(database)) as new,
         closing(_connect(earlier)) as old,
     ):
+        old.text_factory = new.text_factory = bytes  # text need not be valid UTF-8
         tables = old.execute("SELECT name FROM sqlite_master WHERE type = 'table' AND rootpage").fetchall()
         for (name,) in tables:
             source = 'FROM "{}" NOT INDEXED'.format(name.decode(errors="replace").replace('"', '""'))
@@ -109,7 +103,6 @@ def has_all_rows(database: Path, earlier: Path, *, allows_updates: bool = False)
 
 def _connect(database: Path) -> sqlite3.Connection:
     connection = sqlite3.connect(f"{database.as_uri()}?immutable=1", uri=True)
-    connection.text_factory = bytes
     connection.execute("PRAGMA writable_schema=ON")  # the schema may come from a newer SQLite
     return connection
 

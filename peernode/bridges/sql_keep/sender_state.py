@@ -11,14 +11,13 @@ from __future__ import annotations
 
 import json
 import os
-import time
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import count
 from pathlib import Path
 
 from ...limits import SENT_VERSIONS_SAVED_MAX, WRITER_TERMS_KEPT
 from ..database_lock import sender_directory
+from ..sqlite_sharing import saved_copy_path
 from .page_checksums import FileHead
 from .passive.file_mark import FileMark
 from .raw_file_writer import sync_directory
@@ -125,9 +124,7 @@ class SenderFiles:
         return [path for name in state.saved_names for it in places if (path := it / name).exists()]
 
     def new_saved_path(self) -> Path:
-        name = f"{self._database.name}.lost-{time.strftime('%Y%m%d-%H%M%S')}"
-        names = (f"{name}-{it}" if it > 1 else name for it in count(1))
-        return next(path for it in names if not (path := self.directory / it).exists())
+        return saved_copy_path(self.directory / self._database.name)
 
     def add_saved(self, state: SenderState, path: Path) -> None:
         """Record that a version was saved at `path`.

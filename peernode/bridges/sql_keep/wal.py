@@ -18,7 +18,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple
 
-from ..sqlite_sharing import ATTACHED_BYTE, is_read_locked
+from ..sqlite_locks import ATTACHED_BYTE, SHARED_BYTES, is_read_locked, packed_lock
 from .file_permissions import copy_owner
 from .page_collections import PageSet
 from .tamper_detection import is_same_file
@@ -37,8 +37,6 @@ FIRST_READ_MARK, WRITE_LOCK, CHECKPOINT_GOAL, INDEX_HEADER_BYTES = 104, 120, 128
 """Byte offsets in the WAL index (the -shm file)."""
 BLOCK_BYTES, BLOCK_FRAMES, BLOCK_SLOTS, HASH_FACTOR = 32768, 4096, 8192, 383
 """The index consists of blocks. Each has the page numbers of its frames, followed by a hash table of them."""
-SHARED_LOCK = struct.pack("hhqqi0q", fcntl.F_RDLCK, os.SEEK_SET, (1 << 30) + 2, 510, 0)
-"""The `struct flock` of SQLite's shared lock on a database file."""
 READ_ATTEMPTS_MAX = 100
 BATCH_BYTES = 1 << 20
 """About this many bytes of frames are checksummed and written at once."""
@@ -276,7 +274,7 @@ def prevent_checkpoint_on_close(database: int) -> None:
     SQLite does that only with an exclusive lock. A lock of an open file also excludes the process that holds it.
     """
     with suppress(BlockingIOError):  # another process has the exclusive lock
-        fcntl.fcntl(database, fcntl.F_OFD_SETLK, SHARED_LOCK)
+        fcntl.fcntl(database, fcntl.F_OFD_SETLK, packed_lock(fcntl.F_RDLCK, SHARED_BYTES))
 
 
 def write_all(file: int, content: bytes, offset: int) -> None:

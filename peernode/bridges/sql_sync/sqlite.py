@@ -11,8 +11,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from ..database_lock import lock_path, restore_lock_file
-from ..main_loop import exclusive_lock, invalid_error
+from ..database_lock import locked_for_writing, restore_lock_file
+from ..main_loop import invalid_error
 from ..sqlite_sharing import SharingGuard, is_wal_newer, passes_integrity_check, save_without_wal
 from . import primary_key_changes
 from .backend import (
@@ -138,7 +138,7 @@ class SqliteBackend(Backend):
             # WAL mode is optional, but without it readers and the bridge block each other.
             if self.run("PRAGMA journal_mode") != self.run("PRAGMA journal_mode=WAL") and self.guard:
                 self.guard.announce_wal_mode()
-        return exclusive_lock(lock_path(self._path), str(self._path))
+        return locked_for_writing(self._path)
 
     def schema_version(self) -> object:
         self._check_file()

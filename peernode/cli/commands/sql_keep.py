@@ -12,7 +12,7 @@ import click
 
 from ...bridge_reports import WRITER_ROLES
 from ...bridges.database_lock import lock_path
-from ...bridges.main_loop import Bridge
+from ...bridges.main_loop import Bridge, already_replicating_error
 from ...bridges.sql_keep.failover import keep as keep_file
 from ...bridges.sql_keep.fixed_roles import receive, send
 from ...bridges.sql_keep.kept_files import running_sender
@@ -134,6 +134,9 @@ def keep(
         )
         if send_only:
             return send(bridge, bar, may_take_over=take_over)
+        with bridge.tolerating():  # a sender with another home holds no lock that this process could see
+            if running_sender(node, Path(bridge.location)):
+                raise already_replicating_error(bridge.location)
         if receive_only:
             return receive(bridge, bar, may_discard=discard, history_s=keep_history / 1000)
         return keep_file(

@@ -8,19 +8,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from ...sqlite_locks import RESERVED_BYTE, SHARED_BYTES, lock_on
 from ..page_checksums import flags_of
 from ..tamper_detection import TruncationTripwire, is_same_file
 from .obstacles import NoSnapshot, Obstacle
-from .probes import (
-    HEADER_BYTES,
-    RESERVED_BYTE,
-    SHARED_BYTE,
-    Stamp,
-    generation_of,
-    lock_on,
-    open_existing,
-    opened,
-)
+from .probes import HEADER_BYTES, Stamp, generation_of, open_existing, opened
 from .wal_reader import WalEnd, WalEndFinder, WalFile
 
 WAL_READ_VERSION = b"\2"
@@ -63,7 +55,7 @@ class OpenDatabase:
     def is_in_use(self) -> bool:
         """Whether a lock or a journal shows that a connection may be keeping the database to itself."""
         return (
-            lock_on(self.descriptor, SHARED_BYTE) != fcntl.F_UNLCK
+            lock_on(self.descriptor, SHARED_BYTES) != fcntl.F_UNLCK
             or self._has_dot_file
             or os.path.lexists(f"{self._path}-journal")
         )
@@ -100,13 +92,13 @@ class OpenDatabase:
         if journal is None or not any(os.pread(journal, 1, 0)):
             return
         is_reserved = lock_on(self.descriptor, RESERVED_BYTE) != fcntl.F_UNLCK
-        if lock_on(self.descriptor, SHARED_BYTE) == fcntl.F_WRLCK or self._has_dot_file:
+        if lock_on(self.descriptor, SHARED_BYTES) == fcntl.F_WRLCK or self._has_dot_file:
             raise NoSnapshot(Obstacle.LOCKED)
         if not is_reserved:
             raise NoSnapshot(Obstacle.HOT_JOURNAL)
 
     def _check_lock(self, log: int | None) -> None:
         """With `locking_mode=EXCLUSIVE`, the lock stays. A log that was emptied after the last write then decides."""
-        is_locked = lock_on(self.descriptor, SHARED_BYTE) == fcntl.F_WRLCK or self._has_dot_file
+        is_locked = lock_on(self.descriptor, SHARED_BYTES) == fcntl.F_WRLCK or self._has_dot_file
         if is_locked and (log is None or os.fstat(log).st_mtime_ns < os.fstat(self.descriptor).st_mtime_ns):
             raise NoSnapshot(Obstacle.LOCKED)

@@ -1,4 +1,4 @@
-"""Observes the files of a database and the locks on them, without changing either."""
+"""Observes the files of a database without changing them."""
 
 from __future__ import annotations
 
@@ -12,9 +12,6 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-FLOCK = struct.Struct("hhqqi0q")
-RESERVED_BYTE, SHARED_BYTE = (1 << 30) + 1, (1 << 30) + 2
-"""The bytes of a database file on which SQLite takes its reserved lock, and its shared or exclusive lock."""
 HEADER_BYTES = 100
 FS_IOC_GETVERSION = 0x80007601 | struct.calcsize("l") << 16
 SETTLE_NS = 20_000_000
@@ -64,12 +61,6 @@ def opened(database: Path, suffix: str) -> Iterator[int | None]:
     finally:
         if file is not None:
             os.close(file)
-
-
-def lock_on(file: int, offset: int) -> int:
-    """Return `F_RDLCK` or `F_WRLCK` if anyone has locked this byte of the file, and otherwise `F_UNLCK`."""
-    query = FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, offset, 1, 0)
-    return int(FLOCK.unpack(fcntl.fcntl(file, fcntl.F_OFD_GETLK, query))[0])
 
 
 def generation_of(file: int) -> int:

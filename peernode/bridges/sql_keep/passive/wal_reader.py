@@ -13,16 +13,15 @@ from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
+from ...sqlite_locks import ATTACHED_BYTE, SHARED_BYTES, lock_on
 from ..page_checksums import page_checksum
 from ..page_collections import PageMap
 from ..transfer import ProgressListener, with_progress
 from ..wal import CHECKSUM, FRAME, FRAME_BYTES, HEADER, HEADER_BYTES, INDEX, MAGIC, WalIndexHeader, checksum
 from .obstacles import NoSnapshot, Obstacle
-from .probes import SHARED_BYTE, Stamp, lock_on, opened
+from .probes import Stamp, opened
 from .recent_pages import RecentPages
 
-INDEX_USERS_BYTE = 128
-"""The byte of the WAL index (the -shm file) on which each connection holds a shared lock."""
 INDEX_READS_MAX = 3
 """Attempts to read the header of the WAL index between two of its updates."""
 OUTDATED_NS = 2_000_000_000
@@ -94,8 +93,8 @@ class WalEndFinder:
     def find(self, wal: WalFile | None) -> WalEnd | None:
         """Return the end of the WAL, or None if the database file is whole by itself. Raises NoSnapshot."""
         with opened(self._path, "-shm") as index:
-            lock = lock_on(self._file, SHARED_BYTE)
-            users = fcntl.F_UNLCK if index is None else lock_on(index, INDEX_USERS_BYTE)
+            lock = lock_on(self._file, SHARED_BYTES)
+            users = fcntl.F_UNLCK if index is None else lock_on(index, ATTACHED_BYTE)
             if index is not None and users != fcntl.F_UNLCK:
                 if lock == fcntl.F_UNLCK:
                     raise NoSnapshot(Obstacle.FOREIGN_WAL)

@@ -18,7 +18,7 @@ from ..running import TIMEOUT_S, repeating
 from .application import BALANCE, REPRICE, SALE, SCHEMA, STATE, Application, insert, transaction
 from .snapshots import state_of
 
-NOBODY = 65534
+OTHER_USER = 65534
 WITHOUT_PRIVILEGES = "setpriv", "--bounding-set=-all", "--inh-caps=-all"
 """Runs a command as root without capabilities, which may only read the files of other users."""
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
@@ -258,7 +258,7 @@ def test_an_application_cannot_tell_that_a_sender_runs(bridges, name):
 @pytest.mark.parametrize("name", ["DELETE short", "WAL short", "WAL long"])
 def test_a_sender_needs_only_permission_to_read(bridges, name):
     """The application runs as another user, who alone may write the file and its directory."""
-    compare(bridges, PROGRAMS[name], NOBODY, lambda _: WITHOUT_PRIVILEGES)
+    compare(bridges, PROGRAMS[name], OTHER_USER, lambda _: WITHOUT_PRIVILEGES)
 
 
 @needs_root

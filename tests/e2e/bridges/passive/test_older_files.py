@@ -13,7 +13,7 @@ from ....waiting import wait_until
 from ..keep import dump, rows, write
 from ..running import TIMEOUT_S
 from .application import SCHEMA
-from .test_applications import NOBODY, WITHOUT_PRIVILEGES, needs_root
+from .test_applications import OTHER_USER, WITHOUT_PRIVILEGES, needs_root
 
 pytestmark = pytest.mark.rotating
 
@@ -143,7 +143,7 @@ def test_another_user_recovers_the_file_for_its_application(bridges, mode):
     for pragma in ("journal_mode", "schema_version"):
         assert rows(new, f"PRAGMA {pragma}") == rows(till.path, f"PRAGMA {pragma}")
     new.chmod(0o644)
-    subprocess.run(["chown", "-R", str(NOBODY), new.parent], check=True)
+    subprocess.run(["chown", "-R", str(OTHER_USER), new.parent], check=True)
     old, till.path = till.path, new
     assert dump(new) == newest
     till.sell(3)

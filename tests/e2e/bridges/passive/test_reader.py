@@ -126,7 +126,7 @@ def spilled_without_a_journal(scene):
 
 @scripted("PRAGMA locking_mode=EXCLUSIVE")
 def exclusive_lock(scene):
-    """The change counter stands still."""
+    """The change counter does not move."""
     for _ in range(3):
         scene.app.run(SALE)
         scene.expect_current()
