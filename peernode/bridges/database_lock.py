@@ -2,13 +2,15 @@
 
 `sql keep` and `sql sync` lock a file next to a database that they write. A sender creates nothing there, and locks a
 file in its directory in the peernode home. Both stay when the bridge stops, and tell `peernode files` to skip the
-database.
+database. For bridges with another home, a running sender also holds a name in the abstract namespace of unix(7).
 """
 
 from __future__ import annotations
 
 import fcntl
 import os
+import re
+import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from hashlib import blake2b
@@ -18,6 +20,7 @@ from ..system import daemon_registry
 from .main_loop import already_replicating_error, exclusive_lock
 
 LOCK_SUFFIX, SENDER_SUFFIX = "-peernode.lock", ".sender"
+SOCKET_PREFIX = "peernode-sender-"
 
 
 def lock_path(database: Path) -> Path:
@@ -42,7 +45,7 @@ def sender_directory(database: Path) -> Path:
 @contextmanager
 def locked_for_writing(database: Path) -> Iterator[None]:
     """Keep other bridges from a database during the block. Raises PeernodeError if one is running."""
-    if _is_locked(sender_directory(database) / "lock"):
+    if _has_sender(database):
         raise already_replicating_error(str(database))
     with exclusive_lock(lock_path(database), str(database)):
         yield
@@ -52,18 +55,34 @@ def locked_for_writing(database: Path) -> Iterator[None]:
 def locked_for_sending(database: Path) -> Iterator[None]:
     """Do what `locked_for_writing` does, without writing next to the database. The sender's directory must exist."""
     with exclusive_lock(sender_directory(database) / "lock", str(database)), ExitStack() as stack:
-        with suppress(FileNotFoundError, PermissionError):
-            file = stack.enter_context(lock_path(database).open("rb"))
-            try:
+        named = stack.enter_context(socket.socket(socket.AF_UNIX))
+        has_lock_file = os.access(lock_path(database), os.R_OK)
+        file = stack.enter_context(lock_path(database).open("rb")) if has_lock_file else None
+        try:
+            named.bind(f"\0{socket_name(database)}")
+            if file is not None:
                 fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            except (BlockingIOError, PermissionError):
-                raise already_replicating_error(str(database)) from None
+        except OSError:
+            raise already_replicating_error(str(database)) from None
         yield
 
 
 def is_replicating(database: Path) -> bool:
     """Return whether a bridge in another process holds a lock for this database."""
-    return _is_locked(lock_path(database)) or _is_locked(sender_directory(database) / "lock")
+    return _is_locked(lock_path(database)) or _has_sender(database)
+
+
+def socket_name(database: Path) -> str:
+    """Return the name that the sender of a database holds, by whichever path it has reached it. Raises OSError."""
+    directory = database.parent.stat()
+    return f"{SOCKET_PREFIX}{directory.st_dev}-{directory.st_ino}-{name_in_home(os.fsencode(database.name))}"
+
+
+def running_senders() -> set[str]:
+    """Return the `socket_name` of each sender in this network namespace."""
+    with suppress(OSError):
+        return set(re.findall(rf"{SOCKET_PREFIX}\S+", Path("/proc/net/unix").read_text(errors="replace")))
+    return set()
 
 
 def restore_lock_file(database: Path) -> None:
@@ -72,8 +91,14 @@ def restore_lock_file(database: Path) -> None:
         lock_path(database).touch(exist_ok=False)
 
 
+def _has_sender(database: Path) -> bool:
+    with suppress(OSError):  # the directory is missing
+        return _is_locked(sender_directory(database) / "lock") or socket_name(database) in running_senders()
+    return False
+
+
 def _is_locked(lock: Path) -> bool:
-    with suppress(FileNotFoundError, NotADirectoryError, PermissionError), lock.open("rb") as file:
+    with suppress(OSError), lock.open("rb") as file:
         try:
             os.lockf(file.fileno(), os.F_TEST, 0)
         except (BlockingIOError, PermissionError):

@@ -52,24 +52,33 @@ def holds_less(file: PassiveFile, read: PageReader, patch: PagePatch, head: File
     )
 
 
-def reuses_row_id(file: PassiveFile, patch: PagePatch, head: FileHead) -> bool:
-    """Return whether the last row of a table in the version `head` has other content in the file, and successors.
+def lacks_last_rows(file: PassiveFile, patch: PagePatch, head: FileHead) -> bool:
+    """Return whether a table of the file has new rows, but not the two that were last in the version `head`.
 
-    That is true of a backup to which the application has added more rows than it lacked, but also after an update
-    of that row. `patch` has the differing pages. Raises NoSnapshot.
+    That is true of a backup to which the application has added more rows than it lacked. It is also true after
+    updates or deletes of both, unless the table was emptied. `patch` has the differing pages. Raises NoSnapshot.
     """
 
     def read_earlier(number: int) -> bytes:
         return patch.read(number) if number in patch.checksums else file.read(number)
 
+    def rows_near(number: int, row_id: int | None) -> dict[int, bytes]:
+        return _rows_near(file.read, file.page_count, number, row_id)
+
+    lost_ids, predecessors = set[int](), set[int]()
     for number in (it for it in patch.checksums if 1 < it <= head.pages):
-        with suppress(IndexError):  # the page is free, or only looks like a part of a table
-            row_id, content = _rows_near(read_earlier, head.pages, number, None)[-1]
-            if _rows_near(file.read, len(file.checksums), number, None)[-1][0] > row_id:
-                rows = dict(_rows_near(file.read, len(file.checksums), number, row_id))
-                if rows.get(row_id, content) != content:
+        with suppress(IndexError, ValueError):  # the page is free, or only looks like a part of a table
+            rows = _rows_near(read_earlier, head.pages, number, None)
+            rows |= _rows_near(read_earlier, head.pages, number, min(rows) - 1)
+            *before, last = sorted(rows)[-2:]
+            lost = {it for it in (*before, last) if rows_near(number, it).get(it) != rows[it]}
+            lost_ids |= lost & {last}
+            if last in lost and max(rows_near(number, None)) > last >= min(rows_near(number, 0)):
+                if not before:
+                    predecessors.add(last - 1)  # it is the last row of another page
+                elif before[0] in lost:
                     return True
-    return False
+    return bool(lost_ids & predecessors)
 
 
 def is_intact(database: Path) -> bool:
@@ -112,22 +121,22 @@ def _entries(page: bytes) -> int:
     return int.from_bytes(page[3:5]) if page[0] in (INDEX_LEAF, TABLE_LEAF) else 0
 
 
-def _rows_near(read: PageReader, pages: int, number: int, row_id: int | None) -> list[tuple[int, bytes]]:
-    """Descend from a page of a table to the leaf for `row_id`, or to the last one, and return its rows.
+def _rows_near(read: PageReader, pages: int, number: int, row_id: int | None) -> dict[int, bytes]:
+    """Descend from a page of a table to the leaf for `row_id`, or to the last one, and return its rows by id.
 
-    A row is its id and the part of its content that is never moved to overflow pages.
+    Of a long row, only the part is returned that is never moved to overflow pages.
     """
     for _ in range(TREE_DEPTH_MAX):
         page = read(number) if 1 < number <= pages else b"\0"
         if page[0] == TABLE_LEAF:
-            return [_row_at(page, it) for it in _cell_offsets(page, 8)]
+            return dict(_row_at(page, it) for it in _cell_offsets(page, 8))
         if page[0] != TABLE_INTERIOR:
             break
         left = (
             it for it in _cell_offsets(page, 12) if row_id is not None and _varint(page, it + 4)[0] >= row_id
         )
         number = header_word(page, next(left, 8))
-    return []
+    return {}
 
 
 def _cell_offsets(page: bytes, header_bytes: int) -> Iterator[int]:

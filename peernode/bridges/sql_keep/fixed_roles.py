@@ -80,10 +80,10 @@ def sole_sender(path: Path) -> Iterator[None]:
 def receive(bridge: Bridge, bar: ProgressBar, *, may_discard: bool, history_s: float) -> int:
     """Keep a read-only copy until the bridge is stopped. Return the exit code. Raises PeernodeError."""
     path = Path(bridge.location)
+    if (files := SenderFiles(path)).load() is not None and path.exists() and not may_discard:
+        hint = "pass --send-only, or pass --discard to save the file and replace it"
+        raise invalid_error(f"{path} was last used with --send-only", hint)
     with exclusive_use(path, []), closing(SqliteFile(path)) as file:
-        if (files := SenderFiles(path)).load() is not None and path.exists() and not may_discard:
-            hint = "pass --send-only, or pass --discard to save the file and replace it"
-            raise invalid_error(f"{path} was last used with --send-only", hint)
         files.forget()
         if (store := await_store(bridge)) is not None:
             local = LocalCopy(bridge, file, store, may_discard, history_s, is_receive_only=True)

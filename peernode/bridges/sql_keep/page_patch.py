@@ -42,11 +42,14 @@ def incoming_path(database: Path) -> Path:
 class PagePatch:
     """The fetched pages of the cluster's version of `database`, whose own page checksums are `local`.
 
-    With `is_dry_run`, the patch keeps no content, and computes the checksum of every page itself.
+    With `is_dry_run`, the patch keeps no content, and computes the checksum of every page itself. Unless it
+    `is_for_copy`, it is only compared or saved, and needs less free space.
     """
 
-    def __init__(self, local: PageChecksums, database: Path, *, is_dry_run: bool = False) -> None:
-        self._local, self._is_dry_run = local, is_dry_run
+    def __init__(
+        self, local: PageChecksums, database: Path, *, is_dry_run: bool = False, is_for_copy: bool = True
+    ) -> None:
+        self._local, self._is_dry_run, self._is_for_copy = local, is_dry_run, is_for_copy
         self._image = ImageFile(incoming_path(database))
         self._base, self._page_bytes = array("Q"), 0
         """The page checksums of the base image. Each loaded page is in `_image`, or equals the local one."""
@@ -119,12 +122,20 @@ class PagePatch:
 
     def check_space(self, size: int) -> None:
         """Raise OSError if `size` more bytes of the base image would nearly fill a disk that the daemon may share."""
-        if self._local:  # the pages also go to the WAL, and from there to the file
+        if self._local and self._is_for_copy:  # the pages also go to the WAL, and from there to the file
             size += min(size + self._image.bytes_written, len(self._base) * self._page_bytes)
             size += max(0, len(self._base) - len(self._local)) * self._page_bytes
-        needed, directory = size + KEPT_FILE_FREE_BYTES_MIN, self._image.path.parent
+        reserve = (
+            KEPT_FILE_FREE_BYTES_MIN
+            if self._is_for_copy
+            else min(KEPT_FILE_FREE_BYTES_MIN, len(self._base) * self._page_bytes)
+        )
+        needed, directory = size + reserve, self._image.path.parent
         if not self._is_dry_run and disk_usage(directory).free < needed:
-            error = OSError(f"updating the copy needs {size_text(needed)} of free space in {directory}")
+            task = (
+                "updating the copy" if self._is_for_copy else "comparing the file with the cluster's version"
+            )
+            error = OSError(f"{task} needs {size_text(needed)} of free space in {directory}")
             error.errno = errno.ENOSPC
             raise error
 

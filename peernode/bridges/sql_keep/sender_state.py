@@ -26,6 +26,7 @@ from .standby import sidecar_path
 from .wal import write_all
 
 SECTOR_BYTES = 512
+SAVED_NAME_CHARS_MAX = 50
 TEMPORARY_PREFIX = ".temporary-"
 
 
@@ -40,6 +41,8 @@ class SenderState:
     """For the fence of each own epoch, the number of records that may have been written."""
     mark: FileMark | None = None
     """The file as it was last sent. A sidecar file lacks this, and is itself restored along with its database."""
+    was_missing: bool = False
+    """Whether the file has been missing since, as on a volume that is mounted late. A sidecar file lacks this too."""
     is_refused: bool = False
     """Whether the file was found to be empty or old. Further writes to it must not hide that."""
     saved_total: int | None = None
@@ -69,6 +72,11 @@ class SenderFiles:
         self.directory = sender_directory(database)
         self._state_path = self.directory / "state"
 
+    @property
+    def has_sidecar(self) -> bool:
+        """Whether the state is kept next to the database."""
+        return os.access(self._sidecar, os.W_OK) and os.access(self._sidecar.parent, os.W_OK)
+
     def create_directory(self) -> None:
         """Create the sender's directory, with a link that tells which database it belongs to. Raises OSError."""
         if not (link := self.directory / "database").is_symlink():
@@ -91,20 +99,18 @@ class SenderFiles:
         return max(states, key=lambda it: (it.term, max(it.sent.items(), default=())), default=None)
 
     def load_for(self, owner: str) -> SenderState | None:
-        """Return the state for the keyspace `owner`, or that of a database which has vanished from its old path."""
+        """Return the state for the keyspace `owner`, or that of a database which was moved to this path."""
         for path in (self._state_path, self._sidecar):
             if (state := _read_state(path)) and state.of == owner:
                 return latest if (latest := self.load()) and latest.of == owner else state
-        for directory in self._others(owner):
-            if not (directory / "database").exists():
-                for path in (*directory.glob("*.lost-*"), directory / "state"):
-                    path.rename(self.directory / path.name)
-                return _read_state(self._state_path)
+        for directory in self.directory.parent.glob(f"*{self.directory.suffix}"):
+            if (state := _read_state(directory / "state")) and state.of == owner:
+                old = (directory / "database").resolve()
+                if old == self._database or not os.access(old, os.F_OK):
+                    for path in (*directory.glob("*.lost-*"), directory / "state"):
+                        path.rename(self.directory / path.name)
+                    return state
         return None
-
-    def has_other_database(self, owner: str) -> bool:
-        """Return whether this home has the state with which another database was sent to the keyspace `owner`."""
-        return bool(self._others(owner))
 
     def forget(self) -> None:
         """Delete the state in the home, because the database now has another role or another history."""
@@ -112,7 +118,7 @@ class SenderFiles:
 
     def save(self, state: SenderState) -> None:
         """Store the state durably. Raises OSError."""
-        if os.access(self._sidecar, os.W_OK) and os.access(self._sidecar.parent, os.W_OK):
+        if self.has_sidecar:
             write_sidecar(self._database, state)
         else:
             self.create_directory()
@@ -121,10 +127,15 @@ class SenderFiles:
     def saved_paths(self, state: SenderState) -> list[Path]:
         """Return the saved versions that the operator has not removed. Version 0.5 put them next to the database."""
         places = self.directory, self._database.parent
-        return [path for name in state.saved_names for it in places if (path := it / name).exists()]
+        return [path for name in state.saved_names for it in places if os.access(path := it / name, os.F_OK)]
 
     def new_saved_path(self) -> Path:
-        return saved_copy_path(self.directory / self._database.name)
+        return saved_copy_path(self.directory / self._database.name[-SAVED_NAME_CHARS_MAX:])
+
+    @property
+    def previous_path(self) -> Path:
+        """The latest version that was replaced without a sign of trouble, but also without proof of succession."""
+        return self.directory / "previous.db"
 
     def add_saved(self, state: SenderState, path: Path) -> None:
         """Record that a version was saved at `path`.
@@ -136,16 +147,11 @@ class SenderFiles:
             earlier.pop().unlink()
         state.saved_names = [it.name for it in (*earlier, path)]
 
-    def _others(self, owner: str) -> list[Path]:
-        others = (
-            it for it in self.directory.parent.glob(f"*{self.directory.suffix}") if it != self.directory
-        )
-        return [it for it in others if (state := _read_state(it / "state")) and state.of == owner]
-
 
 def write_sidecar(database: Path, state: SenderState) -> None:
     """Store the state next to the database, without the fields that version 0.5 rejects. Raises OSError."""
-    _write_state(sidecar_path(database), {name: it for name, it in vars(state).items() if name != "mark"})
+    fields = {name: it for name, it in vars(state).items() if name not in ("mark", "was_missing")}
+    _write_state(sidecar_path(database), fields)
 
 
 def successor_state(cluster_id: str, keyspace: str, head: FileHead) -> SenderState:
@@ -154,6 +160,8 @@ def successor_state(cluster_id: str, keyspace: str, head: FileHead) -> SenderSta
 
 
 def _read_state(path: Path) -> SenderState | None:
+    if not os.access(path, os.F_OK):  # its name may also be too long to exist
+        return None
     with suppress(FileNotFoundError, ValueError, TypeError, AttributeError):
         state = SenderState(**json.loads(path.read_bytes()))
         state.sent = {int(fence): int(records) for fence, records in state.sent.items()}

@@ -8,10 +8,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from ...client import PeernodeError
+from ...system.disk_usage import disk_usage
 from ..history_space import NO_SPACE
 from ..main_loop import Bridge
 from ..replica_freshness import is_behind
-from .file_comparison import has_all_rows, holds_less, is_intact, is_older, reuses_row_id
+from .file_comparison import has_all_rows, holds_less, is_intact, is_older, lacks_last_rows
 from .page_checksums import SCHEMA_COOKIE_OFFSET, FileHead, PageChecksums, header_word
 from .page_collections import PageSet
 from .page_fetcher import PageFetcher
@@ -25,6 +26,8 @@ from .sent_store import Epoch, SentStore
 
 DAMAGE_CHECK_REST = 20
 """The least interval between two checks of a damaged file that is being written, as a multiple of their duration."""
+PRECAUTION_ROOM = 4
+"""A version is kept as a mere precaution only if the disk has this many times its size free."""
 
 
 class SendingRefused(PeernodeError):
@@ -42,9 +45,8 @@ class Succession:
         self._bridge, self._file, self._store, self._spool = bridge, file, store, spool
         self.may_take_over, self.is_admitted = may_take_over, False
         self._files, owner = SenderFiles(file.path), f"{bridge.cluster_id} {bridge.keyspace}"
-        state = self._files.load_for(owner)
-        self._may_have_lost_state = state is None and not self._files.has_other_database(owner)
-        self.state = state or SenderState(owner, 0, {})
+        self.state = self._files.load_for(owner) or SenderState(owner, 0, {})
+        self._may_have_lost_state = True
         file.mark = self.state.mark
         self._rival = ""
         self._intact_total: int | None = None
@@ -76,7 +78,7 @@ class Succession:
     def fetched(self, head: FileHead, local: PageChecksums) -> Iterator[PagePatch | None]:
         """Yield the pages in which a version differs from `local`, or None if this node cannot supply them."""
         with (
-            PagePatch(local, self._files.temporary("version")) as patch,
+            PagePatch(local, self._files.temporary("version"), is_for_copy=False) as patch,
             PageFetcher(self._store, patch, self._file.on_progress) as fetcher,
         ):
             yield patch if fetcher.fetch(head) else None
@@ -103,24 +105,30 @@ class Succession:
             self._rival = f"{text}; stop the wrong sender, and restart the right one with --take-over"
 
     def _continues_own(self, epoch: Epoch) -> bool:
-        """Return whether this node has sent `epoch` before its home was lost, and the file has all of its rows."""
+        """Return whether this node has sent `epoch` with a state that is lost, and the file lacks no row of it."""
         file, head = self._file, epoch.head
-        if not self._may_have_lost_state or self.state.sent or head.writer != self._bridge.name:
+        if not self._may_have_lost_state or self.is_admitted or head.writer != self._bridge.name:
+            return False
+        if self.state.sent and epoch.fence >> TERM_SHIFT > self.state.term:  # another file has taken over
             return False
         if self._store.is_cut_off() or is_behind(self._bridge.node) or not self._store.has_image(epoch):
             return False
         is_continued = file.checksums.total == head.total
-        if not (is_continued or is_older(file, head)):
-            copy = self._spool.hold_database()
-            if (saved := self._write_version(head)) is not None:
-                is_continued = is_intact(copy) and has_all_rows(copy, saved)
-                saved.unlink()
+        may_be_later = not (self.state.sent or file.checksums.total in epoch.totals or is_older(file, head))
+        if may_be_later and (copy := self._intact_copy()) and (version := self._write_version(head)):
+            if is_continued := has_all_rows(copy, version):
+                self._keep_previous(version, "has lost its sender's state, but no row")
+            elif is_continued := has_all_rows(copy, version, allows_updates=True):
+                self._report_saved(version, head)
+            else:
+                version.unlink()
         self._may_have_lost_state = False
         return is_continued
 
     def _take_over(self, epoch: Epoch) -> None:
         self.state.term = max(self.state.term, epoch.fence >> TERM_SHIFT) + 1
-        self.state.is_refused, self.state.saved_total = False, epoch.head.total
+        self.state.is_refused = self.state.was_missing = False
+        self.state.saved_total = epoch.head.total
         self.save_state()
         self._bridge.log(f"taking over the keyspace {self._bridge.keyspace!r} from {epoch.head.writer}")
 
@@ -131,21 +139,23 @@ class Succession:
             self._check_succession(epochs[0])
         elif not (epochs or file.has_data):
             return False
-        if state.is_refused or (state.sent and state.mark != file.mark):
+        if state.is_refused or state.was_missing or (state.sent and state.mark != file.mark):
             file.sync()
-            state.is_refused, state.mark = False, file.mark
+            state.is_refused, state.was_missing, state.mark = False, False, file.mark
             self.save_state()
         self.is_admitted, file.is_suspect, file.was_swapped = bool(epochs), False, False
+        self._may_have_lost_state = not epochs
         return True
 
     def _check_succession(self, epoch: Epoch) -> None:
         """Refuse a file that cannot have come from the cluster's version, and save that version if in doubt."""
         file, state, head = self._file, self.state, epoch.head
-        is_old = state.is_refused or (state.owns(epoch.fence) and is_older(file, head))
+        is_new_file = state.was_missing and not (
+            file.mark and state.mark and file.mark.is_same_file(state.mark)
+        )
+        is_old = state.is_refused or is_new_file or (state.owns(epoch.fence) and is_older(file, head))
         if not file.has_data or (is_old and not self.may_take_over):
-            if not state.is_refused:
-                state.is_refused = True
-                self.save_state()
+            self._remember_refusal()
             raise self._refusal(f"{file.path.name} is missing, empty or older than the cluster's version")
         if state.saved_total == head.total:
             if file.is_suspect:
@@ -154,6 +164,27 @@ class Succession:
             copy = self._intact_copy()
             is_rebuilt = header_word(file.first_page, SCHEMA_COOKIE_OFFSET) > head.schema
             self._save_current(unless_within=copy if is_rebuilt else None)
+        elif state.mark is not None and state.mark.total != file.checksums.total:
+            self._keep_as_precaution(head)
+
+    def _remember_refusal(self) -> None:
+        state, before = self.state, (self.state.was_missing, self.state.is_refused)
+        if state.mark is not None and not self._files.has_sidecar and not self._file.path.exists():
+            state.was_missing = True
+        else:
+            state.is_refused = True
+        if (state.was_missing, state.is_refused) != before:
+            self.save_state()
+
+    def _keep_as_precaution(self, head: FileHead) -> None:
+        """Keep the version before changes that no sender has watched, which a restore in place would resemble."""
+        has_room = disk_usage(self._files.directory).free > PRECAUTION_ROOM * head.pages * head.page_bytes
+        if has_room and (version := self._write_version(head)):
+            self._keep_previous(version, "has changed while it was not being sent")
+
+    def _keep_previous(self, version: Path, event: str) -> None:
+        kept = version.replace(self._files.previous_path)
+        self._bridge.log(f"{self._file.path.name} {event}; the version before that is in {kept}")
 
     def _intact_copy(self) -> Path | None:
         """Return a temporary copy of the snapshot, or None if there is no room. Refuses a damaged snapshot."""
@@ -185,9 +216,10 @@ class Succession:
             if patch is None:
                 return False
             read = self._spool.hold(PageSet(it for it in patch.checksums if it <= head.pages))
-            # A sidecar file shows a restored directory by itself, and leaves no mark.
-            is_marked = self.state.mark is not None
-            return holds_less(file, read, patch, head) or (is_marked and reuses_row_id(file, patch, head))
+            # A sidecar file shows a restored directory by itself, and a migration may rewrite any row.
+            is_migrated = header_word(file.first_page, SCHEMA_COOKIE_OFFSET) != head.schema
+            needs_rows = not (self._files.has_sidecar or is_migrated)
+            return holds_less(file, read, patch, head) or (needs_rows and lacks_last_rows(file, patch, head))
 
     def _save_current(self, unless_within: Path | None = None) -> None:
         """Save the cluster's version if it differs from the file, and report that as a problem.
@@ -203,20 +235,22 @@ class Succession:
         elif unless_within and has_all_rows(unless_within, saved):
             saved.unlink()
         elif unless_within and file.was_swapped and has_all_rows(unless_within, saved, allows_updates=True):
-            kept = saved.replace(saved.with_name(f"{file.path.name}.before-vacuum"))
-            self._bridge.log(f"a compacted file has replaced {file.path.name}; the last version is in {kept}")
+            self._keep_previous(saved, "was replaced by a compacted file")
         else:
-            self._files.add_saved(self.state, saved)
-            self.state.saved_total = head.total
-            self.save_state()
-            self._bridge.log(f"the cluster's version, which {file.path.name} replaces, is saved in {saved}")
+            self._report_saved(saved, head)
+
+    def _report_saved(self, version: Path, head: FileHead) -> None:
+        self._files.add_saved(self.state, saved := version.rename(self._files.new_saved_path()))
+        self.state.saved_total = head.total
+        self.save_state()
+        self._bridge.log(f"the cluster's version, which {self._file.path.name} replaces, is saved in {saved}")
 
     def _write_version(self, head: FileHead) -> Path | None:
-        """Write a version as a database in the sender's directory. Return None if this node cannot supply it."""
+        """Write a version as a temporary database. Return None if this node cannot supply it."""
+        (path := self._files.temporary("saved")).unlink(missing_ok=True)
         with self.fetched(head, PageChecksums()) as patch:
             if patch is None:
                 return None
-            path = self._files.new_saved_path()
             patch.install(path, ordinary_header(patch.read(1), head), head.pages, lambda _: None)
             return path
 

@@ -85,7 +85,8 @@ def connected(address: str) -> Iterator[Backend]:
             if not backend.has_table("_pn_state"):
                 raise NotFound(
                     f"no table of {without_passwords(location_of(address))} is synced",
-                    hint="to start synchronizing tables, see: peernode sql sync --help",
+                    hint="to start synchronizing tables, see: peernode sql sync --help; "
+                    "for the file of a stopped sender, use that sender's PEERNODE_HOME",
                 )
             yield backend
     except backend_class.transient_errors as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -12,7 +13,7 @@ import click
 
 from ...bridge_reports import WRITER_ROLES
 from ...bridges.database_lock import lock_path
-from ...bridges.main_loop import Bridge, already_replicating_error
+from ...bridges.main_loop import Bridge
 from ...bridges.sql_keep.failover import keep as keep_file
 from ...bridges.sql_keep.fixed_roles import receive, send
 from ...bridges.sql_keep.kept_files import running_sender
@@ -134,9 +135,6 @@ def keep(
         )
         if send_only:
             return send(bridge, bar, may_take_over=take_over)
-        with bridge.tolerating():  # a sender with another home holds no lock that this process could see
-            if running_sender(node, Path(bridge.location)):
-                raise already_replicating_error(bridge.location)
         if receive_only:
             return receive(bridge, bar, may_discard=discard, history_s=keep_history / 1000)
         return keep_file(
@@ -156,9 +154,9 @@ def progress_bar(context: Context) -> ProgressBar:
 
 def is_kept(context: Context, path: Path) -> bool:
     """Return whether the resolved path is a database of `sql keep`, as opposed to one of `sql sync` or of neither."""
-    if sidecar_path(path).exists():
+    if os.access(sidecar_path(path), os.F_OK):
         return True
-    if SenderFiles(path).load() is not None and not lock_path(path).exists():
+    if SenderFiles(path).load() is not None and not os.access(lock_path(path), os.F_OK):
         return True
     with suppress(NoDaemon), context.connect() as node:
         return running_sender(node, path) is not None

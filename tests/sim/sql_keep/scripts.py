@@ -165,6 +165,7 @@ def older_file_that_has_grown_again(simulation):
     shop.write(size=5)
     backup = shop.backup()
     shop.write(size=5)
+    shop.write(size=5)
     simulation.end()
     newest, simulation.may_go_back = read(shop.path), True
     shop.replace_database(backup)
@@ -188,6 +189,36 @@ def older_file_after_updates(simulation):
     shop.replace_database(backup)
     simulation.end()
     assert shop.saved_versions() == [newest], "newest: the version was not saved"
+
+
+@scripted
+def older_file_after_further_updates(simulation):
+    """Nothing tells this file from a newer one, so there is no alarm, but the replaced version is kept."""
+    shop, backup = simulation.shop, simulation.shop.backup()
+    shop.write("UPDATE mark SET n = n")
+    simulation.end()
+    newest, simulation.may_go_back = read(shop.path), True
+    shop.replace_database(backup)
+    for _ in range(3):
+        shop.write("UPDATE mark SET n = n")
+    simulation.end()
+    kept = shop.files.previous_path
+    assert kept.exists() and read(kept) == newest, "newest: the version was not kept"
+
+
+@scripted
+def late_volume(simulation):
+    """The sender starts once before the file's volume is mounted, and then after further sales."""
+    shop = simulation.shop
+    shop.kill()
+    away = shop.path.rename(simulation.home / "volume.db")
+    shop.run()
+    assert shop.refusal is not None
+    shop.kill()
+    away.rename(shop.path)
+    shop.write()
+    simulation.end()
+    assert not shop.role.problems
 
 
 @scripted

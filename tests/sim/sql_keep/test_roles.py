@@ -177,7 +177,7 @@ def accepts_an_older_file(patch):
 @caught_by(scripts.missing_file, "newest")
 def forgets_a_refusal(patch):
     """A file that was refused is judged again at the next start."""
-    after_init(patch, Sender, lambda it: setattr(it._state, "is_refused", False))
+    after_init(patch, Sender, lambda it: vars(it._state).update(is_refused=False, was_missing=False))
 
 
 @caught_by(scripts.older_file_of_equal_size, "newest")
@@ -196,13 +196,25 @@ def ignores_missing_rows(patch):
 @caught_by(scripts.older_file_that_has_grown_again, "newest")
 def ignores_row_ids(patch):
     """A file with more rows counts as newer."""
-    patch.setattr(succession, "reuses_row_id", noop)
+    patch.setattr(succession, "lacks_last_rows", noop)
 
 
 @caught_by(scripts.older_file_after_updates, "newest")
 def ignores_the_mark(patch):
     """The change counter and the inode of the last version are not compared."""
     patch.setattr(FileMark, "may_follow", lambda *_: True)
+
+
+@caught_by(scripts.older_file_after_further_updates, "newest")
+def takes_no_precaution(patch):
+    """A version is kept only if there is evidence against the file."""
+    patch.setattr(Succession, "_keep_as_precaution", noop)
+
+
+@caught_by(scripts.late_volume, "newest")
+def never_forgives_an_absence(patch):
+    """A file that was missing counts as another one when it is back."""
+    patch.setattr(FileMark, "is_same_file", noop)
 
 
 @caught_by(scripts.lost_home, "forward|newest")

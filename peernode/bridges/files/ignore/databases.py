@@ -3,7 +3,8 @@
 A database that `sql keep` or `sql sync` manages is skipped with its side files, because replacing any of them damages
 it. The evidence is its lock file. That exists before the database does and while its bridge is stopped, and does not
 depend on the user, the peernode home or the path by which the bridge has reached the database. A sender creates no
-such file, and is recognized by its directory in the same peernode home.
+such file, and is recognized by its directory in the peernode home. If it has another home, that directory is
+created in this one when the sender is first seen running.
 
 Any other database is copied like an ordinary file, so one that is in use deserves a warning.
 """
@@ -17,7 +18,14 @@ from contextlib import suppress
 from pathlib import Path
 
 from ....limits import REPORTED_NAMES_MAX
-from ...database_lock import LOCK_SUFFIX, SENDER_SUFFIX, home_directory, name_in_home
+from ...database_lock import (
+    LOCK_SUFFIX,
+    SENDER_SUFFIX,
+    home_directory,
+    name_in_home,
+    running_senders,
+    socket_name,
+)
 from ..path_versions import display_path
 
 LOCK = LOCK_SUFFIX.encode()
@@ -30,6 +38,8 @@ SIDE_FILE = re.compile(
 HEADER = b"SQLite format 3\0"
 JOURNAL_MEMORY_S = 600.0
 """A rollback journal exists only during a transaction, so its database counts as in use for this long afterwards."""
+SENDERS_MEMORY_S = 1.0
+"""How long the list of running senders is used before it is read again."""
 
 
 class Databases:
@@ -38,6 +48,7 @@ class Databases:
     def __init__(self, root: Path) -> None:
         self._root = os.fsencode(root) + b"/"
         self._home = home_directory()
+        self._senders, self._senders_due_s = set[str](), 0.0
         self.skipped: set[bytes] = set()
         """The paths for which `is_managed` is true, whether or not they exist."""
         self._managed: set[bytes] = set()
@@ -90,7 +101,17 @@ class Databases:
 
     def _has_bridge(self, path: bytes) -> bool:
         sender = f"{self._home}/{name_in_home(self._root + path)}{SENDER_SUFFIX}"
-        return self._exists(path + LOCK) or os.access(sender, os.F_OK)
+        if self._exists(path + LOCK) or os.access(sender, os.F_OK):
+            return True
+        if time.monotonic() >= self._senders_due_s:
+            self._senders, self._senders_due_s = running_senders(), time.monotonic() + SENDERS_MEMORY_S
+        is_sent = False
+        with suppress(OSError):
+            if self._senders and socket_name(Path(os.fsdecode(self._root + path))) in self._senders:
+                is_sent = True
+                self._home.mkdir(0o700, parents=True, exist_ok=True)
+                Path(sender).mkdir(0o700)
+        return is_sent
 
     def _exists(self, path: bytes) -> bool:
         return os.access(self._root + path, os.F_OK)

@@ -20,9 +20,11 @@ class FileMark(NamedTuple):
     mtime_ns: int
     ctime_ns: int
 
+    def is_same_file(self, other: FileMark) -> bool:
+        return (self.inode, self.generation) == (other.inode, other.generation)
+
     def may_follow(self, earlier: FileMark) -> bool:
         """Return whether transactions can have changed the file from the time of `earlier` to that of this mark."""
         is_backdated = self.mtime_ns < earlier.mtime_ns and self.ctime_ns > earlier.ctime_ns  # as by `cp -a`
-        is_same_file = (self.inode, self.generation) == (earlier.inode, earlier.generation)
-        is_later = is_same_file and self.counter >= earlier.next_counter and not is_backdated
+        is_later = self.is_same_file(earlier) and self.counter >= earlier.next_counter and not is_backdated
         return is_later or self.total == earlier.total

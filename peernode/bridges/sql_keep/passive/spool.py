@@ -78,7 +78,7 @@ class Spool:
         return self._descriptor
 
     def _check_space(self, size: int) -> None:
-        needed, directory = size + KEPT_FILE_FREE_BYTES_MIN, self._path.parent
+        needed, directory = size + min(size, KEPT_FILE_FREE_BYTES_MIN), self._path.parent
         if size and disk_usage(directory).free < needed:
             error = OSError(
                 f"sending {self._file.path.name} needs {size_text(needed)} of free space in {directory}"

@@ -8,8 +8,10 @@ from contextlib import closing
 import pytest
 
 from peernode.bridges.database_lock import sender_directory
+from peernode.bridges.files.ignore.databases import Databases
 
 from ....waiting import wait_until
+from ...harness.forking import PEERNODE
 from ..keep import dump, rows, write
 from ..running import TIMEOUT_S
 from .application import SCHEMA
@@ -117,18 +119,63 @@ def test_after_a_lost_home_only_a_file_with_all_rows_is_sent(bridges, is_old):
         assert till.saved() == []
 
 
-def test_a_moved_directory_keeps_its_sender(bridges):
-    """The state follows a file whose old path is gone, but not a copy beside the original."""
+@pytest.mark.parametrize("move", ["mv n1 moved", "mv n1 moved && ln -s moved n1", "cp -a n1 moved"])
+def test_a_moved_directory_keeps_its_sender(bridges, move):
+    """The till sells at its new path before the sender starts there."""
     till = Till(bridges)
     assert till.sender.stop() == 0
-    shutil.copytree(till.path.parent, till.backup)
-    other = bridges.start("n1", "sql", "keep", till.backup / "till.db", "--send-only")
-    assert other.process.wait(TIMEOUT_S) == 6
-    till.path = till.path.parent.rename(bridges.directory / "moved") / "till.db"
-    write(till.path, "UPDATE sale SET cents = 8 WHERE id = 9")
+    subprocess.run(move, shell=True, cwd=bridges.directory, check=True)
+    till.path = bridges.directory / "moved/till.db"
+    till.sell(1)
     bridges.start("n1", "sql", "keep", till.path, "--send-only")
     till.wait_for_copy()
     assert till.saved() == []
+
+
+def test_ordinary_work_without_a_sender_causes_no_alarm(bridges):
+    """Each change leaves the last sale with other content, and adds later ones."""
+    till = Till(bridges)
+    last = "WHERE id = (SELECT max(id) FROM sale)"
+    migration = "ALTER TABLE sale ADD COLUMN note; UPDATE sale SET note = 2"
+    for change in (f"UPDATE sale SET cents = 9 {last}", f"DELETE FROM sale {last}", migration):
+        assert till.sender.stop() == 0
+        write(till.path, change)
+        till.sell(2)
+        till.sender.start()
+        till.wait_for_copy()
+    assert till.saved() == []
+
+
+def test_a_restore_is_noticed_if_row_ids_are_times(bridges):
+    """The lost rows are missing, and not rewritten."""
+    till = Till(bridges)
+    shutil.copytree(till.path.parent, till.backup)
+    newest = till.go_on()
+    assert till.sender.stop() == 0
+    subprocess.run(RESTORES["in place"], shell=True, cwd=bridges.directory, check=True)
+    write(till.path, "INSERT INTO sale VALUES (1000, 7, '')")
+    till.sell(9)
+    till.sender.start()
+    till.expect_saved(newest)
+
+
+def test_bridges_with_another_home_leave_the_file_alone(bridges):
+    """A second sender and a copy are refused, and `files` skips the file, also after the sender has stopped."""
+    till, home = Till(bridges), bridges.directory / "home"
+    with bridges.cluster.connect("n1") as node:
+        other = "env", f"PEERNODE_HOME={home}", f"PEERNODE_SOCKET={node.status()['socket']}", *PEERNODE
+    for role in ("--send-only", "--receive-only"):
+        line = *other, "sql", "keep", till.path, "-k", bridges.keyspace, role
+        assert (
+            "already replicating" in subprocess.run(line, capture_output=True, text=True, check=False).stderr
+        )
+    assert subprocess.run([*other, "sql", "verify", till.path], check=False).returncode == 0
+    assert [*till.path.parent.iterdir()] == [till.path]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PEERNODE_HOME", str(home.with_name("other")))
+        assert Databases(till.path.parent).is_managed(b"till.db-journal")
+        assert till.sender.stop() == 0
+        assert Databases(till.path.parent).is_managed(b"till.db")
 
 
 @needs_root
