@@ -232,6 +232,11 @@ class SendingLoop:
                 f"{self._file.path.name} is the read-only copy of a `sql keep` that was killed, so no application "
                 f"can write it; replace it by NEW after: peernode sql recover -k {self._bridge.keyspace} --to NEW"
             )
+        if self._holder.was_replaced:
+            problems.append(
+                f"{self._file.path.name} was replaced while this sender kept its WAL open, and may be damaged; "
+                "run PRAGMA integrity_check, let the application keep a connection open, and restart this command"
+            )
         return {"role": SENDS, "at_ms": None, "problems": problems}
 
 

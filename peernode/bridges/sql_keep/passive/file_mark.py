@@ -25,6 +25,6 @@ class FileMark(NamedTuple):
 
     def may_follow(self, earlier: FileMark) -> bool:
         """Return whether transactions can have changed the file from the time of `earlier` to that of this mark."""
-        is_backdated = self.mtime_ns < earlier.mtime_ns and self.ctime_ns > earlier.ctime_ns  # as by `cp -a`
+        is_backdated = self.mtime_ns < earlier.mtime_ns <= earlier.ctime_ns < self.ctime_ns  # as by `cp -a`
         is_later = self.is_same_file(earlier) and self.counter >= earlier.next_counter and not is_backdated
         return is_later or self.total == earlier.total

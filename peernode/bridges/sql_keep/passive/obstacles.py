@@ -15,7 +15,7 @@ class Obstacle(Enum):
     LOCKED = (
         "a program to release its lock on FILE",
         "end its transaction; with locking_mode=EXCLUSIVE, use a journal file or WAL mode; "
-        "remove FILE.lock if a crash has left it",
+        "remove the directory FILE.lock if a crash has left it, or rename it if it is not SQLite's",
     )
     HOT_JOURNAL = (
         "the rollback of an interrupted transaction in FILE-journal",
@@ -23,11 +23,12 @@ class Obstacle(Enum):
     )
     HIDDEN_WAL = (
         "a program to close FILE, because its WAL is not in the same directory",
-        "mount the whole directory into its container, or run: PRAGMA journal_mode=DELETE",
+        "mount the whole directory into its container, or run PRAGMA journal_mode=DELETE; "
+        "a program on the same directory must be allowed to write FILE-shm",
     )
     FOREIGN_WAL = (
         "the removal of FILE-wal, which may not belong to FILE",
-        "after a crash, start the application; if FILE was replaced, or is mounted alone into a container, "
+        "restart the application; if FILE was replaced, or is mounted alone into a container, "
         "stop all programs that use it, and move FILE-wal and FILE-shm away",
     )
     NO_PERMISSION = (

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import fcntl
 import os
+import stat
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from ...sqlite_locks import RESERVED_BYTE, SHARED_BYTES, lock_on
-from ..page_checksums import flags_of
+from ..page_checksums import CHANGE_COUNTER_OFFSET, flags_of
 from ..tamper_detection import TruncationTripwire, is_same_file
 from .obstacles import NoSnapshot, Obstacle
-from .probes import HEADER_BYTES, Stamp, generation_of, open_existing, opened
+from .probes import HEADER_BYTES, Stamp, generation_of, is_recent, open_existing, opened
 from .wal_reader import WalEnd, WalEndFinder, WalFile
 
 WAL_READ_VERSION = b"\2"
@@ -25,6 +26,8 @@ class OpenDatabase:
         self._path, self.descriptor = path, descriptor
         self._tripwire = TruncationTripwire(descriptor)
         self.generation, self.wal_ends = generation_of(descriptor), WalEndFinder(path, descriptor)
+        self._dot_file: tuple[int, int] | None = None
+        """When `FILE.lock` was last changed, and the change counter when it was first seen like that."""
 
     @classmethod
     def open(cls, path: Path) -> OpenDatabase | None:
@@ -65,8 +68,11 @@ class OpenDatabase:
         with opened(self._path, "-wal") as descriptor:
             yield None if descriptor is None else WalFile(descriptor, page_bytes)
 
-    def find_last_commit(self, stamp: Stamp, wal: WalFile | None) -> WalEnd | None:
-        """Return the end of the WAL, or None if the file has the last commit. Raises NoSnapshot."""
+    def find_last_commit(self, stamp: Stamp, wal: WalFile | None, *, is_known: bool = False) -> WalEnd | None:
+        """Return the end of the WAL, or None if the file has the last commit. Raises NoSnapshot.
+
+        `is_known` means that the file has been found to be a committed state under this stamp before.
+        """
         with opened(self._path, "-journal") as journal:
             if not is_same_file(self._path, self.descriptor):  # the logs may be those of its successor
                 raise NoSnapshot
@@ -75,7 +81,8 @@ class OpenDatabase:
             if flags_of(stamp.header)[1:] != WAL_READ_VERSION and not (
                 wal and os.fstat(wal.descriptor).st_size
             ):
-                self._check_lock(journal)
+                if not is_known:
+                    self._check_lock(journal)
                 return None
         end = self.wal_ends.find(wal)
         if end is None:
@@ -84,8 +91,22 @@ class OpenDatabase:
 
     @property
     def _has_dot_file(self) -> bool:
-        """Whether the directory exists with which the `unix-dotfile` VFS locks a database."""
-        return os.path.isdir(f"{self._path}.lock")  # noqa: PTH112
+        """Whether the directory exists with which the `unix-dotfile` VFS locks a database.
+
+        The change counter rises at most once under one such lock. Otherwise, the directory has another purpose.
+        """
+        with suppress(OSError):
+            if stat.S_ISDIR((status := Path(f"{self._path}.lock").lstat()).st_mode):
+                counter = int.from_bytes(os.pread(self.descriptor, 4, CHANGE_COUNTER_OFFSET))
+                # A new lock within the same tick could not be told from this one.
+                if (
+                    self._dot_file is None
+                    or self._dot_file[0] != status.st_ctime_ns
+                    or is_recent(status.st_ctime_ns)
+                ):
+                    self._dot_file = status.st_ctime_ns, counter
+                return counter <= self._dot_file[1] + 1
+        return False
 
     def _check_journal(self, journal: int | None) -> None:
         """A journal with a header is harmless only while its writer has the reserved lock, and no higher one."""

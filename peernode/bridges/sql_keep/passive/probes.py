@@ -39,7 +39,12 @@ class Stamp(NamedTuple):
     def is_settled(self) -> bool:
         """Whether a write from now on would get another timestamp."""
         is_coarse = not self.mtime_ns % 1_000_000_000 and not self.ctime_ns % 10_000_000
-        return abs(time.time_ns() - self.ctime_ns) > SETTLE_NS + is_coarse * COARSE_SETTLE_NS
+        return not is_recent(self.ctime_ns, is_coarse=is_coarse)
+
+
+def is_recent(timestamp_ns: int, *, is_coarse: bool = True) -> bool:
+    """Return whether a change from now on could still get this timestamp."""
+    return abs(time.time_ns() - timestamp_ns) <= SETTLE_NS + is_coarse * COARSE_SETTLE_NS
 
 
 def open_existing(path: Path | str) -> int | None:

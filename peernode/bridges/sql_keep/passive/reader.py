@@ -170,14 +170,13 @@ class PassiveFile:
             self._has_missed_writes = self.mark is not None and self.mark.mtime_ns != last_ns
             self.close()
             self._is_replaced = True
-        self._open = database = self._open or OpenDatabase.open(self.path)
-        if database is None:
+        if (database := self._open or self._open_again()) is None:
             self._accept_absence()
             return
         self._absent_since_s, stamp = 0.0, Stamp.of(database.descriptor)
         is_settled = stamp.is_settled
         with database.wal(page_checksums.page_bytes_of(stamp.header)) as wal:
-            end = database.find_last_commit(stamp, wal)
+            end = database.find_last_commit(stamp, wal, is_known=stamp == self._whole and not self._doubted)
             if self._follower is not None and self._follow(self._follower, wal, end, stamp):
                 return
             if not _is_header(stamp.header):
@@ -190,6 +189,18 @@ class PassiveFile:
                 self._scan_with_wal(database, wal, end)
             elif stamp != self._whole or self._doubted:
                 self._scan_alone(database, stamp, is_settled=is_settled, has_wal=wal is not None)
+
+    def _open_again(self) -> OpenDatabase | None:
+        self._open = database = OpenDatabase.open(self.path)
+        if database is not None and not self._is_replaced:
+            stamp, mark = Stamp.of(database.descriptor), self.mark
+            was_renamed = stamp.ctime_ns != stamp.mtime_ns
+            is_marked = mark is not None and (mark.inode, mark.generation) == (
+                stamp.inode,
+                database.generation,
+            )
+            database.wal_ends.owns_index = is_marked or (mark is None and not was_renamed)
+        return database
 
     def _accept_absence(self) -> None:
         if self.first_page:

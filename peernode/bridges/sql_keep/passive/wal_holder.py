@@ -17,12 +17,14 @@ import sqlite3
 import subprocess
 import sys
 import time
+from collections import deque
 from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
 
 from inotify_simple import INotify, flags
 
+from ...sqlite_sharing import is_wal_newer
 from ..page_checksums import page_bytes_of
 from ..tamper_detection import TruncationTripwire, is_same_file
 from ..wal import DatabaseBusy, WalFiles, prevent_checkpoint_on_close
@@ -38,7 +40,9 @@ PATIENCE_S = 30.0
 """How long the connection is kept despite pauses, until the sender has its first snapshot."""
 UNCHECKPOINTED_FRAMES_MAX = 2000
 """Twice SQLite's default for a checkpoint. An application with more relies on closing to empty its WAL."""
-POLL_S = 0.02
+POLL_S, CREATED_NAMES_MAX = 0.02, 64
+WAL_ADOPTED = 3
+"""The exit code of the child process if another file has been written with its WAL."""
 
 
 class WalHolder:
@@ -50,12 +54,15 @@ class WalHolder:
         self._inotify: INotify | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self._has_told = False
+        self.was_replaced = False
+        """Whether the application has used the connection's WAL with another file, which can damage that file."""
 
     def close(self) -> None:
         """Close the connection, if there is one, and wait until that is done."""
         self._stop_counting()
         if self._process is not None:
             self._process.communicate()
+            self.was_replaced |= self._process.returncode == WAL_ADOPTED
             self._process = None
 
     @property
@@ -92,9 +99,9 @@ class WalHolder:
         return is_writable and os.geteuid() in (0, self._path.stat().st_uid)
 
     def _count_connections(self) -> bool:
-        """Count the deletions of the WAL index, and return whether there were new ones."""
+        """Count the connections that have closed the WAL index, and return whether there were new ones."""
         self._inotify = self._inotify or INotify()
-        self._inotify.add_watch(self._path.parent, flags.DELETE)
+        self._inotify.add_watch(self._path.parent, flags.CLOSE_WRITE)
         closed: int = sum(it.name == f"{self._path.name}-shm" for it in self._inotify.read(timeout=0))
         self._connections += closed
         return closed > 0
@@ -105,10 +112,20 @@ class WalHolder:
         self._inotify, self._fed_s, self._connections = None, time.monotonic(), 0
 
 
-def hold(path: Path) -> None:
-    """Keep a connection open until the writes pause, or standard input ends. A line there reports a snapshot."""
+def hold(path: Path) -> int:
+    """Keep a connection open until the writes pause, or standard input ends, and return the exit code.
+
+    A line on standard input reports that the sender has its snapshot.
+    """
     file = os.open(path, os.O_RDWR | os.O_NOFOLLOW)
     tripwire = TruncationTripwire(file)
+    (directory := INotify()).add_watch(path.parent, flags.CREATE)
+    created = deque[str](maxlen=CREATED_NAMES_MAX)
+
+    def is_being_compacted() -> bool:
+        """Whether a new database is being written next to this one, as by VACUUM INTO before a rename."""
+        created.extend(it.name for it in directory.read(timeout=0))
+        return any(f"{it}-journal" in created for it in created)
 
     def is_replaced() -> bool:
         return tripwire.is_tripped or not is_same_file(path, file)
@@ -117,20 +134,24 @@ def hold(path: Path) -> None:
         connection.execute("PRAGMA writable_schema=ON")  # the schema may come from a newer SQLite
         connection.execute("PRAGMA schema_version").fetchall()
         wal = WalFiles(path, page_bytes_of(os.pread(file, HEADER_BYTES, 0)))
-        has_paused = _await_release(wal, is_replaced)
-        if not tripwire.is_tripped:  # this checkpoint blocks no writer, unlike the one of closing
+        has_paused = _await_release(wal, lambda: is_replaced() or is_being_compacted())
+        is_adopted = not is_same_file(path, file) and is_wal_newer(path, file)
+        if not (
+            tripwire.is_tripped or is_adopted
+        ):  # this checkpoint blocks no writer, unlike the one of closing
             connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
-        if is_replaced():  # SQLite would apply the WAL to the new content
+        if is_replaced() and not is_adopted:  # SQLite would apply the WAL to the new content
             wal.unlink()
         if is_replaced() or not has_paused:  # the application's next connection deletes the WAL
             prevent_checkpoint_on_close(file)
+    return WAL_ADOPTED if is_adopted else 0
 
 
-def _await_release(wal: WalFiles, is_replaced: Callable[[], bool]) -> bool:
+def _await_release(wal: WalFiles, must_end: Callable[[], bool]) -> bool:
     """Wait until the connection should be closed. Return whether the application has stopped writing."""
     seen, written_s = None, time.monotonic()
     needed_until_s, is_ending = written_s + PATIENCE_S, False
-    while not is_replaced():
+    while not must_end():
         if is_ending:
             time.sleep(POLL_S)
         elif select.select([sys.stdin], [], [], POLL_S)[0]:
@@ -153,6 +174,6 @@ if __name__ == "__main__":
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # the sender ends this process
         signal.signal(number, signal.SIG_IGN)
     try:
-        hold(Path(sys.argv[1]))
+        sys.exit(hold(Path(sys.argv[1])))
     except (OSError, sqlite3.Error) as error:
         sys.exit(f"cannot keep a connection to {sys.argv[1]}: {error}")

@@ -58,6 +58,11 @@ class WalFile(NamedTuple):
     def has_frame(self, index: int, salt: bytes) -> bool:
         return self.header(index, salt) is not None
 
+    def has_tail(self, end: WalEnd) -> bool:
+        """Return whether the last frame of `end` is still there, and no frame after it has been cut in two."""
+        is_cut = (os.fstat(self.descriptor).st_size - HEADER_BYTES) % (FRAME_BYTES + self.page_bytes)
+        return end.frames > 0 and self.has_frame(end.frames - 1, end.salt) and not is_cut
+
     def headers(self, salt: bytes, begin: int) -> Iterator[tuple[int, int]]:
         """Yield what `header` returns for the frames from `begin` on, as long as they have `salt`."""
         for index in count(begin):
@@ -87,8 +92,10 @@ class WalEndFinder:
         self._path, self._file = path, file
         self._verified: WalEnd | None = None
         """The last commit that the checksums of the frames have confirmed."""
-        self._unused: tuple[tuple[Stamp, Stamp], WalEnd | Obstacle | None] | None = None
-        """The stamps of the file and of a WAL that no program had open, and the result for them."""
+        self._unindexed: tuple[tuple[Stamp, Stamp, bool], WalEnd | Obstacle | None] | None = None
+        """The stamps of the file and of a WAL without an index, whether the file was locked, and the result."""
+        self.owns_index = False
+        """Whether the WAL index is known to be that of this file, and not of one that it has replaced."""
 
     def find(self, wal: WalFile | None) -> WalEnd | None:
         """Return the end of the WAL, or None if the database file is whole by itself. Raises NoSnapshot."""
@@ -96,7 +103,9 @@ class WalEndFinder:
             lock = lock_on(self._file, SHARED_BYTES)
             users = fcntl.F_UNLCK if index is None else lock_on(index, ATTACHED_BYTE)
             if index is not None and users != fcntl.F_UNLCK:
-                if lock == fcntl.F_UNLCK:
+                # A program loses its lock by closing any descriptor of the file, for example after copying it.
+                self.owns_index = self.owns_index or lock != fcntl.F_UNLCK
+                if not self.owns_index:
                     raise NoSnapshot(Obstacle.FOREIGN_WAL)
                 if users == fcntl.F_WRLCK:  # the first connection is rebuilding the index
                     raise NoSnapshot
@@ -106,19 +115,22 @@ class WalEndFinder:
             raise NoSnapshot(Obstacle.HIDDEN_WAL)
         if wal is None:
             return None
-        return self._recover(wal) if lock == fcntl.F_WRLCK else self._find_in_unused(wal)
+        return self._find_without_index(wal, lock == fcntl.F_WRLCK)
 
-    def _find_in_unused(self, wal: WalFile) -> WalEnd | None:
-        """Examine a WAL that a crash has left. The file may since have been written with another WAL."""
-        stamps = file_stamp, wal_stamp = Stamp.of(self._file), Stamp.of(wal.descriptor)
-        if self._unused is not None and self._unused[0] == stamps:
-            result = self._unused[1]
+    def _find_without_index(self, wal: WalFile, is_locked: bool) -> WalEnd | None:
+        """Examine the WAL of a connection with `locking_mode=EXCLUSIVE`, or one that a crash has left.
+
+        After a crash, the file may have been written with another WAL.
+        """
+        key = file_stamp, wal_stamp, _ = Stamp.of(self._file), Stamp.of(wal.descriptor), is_locked
+        if self._unindexed is not None and self._unindexed[0] == key:
+            result = self._unindexed[1]
         else:
             is_settled = file_stamp.is_settled and wal_stamp.is_settled
             result = end = self._recover(wal)
-            if end and file_stamp.mtime_ns > wal_stamp.mtime_ns + OUTDATED_NS:
+            if end and not is_locked and file_stamp.mtime_ns > wal_stamp.mtime_ns + OUTDATED_NS:
                 result = None if self._is_checkpointed(wal, end) else Obstacle.FOREIGN_WAL
-            self._unused = (stamps, result) if is_settled else None
+            self._unindexed = (key, result) if is_settled else None
         if isinstance(result, Obstacle):
             raise NoSnapshot(result)
         return result
@@ -195,12 +207,18 @@ class WalFollower:
         self._end = end
 
     def _cross_reset(self, wal: WalFile, known: WalEnd, end: WalEnd) -> None:
-        """Read the tail from before the reset, which usually survives. The count of commits shows if it is whole."""
+        """Read the tail from before the reset, which usually survives.
+
+        It is whole if new frames have not reached it, and the WAL was not truncated. The count of commits must agree
+        too, but cannot prove that alone, because it starts again whenever the first connection rebuilds the index.
+        """
         if (expected := _commits_between(known, end)) is None:
             raise WalBroken
         commits = self._read(
             wal, known.salt, range(known.frames, wal.committed_frames(known.salt, known.frames))
         )
+        if not wal.has_tail(known):
+            raise WalBroken
         self.frames = PageMap()
         commits += self._read(wal, end.salt, range(end.frames))
         if commits != expected:

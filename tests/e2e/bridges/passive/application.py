@@ -88,6 +88,9 @@ class Server:
     def close(self):
         self.connection.close()
 
+    def read(self, path):
+        os.close(os.open(path, os.O_RDONLY))
+
     def become(self, user):
         os.setgroups([])
         os.setgid(user)

@@ -1,10 +1,14 @@
 """Files that are written without pause, or cannot be read: they are sent, or `health` names the remedy."""
 
 import os
+import subprocess
+import sys
 from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
+
+from peernode.bridges.sql_keep.passive import wal_holder
 
 from ....waiting import wait_until
 from ..keep import rows, write
@@ -82,6 +86,18 @@ def test_short_connections_get_company_until_their_first_pause(bridges):
     wait_until(lambda: [*till.parent.iterdir()] == [till], TIMEOUT_S, "the end of the WAL")
     wait_until(lambda: f":{till.stat().st_ino} " not in Path("/proc/locks").read_text(), TIMEOUT_S)
     wait_for_last_commit(till, copy)
+
+
+def test_the_connection_ends_when_vacuum_into_begins(tmp_path):
+    """Otherwise its WAL would be applied to the result once that has been renamed into place."""
+    write(till := tmp_path / "till.db", f"{SCHEMA}; {WAL}")
+    line = sys.executable, "-m", wal_holder.__name__, till
+    with subprocess.Popen(line, stdin=subprocess.PIPE) as holder, closing(Application()) as app:
+        wait_until(Path(f"{till}-shm").exists)
+        app.open(till, f"PRAGMA busy_timeout=5000; {SALE}; VACUUM INTO '{till}.new'")
+        assert holder.wait(wal_holder.PATIENCE_S / 2) == 0
+        app.disconnect()
+    assert sorted(it.name for it in tmp_path.iterdir()) == ["till.db", "till.db.new"]
 
 
 @pytest.mark.parametrize("case", ["rollback journal", pytest.param("read-only mount", marks=needs_root)])

@@ -171,6 +171,53 @@ def reset_with_an_unread_tail(scene):
 
 
 @scripted(f"{WAL}; {SALE}")
+def reset_after_a_rebuilt_index(scene):
+    """A crash restarts the count of commits, which then matches by chance."""
+    scene.expect_current()
+    scene.app.run(transaction("UPDATE sale SET cents = 0 WHERE id = 700"))
+    scene.app.kill()
+    scene.app = scene.start()
+    scene.app.run(f"{SALE}; PRAGMA wal_checkpoint; {transaction(insert(400))}")
+    scene.expect_current()
+
+
+@scripted(f"{WAL}; {SALE}")
+def lock_lost_by_a_copy(scene):
+    """The application reads its own open file, and closing that descriptor releases its lock."""
+    scene.expect_current()
+    scene.app.call("read", str(scene.path))
+    scene.app.run(SALE)
+    scene.expect_current()
+
+
+@scripted(f"{WAL}; {SALE}; PRAGMA wal_checkpoint")
+def replaced_under_a_connection(scene):
+    scene.expect_current()
+    scene.app.run(f"VACUUM INTO '{scene.path}.new'")
+    Path(f"{scene.path}.new").rename(scene.path)
+    scene.app.run(SALE)
+    scene.expect(Obstacle.FOREIGN_WAL)
+
+
+@scripted()
+def lock_directory_of_the_application(scene):
+    """It is no lock of SQLite if two commits have happened under it."""
+    scene.patch.setattr(probes, "COARSE_SETTLE_NS", 0)
+    Path(f"{scene.path}.lock").mkdir()
+    wait_until(lambda: not probes.is_recent(Path(f"{scene.path}.lock").stat().st_ctime_ns))
+    scene.expect(Obstacle.LOCKED)
+    scene.app.run(f"{SALE}; {SALE}")
+    scene.expect_current()
+
+
+@scripted()
+def exclusive_lock_without_a_write(scene):
+    scene.expect_current()
+    scene.app.run("PRAGMA locking_mode=EXCLUSIVE; BEGIN EXCLUSIVE; COMMIT")
+    scene.expect_current()
+
+
+@scripted(f"{WAL}; {SALE}")
 def reset_while_frames_are_read(scene):
     scene.expect_current()
     scene.app.run(transaction(insert(90)))
@@ -321,10 +368,23 @@ def expects_the_counter_to_move(patch):
     patch.setattr(OpenDatabase, "is_in_use", False)
 
 
+@caught_by(reset_after_a_rebuilt_index, "committed")
+def trusts_the_count_of_commits(patch):
+    """The frames before a reset count as read if the number of commits is right."""
+    patch.setattr(WalFile, "has_tail", lambda *_: True)
+
+
 @caught_by(reset_with_an_unread_tail, "committed")
-def does_not_count_commits(patch):
-    """The frames that have survived a reset count as all."""
+def assumes_that_the_tail_survives(patch):
+    """The frames that are left after a reset count as all."""
+    trusts_the_count_of_commits(patch)
     patch.setattr(wal_reader, "_commits_between", lambda *_: pytest.approx(0, abs=1000))
+
+
+@caught_by(replaced_under_a_connection, "committed")
+def uses_any_index(patch):
+    """The WAL of a file that was replaced is applied to its successor."""
+    patch.setattr(WalEndFinder, "owns_index", property(lambda _: True, noop), raising=False)
 
 
 @caught_by(reset_while_frames_are_read, "committed")
@@ -373,6 +433,9 @@ OTHERS = (
     checkpointed_wal_after_a_crash,
     damage_with_a_journal,
     damage_between_connections,
+    lock_lost_by_a_copy,
+    lock_directory_of_the_application,
+    exclusive_lock_without_a_write,
 )
 
 
