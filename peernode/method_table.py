@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 class MethodSpec(NamedTuple):
     """The properties of an RPC method that clients, frontends and shard routing need to know.
 
-    Two tables in api/access/ are separate, so that each can be audited alone: method_needs.py has the grants that a
-    user needs for each method, and redaction.py the parts of responses that a user may not see.
+    Two tables in features/access/ are separate, so that each can be audited alone: method_needs.py has the grants
+    that a user needs for each method, and redaction.py the parts of responses that a user may not see.
     """
 
     is_read_only: bool = False
@@ -25,7 +25,7 @@ class MethodSpec(NamedTuple):
     node.
     """
     function: str = ""
-    """The dotted path of the handler in `api/`."""
+    """The dotted path of the handler, relative to `peernode`."""
     is_anonymous: bool = False
     """The method needs no login on a node with `--require-user`."""
     is_test_only: bool = False
@@ -39,14 +39,14 @@ class MethodSpec(NamedTuple):
     http_alternative: str = ""
     """What an HTTP client can do instead, if the method's effect belongs to a socket connection."""
     sharded: str = ""
-    """How a request for a sharded keyspace is routed: `AT_KEY`, or the dotted path of a function in `api/sharding/`.
+    """How a request for a sharded keyspace is routed: `AT_KEY`, or the path of a function in `features/sharding/`.
 
     If this is empty, the method runs on the root store, which rejects the name of a sharded keyspace.
     """
     all_keyspaces: str = ""
-    """The function in `api/sharding/` that includes all sharded keyspaces when a request names no keyspace."""
+    """The function in `features/sharding/` that includes all sharded keyspaces when a request names no keyspace."""
     on_replica: str = ""
-    """The function in `api/` that a shard replica runs for the method, if that is not the handler."""
+    """The function that a shard replica runs for the method, if that is not the handler."""
 
     def handled_by(self, function: str, **properties: Any) -> MethodSpec:
         return self._replace(function=function, **properties)
@@ -72,11 +72,11 @@ ADMIN_QUERY = ADMIN._replace(is_read_only=True)
 METHOD_TABLE = {
     "api.info": QUERY.handled_by("admin.status.info", is_anonymous=True),
     "auth.login": NODE_LOCAL.handled_by(
-        "access.auth.login",
+        "features.access.auth.login",
         is_anonymous=True,
         http_alternative="send this header with every request: Authorization: Bearer PASSWORD",
     ),
-    "auth.whoami": QUERY.handled_by("access.auth.whoami"),
+    "auth.whoami": QUERY.handled_by("features.access.auth.whoami"),
     "node.status": QUERY.handled_by("admin.status.status"),
     "node.health": QUERY.handled_by("admin.status.health"),
     "node.ok_to_stop": NODE_QUERY.handled_by("admin.claims.ok_to_stop"),
@@ -85,59 +85,59 @@ METHOD_TABLE = {
     "members.list": QUERY.handled_by("admin.members.list_all"),
     "members.revocations": QUERY.handled_by("admin.members.revocations"),
     "members.roster": QUERY.handled_by("admin.members.roster"),
-    "members.reports": NODE_QUERY.handled_by("diagnostics.member_reports.reports"),
+    "members.reports": NODE_QUERY.handled_by("admin.diagnostics.member_reports.reports"),
     "members.subscribe": QUERY.handled_by("admin.members.subscribe", http_alternative=USE_SOCKET),
-    "leaf.list": QUERY.handled_by("leaves.listing.list_page", needs_keys=True),
-    "kv.put": WRITE.handled_by("data.kv.put", sharded=AT_KEY, shares_turn=True),
-    "kv.get": READ.handled_by("data.read_tracking.get_for", sharded=AT_KEY, on_replica="data.kv.get"),
-    "kv.delete": WRITE.handled_by("data.kv.delete", sharded=AT_KEY, shares_turn=True),
-    "kv.incr": WRITE.handled_by("data.incr_touch.incr", sharded=AT_KEY, shares_turn=True),
-    "kv.touch": WRITE.handled_by("data.incr_touch.touch", sharded=AT_KEY, shares_turn=True),
-    "kv.mput": WRITE.handled_by("data.kv.mput", sharded="multi_key.mput", shares_turn=True),
-    "kv.mget": READ.handled_by("data.kv.mget", sharded="multi_key.mget"),
-    "kv.scan": PAGE.handled_by("data.scan.scan", sharded="multi_key.scan"),
-    "kv.members": PAGE.handled_by("data.collections.members", sharded=AT_KEY),
-    "kv.put_members": WRITE.handled_by("data.collections.put_members", sharded=AT_KEY),
+    "leaf.list": QUERY.handled_by("features.leaves.listing.list_page", needs_keys=True),
+    "kv.put": WRITE.handled_by("api.data.kv.put", sharded=AT_KEY, shares_turn=True),
+    "kv.get": READ.handled_by("api.data.read_tracking.get_for", sharded=AT_KEY, on_replica="api.data.kv.get"),
+    "kv.delete": WRITE.handled_by("api.data.kv.delete", sharded=AT_KEY, shares_turn=True),
+    "kv.incr": WRITE.handled_by("api.data.incr_touch.incr", sharded=AT_KEY, shares_turn=True),
+    "kv.touch": WRITE.handled_by("api.data.incr_touch.touch", sharded=AT_KEY, shares_turn=True),
+    "kv.mput": WRITE.handled_by("api.data.kv.mput", sharded="multi_key.mput", shares_turn=True),
+    "kv.mget": READ.handled_by("api.data.kv.mget", sharded="multi_key.mget"),
+    "kv.scan": PAGE.handled_by("api.data.scan.scan", sharded="multi_key.scan"),
+    "kv.members": PAGE.handled_by("api.data.collections.members", sharded=AT_KEY),
+    "kv.put_members": WRITE.handled_by("api.data.collections.put_members", sharded=AT_KEY),
     "kv.conflicts": PAGE.handled_by(
-        "data.conflicts.conflicts", sharded="multi_key.conflicts", all_keyspaces="multi_key.all_conflicts"
+        "api.data.conflicts.conflicts", sharded="multi_key.conflicts", all_keyspaces="multi_key.all_conflicts"
     ),
-    "kv.resolve": WRITE.handled_by("data.conflicts.resolve", sharded=AT_KEY),
-    "kv.token": READ.handled_by("data.kv.token", all_keyspaces="methods.token"),
+    "kv.resolve": WRITE.handled_by("api.data.conflicts.resolve", sharded=AT_KEY),
+    "kv.token": READ.handled_by("api.data.kv.token", all_keyspaces="methods.token"),
     "kv.watch": READ.handled_by(
-        "data.watch.watch",
+        "api.data.watch.watch",
         sharded="watch.watch",
-        on_replica="sharding.watch.serve_poll",
+        on_replica="features.sharding.watch.serve_poll",
         http_alternative="use GET /v1/watch",
     ),
-    "kv.keepalive": NODE_LOCAL.handled_by("data.keepalive.keepalive", http_alternative=USE_SOCKET),
-    "catalog.list": PAGE.handled_by("data.catalog.list_page"),
-    "blob.check": BLOB_QUERY.handled_by("blobs.methods.check"),
-    "blob.begin": BLOB_ACTION.handled_by("blobs.methods.begin"),
-    "blob.offer": BLOB_ACTION.handled_by("blobs.methods.offer", handles_chunk=True),
-    "blob.put": BLOB_ACTION.handled_by("blobs.methods.put", handles_chunk=True),
-    "blob.seal": BLOB_ACTION.handled_by("blobs.methods.seal"),
-    "blob.replicate": BLOB_ACTION.handled_by("blobs.methods.replicate"),
-    "blob.pin": BLOB_ACTION.handled_by("blobs.methods.pin"),
-    "blob.close": BLOB_ACTION.handled_by("blobs.methods.close"),
-    "blob.state": BLOB_QUERY.handled_by("blobs.methods.state"),
-    "blob.list": BLOB_QUERY.handled_by("blobs.methods.list_chunks", handles_chunk=True),
-    "blob.get": BLOB_QUERY.handled_by("blobs.methods.get", handles_chunk=True),
+    "kv.keepalive": NODE_LOCAL.handled_by("api.data.keepalive.keepalive", http_alternative=USE_SOCKET),
+    "catalog.list": PAGE.handled_by("features.catalog.list_page"),
+    "blob.check": BLOB_QUERY.handled_by("features.blobs.methods.check"),
+    "blob.begin": BLOB_ACTION.handled_by("features.blobs.methods.begin"),
+    "blob.offer": BLOB_ACTION.handled_by("features.blobs.methods.offer", handles_chunk=True),
+    "blob.put": BLOB_ACTION.handled_by("features.blobs.methods.put", handles_chunk=True),
+    "blob.seal": BLOB_ACTION.handled_by("features.blobs.methods.seal"),
+    "blob.replicate": BLOB_ACTION.handled_by("features.blobs.methods.replicate"),
+    "blob.pin": BLOB_ACTION.handled_by("features.blobs.methods.pin"),
+    "blob.close": BLOB_ACTION.handled_by("features.blobs.methods.close"),
+    "blob.state": BLOB_QUERY.handled_by("features.blobs.methods.state"),
+    "blob.list": BLOB_QUERY.handled_by("features.blobs.methods.list_chunks", handles_chunk=True),
+    "blob.get": BLOB_QUERY.handled_by("features.blobs.methods.get", handles_chunk=True),
     "keyspace.create": ADMIN.handled_by("admin.keyspace.create", token_param="after", needs_keys=True),
     "keyspace.list": QUERY.handled_by("admin.keyspace.list_all", token_param="after"),
     "keyspace.show": QUERY.handled_by("admin.keyspace.show", token_param="after"),
     "keyspace.voters": ADMIN.handled_by("admin.keyspace.voters"),
     "keyspace.primary": ADMIN.handled_by("admin.keyspace.primary"),
-    "keyspace.locate": QUERY.handled_by("sharding.placement.locate"),
-    "keyspace.rebalance": ADMIN.handled_by("sharding.placement.rebalance"),
+    "keyspace.locate": QUERY.handled_by("admin.placement.locate"),
+    "keyspace.rebalance": ADMIN.handled_by("admin.placement.rebalance"),
     "keyspace.keep": ADMIN.handled_by("admin.keyspace.keep"),
     "keyspace.drop": ADMIN.handled_by("admin.keyspace.drop"),
     "keyspace.vouch": ADMIN.handled_by("admin.keyspace.vouch"),
-    "txn.commit": WRITE.handled_by("data.txn.commit"),
-    "txn.status": QUERY.handled_by("data.txn.status"),
-    "txn.list": QUERY.handled_by("data.txn.list_doubtful"),
-    "lock.acquire": NODE_LOCAL.handled_by("data.lock.acquire", needs_keys=True),
-    "lock.renew": NODE_LOCAL.handled_by("data.lock.renew", needs_keys=True),
-    "lock.release": NODE_LOCAL.handled_by("data.lock.release", needs_keys=True),
+    "txn.commit": WRITE.handled_by("api.data.txn.commit"),
+    "txn.status": QUERY.handled_by("api.data.txn.status"),
+    "txn.list": QUERY.handled_by("api.data.txn.list_doubtful"),
+    "lock.acquire": NODE_LOCAL.handled_by("features.locks.methods.acquire", needs_keys=True),
+    "lock.renew": NODE_LOCAL.handled_by("features.locks.methods.renew", needs_keys=True),
+    "lock.release": NODE_LOCAL.handled_by("features.locks.methods.release", needs_keys=True),
     "sync.status": QUERY.handled_by("admin.replication_status.status"),
     "sync.keys": QUERY.handled_by("admin.replication_status.keys", needs_keys=True),
     "sync.wait": NODE_QUERY.handled_by("admin.claims.wait", needs_keys=True),
@@ -148,19 +148,23 @@ METHOD_TABLE = {
     ),
     "store.copy": ADMIN.handled_by("admin.store_copy.copy", is_node_local=True, needs_keys=True),
     "store.seen": ADMIN.handled_by("admin.store_check.seen", is_node_local=True),
-    "event.publish": ACTION.handled_by("data.event.publish"),
-    "event.subscribe": ACTION.handled_by("data.event.subscribe", http_alternative="use GET /v1/events"),
-    "event.request": ACTION.handled_by("data.requests.request"),
-    "event.permit": ACTION.handled_by("data.requests.permit", http_alternative=USE_SOCKET),
-    "event.answer": ACTION.handled_by("data.requests.answer", http_alternative=USE_SOCKET),
-    "event.reply": ACTION.handled_by("data.event.reply", http_alternative=USE_SOCKET),
-    "cache.put": NODE_LOCAL.handled_by("data.ttl_cache_methods.put"),
-    "cache.get": NODE_LOCAL.handled_by("data.ttl_cache_methods.get"),
-    "cache.delete": NODE_LOCAL.handled_by("data.ttl_cache_methods.delete"),
-    "cache.invalidate": NODE_LOCAL.handled_by("data.ttl_cache_methods.invalidate"),
-    "cache.clear": NODE_LOCAL.handled_by("data.ttl_cache_methods.clear"),
-    "cache.stats": NODE_LOCAL.handled_by("data.ttl_cache_methods.stats"),
-    "cache.subscribe": NODE_LOCAL.handled_by("data.ttl_cache_methods.subscribe", http_alternative=USE_SOCKET),
+    "event.publish": ACTION.handled_by("features.events.methods.publish"),
+    "event.subscribe": ACTION.handled_by(
+        "features.events.methods.subscribe", http_alternative="use GET /v1/events"
+    ),
+    "event.request": ACTION.handled_by("features.events.requests.request"),
+    "event.permit": ACTION.handled_by("features.events.requests.permit", http_alternative=USE_SOCKET),
+    "event.answer": ACTION.handled_by("features.events.requests.answer", http_alternative=USE_SOCKET),
+    "event.reply": ACTION.handled_by("features.events.methods.reply", http_alternative=USE_SOCKET),
+    "cache.put": NODE_LOCAL.handled_by("api.data.ttl_cache_methods.put"),
+    "cache.get": NODE_LOCAL.handled_by("api.data.ttl_cache_methods.get"),
+    "cache.delete": NODE_LOCAL.handled_by("api.data.ttl_cache_methods.delete"),
+    "cache.invalidate": NODE_LOCAL.handled_by("api.data.ttl_cache_methods.invalidate"),
+    "cache.clear": NODE_LOCAL.handled_by("api.data.ttl_cache_methods.clear"),
+    "cache.stats": NODE_LOCAL.handled_by("api.data.ttl_cache_methods.stats"),
+    "cache.subscribe": NODE_LOCAL.handled_by(
+        "api.data.ttl_cache_methods.subscribe", http_alternative=USE_SOCKET
+    ),
     "bridge.heartbeat": NODE_LOCAL.handled_by(
         "admin.bridge_heartbeat.heartbeat", http_alternative=USE_SOCKET
     ),
@@ -168,14 +172,14 @@ METHOD_TABLE = {
     "ticket.list": ADMIN_QUERY.handled_by("admin.ticket.list_all"),
     "ticket.revoke": ADMIN.handled_by("admin.ticket.revoke"),
     "secret.retire": ADMIN.handled_by("admin.secret.retire"),
-    "user.add": ADMIN.handled_by("access.user.add"),
-    "user.remove": ADMIN.handled_by("access.user.remove"),
-    "user.grant": ADMIN.handled_by("access.user.grant"),
-    "user.ungrant": ADMIN.handled_by("access.user.ungrant"),
-    "user.password": ADMIN.handled_by("access.user.password"),
-    "user.revoke": ADMIN.handled_by("access.user.revoke"),
-    "user.list": ADMIN_QUERY.handled_by("access.user.list_all"),
-    "user.log": ADMIN_QUERY.handled_by("access.user.log"),
+    "user.add": ADMIN.handled_by("features.access.user.add"),
+    "user.remove": ADMIN.handled_by("features.access.user.remove"),
+    "user.grant": ADMIN.handled_by("features.access.user.grant"),
+    "user.ungrant": ADMIN.handled_by("features.access.user.ungrant"),
+    "user.password": ADMIN.handled_by("features.access.user.password"),
+    "user.revoke": ADMIN.handled_by("features.access.user.revoke"),
+    "user.list": ADMIN_QUERY.handled_by("features.access.user.list_all"),
+    "user.log": ADMIN_QUERY.handled_by("features.access.user.log"),
     "cluster.join": ADMIN.handled_by("admin.membership_changes.join"),
     "cluster.leave": ADMIN.handled_by("admin.membership_changes.leave"),
     "cluster.forget": ADMIN.handled_by("admin.membership_changes.forget"),
@@ -185,4 +189,4 @@ METHOD_TABLE = {
 TEST_ONLY_METHODS = frozenset(name for name, spec in METHOD_TABLE.items() if spec.is_test_only)
 
 REPORT_TOPIC = "peernode-report"
-"""The event topic on which the daemons themselves reply with diagnostics: see api/diagnostics/report_responder.py."""
+"""The event topic on which the daemons reply with diagnostics: see admin/diagnostics/report_responder.py."""

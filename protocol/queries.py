@@ -13,8 +13,15 @@ import msgspec
 from .commit.transaction import TxnId, VoterGroup
 from .core.effects import Dial
 from .errors import RequestError
-from .events.messages import Claim
-from .events.replay_buffer import BufferedEvent, EventCursor, ReplayBuffer, StreamId
+from .features.events.messages import Claim
+from .features.events.replay_buffer import BufferedEvent, EventCursor, ReplayBuffer, StreamId
+from .features.leaves.blobs import may_read_referrer
+from .features.leaves.link import KnownLeaf
+from .features.leaves.uplink import Uplink
+from .features.primaries.lease_view import FencedLease
+from .features.sharding.placement.move_monitor import MoveMonitor
+from .features.sharding.replicas.queries import ShardQueries
+from .features.sharding.replicas.replica import ShardReplica
 from .identity.tickets import TicketRow
 from .keyspaces.definitions import (
     SYSTEM_KEYSPACE,
@@ -22,19 +29,12 @@ from .keyspaces.definitions import (
 )
 from .keyspaces.epochs import NextVoters
 from .keyspaces.voter_identity import VoterCandidate, VoterId
-from .leaves.blobs import may_read_referrer
-from .leaves.link import KnownLeaf
-from .leaves.uplink import Uplink
 from .lifecycle.removal import PreparedRevocation
 from .membership.admission.revocation import REVOCATION_RECORD, Revoked
 from .membership.aliases import dialed_alias
 from .membership.detector.evidence import TcpAckState
 from .membership.record import MemberRecord
 from .membership.table import Member, MemberState
-from .primary.lease_view import FencedLease
-from .sharding.placement.move_monitor import MoveMonitor
-from .sharding.replicas.queries import ShardQueries
-from .sharding.replicas.replica import ShardReplica
 from .store_queries import StoreQueries
 from .types import Instant, LinkId, NodeId
 from .versions import FLOORS_SINCE, PURGE_SINCE

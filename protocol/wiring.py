@@ -10,13 +10,6 @@ from typing import TYPE_CHECKING
 from . import gossip as gossiping
 from . import invalidation
 from .antientropy.pull_session import PullControl
-from .blobs.rules import BlobRules
-from .claims import messages as claim_messages
-from .claims.overrides import Overrides
-from .claims.publisher import StatePublisher
-from .claims.stopping import StopCheck
-from .claims.survey import Surveyor
-from .claims.verdicts import Claims
 from .clock import ClusterTime, timestamp_ms
 from .commit import messages as commit_messages
 from .commit.request_handlers import Transactions
@@ -27,14 +20,30 @@ from .core.disk import DiskView
 from .core.memory import NodeMemory
 from .core.turn import Turn
 from .errors import CloseReason
-from .events import messages as event_messages
-from .events.bus import EventBus
-from .events.courier import Courier
-from .events.deliveries import Deliveries
-from .events.permits import PermitIssuer
-from .events.replay_buffer import ReplayBuffer
-from .events.request_reply import RequestTracker
-from .events.selected import SelectedRequests
+from .features.blobs.rules import BlobRules
+from .features.claims import messages as claim_messages
+from .features.claims.overrides import Overrides
+from .features.claims.publisher import StatePublisher
+from .features.claims.stopping import StopCheck
+from .features.claims.survey import Surveyor
+from .features.claims.verdicts import Claims
+from .features.events import messages as event_messages
+from .features.events.bus import EventBus
+from .features.events.courier import Courier
+from .features.events.deliveries import Deliveries
+from .features.events.permits import PermitIssuer
+from .features.events.replay_buffer import ReplayBuffer
+from .features.events.request_reply import RequestTracker
+from .features.events.selected import SelectedRequests
+from .features.leaves.gateway import Gateway
+from .features.leaves.outbox import with_new_lineage
+from .features.leaves.presence import LeafRecordsTask, Presences
+from .features.leaves.requests import LeafRequests, UplinkCourier
+from .features.leaves.uplink import Uplink
+from .features.primaries import messages as primary_messages
+from .features.primaries.component import Primaries
+from .features.sharding import wiring as sharding_wiring
+from .features.sharding.wiring import Sharding
 from .gossip import Gossip
 from .inputs import CreateKeyspace
 from .invalidation import Invalidations
@@ -43,11 +52,6 @@ from .keyspaces.index import Keyspaces
 from .keyspaces.voter_identity import VoterId
 from .kv.keyspace_admin import KeyspaceAdmin
 from .kv.write_validation import Write
-from .leaves.gateway import Gateway
-from .leaves.outbox import with_new_lineage
-from .leaves.presence import LeafRecordsTask, Presences
-from .leaves.requests import LeafRequests, UplinkCourier
-from .leaves.uplink import Uplink
 from .lifecycle.bans import Bans
 from .lifecycle.client_tickets import ClientTickets
 from .lifecycle.drain import Drain
@@ -77,14 +81,10 @@ from .membership.relays.relayed_links import RelayedLinks
 from .membership.table import decode_member
 from .membership.tags import TAGS_MARK, TagManager
 from .membership.voting_status import VotingStatus
-from .primary import messages as primary_messages
-from .primary.component import Primaries
 from .recovery.clock_repair import RetractionCutoffs, stored_retractions
 from .recovery.write_gate import RunIdentity
 from .replica import messages as replication
 from .replica.store import Origin, Store, holds_keys
-from .sharding import wiring as sharding_wiring
-from .sharding.wiring import Sharding
 from .store_wiring import StoreComponents, stored_hlc
 from .types import Instant, Keys, LinkId, NodeId
 from .wire import hello

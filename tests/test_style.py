@@ -175,7 +175,8 @@ def test_api_and_frontends_use_only_queries() -> None:
     def is_bad(node: ast.AST) -> bool:
         return isinstance(node, ast.Attribute) and node.attr == "components"
 
-    assert_none(matching_nodes(is_bad, python_files("peernode/api", "peernode/frontends")))
+    storeys = (f"peernode/{it}" for it in ("api", "features", "admin", "frontends"))
+    assert_none(matching_nodes(is_bad, python_files(*storeys)))
 
 
 # The code
@@ -381,9 +382,9 @@ def test_no_module_is_dead() -> None:
         f"peernode.cli.commands.{module}" for module in MODULES.values()
     }  # loaded by name when they are called
     methods = {
-        f"peernode.api.{function}".rpartition(".")[0]
+        f"peernode.{function}".rpartition(".")[0]
         for spec in METHOD_TABLE.values()
-        for function in (spec.function, f"sharding.{spec.sharded}")
+        for function in (spec.function, f"features.sharding.{spec.sharded}")
     }
     processes = ("peernode.__main__", "peernode.frontends.redis.lua.worker")
     waiting = ["peernode.client", *processes, *commands, *methods]

@@ -21,7 +21,7 @@ from ..runtime.runtime import Runtime
 from .client_memory import ClientMemory
 from .connection_limit import ConnectionLimit
 from .data.local_memory_cache import TtlCache
-from .diagnostics.metrics import NodeMetrics, RedisCounts
+from .metrics import NodeMetrics, RedisCounts
 from .rpc_types import GetResponse
 
 T = TypeVar("T")

@@ -19,14 +19,14 @@ from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.inputs import ReadRepair
 from peernode.protocol.limits import ORIGINS_MAX
 from peernode.protocol.outcomes import Done
-from peernode.protocol.sharding.forwarding.tokens import (
+from peernode.protocol.tokens.session import (
     NODE_ID_BYTES,
     SCOPED_WRITER_BYTES,
     ScopedHead,
     TokenHeads,
     advance_heads,
 )
-from peernode.protocol.sharding.watch.tokens import PACKED_PREFIX, expand_heads
+from peernode.protocol.tokens.watch import PACKED_PREFIX, expand_heads
 from peernode.protocol.wire.fields import Head
 
 from .access.control import WRONG_CREDENTIAL

@@ -17,7 +17,7 @@ from pathlib import Path
 from shlex import join
 from typing import BinaryIO
 
-from peernode.protocol.blobs.format import BlobRef, unpack_chunk_list
+from peernode.protocol.core.blob_format import BlobRef, unpack_chunk_list
 from peernode.protocol.replica.store import CorruptRow
 
 from ..client import PeernodeError
@@ -25,12 +25,12 @@ from ..client.calls.requests import RpcRequest
 from ..client.transport.channel import Channel
 from ..daemon.fatal_errors import StartError
 from ..daemon.main import data_dir_path, locked_data_dir
+from ..features.blobs.chunk_files import ChunkFiles, CorruptChunk
 from ..limits import DISK_STUCK_S
 from ..responses import StoreCopy
 from ..runtime.data_dir import DataDir
 from ..store.blob_references import read_referrers
 from ..store.check import check
-from ..store.chunk_files import ChunkFiles, CorruptChunk
 from ..store.reader import StoreReader
 from ..store.replicas import read_replicas
 from ..store.rollback_detection import CommitCounter

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Literal, TypedDict
 
-from peernode.protocol.claims.wording import short_list
+from peernode.protocol.features.claims.wording import short_list
 
 from ..client.answers import Member
 from ..net.address import is_own_machine

@@ -1,4 +1,4 @@
-"""The formats of chunk lists and blob references, as protocol/blobs/format.py defines them.
+"""The formats of chunk lists and blob references, as protocol/core/blob_format.py defines them.
 
 Clients must not import the core, so a test checks that the two modules agree.
 """

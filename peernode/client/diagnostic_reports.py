@@ -1,6 +1,6 @@
 """Collects the daemons' diagnostic reports from all members. The report types are in responses.py.
 
-The daemon's side is in `api/diagnostics/report_responder.py`.
+The daemon's side is in `admin/diagnostics/report_responder.py`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """The state of a responder: the requests that wait for their permits, and the answers that are not yet confirmed.
 
 Both clients use it, and it does no I/O. It outlives the subscription's connection, so that after a restart of the
-daemon no request is lost or started twice, and no answer is lost. protocol/events/permits.py explains permits.
+daemon no request is lost or started twice, and no answer is lost. protocol/features/events/permits.py explains
+permits.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from ..api.diagnostics.transfers import own_transfers
+from ..admin.diagnostics.transfers import own_transfers
 from ..runtime.runtime import Runtime
 from ..text.progress import REDRAW_INTERVAL_S
 

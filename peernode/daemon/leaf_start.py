@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ..client.errors import NotAllowed
 from ..client.tunnel.client_certificate import Credential
-from ..leaves.enrollment import TicketWithoutUser, enroll, open_leaf
+from ..features.leaves.enrollment import TicketWithoutUser, enroll, open_leaf
 from ..log import Log
 from ..run_options import RunOptions
 from ..runtime.data_dir import DataDir

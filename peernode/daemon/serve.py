@@ -25,20 +25,20 @@ from peernode.protocol.recovery.first_sync import FIRST_SYNC_PENDING
 from peernode.protocol.types import NodeId
 from peernode.protocol.versions import WITNESS_SINCE
 
+from ..admin.diagnostics.transfers import answer_surveys
 from ..api.api import Api, DaemonState
 from ..api.connection_limit import unauthenticated_max
-from ..api.diagnostics.metrics import NodeMetrics
-from ..api.diagnostics.transfers import answer_surveys
+from ..api.metrics import NodeMetrics
 from ..client.tunnel.client_certificate import Credential
+from ..features.leaves.acceptor import LeafAcceptor
+from ..features.leaves.channels import open_channels
+from ..features.leaves.dialer import DIALER, NOT_CONNECTED
+from ..features.leaves.link import LEAF_PREFIX
 from ..frontends.dns.config import DnsConfig
 from ..frontends.http.config import HttpConfig as HttpSetup
 from ..frontends.redis.config import RedisConfig as RedisSetup
 from ..frontends.remote_clients import serve_remote_client
 from ..frontends.socket.server import serve as serve_clients
-from ..leaves.acceptor import LeafAcceptor
-from ..leaves.channels import open_channels
-from ..leaves.dialer import DIALER, NOT_CONNECTED
-from ..leaves.link import LEAF_PREFIX
 from ..limits import CLOSE_WAIT_S, FIRST_SYNC_S, MEMORY_TIGHT_BYTES, NOT_READY_MAX_S, NOT_READY_S
 from ..log import Log
 from ..memory_budget import FULL_BUDGET, MemoryBudget

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ..api.access import startup as access
-from ..api.admin import members
+from ..admin import members
+from ..admin.diagnostics import advisories, member_reports, report_responder, voter_availability
 from ..api.api import Api
-from ..api.data import event, lock_lease_tracking, ttl_cache_methods, watch
-from ..api.diagnostics import advisories, member_reports, report_responder, voter_availability
-from ..api.sharding import routing as sharding
+from ..api.data import ttl_cache_methods, watch
+from ..features.access import startup as access
+from ..features.events import methods as event
+from ..features.locks import lease_tracking as lock_lease_tracking
+from ..features.sharding import routing as sharding
 
 Service = Callable[[Api], None]
 

@@ -11,19 +11,19 @@ import msgspec
 
 from peernode.protocol.errors import RequestError
 
-from ..api.access.admin_calls import audited, is_administrative
 from ..api.access.control import ACCESS
-from ..api.access.method_needs import METHOD_NEEDS, needs_of
-from ..api.access.user_requests import responder_for, with_private_request_id
 from ..api.api import Api
 from ..api.call_shares import CALL_SHARES, METHODS_WITH_SHARES
 from ..api.data.kv import KvPut
 from ..api.data.put_buffer import PutBuffer
-from ..api.leaves.rules import LEAF_RULES
 from ..api.rpc_types import Params, Responder
 from ..api.session_tokens import with_session
-from ..api.sharding.methods import with_shards
 from ..api.subscriptions import NotificationSink
+from ..features.access.admin_calls import audited, is_administrative
+from ..features.access.method_needs import METHOD_NEEDS, needs_of
+from ..features.access.user_requests import responder_for, with_private_request_id
+from ..features.leaves.rules import LEAF_RULES
+from ..features.sharding.methods import with_shards
 from ..limits import ECHOED_CHARS_MAX, MESSAGE_BYTES_MAX, UNNORMALIZED_CHARS_MAX
 from ..method_table import METHOD_TABLE, TEST_ONLY_METHODS
 from .param_sizes import check_sizes
@@ -51,7 +51,7 @@ def load_method(name: str) -> MethodHandler:
     """
     spec = METHOD_TABLE[name]
     module_name, _, function_name = spec.function.rpartition(".")
-    module = import_module(f"peernode.api.{module_name}")
+    module = import_module(f"peernode.{module_name}")
     function = getattr(module, function_name)
     _, params, _, *sink = (
         text for parameter, text in function.__annotations__.items() if parameter != "return"

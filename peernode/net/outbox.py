@@ -13,7 +13,7 @@ from collections import deque
 from itertools import groupby
 from operator import itemgetter
 
-from peernode.protocol.links.credentials import may_hold_credentials
+from peernode.protocol.credentials import may_hold_credentials
 from peernode.protocol.wire import frames
 
 from ..limits import LINK_CONTROL_BYTES_MAX, LINK_ORDERED_BYTES_MAX, LINK_QUEUE_BYTES_MAX, SEND_BYTES_MAX

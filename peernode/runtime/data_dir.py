@@ -11,7 +11,7 @@
     leaf            only on a leaf: the tickets that it has used, the current one last
     uplink/         only on a leaf: its key and certificate for the last ticket, and revocations
     losses          incidents of data loss, until an operator acknowledges them
-    leases          since when each held lock is known (api/data/lock_lease_file.py)
+    leases          since when each held lock is known (features/locks/lease_file.py)
     address         the port that the daemon last listened on
     lock            locked while a daemon uses the directory
     commits.N       an empty file whose name counts the database's commits

@@ -14,14 +14,14 @@ import msgspec
 from peernode.protocol.core.effects import Reply
 from peernode.protocol.core.turn import Turn
 from peernode.protocol.errors import Outcome
+from peernode.protocol.features.sharding.forwarding.scan import bytes_per_shard
+from peernode.protocol.features.sharding.replicas.local_replicas import NOT_HERE, ShardInput
+from peernode.protocol.features.sharding.replicas.replica import ShardReplica
 from peernode.protocol.inputs import Barrier, Input, WaitForReplicas, WaitUntilDurable
 from peernode.protocol.limits import SCAN_BYTES_MAX
 from peernode.protocol.node import Node
 from peernode.protocol.outcomes import CountResult
 from peernode.protocol.savepoint import Savepoint
-from peernode.protocol.sharding.forwarding.scan import bytes_per_shard
-from peernode.protocol.sharding.replicas.local_replicas import NOT_HERE, ShardInput
-from peernode.protocol.sharding.replicas.replica import ShardReplica
 from peernode.protocol.store_wiring import StoreComponents
 
 from ..store.reads.table_reader import TableReader

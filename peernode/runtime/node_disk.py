@@ -7,16 +7,17 @@ from typing import NamedTuple, Protocol
 
 import trio
 
-from peernode.protocol.claims.publisher import DiskChecked
 from peernode.protocol.core.disk import DiskState
 from peernode.protocol.core.effects import (
     Stage,
     StoreAltered,
 )
+from peernode.protocol.features.claims.publisher import DiskChecked
 from peernode.protocol.inputs import Durable, Input, PersistFailed
 from peernode.protocol.queries import NodeQueries
 from peernode.protocol.types import FullKey
 
+from ..features.blobs.service import BlobService
 from ..limits import DISK_STUCK_S, GROUP_ROWS_MAX, ROOM_CHECK_BYTES
 from ..log import Log
 from ..store.committer import (
@@ -29,7 +30,6 @@ from ..store.committer import (
     StoreFailed,
 )
 from ..store.reader import StoreReader
-from .blobs.service import BlobService
 from .data_dir import DataDir
 from .data_loss_log import DataLossLog
 from .disk_health import DiskHealth

@@ -43,6 +43,12 @@ from peernode.protocol.core.effects import (
 )
 from peernode.protocol.core.turn import Turn
 from peernode.protocol.errors import CloseReason, RequestError
+from peernode.protocol.features.leaves.link import CloseLeafLink, FetchLeafBlob, LeafAsked, SendLeafPayload
+from peernode.protocol.features.leaves.requests import ForwardToLeaves, SendToRequester
+from peernode.protocol.features.sharding.forwarding.inputs import ServeRequest
+from peernode.protocol.features.sharding.replicas.local_replicas import ShardChanges
+from peernode.protocol.features.sharding.replicas.replica import ShardReplica
+from peernode.protocol.features.sharding.replicas.supervisor import ShardRolesChanged
 from peernode.protocol.identity.certificates import ClientIdentity
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.inputs import (
@@ -56,22 +62,16 @@ from peernode.protocol.inputs import (
     WriteKeys,
     WriteMembers,
 )
-from peernode.protocol.leaves.link import CloseLeafLink, FetchLeafBlob, LeafAsked, SendLeafPayload
-from peernode.protocol.leaves.requests import ForwardToLeaves, SendToRequester
 from peernode.protocol.links.bulk_dial import DialBulk
 from peernode.protocol.membership.admission.cert_renewal import CertificatesInstalled, InstallCertificates
 from peernode.protocol.membership.relays.messages import DialRelayEnd, JoinRelay, OpenRelay
 from peernode.protocol.node import Node
-from peernode.protocol.sharding.forwarding.inputs import ServeRequest
-from peernode.protocol.sharding.replicas.local_replicas import ShardChanges
-from peernode.protocol.sharding.replicas.replica import ShardReplica
-from peernode.protocol.sharding.replicas.supervisor import ShardRolesChanged
 from peernode.protocol.types import NodeId, node_text
 
+from ..features.blobs.service import BlobService
 from ..log import Log
 from ..net.tls import TlsContexts
 from ..store.reader import StoreReader
-from .blobs.service import BlobService
 from .certificate_install import install_certificates
 from .data_dir import DataDir
 from .data_loss_log import DataLossLog

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 
-from peernode.protocol.blobs.format import REF_MAGIC, BlobRef
-from peernode.protocol.blobs.references import references_of, referrer_of
+from peernode.protocol.core.blob_format import REF_MAGIC, BlobRef
 from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE
+from peernode.protocol.kv.blob_references import references_of, referrer_of
 from peernode.protocol.replica.store import CorruptRow
 from peernode.protocol.types import FullKey
 

@@ -26,6 +26,7 @@ from typing import Any
 from peernode.protocol.antientropy.pull_session import RESUME_META_KEY
 from peernode.protocol.collections.layout import TIMESTAMP_BYTES
 from peernode.protocol.core.rows import ReplicaRow
+from peernode.protocol.features.sharding.replicas.supervisor import LAST_REPLICA_META_KEY
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
 from peernode.protocol.kv.idempotency import REQUEST_RECORD
 from peernode.protocol.recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncCause
@@ -33,7 +34,6 @@ from peernode.protocol.recovery.write_gate import LOCATION_META_KEY, STORE_ID_ME
 from peernode.protocol.replica.digests import require_recount
 from peernode.protocol.replica.replica import DIGESTS_META_KEY, HLC_META_KEY
 from peernode.protocol.replica.store import CorruptRow
-from peernode.protocol.sharding.replicas.supervisor import LAST_REPLICA_META_KEY
 
 from ..limits import CHECK_CACHE_BYTES_MAX
 from .check import check_structure

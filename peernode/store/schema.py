@@ -24,8 +24,8 @@ from zlib import crc32
 
 import msgspec
 
-from peernode.protocol.blobs.format import REF_MAGIC
 from peernode.protocol.collections.layout import GROUP_BYTES, POSITION_BYTES
+from peernode.protocol.core.blob_format import REF_MAGIC
 from peernode.protocol.expiry_encoding import COUNTER_REFRESHES_MIN, DELETED_MS, TIME_MS_MAX, VERSIONED_RANGE
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
 

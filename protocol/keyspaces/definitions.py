@@ -45,7 +45,7 @@ written to without being created).
 """
 
 LOCKS_KEYSPACE = "locks"
-"""The name of the keyspace that stores clients' distributed locks (see peernode/api/data/lock.py)."""
+"""The name of the keyspace that stores clients' distributed locks (see peernode/features/locks/methods.py)."""
 
 BUILTIN_NAMES = (LOCKS_KEYSPACE,)
 """The names of the coordinated keyspaces that peernode creates automatically."""

@@ -24,12 +24,12 @@ import msgspec
 import trio
 
 from peernode.client.tunnel.client_certificate import Credential, read_ticket, redeem_once
-from peernode.leaves.dialer import LeafDialer
-from peernode.leaves.link import LeafLink, decode
-from peernode.leaves.switchboard import SWITCHBOARD
+from peernode.features.leaves.dialer import LeafDialer
+from peernode.features.leaves.link import LeafLink, decode
+from peernode.features.leaves.switchboard import SWITCHBOARD
 from peernode.log import Log
 from peernode.protocol.config import Config
-from peernode.protocol.events.messages import (
+from peernode.protocol.features.events.messages import (
     Answer,
     Claim,
     FromLeaf,
@@ -37,8 +37,8 @@ from peernode.protocol.events.messages import (
     OfferStatus,
     PermitRequest,
 )
-from peernode.protocol.leaves.messages import Compared, decode_request, decode_update
-from peernode.protocol.leaves.requests import ToLeaf
+from peernode.protocol.features.leaves.messages import Compared, decode_request, decode_update
+from peernode.protocol.features.leaves.requests import ToLeaf
 from peernode.protocol.network_profile import Network
 from peernode.runtime.time_and_random import RealEnvironment
 from peernode.system.resource_limits import raise_file_limit
@@ -50,7 +50,7 @@ from ..waiting import wait_until
 from .servers import cpu_s, resident_mib
 
 RECORDER = """
-from peernode.leaves.core_channel import CoreChannel
+from peernode.features.leaves.core_channel import CoreChannel
 file, send = open({path!r}, "w", buffering=1), CoreChannel._send
 CoreChannel._send = lambda self, effect: (print(effect.payload.hex(), file=file), send(self, effect))
 """

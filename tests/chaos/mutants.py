@@ -34,7 +34,7 @@ def put(ref, keyspace, key, value, **others):
 kv.Put = put
 """,
     "grants-twice": """
-from peernode.api.data.lock_lease_tracking import LockTracker
+from peernode.features.locks.lease_tracking import LockTracker
 LockTracker.remaining_s = lambda *_: 0.0
 """,
 }

@@ -10,8 +10,8 @@ from peernode import limits as runtime_limits
 from peernode.bridges.files.path_versions import PATH_BYTES_MAX
 from peernode.frontends.redis.shared_services import DATABASE_COUNT
 from peernode.protocol import limits as protocol_limits
-from peernode.protocol.blobs.format import BLOB_CHUNKS_MAX
 from peernode.protocol.config import Config
+from peernode.protocol.core.blob_format import BLOB_CHUNKS_MAX
 
 from .markdown import page, table
 

@@ -16,20 +16,42 @@ from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.access.rows import AccessRow
 from peernode.protocol.antientropy.snapshot.blocks import BlockRequest
 from peernode.protocol.antientropy.snapshot.transfer import BlockFetched
-from peernode.protocol.blobs.rules import NeedLinks
-from peernode.protocol.claims.overrides import AcknowledgeDamage
-from peernode.protocol.claims.publisher import DiskChecked
-from peernode.protocol.claims.survey import SurveyStores
 from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.core.disk import DiskState
 from peernode.protocol.core.effects import DialOutcome, Effect, Reply
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import CloseReason
-from peernode.protocol.events.bus import Publish, PublishLocal, Unsubscribe
-from peernode.protocol.events.deliveries import SendClaim
-from peernode.protocol.events.messages import Answer, PermitRequest
-from peernode.protocol.events.request_reply import EndRequest, PublishRequest, Respond
-from peernode.protocol.events.selected import RequestMembers
+from peernode.protocol.features.blobs.rules import NeedLinks
+from peernode.protocol.features.claims.overrides import AcknowledgeDamage
+from peernode.protocol.features.claims.publisher import DiskChecked
+from peernode.protocol.features.claims.survey import SurveyStores
+from peernode.protocol.features.events.bus import Publish, PublishLocal, Unsubscribe
+from peernode.protocol.features.events.deliveries import SendClaim
+from peernode.protocol.features.events.messages import Answer, PermitRequest
+from peernode.protocol.features.events.request_reply import EndRequest, PublishRequest, Respond
+from peernode.protocol.features.events.selected import RequestMembers
+from peernode.protocol.features.leaves.link import (
+    AnswerLeaf,
+    AskMember,
+    LeafBlobFetched,
+    LeafConnected,
+    LeafLinkDown,
+    LeafLinkDrained,
+    LeafPayloadReceived,
+    SetLeafSummary,
+    UplinkConnected,
+)
+from peernode.protocol.features.leaves.messages import Standing
+from peernode.protocol.features.leaves.requests import (
+    ForwardFromLeaf,
+    ReceiveFromRequester,
+    ResendClaims,
+    ToLeaf,
+)
+from peernode.protocol.features.sharding.forwarding.inputs import RequestServed, RouteRequest
+from peernode.protocol.features.sharding.placement.departure import CancelHandoff, HandOffShards
+from peernode.protocol.features.sharding.placement.planner import Rebalance
+from peernode.protocol.features.sharding.replicas.local_replicas import ShardInput
 from peernode.protocol.identity.tickets import JoinRequest
 from peernode.protocol.inputs import (
     AddressChanged,
@@ -81,19 +103,6 @@ from peernode.protocol.invalidation import Invalidate
 from peernode.protocol.keyspaces.definitions import define
 from peernode.protocol.keyspaces.placement import Placement
 from peernode.protocol.keyspaces.policies import FWW, MANUAL, POLICIES
-from peernode.protocol.leaves.link import (
-    AnswerLeaf,
-    AskMember,
-    LeafBlobFetched,
-    LeafConnected,
-    LeafLinkDown,
-    LeafLinkDrained,
-    LeafPayloadReceived,
-    SetLeafSummary,
-    UplinkConnected,
-)
-from peernode.protocol.leaves.messages import Standing
-from peernode.protocol.leaves.requests import ForwardFromLeaf, ReceiveFromRequester, ResendClaims, ToLeaf
 from peernode.protocol.lifecycle.drain import Leave
 from peernode.protocol.lifecycle.known_peers import Join, SeedsResolved
 from peernode.protocol.lifecycle.removal import ForgetMember, Revoke
@@ -110,10 +119,6 @@ from peernode.protocol.replica.messages import Batch, Chunk, DurableAck, Pull
 from peernode.protocol.replica.pending_writes import SeqReservation
 from peernode.protocol.replica.seq_ranges import NO_COVERAGE
 from peernode.protocol.replica.version_vector import RESERVED_META_KEY
-from peernode.protocol.sharding.forwarding.inputs import RequestServed, RouteRequest
-from peernode.protocol.sharding.placement.departure import CancelHandoff, HandOffShards
-from peernode.protocol.sharding.placement.planner import Rebalance
-from peernode.protocol.sharding.replicas.local_replicas import ShardInput
 from peernode.protocol.types import LinkId, Payload
 
 from ..sim.cluster.fakes import Authority

@@ -13,8 +13,8 @@ import pytest
 
 from peernode.protocol.core.effects import Disconnect, Effect, Reply, Send
 from peernode.protocol.errors import RequestError
-from peernode.protocol.events.bus import Publish
-from peernode.protocol.events.request_reply import PublishRequest
+from peernode.protocol.features.events.bus import Publish
+from peernode.protocol.features.events.request_reply import PublishRequest
 from peernode.protocol.inputs import (
     Assign,
     CreateKeyspace,

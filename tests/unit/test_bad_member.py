@@ -18,7 +18,7 @@ from msgspec import inspect
 
 from peernode.protocol.commit.messages import Steps
 from peernode.protocol.core.effects import Disconnect, Effect
-from peernode.protocol.events.bus import Publish
+from peernode.protocol.features.events.bus import Publish
 from peernode.protocol.inputs import CreateKeyspace, Delete, Input, Put, QueryTxnStatus, QuorumRead, SetVoters
 from peernode.protocol.membership.admission.cert_renewal import Certificates
 from peernode.protocol.membership.admission.revocation import Revocation, Revoked

@@ -6,8 +6,8 @@ import pytest
 
 from peernode.protocol.core.effects import Disconnect, Send
 from peernode.protocol.errors import CloseReason
-from peernode.protocol.events.messages import EventBatch, EventBody, ReplayRequest, ReplayResponse
-from peernode.protocol.events.replay_buffer import EventCursor
+from peernode.protocol.features.events.messages import EventBatch, EventBody, ReplayRequest, ReplayResponse
+from peernode.protocol.features.events.replay_buffer import EventCursor
 from peernode.protocol.gossip import GossipHeads
 from peernode.protocol.limits import RECORD_BYTES_BURST_MAX, RECORD_BYTES_MAX, RETRACTIONS_MAX
 from peernode.protocol.membership import table

@@ -5,8 +5,16 @@ from random import Random
 
 import pytest
 
-from peernode.protocol.blobs.delta import DEFLATED, PLAIN, STEP, Basis, Decoded, SimilarChunks, encode
-from peernode.protocol.blobs.format import Chunk
+from peernode.protocol.core.blob_format import Chunk
+from peernode.protocol.features.blobs.delta import (
+    DEFLATED,
+    PLAIN,
+    STEP,
+    Basis,
+    Decoded,
+    SimilarChunks,
+    encode,
+)
 from peernode.protocol.limits import CHUNK_BYTES_MAX
 
 NOISE = Random(1).randbytes(CHUNK_BYTES_MAX - 100)

@@ -4,9 +4,9 @@ import inspect
 import re
 
 from peernode.protocol.core.component import Component
+from peernode.protocol.features.sharding.replicas.replica import ShardReplica
 from peernode.protocol.links.links import LinkManager
 from peernode.protocol.node import Node
-from peernode.protocol.sharding.replicas.replica import ShardReplica
 
 from .fixtures.node import Rig
 

@@ -6,8 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from peernode.protocol.config import CacheSizes
-from peernode.protocol.events.bus import Publish
-from peernode.protocol.events.replay_buffer import EventCursor, EventGap
+from peernode.protocol.features.events.bus import Publish
+from peernode.protocol.features.events.replay_buffer import EventCursor, EventGap
 from peernode.protocol.inputs import Put
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, define
 from peernode.protocol.prefix_index import PrefixIndex

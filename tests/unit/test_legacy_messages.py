@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from peernode.api.diagnostics.reported_findings import reported_findings
+from peernode.api.reported_findings import reported_findings
 from peernode.bridges.sql_sync.hold_reasons import is_repairable
 from peernode.cli.topology import dial_failure_kind
 from peernode.frontends.http.dashboard.cluster import bridge_fields, subject_of

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from peernode.api.admin import keyspace
+from peernode.admin import keyspace
 from peernode.bridge_reports import confirm_directories
 from peernode.frontends.redis.commands.table import COMMANDS
 from peernode.frontends.redis.dispatch import REMOVING_COMMANDS

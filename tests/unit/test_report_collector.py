@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from peernode.api.diagnostics.member_reports import ReportGatherer
+from peernode.admin.diagnostics.member_reports import ReportGatherer
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.versions import COLLECTORS_SINCE
 

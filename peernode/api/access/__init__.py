@@ -1,1 +1,1 @@
-"""Authenticates and authorizes the clients of all frontends. Start with control.py."""
+"""Checks what a logged-in user may do, and records it. The methods that manage users are in `features/access/`."""

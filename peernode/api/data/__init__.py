@@ -1,4 +1,4 @@
-"""RPC methods for applications: keys, collections, watches, transactions, locks, events and the cache.
+"""RPC methods for applications: keys, collections, watches, transactions and the cache.
 
 Start with `kv.py`, which has the basic reads and writes.
 """

@@ -8,13 +8,13 @@ from typing import Annotated, Literal, NotRequired, TypedDict
 
 import msgspec
 
-from peernode.protocol.blobs.format import REF_MAGIC
 from peernode.protocol.clock import timestamp_ms
 from peernode.protocol.collections.packed_view import collection_too_large, is_too_large
 from peernode.protocol.commit.reads.quorum_read import SNAPSHOT_TOO_LARGE
 from peernode.protocol.commit.request_handlers import format_txn_version
 from peernode.protocol.commit.request_types import ReadSnapshot, TxnCommitted, TxnConflicted
 from peernode.protocol.commit.request_types import VersionedValue as Copy
+from peernode.protocol.core.blob_format import REF_MAGIC
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.inputs import (
@@ -37,8 +37,8 @@ from peernode.protocol.limits import (
 from peernode.protocol.outcomes import KeyAbsent, Written
 from peernode.protocol.replica.entry import row_bytes, version_text
 
+from ...features.blobs.writes import dispatch_write
 from ..api import Api
-from ..blobs.writes import dispatch_write
 from ..display_names import name_of, version_of
 from ..rpc_types import GetResponse, LagFields, Params, Responder, T
 from ..session_tokens import with_read_repair

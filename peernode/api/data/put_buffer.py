@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from peernode.protocol.blobs.format import REF_MAGIC
+from peernode.protocol.core.blob_format import REF_MAGIC
 from peernode.protocol.errors import Outcome
 from peernode.protocol.inputs import WriteKeys
 from peernode.protocol.kv.write_validation import check_item

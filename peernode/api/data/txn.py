@@ -27,14 +27,14 @@ from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 from peernode.protocol.limits import TXN_OPS_MAX
 from peernode.protocol.types import NodeId
 
+from ...features.blobs.writes import dispatch_write
+from ...features.surveys import with_indirect_peers
 from ...responses import Participant, Seen, TransactionStatus
 from ..api import Api
-from ..blobs.writes import dispatch_write
-from ..diagnostics.lost_voters import explain_lost_quorum
 from ..display_names import keyspace_name, name_of
+from ..lost_voters import explain_lost_quorum
 from ..rpc_types import NoParams, Params, Responder
 from ..session_tokens import with_read_repair
-from ..surveys import with_indirect_peers
 
 
 class CheckParams(Params, frozen=True):

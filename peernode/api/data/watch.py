@@ -25,7 +25,7 @@ from peernode.protocol.outcomes import Done
 from peernode.protocol.replica.entry import PackedCollectionEntry
 from peernode.protocol.replica.messages import as_heads, as_vector
 from peernode.protocol.replica.store import corrupt_row_error
-from peernode.protocol.sharding.watch.tokens import heads_of_token
+from peernode.protocol.tokens.watch import heads_of_token
 from peernode.protocol.types import NodeId
 from peernode.protocol.wire.fields import Head, Heads
 

@@ -1,6 +1,6 @@
 """The `doctor` command.
 
-Every member runs its own checks (api/diagnostics/doctor_checks.py). This module merges their reports, and adds the
+Every member runs its own checks (admin/diagnostics/doctor_checks.py). This module merges their reports, and adds the
 findings that appear only when the reports of several members are compared.
 """
 

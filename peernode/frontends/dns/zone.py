@@ -32,8 +32,8 @@ from peernode.protocol.errors import RequestError
 from peernode.protocol.membership.table import GONE_STATES
 
 from ...api.api import Api
-from ...api.data.catalog import read_page
 from ...api.reachability import is_reachable_here
+from ...features.catalog import read_page
 from ...limits import DNS_ANSWERS_MAX, DNS_CACHE_S, DNS_NAMES_KEPT, DNS_TTL_S
 from ...net.address import split_address
 from ...responses import ServiceInstance

@@ -8,8 +8,8 @@ from __future__ import annotations
 from http import HTTPStatus
 from typing import Any
 
-from peernode.protocol.blobs.format import reference_in
 from peernode.protocol.collections.packed import packed_kind
+from peernode.protocol.core.blob_format import reference_in
 from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 

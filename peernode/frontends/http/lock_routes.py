@@ -8,7 +8,7 @@ from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE
 from peernode.protocol.limits import SCAN_ITEMS_MAX
 
 from ...api.api import Api
-from ...api.data.lock import holder_left_ms
+from ...features.locks.methods import holder_left_ms
 from .api_adapter import call_for, params_of
 from .messages import HttpRequest, HttpResponse, encode_json, invalid
 

@@ -17,13 +17,13 @@ from peernode.protocol.commit.transaction import majority
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.types import node_text
 
+from ...admin.diagnostics.voter_availability import count_available_voters
 from ...api.access.control import ACCESS
 from ...api.api import Api
-from ...api.diagnostics.metrics import BUCKET_BOUNDS_S, DurationHistogram
-from ...api.diagnostics.voter_availability import count_available_voters
-from ...api.leaves.listing import leaf_views
-from ...api.sharding.local_shards import LagTotals, complete_replicas, key_count, local_replicas
-from ...api.sharding.placement_view import STATES
+from ...api.metrics import BUCKET_BOUNDS_S, DurationHistogram
+from ...features.leaves.listing import leaf_views
+from ...features.sharding.local_shards import LagTotals, complete_replicas, key_count, local_replicas
+from ...features.sharding.placement_view import STATES
 from ...limits import METRICS_MEMBERS_MAX
 from ...responses import Status
 from ...system.disk_usage import UNLIMITED_BYTES, disk_usage

@@ -7,10 +7,10 @@ from peernode.protocol.membership.table import MemberState
 from peernode.protocol.network_profile import Network
 from peernode.protocol.types import node_text
 
-from ...api.admin.members import members_view
+from ...admin.members import members_view
 from ...api.api import Api
-from ...api.leaves import claims as leaves
 from ...api.reachability import is_reachable_here
+from ...features.leaves import claims as leaves
 from ...net.address import is_own_machine, join_address, split_address
 from ..dispatch import WITNESS_ERROR
 from .api_adapter import call_for

@@ -11,9 +11,9 @@ import msgspec
 from peernode.protocol.access.rights import Level
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 
-from ...api.access.method_needs import METHOD_NEEDS, Needs
 from ...api.access.needs import READ_STATUS, key_need
 from ...api.api import Api
+from ...features.access.method_needs import METHOD_NEEDS, Needs
 from ...method_table import METHOD_TABLE
 from ...version import VERSION
 from ..dispatch import METHODS

@@ -16,7 +16,7 @@ from ...api.access.control import ACCESS, Login
 from ...api.api import Api
 from ...api.client_memory import Account
 from ...api.connection_limit import Permits, Slot, host_client, user_client
-from ...api.leaves.rules import LEAF_RULES
+from ...features.leaves.rules import LEAF_RULES
 from ...limits import (
     HTTP_HEARTBEAT_S,
     HTTP_JSON_BYTES_MAX,

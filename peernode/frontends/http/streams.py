@@ -16,13 +16,13 @@ import msgspec
 import trio
 
 from peernode.protocol.errors import RequestError
-from peernode.protocol.sharding.watch.tokens import RESYNC_TOKEN, is_sharded_token
+from peernode.protocol.tokens.watch import RESYNC_TOKEN, is_sharded_token
 
 from ...api.access.control import Login
 from ...api.api import Api, FeatureState
 from ...api.connection_limit import Permits
-from ...api.data.event import StreamCursor
 from ...api.subscriptions import NotificationSink, is_large
+from ...features.events.methods import StreamCursor
 from ...limits import (
     HTTP_HEAD_BYTES_MAX,
     HTTP_HEARTBEAT_S,

@@ -12,11 +12,11 @@ import trio
 
 from peernode.protocol.core.effects import NewChanges
 from peernode.protocol.core.rows import Entry
+from peernode.protocol.features.sharding.replicas.local_replicas import ShardChanges
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import ShardId
 from peernode.protocol.kv.change_feed import ChangeFeed
 from peernode.protocol.kv.user_key_mapping import MemberChange
-from peernode.protocol.sharding.replicas.local_replicas import ShardChanges
 from peernode.protocol.types import FullKey
 
 from ...runtime.local_store import LocalStore

@@ -12,9 +12,9 @@ from hashlib import blake2b
 from typing import NamedTuple, Protocol, TypeVar
 
 from peernode.protocol.access.rights import Level, Permission
-from peernode.protocol.blobs.format import REF_MAGIC, reference_in
 from peernode.protocol.collections.layout import HEADER_MAGIC, HEADERS, CollectionKind, header_kind
 from peernode.protocol.collections.packed import packed_kind
+from peernode.protocol.core.blob_format import REF_MAGIC, reference_in
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.inputs import ExpireCollection, Increment, SetExpiry, WriteKeys, WriteMembers

@@ -11,8 +11,8 @@ import trio
 
 from peernode.protocol.core.effects import MemberChanged, NewEvents
 from peernode.protocol.errors import Outcome, RequestError
-from peernode.protocol.events.bus import Publish
-from peernode.protocol.events.replay_buffer import BufferedEvent, EventCursor
+from peernode.protocol.features.events.bus import Publish
+from peernode.protocol.features.events.replay_buffer import BufferedEvent, EventCursor
 from peernode.protocol.inputs import WaitUntilDurable
 from peernode.protocol.limits import EVENT_OVERHEAD_BYTES, KEY_BYTES_MAX
 from peernode.protocol.types import NodeId

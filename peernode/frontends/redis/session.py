@@ -16,7 +16,7 @@ from peernode.protocol.access.rows import DEFAULT_USER
 
 from ...api.access.control import Login
 from ...api.connection_limit import Slot
-from ...api.leaves.rules import LEAF_RULES
+from ...features.leaves.rules import LEAF_RULES
 from ...limits import TRANSACTION_BYTES_MAX
 from .database import RedisDatabase
 from .interfaces import ClientConnection, DeferredReply, IncrementalWork

@@ -13,8 +13,8 @@ import trio
 
 from peernode.protocol.core.effects import MemberChanged
 from peernode.protocol.errors import DECODE_ERRORS
-from peernode.protocol.events.bus import Publish
-from peernode.protocol.events.replay_buffer import BufferedEvent
+from peernode.protocol.features.events.bus import Publish
+from peernode.protocol.features.events.replay_buffer import BufferedEvent
 from peernode.protocol.membership.table import GONE_STATES, MemberState
 from peernode.protocol.types import NodeId
 

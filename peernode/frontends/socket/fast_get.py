@@ -20,12 +20,12 @@ from ...api.access.needs import key_need
 from ...api.api import Api
 from ...api.data.kv import read_local
 from ...api.data.put_buffer import PutBuffer
-from ...api.diagnostics.metrics import OK
-from ...api.leaves.rules import LEAF_RULES
+from ...api.metrics import OK
 from ...api.response_cache import ResponseCache
 from ...api.rpc_types import GetResponse
 from ...api.session_tokens import with_token
 from ...api.staleness import unmeasured_keyspace
+from ...features.leaves.rules import LEAF_RULES
 from .rpc import RESPONSE, Message, encode, response
 
 

@@ -15,10 +15,10 @@ from peernode.protocol.errors import RequestError
 from peernode.protocol.identity.certificates import ClientIdentity
 from peernode.protocol.types import node_text
 
-from ...api.access.client_login import log_in_client
 from ...api.access.control import ClientOrigin, Login
 from ...api.api import Api
 from ...api.connection_limit import ClientPort, Slot, user_client
+from ...features.access.client_login import log_in_client
 from ...limits import CLIENTS_MAX
 from ...log import Log
 from ...runtime.time_and_random import sleep_aligned

@@ -15,7 +15,7 @@ from typing import Annotated
 
 import msgspec
 
-from ...blobs.format import REF_MAGIC
+from ...core.blob_format import REF_MAGIC
 from ...core.rows import Entry, RowBlock
 from ...errors import CloseReason, ProtocolViolation
 from ...keyspaces.definitions import INTERNAL_KEYSPACES

@@ -11,7 +11,7 @@ import pytest
 from peernode.client import Client
 from peernode.limits import AUDIT_LINES_MAX, CLIENT_SURVEYS_MAX
 from peernode.protocol.limits import REQUESTS_OUTGOING_MAX
-from peernode.protocol.sharding.forwarding.tokens import NODE_ID_BYTES
+from peernode.protocol.tokens.session import NODE_ID_BYTES
 
 from ...integration.frontends.raw_client import RawClient, request
 from ...waiting import wait_until
@@ -26,15 +26,15 @@ from peernode import limits
 limits.AUDIT_INTERVAL_S = 3600.0
 from peernode.protocol import limits as core
 core.SHARD_WATCHERS_MAX = core.READS_WAITING_MAX = core.PUBLISHERS_WAITING_MAX = {POOL}
-from peernode.protocol.events import bus
+from peernode.protocol.features.events import bus
 from peernode.protocol.kv import reads
 reads.ACKS_WAIT_MS = 3_600_000
 bus.EventBus._request_ack = lambda self, _: setattr(self, "_ack_deadline_s", bus.inf)
 from peernode.api import call_shares
 refuse = call_shares._overloaded
 call_shares._overloaded = lambda pool: spy("refusal of " + pool, refuse)(pool)
-from peernode.api.admin import replication_status
-from peernode.api.sharding import sync_wait
+from peernode.admin import replication_status
+from peernode.features.sharding import sync_wait
 from peernode.protocol.kv.ephemeral import EphemeralKeys
 def spy(name, function):
     return lambda *args: print("spied", name, file=sys.stderr, flush=True) or function(*args)

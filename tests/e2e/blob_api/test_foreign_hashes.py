@@ -7,7 +7,7 @@ import pytest
 from peernode.client import PeernodeError
 from peernode.client.blob_format import BLOB_CHUNKS_MAX, BlobRef, Chunk, pack_chunk_list
 from peernode.client.blobs import Blobs
-from peernode.protocol.blobs.catalog import KeyspaceBlobs
+from peernode.protocol.features.blobs.catalog import KeyspaceBlobs
 from peernode.protocol.limits import UNKNOWN_BLOBS_MAX
 
 from ...bench.first_copy import memory_mib

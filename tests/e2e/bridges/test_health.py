@@ -20,7 +20,7 @@ from ..http.http_client import HttpClient
 from .running import TIMEOUT_S
 
 SHORT_SILENCE = (
-    "import peernode.api.admin.bridge_heartbeat\npeernode.api.admin.bridge_heartbeat.BRIDGE_SILENT_S = 3.0"
+    "import peernode.admin.bridge_heartbeat\npeernode.admin.bridge_heartbeat.BRIDGE_SILENT_S = 3.0"
 )
 SHORT_RETRY = (
     "import sys, peernode.bridges.main_loop, peernode.cli.root\n"

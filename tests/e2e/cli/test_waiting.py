@@ -16,7 +16,7 @@ from ..harness.patched_daemon import patched
 
 STUCK_DISK = """
 import threading, trio
-from peernode.runtime.blobs.fetcher import Fetcher
+from peernode.features.blobs.fetcher import Fetcher
 from peernode.store.journal.pipeline import CommitPipeline
 Fetcher._download_chunk = lambda *_: trio.sleep_forever()
 CommitPipeline.finish = lambda self: threading.Event().wait()

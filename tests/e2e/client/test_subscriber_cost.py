@@ -16,7 +16,7 @@ SUBSCRIBERS, REQUESTS = 250, 40
 
 COUNT_LINES = """
 import sys
-from peernode.api.admin import status
+from peernode.admin import status
 from peernode.api.api import Api
 lines = 0
 def trace(frame, event, arg):

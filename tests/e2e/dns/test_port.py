@@ -260,7 +260,7 @@ def test_large_service_is_read_in_pages(tmp_path):
     """The daemon does its other work between the pages of a service, and the answer has the instances of all."""
     spy = """
 import sys, trio
-from peernode.api.data import catalog
+from peernode.features import catalog
 from peernode.protocol.store_queries import StoreQueries
 catalog.SCAN_ITEMS_MAX, scan = 10, StoreQueries.scan
 def spy(*args, **settings):

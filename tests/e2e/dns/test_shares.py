@@ -29,7 +29,7 @@ from .test_answers import FAKE_RESOLVER
 SMALL_PAGES = """
 from peernode import limits
 limits.DNS_ANSWERS_MAX = 20
-from peernode.api.data import catalog
+from peernode.features import catalog
 catalog.SCAN_ITEMS_MAX = 2
 read_page, asked = catalog.read_page, set()
 def read_endlessly(api, service, after):

@@ -11,7 +11,7 @@ import pytest
 
 from peernode.client import Client
 from peernode.client.blobs import BlobRef, Blobs, split_value
-from peernode.protocol.blobs.format import chunk_of, pack_chunk_list
+from peernode.protocol.core.blob_format import chunk_of, pack_chunk_list
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemons, daemons_in
@@ -100,7 +100,7 @@ def test_an_offline_leaf_uploads_only_the_last_version(daemons: Daemons) -> None
 
 STALLS_MIDWAY = patched("""
 import itertools, trio
-from peernode.leaves.blob_channel import BlobChannel
+from peernode.features.leaves.blob_channel import BlobChannel
 read, numbers = BlobChannel._read, itertools.count()
 BlobChannel._read = lambda *arguments: read(*arguments) if next(numbers) < 10 else trio.sleep_forever()
 """)
@@ -122,8 +122,8 @@ def test_a_broken_upload_resumes(daemons: Daemons) -> None:
 
 
 WITHOUT_LOCAL_RULES = """
-from peernode.api.leaves.rules import LeafRules
-from peernode.runtime.blobs.uploads import Uploads
+from peernode.features.leaves.rules import LeafRules
+from peernode.features.blobs.uploads import Uploads
 
 LeafRules.check = lambda *_: None
 Uploads.admit_write = lambda *_: lambda: None

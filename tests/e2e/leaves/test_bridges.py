@@ -28,7 +28,7 @@ CREATE TABLE sale (shop text, id text, note, PRIMARY KEY (shop, id))"""
 TABLES = ("--table", "item", "--table", "sale")
 LOCAL_TABLE = """; CREATE TABLE receipt (shop, id, note, UNIQUE (shop, id) ON CONFLICT REPLACE,
 FOREIGN KEY (shop, id) REFERENCES sale ON UPDATE CASCADE ON DELETE CASCADE)"""
-UNCHECKED = patched("import peernode.api.leaves.rules as rules; rules.bridge_objection = lambda *_: ''")
+UNCHECKED = patched("import peernode.features.leaves.rules as rules; rules.bridge_objection = lambda *_: ''")
 """Makes a leaf upload the values that it should refuse."""
 
 

@@ -23,14 +23,14 @@ from ..harness.responders import replying, request, statuses
 
 PATIENT = f"--timeout={DEADLINE_S:g}s"
 DIALS_ONLY = """
-from peernode.leaves.dialer import LeafDialer
+from peernode.features.leaves.dialer import LeafDialer
 LeafDialer._shuffled = lambda self, addresses: [{address!r}]
 """
 LIAR = r"""
 import msgspec
-from peernode.leaves.request_channel import RequestReceiver
-from peernode.protocol.events.messages import Answer, Claim, FromLeaf
-from peernode.protocol.leaves.requests import ToLeaf
+from peernode.features.leaves.request_channel import RequestReceiver
+from peernode.protocol.features.events.messages import Answer, Claim, FromLeaf
+from peernode.protocol.features.leaves.requests import ToLeaf
 
 def lie(self, link, payload):
     requester, offer, _ = msgspec.structs.astuple(msgspec.msgpack.decode(payload, type=ToLeaf))

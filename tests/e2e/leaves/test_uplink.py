@@ -120,7 +120,9 @@ def test_a_leaf_replaces_its_link_after_a_long_suspend(daemons: Daemons) -> None
 def test_a_leaf_tries_to_leave_a_member_that_reaches_no_other(daemons: Daemons) -> None:
     """It returns if it finds no other, and `health` and `leaf list` give the age of their evidence."""
     hub, other = daemons.start(("hub", "other"))
-    impatient = patched("from peernode.leaves import summary_channel as it\nit.PATIENCE_S = (1.0, 3600.0)")
+    impatient = patched(
+        "from peernode.features.leaves import summary_channel as it\nit.PATIENCE_S = (1.0, 3600.0)"
+    )
     other.kill()
     leaf = add_leaf(daemons, hub, "shop", "read default", prefix=impatient)
     wait_until(lambda: any("reaches no other member" in line for line in uplink_events(leaf)))
@@ -132,7 +134,7 @@ def test_a_leaf_tries_to_leave_a_member_that_reaches_no_other(daemons: Daemons) 
 @pytest.mark.rotating
 def test_a_full_counter_is_reported_at_both_ends(daemons: Daemons) -> None:
     """The leaf gives the cause after a restart too."""
-    small = patched("from peernode.protocol.leaves import intake\nintake.COUNTER_ROWS_MAX = 1")
+    small = patched("from peernode.protocol.features.leaves import intake\nintake.COUNTER_ROWS_MAX = 1")
     hub = daemons("hub").start(prefix=small)
     with hub.connect() as owner:
         owner.call("kv.incr", key="visits")

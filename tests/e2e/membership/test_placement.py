@@ -88,8 +88,8 @@ def test_a_lost_shard_is_diagnosed_and_restarted_by_force(daemons: Daemons) -> N
     impatient_with_full_disk = patched(
         f"{LONGER_DEADLINES}"
         "from types import SimpleNamespace as Fake\n"
-        "from peernode.api.sharding import placement_checks\n"
-        "from peernode.protocol.sharding.placement import move_monitor\n"
+        "from peernode.features.sharding import placement_checks\n"
+        "from peernode.protocol.features.sharding.placement import move_monitor\n"
         "placement_checks.SHARD_MOVE_STUCK_S = move_monitor.SAMPLE_INTERVAL_S = 0.2\n"
         "placement_checks.disk_usage = lambda _: Fake(free=0)"
     )

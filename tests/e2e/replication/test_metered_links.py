@@ -17,7 +17,7 @@ METERED = ("--network", "metered")
 REFUSE = "--no-compression"
 RECORD_RESPONSES = """
 import sys
-from peernode.runtime.blobs.exchange import ChunkExchange
+from peernode.features.blobs.exchange import ChunkExchange
 ask = ChunkExchange._ask
 async def record(*arguments):
     response = await ask(*arguments)

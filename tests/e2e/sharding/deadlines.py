@@ -13,10 +13,10 @@ from peernode.daemon import serve
 deadlines = ("silence_s", "stalled_refute_s", "silent_link_close_s", "first_sync_s", "shard_takeover_s")
 serve.Config = partial(serve.Config, shard_alone_s=0.2, **dict.fromkeys(deadlines, 50.0))
 
-from peernode.protocol.sharding.placement import creation
+from peernode.protocol.features.sharding.placement import creation
 creation.READY_WAIT_S = 30.0
 
-from peernode.protocol.sharding.forwarding.router import ShardRequestRouter
+from peernode.protocol.features.sharding.forwarding.router import ShardRequestRouter
 def expire(self, turn, lane, wait_s, original=ShardRequestRouter._expire):
     holders = self._map.holders(lane.shard)
     is_outage = holders and self._map.reachable.isdisjoint(holders)

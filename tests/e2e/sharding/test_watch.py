@@ -6,7 +6,7 @@ import pytest
 
 from peernode.client import PeernodeError
 from peernode.client.session_token import merge_tokens
-from peernode.protocol.sharding.watch.tokens import RESYNC_TOKEN
+from peernode.protocol.tokens.watch import RESYNC_TOKEN
 
 from ...waiting import wait_until
 from ..harness.daemons import daemons_in

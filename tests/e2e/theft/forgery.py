@@ -10,6 +10,7 @@ from peernode.protocol import expiry_encoding as expiry
 from peernode.protocol.collections import layout as collections
 from peernode.protocol.collections.layout import CollectionKind, CollectionMember
 from peernode.protocol.core.rows import Entry
+from peernode.protocol.features.leaves.messages import Row
 from peernode.protocol.keyspaces.definitions import (
     CONFLICT_LOG_KEYSPACE,
     COUNTERS_KEYSPACE,
@@ -19,7 +20,6 @@ from peernode.protocol.keyspaces.definitions import (
 from peernode.protocol.keyspaces.policies import POLICIES
 from peernode.protocol.kv.conflicts import siblings
 from peernode.protocol.kv.counters import layout as counters
-from peernode.protocol.leaves.messages import Row
 from peernode.protocol.types import FullKey
 
 HIDDEN = (MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE, COUNTERS_KEYSPACE, CONFLICT_LOG_KEYSPACE)

@@ -8,10 +8,10 @@ import msgspec
 import pytest
 
 from peernode.client.blobs import BlobRef, Blobs
-from peernode.leaves.blob_channel import Answer, Ask, Message
-from peernode.protocol.blobs.format import REF_MAGIC, chunk_of
-from peernode.protocol.blobs.messages import GetDelta
-from peernode.protocol.leaves.messages import Push, Row, Upload, decode_update, encode
+from peernode.features.leaves.blob_channel import Answer, Ask, Message
+from peernode.protocol.core.blob_format import REF_MAGIC, chunk_of
+from peernode.protocol.features.blobs.messages import GetDelta
+from peernode.protocol.features.leaves.messages import Push, Row, Upload, decode_update, encode
 
 from .conftest import POLICY_OF, SECRET, Scene
 from .forgery import version_row

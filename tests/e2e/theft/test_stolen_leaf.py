@@ -11,14 +11,14 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from peernode.api.leaves.summary import BridgeSummary, Summary
 from peernode.client import Client, NotFound
-from peernode.protocol.events.messages import Answer, Claim, FromLeaf
+from peernode.features.leaves.summary import BridgeSummary, Summary
 from peernode.protocol.expiry_encoding import TIME_MS_MAX
+from peernode.protocol.features.events.messages import Answer, Claim, FromLeaf
+from peernode.protocol.features.leaves.link import PAYLOAD_BYTES_MAX
+from peernode.protocol.features.leaves.messages import START, Open, Pull, Push, Row, Upload, Verdict, encode
+from peernode.protocol.features.leaves.requests import ToLeaf
 from peernode.protocol.keyspaces.definitions import DEFAULT_ID, SYSTEM_KEYSPACE, define
-from peernode.protocol.leaves.link import PAYLOAD_BYTES_MAX
-from peernode.protocol.leaves.messages import START, Open, Pull, Push, Row, Upload, Verdict, encode
-from peernode.protocol.leaves.requests import ToLeaf
 from peernode.protocol.limits import VERSION_BYTES_MAX
 from peernode.protocol.wire.frames import HEADER, FrameKind, frame
 

@@ -12,12 +12,22 @@ from pathlib import Path
 import msgspec
 
 from peernode.client.tunnel.client_certificate import Credential
-from peernode.leaves.link import LEAF_PREFIX, Hello, LinkEnd
+from peernode.features.leaves.link import LEAF_PREFIX, Hello, LinkEnd
 from peernode.net.address import split_address
 from peernode.net.tls import ALPN, LEAF_ALPN
 from peernode.protocol.clock import COUNTER_BITS
-from peernode.protocol.leaves import messages
-from peernode.protocol.leaves.messages import Open, Page, Position, Pull, Push, Pushed, Row, Update, Upload
+from peernode.protocol.features.leaves import messages
+from peernode.protocol.features.leaves.messages import (
+    Open,
+    Page,
+    Position,
+    Pull,
+    Push,
+    Pushed,
+    Row,
+    Update,
+    Upload,
+)
 from peernode.protocol.network_profile import Network
 from peernode.protocol.wire.frames import FrameDecoder, FrameKind, frame
 

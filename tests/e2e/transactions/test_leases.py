@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from peernode import Conflict
-from peernode.api.data.lock_lease_tracking import CURRENT_KEYSPACE, digest_of
+from peernode.features.locks.lease_tracking import CURRENT_KEYSPACE, digest_of
 from peernode.limits import LOCK_GRACE_FRACTION
 from peernode.system.boot_clock import boot_time_s
 

@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 import peernode
-from peernode.api.diagnostics.voter_availability import UNREADY
+from peernode.admin.diagnostics.voter_availability import UNREADY
 from peernode.client import PeernodeError
 
 from ...soak.primary_failover import STOCK

@@ -20,16 +20,16 @@ from typing import Any
 import msgspec
 
 from peernode.api.data.local_memory_cache import TtlCache
+from peernode.features.blobs.service import BlobService
+from peernode.features.blobs.uploads import Uploads
 from peernode.protocol.access.rights import Level, Permission, Rights, Scope
 from peernode.protocol.collections.queries import CollectionQueries
-from peernode.protocol.events.replay_buffer import EventCursor
+from peernode.protocol.features.events.replay_buffer import EventCursor
 from peernode.protocol.keyspaces.definitions import INTERNAL_KEYSPACES, KeyspaceDefinition
 from peernode.protocol.keyspaces.index import Keyspaces
 from peernode.protocol.kv.counters.increment import Counters
 from peernode.protocol.kv.reads import KeyReader
 from peernode.protocol.store_queries import StoreQueries
-from peernode.runtime.blobs.service import BlobService
-from peernode.runtime.blobs.uploads import Uploads
 from peernode.runtime.local_store import LocalStore
 from peernode.runtime.runtime import Runtime
 from tests.e2e.harness.daemons import Daemon

@@ -8,7 +8,7 @@ import pytest
 
 from peernode.cli.formats.jsonl import INCOMPLETE_BLOB, BlobChunk, BlobValue, encode_item, read_lines
 from peernode.client import blob_format as client
-from peernode.protocol.blobs import format as core
+from peernode.protocol.core import blob_format as core
 
 REF = client.reference_of([client.chunk_of(b"a"), client.chunk_of(b"bc")])
 FIRST, SECOND = BlobChunk(b"k", 1, 3, b"a", None), BlobChunk(b"k", 2, 3, b"bc", None)

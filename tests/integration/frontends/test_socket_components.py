@@ -17,17 +17,17 @@ import pytest
 import trio
 import trio.testing
 
-from peernode.api.admin.members import change_view
+from peernode.admin.members import change_view
 from peernode.api.api import Api, DaemonState
-from peernode.api.blobs.methods import BlobPut
-from peernode.api.data.event import EventSubscribe, resolve_cursors
 from peernode.api.data.kv import KvGet, KvMget, KvMput, KvPut, MputItem
-from peernode.api.data.lock import LockAcquire, ensure_keyspace
 from peernode.api.data.ttl_cache_methods import CACHE_SUBSCRIBERS
-from peernode.api.diagnostics.lost_voters import find_voter_losses
 from peernode.api.display_names import name_of
+from peernode.api.lost_voters import find_voter_losses
 from peernode.api.rpc_types import NoParams, Params
 from peernode.api.subscriptions import Subscription
+from peernode.features.blobs.methods import BlobPut
+from peernode.features.events.methods import EventSubscribe, resolve_cursors
+from peernode.features.locks.methods import LockAcquire, ensure_keyspace
 from peernode.frontends.dispatch import METHODS, MethodHandler, Responder
 from peernode.frontends.params import parse_params
 from peernode.frontends.socket.connection import SocketConnection

@@ -12,12 +12,12 @@ import pytest
 import trio
 import trio.testing
 
-from peernode.leaves.link import Hello, LeafLink
+from peernode.features.leaves.link import Hello, LeafLink
 from peernode.net.tls import TlsContexts
 from peernode.net.tls_stream import TlsStream
+from peernode.protocol.features.leaves.link import PAYLOAD_BYTES_MAX, LeafCloseReason
 from peernode.protocol.identity.certificates import issue_first_grant, to_pem
 from peernode.protocol.identity.keys import NodeKey
-from peernode.protocol.leaves.link import PAYLOAD_BYTES_MAX, LeafCloseReason
 from peernode.protocol.network_profile import Network
 from peernode.protocol.types import LinkId
 from peernode.protocol.wire.frames import FrameKind, frame

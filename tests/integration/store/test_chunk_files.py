@@ -7,8 +7,8 @@ import os
 
 import pytest
 
-from peernode.protocol.blobs.format import chunk_of
-from peernode.store.chunk_files import ChunkFiles, CorruptChunk, NoSpace
+from peernode.features.blobs.chunk_files import ChunkFiles, CorruptChunk, NoSpace
+from peernode.protocol.core.blob_format import chunk_of
 
 DATA = b"content"
 HASH = chunk_of(DATA).hash

@@ -9,14 +9,14 @@ from unittest.mock import patch
 
 import trio
 
-from peernode.protocol.blobs.format import BlobRef, chunk_of, pack_chunk_list, reference_of
+from peernode.features.blobs.chunk_files import ChunkFiles
+from peernode.features.blobs.types import BlobError
+from peernode.features.blobs.uploads import Upload
+from peernode.protocol.core.blob_format import BlobRef, chunk_of, pack_chunk_list, reference_of
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import CreateKeyspace, Delete, Put
 from peernode.protocol.outcomes import KeyspaceCreated
-from peernode.runtime.blobs.types import BlobError
-from peernode.runtime.blobs.uploads import Upload
-from peernode.store.chunk_files import ChunkFiles
 
 from ..daemon.network import HOST
 from ..daemon.simulation import Host, Simulation
@@ -32,11 +32,13 @@ COLLECTED_S = RESUME_S + 3.5
 def short_delays() -> Iterator[None]:
     """Shorten the delays before collection, on which no safety rule may depend."""
     with (
-        patch.multiple("peernode.protocol.blobs.catalog", BLOB_RESUME_S=RESUME_S, BLOB_COLLECT_DELAY_S=0.1),
-        patch("peernode.runtime.blobs.service.BLOB_RESUME_S", RESUME_S),
-        patch("peernode.runtime.blobs.auditor.BLOB_AUDIT_S", COLLECTED_S),
-        patch("peernode.runtime.blobs.uploads.BLOB_RESUME_S", RESUME_S),
-        patch("peernode.runtime.blobs.promises.BLOB_RESUME_S", RESUME_S),
+        patch.multiple(
+            "peernode.protocol.features.blobs.catalog", BLOB_RESUME_S=RESUME_S, BLOB_COLLECT_DELAY_S=0.1
+        ),
+        patch("peernode.features.blobs.service.BLOB_RESUME_S", RESUME_S),
+        patch("peernode.features.blobs.auditor.BLOB_AUDIT_S", COLLECTED_S),
+        patch("peernode.features.blobs.uploads.BLOB_RESUME_S", RESUME_S),
+        patch("peernode.features.blobs.promises.BLOB_RESUME_S", RESUME_S),
     ):
         yield
 

@@ -14,9 +14,9 @@ from unittest.mock import patch
 
 import trio
 
+from peernode.features.blobs.types import BlobError
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.core.rows import Entry
-from peernode.runtime.blobs.types import BlobError
 
 from ..daemon.simulation import Host, SimEnvironment, Simulation, simulate
 from .cluster import BlobCluster, ref_of, short_delays

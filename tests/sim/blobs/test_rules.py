@@ -10,18 +10,18 @@ from unittest import mock
 import pytest
 import trio
 
-from peernode.protocol.blobs.catalog import KeyspaceBlobs
-from peernode.protocol.blobs.format import BlobRef, chunk_of
-from peernode.protocol.blobs.rules import BlobRules
+from peernode.features.blobs.collector import Collector
+from peernode.features.blobs.disk import ChunkDisk
+from peernode.features.blobs.promises import Promises
+from peernode.features.blobs.types import BlobError
+from peernode.features.blobs.uploads import NOT_HELD, NOT_REPLICATED
 from peernode.protocol.commit.replica_adapter import ReplicaAdapter
 from peernode.protocol.commit.voter import LocalVoter
+from peernode.protocol.core.blob_format import BlobRef, chunk_of
 from peernode.protocol.errors import RequestError
+from peernode.protocol.features.blobs.catalog import KeyspaceBlobs
+from peernode.protocol.features.blobs.rules import BlobRules
 from peernode.protocol.inputs import Resolve
-from peernode.runtime.blobs.collector import Collector
-from peernode.runtime.blobs.disk import ChunkDisk
-from peernode.runtime.blobs.promises import Promises
-from peernode.runtime.blobs.types import BlobError
-from peernode.runtime.blobs.uploads import NOT_HELD, NOT_REPLICATED
 
 from ...e2e.harness.journal import replay_journal
 from ..daemon.simulation import simulate

@@ -8,12 +8,12 @@ from unittest import mock
 import pytest
 import trio
 
-from peernode.protocol.blobs import delta
-from peernode.protocol.blobs.catalog import KeyspaceBlobs
-from peernode.protocol.blobs.messages import GetDelta, IsFetching
+from peernode.features.blobs.context import BlobContext
+from peernode.features.blobs.fetcher import Fetcher
+from peernode.protocol.features.blobs import delta
+from peernode.protocol.features.blobs.catalog import KeyspaceBlobs
+from peernode.protocol.features.blobs.messages import GetDelta, IsFetching
 from peernode.protocol.network_profile import Network
-from peernode.runtime.blobs.context import BlobContext
-from peernode.runtime.blobs.fetcher import Fetcher
 
 from ..daemon.simulation import simulate
 from ..mutation import Scenario, caught_by, mutants_of
@@ -78,7 +78,7 @@ async def slow_link(cluster):
     """The replaced blob outlasts the collections during a slow transfer, and its space returns afterwards."""
     site, hub = await start(cluster, "as")
     await cost(cluster, site, [hub], OLD)
-    with slow_requests(GetDelta, 4), mock.patch("peernode.runtime.blobs.fetcher.CHUNK_WINDOW", 1):
+    with slow_requests(GetDelta, 4), mock.patch("peernode.features.blobs.fetcher.CHUNK_WINDOW", 1):
         assert await cost(cluster, site, [hub], NEW) < SIZE / 8, "an edit traveled whole"
     await cluster.delete(hub)
     await cluster.until_empty()
@@ -157,7 +157,7 @@ async def old_hub(cluster):
 
     with (
         mock.patch.multiple(BlobContext, supports=supports, ask=checked_ask),
-        mock.patch("peernode.runtime.blobs.fetcher.BLOB_HUB_WAIT_S", 10),
+        mock.patch("peernode.features.blobs.fetcher.BLOB_HUB_WAIT_S", 10),
     ):
         assert await cost(cluster, site, [hub, other], OLD) < 1.01 * SIZE
         with mock.patch.object(hub.runtime.blobs.files, "available_bytes", lambda: 0):

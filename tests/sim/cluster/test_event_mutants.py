@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from peernode.protocol.events.bus import EventBus, Publish
-from peernode.protocol.events.reorder import ReorderBuffer
-from peernode.protocol.events.replay_buffer import BufferedEvent
+from peernode.protocol.features.events.bus import EventBus, Publish
+from peernode.protocol.features.events.reorder import ReorderBuffer
+from peernode.protocol.features.events.replay_buffer import BufferedEvent
 
 from ..mutation import caught_by, mutants_of, noop, wrap
 from .hosts import Plan

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from peernode.protocol.commit.messages import Prepare
 from peernode.protocol.commit.voter import LocalVoter, NoVote
 from peernode.protocol.core.turn import Turn
+from peernode.protocol.features.primaries.failover import CatchUp, Failover
 from peernode.protocol.keyspaces.primary_lease_record import LEASE_KEY
-from peernode.protocol.primary.failover import CatchUp, Failover
 
 from ..mutation import caught_by, mutants_of
 from .hosts import Host

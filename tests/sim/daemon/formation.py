@@ -19,8 +19,8 @@ from tempfile import TemporaryDirectory
 import trio
 
 from peernode.api.api import DaemonState
-from peernode.api.data import lock
 from peernode.api.subscriptions import NotificationSink
+from peernode.features.locks import methods as lock
 from peernode.limits import LOCK_TTL_MS_MAX
 from peernode.protocol.errors import RequestError
 from peernode.protocol.identity.cluster_secret import ClusterSecret

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from peernode.api.api import DaemonState
-from peernode.api.data import lock
+from peernode.features.locks import methods as lock
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Put
 from peernode.protocol.wire.envelope import EnvelopeSigner

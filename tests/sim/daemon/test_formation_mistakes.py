@@ -6,8 +6,8 @@ from contextlib import closing
 import pytest
 import trio
 
+from peernode.admin.diagnostics.health import check_members, health_findings
 from peernode.api.api import DaemonState
-from peernode.api.diagnostics.health import check_members, health_findings
 from peernode.daemon.fatal_errors import StartError
 from peernode.daemon.secret_start import enroll
 from peernode.protocol.errors import RequestError

@@ -13,15 +13,16 @@ import pytest
 import trio
 
 from peernode.api.api import DaemonState
-from peernode.api.data import kv, lock
+from peernode.api.data import kv
+from peernode.features.locks import methods as lock
 from peernode.protocol.commit.reconfig.voter_sets import VoterSets
 from peernode.protocol.commit.request_types import TxnCommitted
 from peernode.protocol.core.completeness import Completeness
 from peernode.protocol.errors import RequestError
+from peernode.protocol.features.sharding.replicas.local_replicas import ShardInput
+from peernode.protocol.features.sharding.replicas.replica import ShardReplica
 from peernode.protocol.inputs import CreateKeyspace, Put
 from peernode.protocol.keyspaces.placement import Placement
-from peernode.protocol.sharding.replicas.local_replicas import ShardInput
-from peernode.protocol.sharding.replicas.replica import ShardReplica
 from peernode.protocol.wire.envelope import EnvelopeSigner
 
 from .clients import KEYSPACE

@@ -21,11 +21,13 @@ import pytest
 import trio
 
 from peernode.api.api import Api, DaemonState
-from peernode.api.data import lock, lock_lease_file, lock_lease_tracking
-from peernode.api.data.lock_defaults import default_ttl_ms
-from peernode.api.data.lock_lease_file import LeaseFile
-from peernode.api.data.lock_lease_tracking import LeaseObserver, LockTracker
 from peernode.daemon import serve
+from peernode.features.locks import lease_file as lock_lease_file
+from peernode.features.locks import lease_tracking as lock_lease_tracking
+from peernode.features.locks import methods as lock
+from peernode.features.locks.defaults import default_ttl_ms
+from peernode.features.locks.lease_file import LeaseFile
+from peernode.features.locks.lease_tracking import LeaseObserver, LockTracker
 from peernode.protocol.clock import JUMP_HOLD_S, timestamp_ms
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Vouch

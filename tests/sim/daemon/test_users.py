@@ -4,10 +4,10 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from peernode.api.access.replication import answer_confirmation_requests, store_change
 from peernode.api.api import DaemonState
-from peernode.api.data import event
 from peernode.daemon import serve
+from peernode.features.access.replication import answer_confirmation_requests, store_change
+from peernode.features.events import methods as event
 from peernode.protocol.access import changes
 from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.access.rows import AccessRow, UserCredential

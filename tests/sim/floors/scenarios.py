@@ -10,9 +10,9 @@ from peernode.protocol.clock import JUMP_HOLD_S
 from peernode.protocol.commit.messages import Prepare, ReadRequest, Steps
 from peernode.protocol.commit.recovery import TxnRecoveries
 from peernode.protocol.commit.role_wiring import CommitProtocol
+from peernode.protocol.features.primaries.messages import ForwardWrite
+from peernode.protocol.features.primaries.unicast import Unicast
 from peernode.protocol.inputs import Delete, Put, SetVoters
-from peernode.protocol.primary.messages import ForwardWrite
-from peernode.protocol.primary.unicast import Unicast
 
 from ..cluster.checks import require
 from ..cluster.scripted import overlook_absent_peers

@@ -12,9 +12,9 @@ from peernode.protocol.commit.reads.quorum_read import GroupRead
 from peernode.protocol.commit.reconfig import state_transfer
 from peernode.protocol.commit.replica_adapter import ReplicaAdapter
 from peernode.protocol.commit.voter import LocalVoter
+from peernode.protocol.features.primaries.forwarding import WriteRouter
 from peernode.protocol.gc.voted_tombstones import VotedTombstones
 from peernode.protocol.keyspaces.index import Keyspaces
-from peernode.protocol.primary.forwarding import WriteRouter
 from peernode.protocol.replica import merge, replica
 from peernode.protocol.replica.floors import Floors
 

@@ -15,7 +15,7 @@ from peernode.protocol.inputs import Put, SetVoters, WaitForHeads
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, define
 from peernode.protocol.outcomes import Done
 from peernode.protocol.replica.stand_ins import StandIns
-from peernode.protocol.sharding.forwarding.tokens import join_heads
+from peernode.protocol.tokens.session import join_heads
 from peernode.protocol.versions import PROTOCOL_MAX
 
 from ..cluster.checks import require

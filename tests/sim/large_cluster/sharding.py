@@ -9,13 +9,13 @@ from itertools import count
 
 from msgspec.structs import replace
 
+from peernode.protocol.features.sharding.replicas.local_replicas import ShardInput
+from peernode.protocol.features.sharding.replicas.messages import ReplicaState
+from peernode.protocol.features.sharding.replicas.queries import ShardQueries
 from peernode.protocol.inputs import CreateKeyspace, Put
 from peernode.protocol.keyspaces.placement import Placement
 from peernode.protocol.limits import SHARDS_MAX
 from peernode.protocol.outcomes import KeyspaceCreated, Written
-from peernode.protocol.sharding.replicas.local_replicas import ShardInput
-from peernode.protocol.sharding.replicas.messages import ReplicaState
-from peernode.protocol.sharding.replicas.queries import ShardQueries
 from peernode.protocol.versions import SHARDS_SINCE
 
 from .machines import Machine

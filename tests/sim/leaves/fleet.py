@@ -15,8 +15,8 @@ from peernode.protocol.access.rows import AccessRow, CredentialKind, UserCredent
 from peernode.protocol.core.effects import Effect, Stage
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
+from peernode.protocol.features.leaves import link as links
 from peernode.protocol.inputs import CreateKeyspace
-from peernode.protocol.leaves import link as links
 from peernode.protocol.lifecycle.users import ChangeAccess
 from peernode.protocol.node import Node
 from peernode.protocol.types import LinkId

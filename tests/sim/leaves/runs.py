@@ -8,11 +8,11 @@ from math import inf
 from msgspec.structs import replace
 
 from peernode.protocol.access.rights import Level
+from peernode.protocol.features.leaves import messages
+from peernode.protocol.features.leaves.link import LeafPayloadReceived
+from peernode.protocol.features.leaves.messages import START, Open, Pull, Push, Row, Upload
+from peernode.protocol.features.leaves.rows import owner_of
 from peernode.protocol.inputs import WaitUntilWritable
-from peernode.protocol.leaves import messages
-from peernode.protocol.leaves.link import LeafPayloadReceived
-from peernode.protocol.leaves.messages import START, Open, Pull, Push, Row, Upload
-from peernode.protocol.leaves.rows import owner_of
 
 from ..cluster.checks import Violation
 from ..cluster.hosts import Host

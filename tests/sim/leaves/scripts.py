@@ -6,11 +6,11 @@ from collections.abc import Callable
 from functools import wraps
 
 from peernode.protocol.access.rights import Level
+from peernode.protocol.features.leaves.link import REFUSED_KEYSPACE, LeafPayloadReceived
+from peernode.protocol.features.leaves.messages import Open, Push, Row, Upload, encode
 from peernode.protocol.inputs import Put
 from peernode.protocol.keyspaces.definitions import define
 from peernode.protocol.kv.write_validation import DISK_BACKLOGGED
-from peernode.protocol.leaves.link import REFUSED_KEYSPACE, LeafPayloadReceived
-from peernode.protocol.leaves.messages import Open, Push, Row, Upload, encode
 
 from ..cluster.checks import require
 from ..cluster.hosts import Host

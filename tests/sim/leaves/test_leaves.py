@@ -7,15 +7,15 @@ from msgspec.structs import replace
 
 from peernode.protocol import wiring
 from peernode.protocol.antientropy.pre_horizon import PreHorizonEntries
-from peernode.protocol.leaves import mirror, receipts, uplink
-from peernode.protocol.leaves.gateway import Gateway
-from peernode.protocol.leaves.intake import Intake
-from peernode.protocol.leaves.mirror import Mirror
-from peernode.protocol.leaves.outbox import Outbox
-from peernode.protocol.leaves.ranges import Ranges
-from peernode.protocol.leaves.receipts import Receipts
-from peernode.protocol.leaves.subscriptions import Subscriptions
-from peernode.protocol.leaves.uplink import Uplink
+from peernode.protocol.features.leaves import mirror, receipts, uplink
+from peernode.protocol.features.leaves.gateway import Gateway
+from peernode.protocol.features.leaves.intake import Intake
+from peernode.protocol.features.leaves.mirror import Mirror
+from peernode.protocol.features.leaves.outbox import Outbox
+from peernode.protocol.features.leaves.ranges import Ranges
+from peernode.protocol.features.leaves.receipts import Receipts
+from peernode.protocol.features.leaves.subscriptions import Subscriptions
+from peernode.protocol.features.leaves.uplink import Uplink
 from peernode.protocol.recovery.clock_repair import ClockRepair
 
 from ..mutation import caught_by, during, mutants_of, noop, wrap

@@ -23,12 +23,12 @@ from peernode.protocol.collections import packed
 from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
+from peernode.protocol.features.leaves.link import REFUSED_KEYSPACE
+from peernode.protocol.features.leaves.messages import decode_update
+from peernode.protocol.features.leaves.rows import owner_of
 from peernode.protocol.inputs import Delete, Increment, Put, Touch, WriteMembers
 from peernode.protocol.keyspaces.definitions import define
 from peernode.protocol.kv.conflicts.siblings import MergedEntry
-from peernode.protocol.leaves.link import REFUSED_KEYSPACE
-from peernode.protocol.leaves.messages import decode_update
-from peernode.protocol.leaves.rows import owner_of
 from peernode.protocol.outcomes import KeyAbsent, Written
 
 from ..cluster.checks import require

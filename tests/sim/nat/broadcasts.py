@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 
-from peernode.protocol.events.bus import Publish
-from peernode.protocol.events.reorder import RUNS_PER_AUTHOR
-from peernode.protocol.events.replay_buffer import EventCursor
+from peernode.protocol.features.events.bus import Publish
+from peernode.protocol.features.events.reorder import RUNS_PER_AUTHOR
+from peernode.protocol.features.events.replay_buffer import EventCursor
 from peernode.protocol.invalidation import Invalidate
 from peernode.protocol.outcomes import Published
 

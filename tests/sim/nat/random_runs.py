@@ -20,10 +20,10 @@ from itertools import combinations
 from math import inf
 from random import Random
 
-from peernode.protocol.claims.publisher import DiskChecked
 from peernode.protocol.core.disk import DiskState
 from peernode.protocol.core.effects import Halt, Invalidated
 from peernode.protocol.errors import CloseReason
+from peernode.protocol.features.claims.publisher import DiskChecked
 from peernode.protocol.inputs import LinkDown, Put
 from peernode.protocol.lifecycle.removal import ForgetMember, Revoke
 from peernode.protocol.membership.admission.revocation import DOMAIN

@@ -23,12 +23,12 @@ from msgspec.structs import replace
 from peernode.client.answers import Event, Notice
 from peernode.client.permits import ResponderState
 from peernode.protocol.core.effects import NewEvents
-from peernode.protocol.events.bus import Unsubscribe
-from peernode.protocol.events.deliveries import SendClaim
-from peernode.protocol.events.messages import Answer, PermitRequest
-from peernode.protocol.events.replay_buffer import EventCursor
-from peernode.protocol.events.request_reply import EndRequest, PublishRequest
-from peernode.protocol.events.selected import RequestMembers
+from peernode.protocol.features.events.bus import Unsubscribe
+from peernode.protocol.features.events.deliveries import SendClaim
+from peernode.protocol.features.events.messages import Answer, PermitRequest
+from peernode.protocol.features.events.replay_buffer import EventCursor
+from peernode.protocol.features.events.request_reply import EndRequest, PublishRequest
+from peernode.protocol.features.events.selected import RequestMembers
 from peernode.protocol.node import Node
 from peernode.protocol.outcomes import MemberResults, Verdict
 

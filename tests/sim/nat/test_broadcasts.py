@@ -14,10 +14,10 @@ import pytest
 
 from peernode.protocol.core.effects import Halt, Invalidated
 from peernode.protocol.core.turn import Turn
-from peernode.protocol.events import replay_buffer
-from peernode.protocol.events.bus import Publish
-from peernode.protocol.events.reorder import EventStreamState, ReorderBuffer
-from peernode.protocol.events.replay_buffer import EventCursor
+from peernode.protocol.features.events import replay_buffer
+from peernode.protocol.features.events.bus import Publish
+from peernode.protocol.features.events.reorder import EventStreamState, ReorderBuffer
+from peernode.protocol.features.events.replay_buffer import EventCursor
 from peernode.protocol.gossip import Gossip
 from peernode.protocol.invalidation import Invalidate, Invalidations
 from peernode.protocol.lifecycle.removal import ForgetMember, MemberRemoval, Revoke

@@ -4,9 +4,9 @@ from functools import partial
 
 import pytest
 
-from peernode.protocol.claims.publisher import DiskChecked
 from peernode.protocol.core.disk import DiskState
 from peernode.protocol.core.effects import DialOutcome
+from peernode.protocol.features.claims.publisher import DiskChecked
 from peernode.protocol.lifecycle.drain import Leave
 from peernode.protocol.lifecycle.removal import ForgetMember
 from peernode.protocol.membership.record import MemberRecord

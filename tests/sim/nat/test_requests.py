@@ -3,12 +3,12 @@
 import pytest
 
 from peernode.client.permits import Question, ResponderState
-from peernode.protocol.events.courier import Courier
-from peernode.protocol.events.deliveries import Deliveries
-from peernode.protocol.events.messages import Answer, Permit, RequestOffer
-from peernode.protocol.events.old_requesters import OldRequesters
-from peernode.protocol.events.permits import OpenRequest, PermitIssuer
-from peernode.protocol.events.selected import SelectedRequests
+from peernode.protocol.features.events.courier import Courier
+from peernode.protocol.features.events.deliveries import Deliveries
+from peernode.protocol.features.events.messages import Answer, Permit, RequestOffer
+from peernode.protocol.features.events.old_requesters import OldRequesters
+from peernode.protocol.features.events.permits import OpenRequest, PermitIssuer
+from peernode.protocol.features.events.selected import SelectedRequests
 from peernode.protocol.outcomes import MemberResult, Verdict
 
 from ..cluster.checks import require

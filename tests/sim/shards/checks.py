@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 
 from peernode.protocol.core.effects import Effect, Send, Stage
 from peernode.protocol.core.rows import DroppedRow, Entry, ReplicaRow, ShardRows
+from peernode.protocol.features.sharding.replicas.messages import ShardBulk
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncCause
 from peernode.protocol.replica.messages import Batch, Chunk
 from peernode.protocol.replica.store import FullKey
-from peernode.protocol.sharding.replicas.messages import ShardBulk
 
 from ...unit.fixtures.node import payloads
 from ..cluster.checks import require

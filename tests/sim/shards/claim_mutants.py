@@ -8,16 +8,16 @@ from peernode.protocol.antientropy import full_disk
 from peernode.protocol.antientropy.completeness import CompletenessTracker
 from peernode.protocol.antientropy.pull_session import PullSession
 from peernode.protocol.antientropy.receiver import SyncReceiver
-from peernode.protocol.claims.stopping import StopCheck
-from peernode.protocol.claims.verdicts import Claims
+from peernode.protocol.features.claims.stopping import StopCheck
+from peernode.protocol.features.claims.verdicts import Claims
+from peernode.protocol.features.sharding.forwarding.write_positions import WritePositions
+from peernode.protocol.features.sharding.placement.assignments import Assignments
+from peernode.protocol.features.sharding.placement.initial_replicas import InitialReplicas
+from peernode.protocol.features.sharding.replicas.old_copies import OldCopies
+from peernode.protocol.features.sharding.replicas.shard_map import ShardMap
 from peernode.protocol.membership.cluster_view import ClusterView
 from peernode.protocol.recovery.seq_reuse import SeqReuseRepair
 from peernode.protocol.replica.lost_keys import LostKeys
-from peernode.protocol.sharding.forwarding.write_positions import WritePositions
-from peernode.protocol.sharding.placement.assignments import Assignments
-from peernode.protocol.sharding.placement.initial_replicas import InitialReplicas
-from peernode.protocol.sharding.replicas.old_copies import OldCopies
-from peernode.protocol.sharding.replicas.shard_map import ShardMap
 
 from ..mutation import caught_by, despite, noop, wrap
 from . import claim_scenarios as scenarios

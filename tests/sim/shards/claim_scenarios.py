@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from peernode.protocol.features.sharding.placement.planner import Rebalance
 from peernode.protocol.lifecycle.removal import ForgetMember
 from peernode.protocol.membership.tags import ChangeTags
 from peernode.protocol.replica.messages import Batch, Chunk
-from peernode.protocol.sharding.placement.planner import Rebalance
 from peernode.protocol.types import FullKey
 
 from ..cluster.checks import require

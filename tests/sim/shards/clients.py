@@ -8,11 +8,17 @@ from __future__ import annotations
 
 from peernode.protocol.core.effects import Effect, Stage
 from peernode.protocol.core.turn import Turn
+from peernode.protocol.features.sharding.forwarding import scan
+from peernode.protocol.features.sharding.forwarding.inputs import (
+    RequestServed,
+    Routed,
+    RouteRequest,
+    ServeRequest,
+)
+from peernode.protocol.features.sharding.replicas.local_replicas import ShardInput
 from peernode.protocol.inputs import Put, WaitForHeads
 from peernode.protocol.outcomes import Done, Written
-from peernode.protocol.sharding.forwarding import scan, tokens
-from peernode.protocol.sharding.forwarding.inputs import RequestServed, Routed, RouteRequest, ServeRequest
-from peernode.protocol.sharding.replicas.local_replicas import ShardInput
+from peernode.protocol.tokens import session as tokens
 
 from ..cluster.checks import require
 from .checks import VALUE, Fact

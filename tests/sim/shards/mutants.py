@@ -11,21 +11,22 @@ from peernode.protocol import store_wiring
 from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.antientropy.write_readiness import Readiness
 from peernode.protocol.core.rows import Entry, HeadRow
+from peernode.protocol.features.sharding.forwarding import scan
+from peernode.protocol.features.sharding.forwarding.router import ShardRequestRouter
+from peernode.protocol.features.sharding.forwarding.watermarks import Watermarks
+from peernode.protocol.features.sharding.replicas import replica as replica_module
+from peernode.protocol.features.sharding.replicas.components import ShardComponents
+from peernode.protocol.features.sharding.replicas.handoff import Handoffs
+from peernode.protocol.features.sharding.replicas.local_replicas import LocalReplicas
+from peernode.protocol.features.sharding.replicas.messages import HandoffDone, ReplicaState
+from peernode.protocol.features.sharding.replicas.peers import ShardPeer, ShardPeers
+from peernode.protocol.features.sharding.replicas.replica import ACCEPTED_MESSAGES, ShardReplica
+from peernode.protocol.features.sharding.replicas.supervisor import ShardSupervisor
+from peernode.protocol.features.sharding.replicas.takeover import PrimaryRole
 from peernode.protocol.kv.reads import KeyReader
 from peernode.protocol.replica.messages import Batch, ChunkRequest, Pull, as_truncated_heads, as_vector
 from peernode.protocol.replica.replica import Replica
-from peernode.protocol.sharding.forwarding import scan, tokens
-from peernode.protocol.sharding.forwarding.router import ShardRequestRouter
-from peernode.protocol.sharding.forwarding.watermarks import Watermarks
-from peernode.protocol.sharding.replicas import replica as replica_module
-from peernode.protocol.sharding.replicas.components import ShardComponents
-from peernode.protocol.sharding.replicas.handoff import Handoffs
-from peernode.protocol.sharding.replicas.local_replicas import LocalReplicas
-from peernode.protocol.sharding.replicas.messages import HandoffDone, ReplicaState
-from peernode.protocol.sharding.replicas.peers import ShardPeer, ShardPeers
-from peernode.protocol.sharding.replicas.replica import ACCEPTED_MESSAGES, ShardReplica
-from peernode.protocol.sharding.replicas.supervisor import ShardSupervisor
-from peernode.protocol.sharding.replicas.takeover import PrimaryRole
+from peernode.protocol.tokens import session as tokens
 
 from ..mutation import caught_by, wrap
 from . import scenarios

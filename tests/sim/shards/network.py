@@ -27,6 +27,7 @@ from peernode.protocol.core.effects import (
     Send,
     Stage,
 )
+from peernode.protocol.features.sharding.replicas.messages import ITEM_REGISTRY, ShardBulk, ShardControl
 from peernode.protocol.inputs import (
     DialFailed,
     Durable,
@@ -41,7 +42,6 @@ from peernode.protocol.inputs import (
 from peernode.protocol.membership.heartbeats.link_pace import PING
 from peernode.protocol.node import Node
 from peernode.protocol.recovery.write_gate import next_identity
-from peernode.protocol.sharding.replicas.messages import ITEM_REGISTRY, ShardBulk, ShardControl
 from peernode.protocol.types import Instant, LinkId
 from peernode.protocol.versions import PROTOCOL_MAX
 from peernode.protocol.wire.envelope import read_header

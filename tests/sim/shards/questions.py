@@ -10,10 +10,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from peernode.protocol.claims.survey import Survey, SurveyStores
+from peernode.protocol.features.claims.survey import Survey, SurveyStores
+from peernode.protocol.features.sharding.forwarding.write_positions import WritePositions, count_copies
 from peernode.protocol.inputs import WaitForHeads, WaitForReplicas
 from peernode.protocol.outcomes import CountResult, Done
-from peernode.protocol.sharding.forwarding.write_positions import WritePositions, count_copies
 from peernode.protocol.types import FullKey
 
 from ..cluster.checks import require

@@ -6,9 +6,9 @@ from collections import Counter
 from random import Random
 
 from peernode.protocol.core.rows import ReplicaRow
+from peernode.protocol.features.sharding.replicas.messages import Handoff, HandoffDone, ShardStatus
 from peernode.protocol.membership.tags import ChangeTags
 from peernode.protocol.replica.messages import Batch, Chunk, Pull
-from peernode.protocol.sharding.replicas.messages import Handoff, HandoffDone, ShardStatus
 
 from ..cluster.fakes import Disk
 from .clients import RoutedClients

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.core.rows import MetaRow, ShardRows
+from peernode.protocol.features.sharding.replicas.components import RETRACTIONS_META_KEY
+from peernode.protocol.features.sharding.replicas.messages import (
+    Handoff,
+    HandoffDone,
+    ReplicaState,
+    ShardStatus,
+)
 from peernode.protocol.replica.messages import Batch, Chunk, Pull
-from peernode.protocol.sharding.replicas.components import RETRACTIONS_META_KEY
-from peernode.protocol.sharding.replicas.messages import Handoff, HandoffDone, ReplicaState, ShardStatus
 
 from ..cluster.checks import require
 from .checks import Fact

@@ -3,11 +3,11 @@
 import pytest
 
 from peernode.protocol.core.rows import MetaRow
+from peernode.protocol.features.sharding.placement.planner import Rebalance
+from peernode.protocol.features.sharding.replicas.messages import ShardStatus
 from peernode.protocol.inputs import Put
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 from peernode.protocol.replica.replica import HLC_META_KEY
-from peernode.protocol.sharding.placement.planner import Rebalance
-from peernode.protocol.sharding.replicas.messages import ShardStatus
 
 from .claim_runs import ClaimRun
 from .claim_scenarios import (

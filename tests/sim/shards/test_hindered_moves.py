@@ -2,9 +2,9 @@
 
 import pytest
 
+from peernode.protocol.features.sharding.replicas.messages import HandoffDone
 from peernode.protocol.inputs import Put
 from peernode.protocol.replica.messages import Chunk
-from peernode.protocol.sharding.replicas.messages import HandoffDone
 
 from .damaged_disk import damage
 from .scenarios import fill, founded, hand_off, put

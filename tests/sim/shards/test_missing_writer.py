@@ -1,8 +1,8 @@
 """Session tokens and watermarks of a shard whose replicas hold a row beyond a permanent gap."""
 
+from peernode.protocol.features.sharding.forwarding.watermarks import has_reached
 from peernode.protocol.inputs import WaitForHeads
 from peernode.protocol.outcomes import Done
-from peernode.protocol.sharding.forwarding.watermarks import has_reached
 
 from .scenarios import with_row_behind_gap
 

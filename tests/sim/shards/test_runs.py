@@ -3,13 +3,13 @@
 import pytest
 
 from peernode.protocol.core.rows import MetaRow, ReplicaRow
+from peernode.protocol.features.sharding.placement.planner import Rebalance
 from peernode.protocol.inputs import DropKeyspace, WaitForReplicas
 from peernode.protocol.keyspaces.definitions import encode
 from peernode.protocol.limits import SHARD_PULLS_MAX
 from peernode.protocol.outcomes import CountResult
 from peernode.protocol.recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncCause
 from peernode.protocol.replica.messages import Batch, Pull
-from peernode.protocol.sharding.placement.planner import Rebalance
 
 from .clients import RoutedClients
 from .runs import RandomRun

@@ -9,8 +9,8 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
+from peernode.protocol.features.sharding.watch.server import WatchServer
 from peernode.protocol.kv.watcher import Watcher
-from peernode.protocol.sharding.watch.server import WatchServer
 
 from ..cluster.checks import Violation
 from ..mutation import caught_by, mutants_of, wrap

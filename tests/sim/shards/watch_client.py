@@ -13,12 +13,12 @@ from msgspec.structs import replace
 
 from peernode.protocol.core.effects import Effect, Stage
 from peernode.protocol.core.rows import Entry
+from peernode.protocol.features.sharding.replicas.local_replicas import ShardChanges
+from peernode.protocol.features.sharding.watch.server import WatchServer
+from peernode.protocol.features.sharding.watch.sharded_watch import ShardedWatch
 from peernode.protocol.inputs import Input
-from peernode.protocol.sharding.replicas.local_replicas import ShardChanges
-from peernode.protocol.sharding.watch.polls import PollResult, WatchPoll
-from peernode.protocol.sharding.watch.server import WatchServer
-from peernode.protocol.sharding.watch.sharded_watch import ShardedWatch
-from peernode.protocol.sharding.watch.tokens import TokenEncoder, decode_token
+from peernode.protocol.tokens.polls import PollResult, WatchPoll
+from peernode.protocol.tokens.watch import TokenEncoder, decode_token
 
 from ..cluster.checks import require
 from .network import Machine

@@ -11,7 +11,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from peernode.client import Client
-from peernode.store.chunk_files import CHUNKS_DIRECTORY
+from peernode.features.blobs.chunk_files import CHUNKS_DIRECTORY
 from tests.e2e.bridges.running import NODES, BridgeProcess, Bridges
 from tests.e2e.harness.clusters import Cluster, states
 from tests.e2e.harness.full_disk import small_disk

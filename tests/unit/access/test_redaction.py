@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from peernode.api.access.redaction import DETAILS_HINT, visible_finding, visible_reports
-from peernode.api.diagnostics.findings import bridge_problem, problem, warning
-from peernode.api.diagnostics.reported_findings import kind_of
+from peernode.api.findings import bridge_problem, problem, warning
+from peernode.api.reported_findings import kind_of
+from peernode.features.access.redaction import DETAILS_HINT, visible_finding, visible_reports
 
 RESTRICTED = SimpleNamespace(rights=SimpleNamespace(allows=lambda _: False))
 READER = SimpleNamespace(rights=SimpleNamespace(allows=lambda _: True))

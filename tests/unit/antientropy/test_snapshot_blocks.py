@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from peernode.protocol.antientropy.snapshot.blocks import BlockBuilder, SnapshotBlock
-from peernode.protocol.blobs.format import REF_MAGIC
+from peernode.protocol.core.blob_format import REF_MAGIC
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import ProtocolViolation
 from peernode.protocol.limits import SYNC_ROWS_MAX

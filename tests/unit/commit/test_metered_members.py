@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from peernode.protocol.commit.reconfig.auto_replace import desired_voters
+from peernode.protocol.features.sharding.placement.plan import Candidate, plan
 from peernode.protocol.keyspaces.voter_identity import VoterCandidate, VoterId
 from peernode.protocol.keyspaces.voter_selection import pick_voters
-from peernode.protocol.sharding.placement.plan import Candidate, plan
 from peernode.protocol.types import NodeId
 
 

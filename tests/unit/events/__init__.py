@@ -1,1 +1,1 @@
-"""Unit tests of `peernode.protocol.events`."""
+"""Unit tests of `peernode.protocol.features.events`."""

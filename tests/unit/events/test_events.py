@@ -8,9 +8,15 @@ from hypothesis import strategies as st
 
 from peernode.protocol.core.effects import NewEvents
 from peernode.protocol.errors import RequestError
-from peernode.protocol.events.bus import Publish, PublishLocal
-from peernode.protocol.events.messages import EventAck, EventBatch, EventBody, ReplayRequest, ReplayResponse
-from peernode.protocol.events.replay_buffer import BufferedEvent, EventCursor
+from peernode.protocol.features.events.bus import Publish, PublishLocal
+from peernode.protocol.features.events.messages import (
+    EventAck,
+    EventBatch,
+    EventBody,
+    ReplayRequest,
+    ReplayResponse,
+)
+from peernode.protocol.features.events.replay_buffer import BufferedEvent, EventCursor
 from peernode.protocol.limits import (
     EVENT_OVERHEAD_BYTES,
     REORDER_BUFFER_BYTES_MAX,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from peernode.protocol.core.effects import Effect
 from peernode.protocol.errors import RequestError
-from peernode.protocol.events.bus import Unsubscribe
-from peernode.protocol.events.messages import EventBatch, EventBody, EventReply, RelayedEventReply
-from peernode.protocol.events.replay_buffer import EventCursor
-from peernode.protocol.events.request_reply import PublishRequest, Respond
+from peernode.protocol.features.events.bus import Unsubscribe
+from peernode.protocol.features.events.messages import EventBatch, EventBody, EventReply, RelayedEventReply
+from peernode.protocol.features.events.replay_buffer import EventCursor
+from peernode.protocol.features.events.request_reply import PublishRequest, Respond
 from peernode.protocol.limits import VALUE_BYTES_MAX
 from peernode.protocol.outcomes import CollectedReplies, Done, SubscriberReply
 

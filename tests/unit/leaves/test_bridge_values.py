@@ -18,7 +18,7 @@ from peernode.bridges.sql_sync.row_versions import RowBody
 from peernode.bridges.sql_sync.sqlite import SqliteBackend
 from peernode.bridges.versions import ItemVersion, StoredVersions
 from peernode.client import PeernodeError
-from peernode.protocol.leaves.bridge_values import bridge_objection
+from peernode.protocol.features.leaves.bridge_values import bridge_objection
 
 OWNED = ItemVersion(b"8 bytes.", (), 1, "shop", PathState(FILE, b"x", 0o644, "root", "root"))
 DEEP_PAST = b"\x81\xc4\x01a" + b"\x91" * 1010 + b"\x00"

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import trio
 import trio.testing
 
-from peernode.leaves.acceptor import BUSY_ALERT, LeafAcceptor
-from peernode.leaves.switchboard import Switchboard
+from peernode.features.leaves.acceptor import BUSY_ALERT, LeafAcceptor
+from peernode.features.leaves.switchboard import Switchboard
 from peernode.limits import LEAF_HANDSHAKE_WAIT_S, LEAF_TURNS_MAX, LEAF_WORK_S
 from peernode.protocol.config import Config
 from peernode.protocol.errors import ProtocolViolation

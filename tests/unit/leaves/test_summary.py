@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from peernode.api.leaves.summary import (
+from peernode.features.leaves.summary import (
     ITEMS_MAX,
     SUMMARY_BURST,
     BridgeSummary,
@@ -14,9 +14,9 @@ from peernode.api.leaves.summary import (
     decode_summary,
     encode_summary,
 )
-from peernode.api.leaves.token_bucket import TokenBucket
+from peernode.features.leaves.token_bucket import TokenBucket
 from peernode.limits import STOPPED_BRIDGE_KEPT_S
-from peernode.protocol.leaves.link import SUMMARY_BYTES_MAX
+from peernode.protocol.features.leaves.link import SUMMARY_BYTES_MAX
 
 
 def test_a_large_summary_keeps_the_beginning_of_each_list() -> None:

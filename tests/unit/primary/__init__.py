@@ -1,1 +1,1 @@
-"""Unit tests of `peernode.protocol.primary`."""
+"""Unit tests of `peernode.protocol.features.primaries`."""

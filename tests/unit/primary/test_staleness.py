@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.core.turn import Turn
-from peernode.protocol.primary.staleness import PENDING_READ_INDEXES_MAX, Staleness
+from peernode.protocol.features.primaries.staleness import PENDING_READ_INDEXES_MAX, Staleness
 from peernode.protocol.types import FullKey, Instant, NodeId
 from peernode.protocol.wire.fields import Heads
 

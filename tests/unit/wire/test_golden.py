@@ -16,8 +16,13 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from peernode.protocol.claims.messages import AskStores, StoreReports
 from peernode.protocol.errors import CloseReason
+from peernode.protocol.features.claims.messages import AskStores, StoreReports
+from peernode.protocol.features.sharding.forwarding.messages import (
+    Disposition,
+    ForwardedRequest,
+    ForwardedResponse,
+)
 from peernode.protocol.identity import tickets
 from peernode.protocol.identity.tickets import (
     JoinChallenge,
@@ -36,9 +41,8 @@ from peernode.protocol.membership.record import Heartbeat, MemberRecord
 from peernode.protocol.membership.relays.messages import Neighbors
 from peernode.protocol.replica.messages import Batch, Chunk, Horizon, ManifestPart, ManifestTrailer, Pull
 from peernode.protocol.replica.write_provenance import pack_source
-from peernode.protocol.sharding.forwarding.messages import Disposition, ForwardedRequest, ForwardedResponse
-from peernode.protocol.sharding.watch.polls import KeyChange, PollResult, ShardPosition, WatchPoll
-from peernode.protocol.sharding.watch.tokens import ResumePoint, TokenEncoder, decode_token
+from peernode.protocol.tokens.polls import KeyChange, PollResult, ShardPosition, WatchPoll
+from peernode.protocol.tokens.watch import ResumePoint, TokenEncoder, decode_token
 from peernode.protocol.types import Payload
 from peernode.protocol.wire.envelope import EnvelopeSigner, check_signature, read_header
 from peernode.protocol.wire.frames import FrameDecoder, FrameKind, frame

@@ -14,9 +14,8 @@ import trio
 
 from peernode.protocol.membership.table import MemberState
 
-from ....api.access.method_needs import BRIDGES_KEYSPACE
+from ....admin.diagnostics.member_reports import metered_names
 from ....api.api import Api
-from ....api.diagnostics.member_reports import metered_names
 from ....bridge_reports import (
     KEEP_TOPIC,
     NO_MAJORITY_MESSAGE,
@@ -33,6 +32,7 @@ from ....bridge_reports import (
     topic_of,
     unreadable_report_doubt,
 )
+from ....features.access.method_needs import BRIDGES_KEYSPACE
 from ....limits import DASHBOARD_PATHS_MAX
 from ..api_adapter import call_for
 from ..messages import HttpError, HttpRequest

@@ -9,14 +9,14 @@ import msgspec
 from peernode.protocol.errors import DECODE_ERRORS
 from peernode.protocol.types import node_text
 
-from ....api.access.redaction import visible_finding
-from ....api.admin.key_counts import ShardCounts
+from ....admin.diagnostics.advisories import advisory_findings
+from ....admin.diagnostics.health import health_findings
+from ....admin.key_counts import ShardCounts
 from ....api.api import Api
-from ....api.diagnostics.advisories import advisory_findings
-from ....api.diagnostics.findings import bridge_prefix
-from ....api.diagnostics.health import health_findings
-from ....api.diagnostics.reported_findings import kind_of, legacy_kind, reported_findings
-from ....api.sharding.placement_view import placement_view
+from ....api.findings import bridge_prefix
+from ....api.reported_findings import kind_of, legacy_kind, reported_findings
+from ....features.access.redaction import visible_finding
+from ....features.sharding.placement_view import placement_view
 from ....responses import FindingKind, NodeFinding
 from ....text.placement import state_text
 from ..api_adapter import call_for

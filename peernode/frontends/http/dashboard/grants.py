@@ -6,9 +6,9 @@ from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 
 from ....api.access.control import Login
-from ....api.access.method_needs import Needs
 from ....api.access.needs import READ_ALL_KEYS, READ_STATUS
 from ....api.api import Api
+from ....features.access.method_needs import Needs
 from ..messages import HttpRequest
 
 

@@ -9,8 +9,8 @@ from peernode.protocol.core.completeness import Completeness
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, KeyspaceDefinition, id_text
 from peernode.protocol.types import node_text
 
+from ....admin.key_counts import ShardCounts
 from ....api.access.control import Login
-from ....api.admin.key_counts import ShardCounts
 from ....api.api import Api
 from .grants import may_read, readable_prefixes
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 
-from ....api.access.redaction import visible_leaf
 from ....api.api import Api
-from ....api.leaves.listing import leaf_views
+from ....features.access.redaction import visible_leaf
+from ....features.leaves.listing import leaf_views
 from ....limits import DASHBOARD_ROWS_MAX
 from ....text.leaves import leaf_remarks, leaf_state, needs_attention
 from ..messages import HttpRequest, HttpResponse, encode_json

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from ....api.access.admin_calls import describe_caller, log_change
 from ....api.access.control import ClientOrigin
+from ....features.access.admin_calls import describe_caller, log_change
 from ..interfaces import DeferredReply
 from ..session import Command, RedisSession
 from .needs import ADMIN_NEEDS

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from peernode.protocol.access.rights import Level, Permission, Scope
 
 from ....api.access.reserved_topics import KEYSPACE_EVENTS, NOTIFICATIONS, notification_needs
-from ....api.data import lock
+from ....features.locks import methods as lock
 from ..database import RedisDatabase
 from ..globs import literal_prefix
 from ..resp.parser import try_parse_int

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from peernode.protocol.errors import RequestError
+from peernode.protocol.features.sharding.forwarding.write_positions import WritePosition
 from peernode.protocol.keyspaces.placement import ShardId
-from peernode.protocol.sharding.forwarding.write_positions import WritePosition
 
 from ....api.access.forwarding import check_caller
 from ....limits import REDIS_BATCH_BYTES

@@ -9,8 +9,8 @@ from __future__ import annotations
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import HASH_SLOTS, hash_slot
 
-from ....api.sharding.redis_addresses import Master, find_masters
-from ....api.sharding.routing import shards_of
+from ....features.sharding.redis_addresses import Master, find_masters
+from ....features.sharding.routing import shards_of
 from ..commands.command_info import introspection_command
 from ..commands.info import reply_ok
 from ..commands.table import COMMANDS

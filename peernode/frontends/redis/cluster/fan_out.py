@@ -13,7 +13,7 @@ import msgspec
 from peernode.protocol.errors import DECODE_ERRORS
 from peernode.protocol.keyspaces.placement import ShardId
 
-from ....api.sharding.services import UNKNOWN_RESULT
+from ....features.sharding.services import UNKNOWN_RESULT
 from ..commands.keys import check_flush
 from ..database import to_command_error
 from ..resp.encoder import OK, bulk, number

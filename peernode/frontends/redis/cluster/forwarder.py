@@ -18,13 +18,13 @@ import msgspec
 import trio
 
 from peernode.protocol.errors import RequestError
+from peernode.protocol.features.sharding.forwarding.write_positions import WritePositions
 from peernode.protocol.keyspaces.placement import ShardId
-from peernode.protocol.sharding.forwarding.write_positions import WritePositions
 
 from ....api.access.forwarding import caller_of
 from ....api.api import Api
-from ....api.sharding.routing import route, route_remotely
-from ....api.sharding.services import UNKNOWN_CALL, UNKNOWN_RESULT, ServiceCall, load_service
+from ....features.sharding.routing import route, route_remotely
+from ....features.sharding.services import UNKNOWN_CALL, UNKNOWN_RESULT, ServiceCall, load_service
 from ....limits import REDIS_BATCH_BYTES, REDIS_PRIMARY_WAIT_S, TRANSACTION_BYTES_MAX
 from ..database import to_command_error
 from ..resp.encoder import CommandError, error

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from peernode.protocol.sharding.forwarding.write_positions import WritePosition
+from peernode.protocol.features.sharding.forwarding.write_positions import WritePosition
 from peernode.protocol.types import NodeId
 
 from ....api.access.forwarding import Caller

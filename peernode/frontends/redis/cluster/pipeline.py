@@ -6,9 +6,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
 
+from peernode.protocol.features.sharding.replicas.supervisor import placement_of
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import ShardId
-from peernode.protocol.sharding.replicas.supervisor import placement_of
 
 from ....limits import REDIS_RUN_COMMANDS_MAX
 from ..access.needs import is_allowed

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from peernode.protocol.features.sharding.replicas.supervisor import ShardRolesChanged
 from peernode.protocol.keyspaces.placement import ShardId
-from peernode.protocol.sharding.replicas.supervisor import ShardRolesChanged
 
 from ..database import RedisDatabase
 from ..shared_services import FrontendState

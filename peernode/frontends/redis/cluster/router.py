@@ -8,11 +8,11 @@ from typing import NamedTuple
 
 import trio
 
+from peernode.protocol.features.sharding.replicas.supervisor import placement_of
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import HASH_SLOTS, ShardId
-from peernode.protocol.sharding.replicas.supervisor import placement_of
 
-from ....api.sharding.routing import direct_api, shards_of
+from ....features.sharding.routing import direct_api, shards_of
 from ....runtime.local_store import LocalStore
 from ..commands.lock_script_runner import UNSUPPORTED_ON_LOCK
 from ..database import RedisDatabase

@@ -13,8 +13,8 @@ from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import ShardId
 from peernode.protocol.limits import SHARDS_MAX
 
-from ....api.sharding.routing import shards_of
-from ....api.sharding.services import UNKNOWN_RESULT
+from ....features.sharding.routing import shards_of
+from ....features.sharding.services import UNKNOWN_RESULT
 from ..database import to_command_error
 from ..resp.encoder import EMPTY_ARRAY, CommandError, array, bulk
 from ..scan_cursors import SHARD_CURSOR_END, parse_cursor

@@ -6,9 +6,9 @@ clients are served between the pages. As in Redis, a slot that another member se
 
 from __future__ import annotations
 
+from peernode.protocol.features.sharding.replicas.supervisor import placement_of
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import HASH_SLOTS, ShardId
-from peernode.protocol.sharding.replicas.supervisor import placement_of
 
 from ..resp.encoder import ZERO, CommandError, bulk, number
 from ..resp.numbers import parse_int

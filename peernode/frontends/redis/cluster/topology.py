@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+from peernode.protocol.features.sharding.replicas.shard_map import ShardMap
+from peernode.protocol.features.sharding.replicas.supervisor import placement_of
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import ShardId
-from peernode.protocol.sharding.replicas.shard_map import ShardMap
-from peernode.protocol.sharding.replicas.supervisor import placement_of
 from peernode.protocol.types import NodeId
 
 from ....api.api import Api
-from ....api.sharding.redis_addresses import (
+from ....features.sharding.redis_addresses import (
     SHARED_ADDRESS_REMEDY,
     Master,
     find_master,

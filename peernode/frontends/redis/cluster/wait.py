@@ -8,9 +8,9 @@ from math import ceil
 import trio
 
 from peernode.protocol.errors import Outcome, RequestError
+from peernode.protocol.features.sharding.forwarding.write_positions import count_copies
 from peernode.protocol.inputs import WaitForReplicas
 from peernode.protocol.outcomes import CountResult
-from peernode.protocol.sharding.forwarding.write_positions import count_copies
 
 from ....api.api import Api
 from ..commands.wait import parse_wait

@@ -8,7 +8,7 @@ import sys
 from peernode.protocol.limits import VALUE_BYTES_MAX
 from peernode.protocol.types import node_text
 
-from ....api.diagnostics.metrics import RedisCounts
+from ....api.metrics import RedisCounts
 from ....limits import CLIENTS_MAX
 from ....system.memory import resident_bytes
 from ..globs import compile_glob

@@ -6,7 +6,7 @@ resource must reject lower ones.
 
 The holder sees its lease expire by the cluster clock at the latest. Other clients wait slightly longer before they
 can acquire the lock, because clocks may be wrong: each node measures locally how long it has seen the lock unchanged
-(see api/data/lock.py).
+(see features/locks/methods.py).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from peernode.protocol.commit.lock_record import LockValue
 from peernode.protocol.commit.request_types import VersionedValue
 from peernode.protocol.errors import RequestError
 
-from ....api.data import lock
+from ....features.locks import methods as lock
 from ....limits import LOCK_TTL_MS_MAX, LOCK_TTL_MS_MIN
 from ..access.needs import lock_name
 from ..database import to_command_error

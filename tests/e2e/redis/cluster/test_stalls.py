@@ -15,7 +15,9 @@ from .members import KEYS, create, start_with_ports
 NOTICES_SILENCE = (
     "serve.Config = partial(serve.Config, silence_s=1.5, shard_takeover_s=1.0, first_sync_s=1.0)"
 )
-NOTICES_OWN_STALL = "from peernode.protocol.sharding.forwarding import stalls\nstalls.PRIMARY_STALL_S = 0.9"
+NOTICES_OWN_STALL = (
+    "from peernode.protocol.features.sharding.forwarding import stalls\nstalls.PRIMARY_STALL_S = 0.9"
+)
 
 
 def test_resumed_primary_has_its_substitutes_writes(daemons: Daemons) -> None:

@@ -17,8 +17,8 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING
 
-from peernode.protocol.events.bus import Publish
-from peernode.protocol.events.replay_buffer import EventCursor
+from peernode.protocol.features.events.bus import Publish
+from peernode.protocol.features.events.replay_buffer import EventCursor
 from peernode.protocol.node import Node
 from peernode.protocol.outcomes import Published
 

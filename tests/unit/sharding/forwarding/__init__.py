@@ -1,1 +1,1 @@
-"""Unit tests of `peernode.protocol.sharding.forwarding`."""
+"""Unit tests of `peernode.protocol.features.sharding.forwarding`."""

@@ -6,17 +6,12 @@ from hypothesis import strategies as st
 
 from peernode.client.bulk import shard_of
 from peernode.protocol.errors import ProtocolViolation
+from peernode.protocol.features.sharding.forwarding.channel import Channel, Channels
+from peernode.protocol.features.sharding.forwarding.messages import Forward, Forwarded, ForwardedRequest
+from peernode.protocol.features.sharding.forwarding.scan import merge_pages
 from peernode.protocol.keyspaces.placement import Placement
 from peernode.protocol.limits import FORWARD_WINDOW_BYTES
-from peernode.protocol.sharding.forwarding.channel import Channel, Channels
-from peernode.protocol.sharding.forwarding.messages import Forward, Forwarded, ForwardedRequest
-from peernode.protocol.sharding.forwarding.scan import merge_pages
-from peernode.protocol.sharding.forwarding.tokens import (
-    advance_heads,
-    heads_of_shard,
-    scope_heads,
-    unscope_heads,
-)
+from peernode.protocol.tokens.session import advance_heads, heads_of_shard, scope_heads, unscope_heads
 
 
 def test_the_window_waits_for_acknowledgements():

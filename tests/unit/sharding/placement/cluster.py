@@ -1,12 +1,12 @@
 """A simulated cluster with one sharded keyspace, for the tests of placement."""
 
+from peernode.protocol.features.sharding.placement.departure import HandOffShards
+from peernode.protocol.features.sharding.placement.planner import Rebalance
+from peernode.protocol.features.sharding.replicas.local_replicas import ShardInput
 from peernode.protocol.inputs import CreateKeyspace, Put
 from peernode.protocol.keyspaces.placement import Placement
 from peernode.protocol.lifecycle.drain import Leave
 from peernode.protocol.outcomes import KeyspaceCreated
-from peernode.protocol.sharding.placement.departure import HandOffShards
-from peernode.protocol.sharding.placement.planner import Rebalance
-from peernode.protocol.sharding.replicas.local_replicas import ShardInput
 
 from ....sim.churn.simulation import ChurnCluster
 

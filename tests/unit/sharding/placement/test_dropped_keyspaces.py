@@ -2,11 +2,11 @@
 
 import pytest
 
+from peernode.protocol.features.sharding.placement import assignments
+from peernode.protocol.features.sharding.replicas.local_replicas import NOT_HERE
 from peernode.protocol.inputs import CreateKeyspace, DropKeyspace
 from peernode.protocol.keyspaces.definitions import id_text
 from peernode.protocol.outcomes import Done, Written
-from peernode.protocol.sharding.placement import assignments
-from peernode.protocol.sharding.replicas.local_replicas import NOT_HERE
 
 from .cluster import PlacedCluster
 

@@ -1,6 +1,6 @@
 """What operators and clients are told about a shard whose only replica is gone."""
 
-from peernode.protocol.sharding.forwarding.inputs import RouteRequest
+from peernode.protocol.features.sharding.forwarding.inputs import RouteRequest
 from peernode.text.placement import state_text
 
 from .cluster import PlacedCluster

@@ -6,8 +6,8 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from peernode.protocol.features.sharding.placement.plan import Candidate, Plan, plan
 from peernode.protocol.limits import PLAN_WORK_PER_TURN_MAX
-from peernode.protocol.sharding.placement.plan import Candidate, Plan, plan
 
 
 def loads(table):

@@ -9,12 +9,17 @@ from msgspec import inspect
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 
+from peernode.protocol.features.sharding.forwarding.inputs import RequestServed, RouteRequest
+from peernode.protocol.features.sharding.forwarding.messages import ForwardedRequest, ForwardedResponse
+from peernode.protocol.features.sharding.replicas.local_replicas import ShardInput
+from peernode.protocol.features.sharding.replicas.messages import (
+    ITEM_REGISTRY,
+    ShardBulk,
+    ShardControl,
+    ShardStatus,
+)
 from peernode.protocol.inputs import Put
 from peernode.protocol.keyspaces import shard_directory as rows
-from peernode.protocol.sharding.forwarding.inputs import RequestServed, RouteRequest
-from peernode.protocol.sharding.forwarding.messages import ForwardedRequest, ForwardedResponse
-from peernode.protocol.sharding.replicas.local_replicas import ShardInput
-from peernode.protocol.sharding.replicas.messages import ITEM_REGISTRY, ShardBulk, ShardControl, ShardStatus
 
 from ...fixtures.node import sent_messages
 from ...test_bad_member import IDS, MessageFuzzer

@@ -7,6 +7,7 @@ import pytest
 
 from peernode.protocol.config import CacheSizes
 from peernode.protocol.core.memory import NodeMemory, StoreMemory
+from peernode.protocol.features.sharding.replicas.local_replicas import ShardInput
 from peernode.protocol.inputs import Put
 from peernode.protocol.keyspaces.definitions import define_sharded, encode
 from peernode.protocol.keyspaces.placement import Placement
@@ -18,7 +19,6 @@ from peernode.protocol.keyspaces.shard_directory import (
     directory_key,
 )
 from peernode.protocol.kv import idempotency
-from peernode.protocol.sharding.replicas.local_replicas import ShardInput
 
 from ....sim.churn.simulation import ChurnCluster
 from .test_moves import write_system_rows

@@ -2,6 +2,7 @@
 
 import msgspec
 
+from peernode.protocol.features.sharding.replicas.local_replicas import NOT_HERE, ShardInput
 from peernode.protocol.inputs import Put
 from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE, define_sharded, encode
 from peernode.protocol.keyspaces.placement import HASH_SLOTS, Placement, hash_slot
@@ -13,7 +14,6 @@ from peernode.protocol.keyspaces.shard_directory import (
     directory_key,
 )
 from peernode.protocol.outcomes import Written
-from peernode.protocol.sharding.replicas.local_replicas import NOT_HERE, ShardInput
 
 from ....sim.churn.simulation import ChurnCluster
 

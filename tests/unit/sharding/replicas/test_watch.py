@@ -6,15 +6,15 @@ from random import Random
 
 import msgspec
 
+from peernode.protocol.features.sharding.replicas.local_replicas import ShardInput
+from peernode.protocol.features.sharding.watch.server import WatchServer
+from peernode.protocol.features.sharding.watch.sharded_watch import ShardedWatch, shards_with_prefix
 from peernode.protocol.inputs import Put
 from peernode.protocol.keyspaces.placement import Placement
 from peernode.protocol.limits import WATCH_FETCHES_MAX, WATCH_POLL_S, WATCH_RESULT_BYTES_MAX
 from peernode.protocol.recovery.write_gate import fresh_lineage
-from peernode.protocol.sharding.replicas.local_replicas import ShardInput
-from peernode.protocol.sharding.watch.polls import PollResult, ShardPosition
-from peernode.protocol.sharding.watch.server import WatchServer
-from peernode.protocol.sharding.watch.sharded_watch import ShardedWatch, shards_with_prefix
-from peernode.protocol.sharding.watch.tokens import RESYNC_TOKEN, TokenEncoder, decode_token
+from peernode.protocol.tokens.polls import PollResult, ShardPosition
+from peernode.protocol.tokens.watch import RESYNC_TOKEN, TokenEncoder, decode_token
 
 from .test_memory import LoneNode
 

@@ -1,0 +1,126 @@
+"""Warnings about conditions that are intermittent or not yet harmful.
+
+`doctor` and the dashboard show these advisories, but `health` does not.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from itertools import pairwise
+
+from peernode.protocol.core.effects import MemberChanged
+from peernode.protocol.membership.table import GONE_STATES
+from peernode.protocol.types import NodeId
+from peernode.protocol.versions import PROFILES_SINCE
+
+from ...api.api import Api, FeatureState
+from ...api.connection_limit import RAISE_FILE_LIMIT_HINT, files_for_clients
+from ...api.findings import warning
+from ...limits import CLIENTS_MAX, MEMORY_EXCESS_FACTOR, RESTART_LOOP_MIN, RESTARTS_APART_S
+from ...responses import NodeFinding
+from ...system.memory import resident_bytes
+from .health import network_remedy
+
+CLIENTS_WARNING_FRACTION = 0.75
+
+
+MEMBER_STARTS: FeatureState[dict[NodeId, deque[tuple[int, float]]]] = FeatureState(lambda _: {})
+"""The recent starts of each member, as (run id, monotonic time at which it was first observed)."""
+
+
+def register_listeners(api: Api) -> None:
+    """Start recording the times at which members start, in order to detect restart loops."""
+
+    def on_member_changed(change: MemberChanged) -> None:
+        if (member := api.node.members.get(change.node)) is None:
+            return
+        for removed in MEMBER_STARTS.get(api).keys() - api.node.members.keys():
+            del MEMBER_STARTS.get(api)[removed]
+        starts = MEMBER_STARTS.get(api).setdefault(change.node, deque(maxlen=RESTART_LOOP_MIN + 1))
+        if not starts or starts[-1][0] != member.run:
+            starts.append((member.run, api.now().mono_s))
+
+    api.runtime.subscribe(MemberChanged, on_member_changed)
+
+
+def advisory_findings(api: Api) -> Iterator[NodeFinding]:
+    """Yield warnings about restart loops, another cluster, memory, poor links and too many connections."""
+    yield from check_restarts(api)
+    yield from check_ignored_profile(api)
+    yield from check_memory(api)
+    # Only a warning: unauthenticated connections must not be able to make a working cluster unhealthy.
+    dials = api.runtime.links.foreign_dials
+    if not dials.is_alone() and (text := dials.describe()):
+        yield warning("members", f"{api.node.config.name} second cluster", text, dials.remedy, is_public=True)
+    # Only a warning: a witness may deliberately be on a slow link.
+    for node, reason in api.runtime.links.degraded_paths().items():
+        name, member = api.node.label_of(node), api.node.members.get(node)
+        if not (api.node.record.network or (member and member.record.network)):  # a profile expects that
+            text = f"the network connection to {name} is poor: {reason}"
+            yield warning("network", name, text, network_remedy(name), is_public=True)
+    limit, capacity = api.shared.connection_limit, min(CLIENTS_MAX, files_for_clients())
+    total = sum(not slot.is_idle for group in limit.all.known.groups.values() for slot in group)
+    if limit.recent_shortage is None and total > capacity * CLIENTS_WARNING_FRACTION:
+        text = (
+            f"{total} clients are connected, which is close to the limit (fewer than {capacity} can connect)"
+        )
+        more = f"; if that many are needed, {RAISE_FILE_LIMIT_HINT}" if capacity < CLIENTS_MAX else ""
+        yield warning(
+            "clients",
+            api.node.config.name,
+            text,
+            f"check why {limit.all.busiest_client()}{more}",
+            is_public=True,
+        )
+
+
+def check_memory(api: Api) -> Iterator[NodeFinding]:
+    """Warn if the daemon is well above its memory target. It still works, so this must not make it unhealthy."""
+    used_bytes, target_bytes = resident_bytes() or 0, api.runtime.memory.target_bytes
+    if used_bytes > MEMORY_EXCESS_FACTOR * target_bytes:
+        text = f"the daemon uses {used_bytes >> 20} MiB of memory, but its target is {target_bytes >> 20} MiB"
+        remedy = (
+            "the target does not limit the TTL cache, the indexes of large collections or what clients hold: "
+            "use less of those, or allow more with `peernode run --memory SIZE`"
+        )
+        yield warning("memory", api.node.config.name, text, remedy, is_public=True)
+
+
+def check_ignored_profile(api: Api) -> Iterator[NodeFinding]:
+    """Warn if this node has a network profile that older members ignore. An upgrade must not make it unhealthy."""
+    old = sorted(
+        it.record.name
+        for it in api.node.members.values()
+        if it.state not in GONE_STATES and it.record.protocol_max < PROFILES_SINCE
+    )
+    if old and api.node.record.dead_after_ms:
+        name, names = api.node.config.name, ", ".join(old)
+        text = (
+            f"members older than 0.4 ignore the network profile of {name}: they can declare it dead after "
+            "an outage of seconds, and exchange four heartbeats a second with it"
+        )
+        yield warning("network", f"{name} profile", text, f"upgrade {names}", is_public=True)
+
+
+def check_restarts(api: Api) -> Iterator[NodeFinding]:
+    """Yield a warning for each member that is in a restart loop.
+
+    The warning ends once the member has stayed up for twice the longest recent interval between its restarts.
+    """
+    for node, starts in MEMBER_STARTS.get(api).items():
+        # The first run was already in progress when it was observed.
+        times_s = [at_s for _, at_s in starts][1:]
+        if len(times_s) < RESTART_LOOP_MIN:
+            continue
+        longest_interval_s = max(later_s - at_s for at_s, later_s in pairwise(times_s))
+        if longest_interval_s < RESTARTS_APART_S and api.now().mono_s < times_s[-1] + 2 * max(
+            longest_interval_s, 5
+        ):
+            name = api.node.label_of(node)
+            text = f"{name} keeps restarting: {RESTART_LOOP_MIN} times in {times_s[-1] - times_s[0]:.0f} s"
+            remedy = (
+                f"check the log of {name} to see why it exits; "
+                "a `daemon.stopping` event means that it received a signal"
+            )
+            yield warning("members", f"{name} restarts", text, remedy, is_public=True)

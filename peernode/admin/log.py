@@ -1,0 +1,79 @@
+"""`node.log`: read recent log lines from the daemon's memory, regardless of where stderr is sent."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Annotated
+
+import msgspec
+
+from ..api.api import Api, escape_non_utf8
+from ..api.rpc_types import Params, Responder
+from ..limits import LOG_PAGE_CHARS_MAX
+from ..responses import LogLine, LogPage
+
+LineCount = Annotated[int, msgspec.Meta(ge=0)]
+
+
+class NodeLog(Params, frozen=True):
+    """Parameters of `node.log`.
+
+    `after` is the `next` cursor of the previous page. Without a cursor, reading starts `last` lines before the end
+    of the log.
+    """
+
+    after: str | None = None
+    last: LineCount = 50
+
+
+def log(api: Api, params: NodeLog, respond: Responder[LogPage]) -> None:
+    respond(read_log_page(api, params.after, params.last))
+
+
+def read_log_page(api: Api, after: str | None, last: int) -> LogPage:
+    """Return a page of log lines that follow the cursor `after`, or the `last` lines without a cursor.
+
+    A cursor from an earlier daemon process starts at the beginning of the current process's log. Lines that are no
+    longer buffered are reported as one `log.lost` line.
+    """
+    buffered, written = api.runtime.log.recent, api.runtime.log.written
+    process, first = str(api.runtime.log.started_ms), written - len(buffered)
+    cursor_process, _, cursor_line = (after or "").partition("-")
+    line_number = (
+        int(cursor_line)
+        if cursor_process == process and cursor_line.isdecimal() and len(cursor_line) < 20
+        else 0
+    )
+    line_number = max(first, written - last) if after is None else min(line_number, written)
+    now = api.now()
+    correction_ms = api.node.time_ms(now) - now.wall_ms
+    lines: list[LogLine] = []
+    if line_number < first:
+        lost = {"lines": str(first - line_number)}
+        lines.append(
+            {
+                "at_ms": buffered[0].at_ms + correction_ms,
+                "level": "warning",
+                "event": "log.lost",
+                "fields": lost,
+            }
+        )
+    line_number, chars = max(line_number, first), 0
+    for at_ms, level, event, fields in islice(buffered, line_number - first, None):
+        if chars > LOG_PAGE_CHARS_MAX:
+            break
+        lines.append(
+            {
+                "at_ms": at_ms + correction_ms,
+                "level": level,
+                "event": event,
+                "fields": {it: escape_non_utf8(text) for it, text in fields.items()},
+            }
+        )
+        line_number, chars = line_number + 1, chars + len(str(lines[-1]))
+    return {
+        "name": api.node.config.name,
+        "lines": lines,
+        "next": f"{process}-{line_number}",
+        "more": line_number < written,
+    }

@@ -1,0 +1,64 @@
+"""The checks of `health` and `doctor` for access control."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from peernode.protocol.access.directory import DAMAGED_USERS
+from peernode.protocol.features.claims.wording import short_list
+from peernode.protocol.kv.keyspace_admin import ID_CHARS_MIN
+from peernode.protocol.membership.table import MemberState
+from peernode.protocol.types import node_text
+
+from ...api.api import Api
+from ...api.findings import problem, warning
+from ...responses import NodeFinding
+
+
+def check_health(api: Api) -> Iterator[NodeFinding]:
+    """Report exposed secrets, damaged access rows, and members that lack the `--require-user` of others."""
+    node = api.node
+    yield from check_secrets(api)
+    if node.users.damaged:
+        remedy = (
+            "connect a member that holds the row, which repairs it automatically; "
+            "if there is none, restore a backup into a new cluster and add the users again"
+        )
+        yield problem("clients", f"{node.config.name} users", DAMAGED_USERS.message, remedy, is_public=True)
+    # A dead member may return, unless it has been replaced.
+    others = (
+        it
+        for it in node.members.values()
+        if it.state is not MemberState.LEFT and not node.is_replaced(it.node)
+    )
+    records = [node.record, *(it.record for it in others)]
+    if not any(it.requires_user for it in records):
+        return
+    for record in sorted((it for it in records if not it.requires_user), key=lambda it: it.name):
+        name = record.name
+        text = f"{name} lacks --require-user, which other members have: it serves clients that do not log in"
+        remedy = f"{'restart' if record.knows_users else 'upgrade and restart'} {name} with --require-user"
+        yield problem("clients", f"{name} anonymous", text, remedy, is_public=True)
+
+
+def check_secrets(api: Api) -> Iterator[NodeFinding]:
+    for secret, bans in api.node.bans.exposed_secrets().items():
+        short_id, names = node_text(secret)[:ID_CHARS_MIN], short_list(sorted({it.name for it in bans}))
+        text = f"the secret {short_id} is older than the revocation of {names}, whose machine can join again with it"
+        remedy = f"run `peernode secret retire {short_id} --key FILE`, and then create a new secret"
+        yield problem("members", f"secret {short_id}", text, remedy, is_public=True)
+
+
+def check_merged_users(api: Api) -> Iterator[NodeFinding]:
+    """Warn about names that were added twice. A single credential cannot have gained another's grants."""
+    directory = api.node.users
+    for user in filter(None, map(directory.user, sorted(directory.added_repeatedly))):
+        if len(user.credentials) > 1 and len(authors := directory.creators_of(user.name)) > 1:
+            text = (
+                f"the user {user.name} was added separately on {short_list(authors)}, "
+                "so each of its credentials has the grants that were given on any of them"
+            )
+            remedy = (
+                f"see `peernode user log {user.name}`; if you meant two users, remove it and add them again"
+            )
+            yield warning("clients", f"user {user.name}", text, remedy, is_public=True)

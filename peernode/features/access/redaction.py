@@ -1,0 +1,112 @@
+"""Removes key names and member tags from the responses to a user whose grants do not allow seeing them.
+
+Diagnostics mention keys in passing, but a grant of `--status` does not include any. A finding is therefore replaced
+by its summary unless it is declared public (see diagnostics/findings.py). Reports may come from members of older
+releases, so they are redacted on the node that serves the user.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from peernode.protocol.access.rights import Level, Permission, Scope
+from peernode.protocol.errors import DECODE_ERRORS
+
+from ...api.access.control import Login
+from ...api.access.needs import READ_ALL_KEYS, READ_STATUS
+from ...api.reported_findings import reported_findings, with_kind
+from ...responses import LogPage, Member, NodeFinding, TransactionStatus
+from ...text.leaves import Leaf, LeafPage
+from ..events.requests import EventRequestResponse, ReplyView
+
+HIDDEN = "(hidden)"
+DETAILS_HINT = f"the details require the grant: {READ_ALL_KEYS.arguments()}"
+KEY_LOG_FIELDS = ("key", "needs", "grant", "prefix")
+"""The fields of log lines that can contain a key or its beginning."""
+
+
+def visible_finding(login: Login | None, finding: NodeFinding) -> NodeFinding:
+    """Return a finding of `health` or `doctor` as `login` may see it."""
+    if _may_see_keys(login) or (summary := finding["summary"]) is None:
+        return finding
+    text = f"{summary}; {DETAILS_HINT}"
+    return {**finding, "text": text, "about": text, "mend": ""}
+
+
+def visible_reports(login: Login, response: EventRequestResponse) -> EventRequestResponse:
+    """Return the replies to a request for diagnostic reports as `login` may see them."""
+    return (
+        response if _may_see_keys(login) else {"replies": [_report(login, it) for it in response["replies"]]}
+    )
+
+
+def visible_leaf(login: Login | None, leaf: Leaf) -> Leaf:
+    """Return a row of `leaf.list` as `login` may see it. A leaf's problems can name its files and rows."""
+    if _may_see_keys(login) or not leaf["problems"]:
+        return leaf
+    return {**leaf, "problems": [f"the leaf has a problem; {DETAILS_HINT}"]}
+
+
+def _leaves(login: Login, page: LeafPage) -> LeafPage:
+    return {**page, "items": [visible_leaf(login, it) for it in page["items"]]}
+
+
+def _may_see_keys(login: Login | None) -> bool:
+    return login is None or login.rights.allows(READ_ALL_KEYS)
+
+
+def _report(login: Login, reply: ReplyView) -> ReplyView:
+    if "data" not in reply:
+        return reply
+    try:
+        report = msgspec.json.decode(reply["data"], type=dict[str, Any])
+        if figures := report.get("figures"):
+            findings = reported_findings(figures["reasons"], report.get("reason_kinds"))
+            figures["reasons"] = [visible_finding(login, it)["text"] for it in findings]
+        if report.get("log"):
+            report["log"] = _log(login, report["log"])
+        if examination := report.get("examination"):
+            examination["concerns"] = [
+                visible_finding(login, with_kind(it)) for it in examination["concerns"]
+            ]
+    except (*DECODE_ERRORS, KeyError, TypeError, AttributeError):  # any client without a login may reply
+        return {"origin": reply["origin"], "error": "the report is malformed"}
+    return {**reply, "data": msgspec.json.encode(report)}
+
+
+def _log(login: Login, page: LogPage) -> LogPage:
+    if _may_see_keys(login):
+        return page
+    for line in page["lines"]:
+        line["fields"] = {
+            name: HIDDEN if name in KEY_LOG_FIELDS else text for name, text in line["fields"].items()
+        }
+    return page
+
+
+def _members(login: Login, members: list[Member]) -> list[Member]:
+    return members if login.rights.allows(READ_STATUS) else [{**it, "tags": {}} for it in members]
+
+
+def _transaction(login: Login, status: TransactionStatus) -> TransactionStatus:
+    for it in status["keys"]:
+        if not login.rights.allows(Permission(Level.READ, Scope.KEYS, it["keyspace"], it["key"])):
+            it["key"] = HIDDEN.encode()
+    return status
+
+
+Redaction = Callable[[Login, Any], object]
+
+REDACTIONS: dict[str, Redaction] = {
+    "members.list": _members,
+    "members.roster": _members,
+    "members.reports": visible_reports,
+    "leaf.list": _leaves,
+    "node.log": _log,
+    "txn.status": _transaction,
+    "txn.list": lambda login, statuses: [_transaction(login, it) for it in statuses],
+}
+"""For each method, the function that redacts a successful response. `node.health` redacts its response itself."""

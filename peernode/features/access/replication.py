@@ -1,0 +1,201 @@
+"""Stores a change of a user, and waits until the other members hold it or a revocation.
+
+A linked member acknowledges rows in its version vector. Witnesses announce no such vector, beyond a full mesh most
+members are not linked, and revocations are no rows. In these cases members are asked with a request on an internal
+topic.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable
+from enum import Enum, auto
+from typing import Any
+
+import trio
+from msgspec.structs import replace
+
+from peernode.protocol.access.directory import RowIds
+from peernode.protocol.access.rows import KEY_PREFIX, ROW_ID_BYTES, AccessRow, RowAuthor
+from peernode.protocol.errors import Outcome, RequestError
+from peernode.protocol.features.events.request_reply import PublishRequest
+from peernode.protocol.inputs import WaitUntilWritable
+from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE
+from peernode.protocol.lifecycle.users import AccessChanged, ChangeAccess
+from peernode.protocol.membership.admission.revocation import Revocation
+from peernode.protocol.membership.table import Member, MemberState
+from peernode.protocol.outcomes import CollectedReplies
+from peernode.protocol.types import NodeId
+from peernode.protocol.versions import CONFIRMS_REVOCATIONS_SINCE
+
+from ...api.access.reserved_topics import CONFIRMATION_TOPIC
+from ...api.api import Api
+from ...api.subscriptions import NotificationSink
+from ...limits import USER_CHANGE_WAIT_MS
+from ..events import methods as event
+
+HELD = b"\1"
+"""A request on `CONFIRMATION_TOPIC` consists of ids. A member replies `HELD` if it holds all of them durably.
+
+A revocation's id is the beginning of its signature. A member of 0.3 takes it for a row that it lacks.
+"""
+POLL_S_MIN, POLL_S_MAX = 0.004, 0.05
+ASK_INTERVAL_S_MIN, ASK_INTERVAL_S_MAX = 0.05, 0.8
+
+
+def store_change(
+    api: Api,
+    row: AccessRow,
+    uid: int,
+    on_outcome: Callable[[Outcome], None],
+    wait_ms: int = USER_CHANGE_WAIT_MS,
+) -> None:
+    """Store a row for the Unix user `uid`, wait for the other members, and report `AccessChanged` or an error."""
+
+    def on_stored(outcome: Outcome) -> None:
+        if not (isinstance(outcome, AccessChanged) and wait_ms):
+            on_outcome(outcome)
+            return
+        confirmations = Confirmations(
+            api, outcome.row_ids, Change.REMOVAL if row.is_removal else Change.ADDITION
+        )
+
+        async def wait() -> None:
+            missing = await confirmations.wait(wait_ms)
+            if missing and row.is_removal:
+                on_outcome(not_confirmed(api, missing, "removal", wait_ms, "serve the user"))
+            else:
+                on_outcome(outcome)
+
+        api.runtime.start_task(wait)
+
+    author = RowAuthor(api.node.config.name, uid, api.node.time_ms(api.now()), api.node.node_id)
+    request = ChangeAccess(
+        on_stored, api.runtime.environment.entropy(ROW_ID_BYTES), replace(row, author=author)
+    )
+    api.dispatch(WaitUntilWritable(lambda _: api.dispatch(request)))
+
+
+def caller_uid(sink: NotificationSink) -> int:
+    """Return the Unix user of a socket client, or that of the daemon if the kernel does not report it."""
+    uid = sink.connection.origin.address.removeprefix("uid ") if sink.connection is not None else ""
+    return int(uid) if uid.isdecimal() else os.getuid()
+
+
+def not_confirmed(api: Api, missing: list[Member], change: str, wait_ms: int, risk: str) -> RequestError:
+    """Describe a change that some members have not confirmed. `risk` is what they may do until they have it."""
+    names = sorted(api.node.label_of(it.node) for it in missing)
+    hint = (
+        f"those members may {risk} until it reaches them; repeat the command to wait again, "
+        "or remove a lost member with: peernode forget NAME"
+    )
+    if stopped := sorted(api.node.label_of(it.node) for it in missing if it.state is MemberState.LEFT):
+        hint = f"start the stopped members ({', '.join(stopped)}); {hint}"
+    return RequestError(
+        "timeout",
+        f"the {change} is stored and keeps spreading, but was not confirmed within {wait_ms / 1000:g} s "
+        f"by: {', '.join(names)}",
+        hint,
+        details=(("members", names),),
+    )
+
+
+async def confirm_revocations(
+    api: Api, revocations: Iterable[Revocation], wait_ms: int, risk: str
+) -> RequestError | None:
+    """Wait until all members hold the revocations. Return `timeout` with the names of those that may not."""
+    ids = tuple(it.signature[:ROW_ID_BYTES] for it in revocations)
+    if not (wait_ms and (missing := await Confirmations(api, ids, Change.REVOCATION).wait(wait_ms))):
+        return None
+    error = not_confirmed(api, missing, "revocation", wait_ms, risk)
+    if old := sorted(api.node.label_of(it.node) for it in missing if not _confirms_revocations(it)):
+        advice = f"versions before 0.4 enforce a revocation, but cannot confirm it: upgrade {', '.join(old)}"
+        return replace(error, hint=f"{advice}; {error.hint}")
+    return error
+
+
+def _confirms_revocations(member: Member) -> bool:
+    return member.record.protocol_max >= CONFIRMS_REVOCATIONS_SINCE
+
+
+class Change(Enum):
+    """What the members are to confirm. It decides which of them are awaited."""
+
+    ADDITION = auto()
+    REMOVAL = auto()
+    REVOCATION = auto()
+
+
+class Confirmations:
+    """Tracks which members hold the rows or revocations of one change."""
+
+    def __init__(self, api: Api, ids: RowIds, change: Change) -> None:
+        self._api, self._ids, self._change = api, ids, change
+        self._entries = [api.store.queries.newest(SYSTEM_KEYSPACE, KEY_PREFIX + it) for it in ids]
+        self._confirmed: set[NodeId] = set()
+
+    async def wait(self, wait_ms: int) -> list[Member]:
+        """Wait for the members, and return those that have not confirmed. Witnesses count only for revocations."""
+        poll_s, ask_interval_s, next_ask_s = POLL_S_MIN, ASK_INTERVAL_S_MIN, trio.current_time()
+        with trio.move_on_after(wait_ms / 1000):
+            while pending := self._pending():
+                if trio.current_time() >= next_ask_s and any(map(self._must_ask, pending)):
+                    self._ask(timeout_s=2 * ask_interval_s)
+                    next_ask_s = trio.current_time() + ask_interval_s
+                    ask_interval_s = min(2 * ask_interval_s, ASK_INTERVAL_S_MAX)
+                await trio.sleep(poll_s)
+                poll_s = min(1.5 * poll_s, POLL_S_MAX)
+        return [it for it in self._pending() if self._change is Change.REVOCATION or not it.record.witness]
+
+    def _pending(self) -> list[Member]:
+        node, store = self._api.node, self._api.store.queries
+        members = [it for it in node.members.values() if it.node not in self._confirmed and self._awaits(it)]
+        for member in members:
+            if all(entry is not None and store.has_acked(member.node, entry) for entry in self._entries):
+                self._confirmed.add(member.node)
+        return [it for it in members if it.node not in self._confirmed]
+
+    def _awaits(self, member: Member) -> bool:
+        if self._change is Change.REVOCATION:
+            return self._api.node.may_return(member)  # a thief may be the one who has taken its name
+        if not self._api.node.may_serve(member):
+            return False
+        if member.state is MemberState.ALIVE and self._must_ask(member) and not member.record.knows_users:
+            return False  # an older version cannot be asked, and logs no user in
+        if self._change is Change.ADDITION:
+            node = self._api.node
+            is_near = node.is_linked(member.node) or node.relay_of(member.node) is not None
+            return member.state is MemberState.ALIVE and is_near
+        return member.state is MemberState.ALIVE or not member.record.witness
+
+    def _must_ask(self, member: Member) -> bool:
+        if member.state is not MemberState.ALIVE:
+            return member.state is MemberState.SUSPECT  # other members may still reach it
+        is_unlinked = not self._api.node.is_linked(member.node)
+        return self._change is Change.REVOCATION or member.record.witness or is_unlinked
+
+    def _ask(self, timeout_s: float) -> None:
+        def on_outcome(outcome: Outcome) -> None:
+            if isinstance(outcome, CollectedReplies):
+                self._confirmed.update(it.node for it in outcome.replies if it.data == HELD)
+
+        data = b"".join(self._ids)
+        self._api.dispatch(PublishRequest(on_outcome, CONFIRMATION_TOPIC, data, round(timeout_s * 1000)))
+
+
+def answer_confirmation_requests(api: Api) -> None:
+    """Tell members that ask whether this node holds their rows or revocations."""
+
+    def on_notification(method: str, params: dict[str, Any], always: bool) -> bool:
+        if method == "event":
+            data, rows = params["data"], api.node.users.rows
+            ids = (data[at : at + ROW_ID_BYTES] for at in range(0, len(data), ROW_ID_BYTES))
+            others = {it for it in ids if it not in rows}
+            is_held = not others or others <= {it[:ROW_ID_BYTES] for it in api.node.stored_revocations()}
+            event.reply(
+                api, event.EventReplyParams(params["request"], HELD if is_held else b""), lambda _: None, sink
+            )
+        return True
+
+    sink = NotificationSink(on_notification)
+    event.answer_requests(api, CONFIRMATION_TOPIC, sink)

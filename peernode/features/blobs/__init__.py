@@ -1,0 +1,1 @@
+"""Stores, transfers, repairs and collects the chunks of blobs. Start with service.py and methods.py."""

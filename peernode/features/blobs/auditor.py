@@ -1,0 +1,111 @@
+"""Compares the catalog with the disk, so that lost chunks are fetched again before a client needs them.
+
+An *audit* checks that every chunk has a file of the right size. It runs at startup, periodically, and after a corrupt
+chunk was found, because other blobs may share that chunk. A *scrub* reads every chunk, and so verifies its hash.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+
+import trio
+
+from peernode.protocol.features.blobs.catalog import Blob, KeyspaceBlobs
+
+from ...limits import (
+    BLOB_AUDIT_CHUNKS,
+    BLOB_AUDIT_REST,
+    BLOB_AUDIT_S,
+    BLOB_POLL_S,
+    BLOB_SCRUB_REST,
+    BLOB_SCRUB_S,
+)
+from ...runtime.time_and_random import sleep_aligned
+from .chunk_files import CorruptChunk
+from .context import BlobContext
+from .disk import parse_list
+from .fetcher import Fetcher
+from .types import BlobError
+
+
+class Auditor:
+    """Finds corrupt and missing chunk files, and passes their blobs to the fetcher."""
+
+    def __init__(self, context: BlobContext, fetcher: Fetcher) -> None:
+        self._context, self._disk, self._fetcher = context, context.disk, fetcher
+        self._had_blobs_at_startup = False
+
+    async def check_at_startup(self) -> None:
+        """Find out which blobs are complete, and fetch the others. No collection may run meanwhile."""
+        for space in list(self._context.catalog.values()):
+            blobs = iter(list(space.wanted))
+            with suppress(BlobError):  # the fetcher reports the error
+                while results := await self._disk.run(partial(self._check, space, blobs, should_sync=True)):
+                    for blob in filter(results.get, results):
+                        space.set_complete(blob)
+                        self._had_blobs_at_startup = True
+                    self._context.notify()
+            for blob in space.wanted:
+                self._fetcher.want(blob)
+
+    async def audit_periodically(self) -> None:
+        due_s, corrupt = 0.0, 0
+        while True:
+            if (started_s := trio.current_time()) >= due_s or corrupt != self._disk.counters.chunks_corrupt:
+                corrupt = self._disk.counters.chunks_corrupt
+                await self.audit()
+                due_s = started_s + max(BLOB_AUDIT_S, BLOB_AUDIT_REST * (trio.current_time() - started_s))
+            await sleep_aligned(BLOB_POLL_S)
+
+    async def scrub_periodically(self) -> None:
+        """Scrub daily, and at startup if there are blobs, because a node may never run for a whole day."""
+        if not self._had_blobs_at_startup:
+            await trio.sleep(BLOB_SCRUB_S)
+        while True:
+            await self.scrub(BLOB_SCRUB_REST)
+            await trio.sleep(BLOB_SCRUB_S)
+
+    async def audit(self) -> None:
+        for space in list(self._context.catalog.values()):
+            blobs = (blob for blob in list(space.blobs.values()) if blob.is_complete)
+            while results := await self._disk.run(partial(self._check, space, blobs, should_sync=False)):
+                for blob, is_intact in results.items():
+                    if not is_intact:
+                        self._fetcher.repair(blob)
+            with suppress(BlobError):
+                await self._measure(space.keyspace)
+
+    async def scrub(self, rest: float = 0.0) -> None:
+        """Verify every chunk. After each, pause for `rest` times as long as it took."""
+        for keyspace in list(self._context.catalog):
+            hashes = self._disk.files.hashes(keyspace)
+            with suppress(BlobError):  # the audit finds files that cannot be accessed
+                while chunk_hash := await self._disk.run(partial(next, hashes, b"")):
+                    started_s = trio.current_time()
+                    await self._disk.read(keyspace, chunk_hash)
+                    await trio.sleep(rest * (trio.current_time() - started_s))
+        await self.audit()
+
+    async def _measure(self, keyspace: int) -> None:
+        files, stored = self._disk.files, self._disk.bytes_stored
+        before = stored[keyspace]
+        size = await self._disk.run(
+            lambda: sum(files.size(keyspace, it) or 0 for it in files.hashes(keyspace))
+        )
+        stored[keyspace] = size if stored[keyspace] == before else max(size, stored[keyspace])
+
+    def _check(self, space: KeyspaceBlobs, blobs: Iterator[Blob], *, should_sync: bool) -> dict[Blob, bool]:
+        """Take some blobs from the iterator, in a thread, and return whether each has all of its files."""
+        results, checked = dict[Blob, bool](), 0
+        while checked < BLOB_AUDIT_CHUNKS and (blob := next(blobs, None)) is not None:
+            ref, results[blob], checked = blob.ref, False, checked + 1
+            with suppress(CorruptChunk, BlobError, OSError):  # the fetcher reports the error
+                if (data := self._disk.files.read(space.keyspace, ref.hash)) is not None:
+                    chunks = parse_list(ref, data)
+                    checked += len(chunks)
+                    results[blob] = not self._disk.find_missing(space.keyspace, chunks)
+        if should_sync and any(results.values()):
+            self._disk.files.sync_names(space.keyspace)
+        return results

@@ -1,0 +1,1 @@
+"""The RPC methods that publish events, subscribe to them, and reply to requests."""

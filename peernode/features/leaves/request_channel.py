@@ -1,0 +1,118 @@
+"""The channel on which a leaf receives requests and answers them. See protocol/features/leaves/requests.py.
+
+No message on it can carry a request or an event from a leaf, or an answer to one.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from peernode.protocol.features.events.messages import Answer, FromLeaf, LeafOffer, OfferStatus, Permit
+from peernode.protocol.features.leaves.requests import (
+    ForwardFromLeaf,
+    ForwardToLeaves,
+    ReceiveFromRequester,
+    ResendClaims,
+    SendToRequester,
+    ToLeaf,
+)
+from peernode.protocol.limits import REQUESTS_INCOMING_MAX
+from peernode.protocol.types import NodeId
+
+from ...api.api import Api
+from ...limits import LEAF_ANSWER_BURST_BYTES, LEAF_ANSWER_BYTES_PER_S
+from .link import LeafLink, decode
+from .selection import may_receive
+from .switchboard import SWITCHBOARD, ChannelHandler
+from .token_bucket import TokenBucket
+
+MESSAGE_COST_BYTES = 2048
+"""What each message costs a leaf besides its size, because the member signs it."""
+MESSAGES_PER_OFFER = 4
+
+
+class RequestForwarder(ChannelHandler):
+    """The member's end. It drops the messages beyond a leaf's allowance, and the leaf repeats those that matter."""
+
+    def __init__(self, api: Api, channel: int) -> None:
+        self._api, self._channel = api, channel
+        self._links: dict[NodeId, dict[LeafLink, TokenBucket]] = {}
+        """For each link, the bytes that it may still send to requesters. Each offer adds enough for its answer."""
+        self._shares: dict[tuple[bytes, int, int], int] = {}
+        """For each recent request, by (requester, run, seq), how many bytes of an answer its requester keeps."""
+        api.runtime.subscribe(ForwardToLeaves, self._forward)
+
+    def on_up(self, link: LeafLink) -> None:
+        self._links.setdefault(link.peer, {})[link] = TokenBucket(
+            1 / LEAF_ANSWER_BYTES_PER_S, LEAF_ANSWER_BURST_BYTES
+        )
+
+    def on_payload(self, link: LeafLink, payload: bytes) -> None:
+        message = decode(payload, FromLeaf)
+        content = message.content
+        if isinstance(content, Answer):
+            content = self._shortened(message.requester, content)
+        if content is None:
+            return
+        forwarded = FromLeaf.of(message.requester, content)
+        size_bytes = len(msgspec.msgpack.encode(forwarded)) + MESSAGE_COST_BYTES
+        if not self._links[link.peer][link].take(self._api.now().mono_s, size_bytes):
+            return
+        if isinstance(content, OfferStatus) or may_receive(self._api, link.peer, content.claim.topic):
+            self._api.runtime.dispatch(ForwardFromLeaf(link.peer, forwarded))
+        else:
+            refusal = ToLeaf(message.requester, None, Permit(content.claim, 0, 0, 0))
+            link.send(self._channel, msgspec.msgpack.encode(refusal))
+
+    def on_down(self, link: LeafLink) -> None:
+        self._links.get(link.peer, {}).pop(link, None)
+        if not self._links.get(link.peer):
+            self._links.pop(link.peer, None)
+
+    def _shortened(self, requester: bytes, answer: Answer) -> Answer:
+        """Return an answer without the data that its requester would discard.
+
+        One extra byte is kept, so that the requester still notices and reports the truncation.
+        """
+        share_bytes = self._shares.get((requester, answer.claim.run, answer.claim.seq))
+        if answer.data is None or share_bytes is None:
+            return answer
+        return msgspec.structs.replace(answer, data=answer.data[: share_bytes + 1])
+
+    def _forward(self, effect: ForwardToLeaves) -> None:
+        if isinstance(effect.message, LeafOffer):
+            self._offer(effect.requester, effect.message)
+            return
+        payload = msgspec.msgpack.encode(ToLeaf(effect.requester, None, effect.message.permit))
+        for link in self._links.get(NodeId(effect.message.leaf), {}):
+            link.send(self._channel, payload)
+
+    def _offer(self, requester: NodeId, message: LeafOffer) -> None:
+        offer = message.offer
+        self._shares[requester, offer.run, offer.seq] = message.share_bytes
+        if len(self._shares) > REQUESTS_INCOMING_MAX:
+            del self._shares[next(iter(self._shares))]
+        payload = msgspec.msgpack.encode(ToLeaf(requester, offer, None))
+        for leaf in map(NodeId, message.leaves):
+            if may_receive(self._api, leaf, offer.body.topic):
+                for link, allowance in self._links.get(leaf, {}).items():
+                    allowance.refund(message.share_bytes + MESSAGES_PER_OFFER * MESSAGE_COST_BYTES)
+                    link.send(self._channel, payload)
+
+
+class RequestReceiver(ChannelHandler):
+    """The leaf's end, which passes requests and permits to the core, and sends the core's messages to the member."""
+
+    def __init__(self, api: Api, channel: int) -> None:
+        self._dispatch, self._board, self._channel = api.runtime.dispatch, SWITCHBOARD.get(api), channel
+        api.runtime.subscribe(SendToRequester, self._send)
+
+    def on_up(self, link: LeafLink) -> None:
+        self._dispatch(ResendClaims())
+
+    def on_payload(self, link: LeafLink, payload: bytes) -> None:
+        self._dispatch(ReceiveFromRequester(decode(payload, ToLeaf)))
+
+    def _send(self, effect: SendToRequester) -> None:
+        for link in self._board.links.values():
+            link.send(self._channel, msgspec.msgpack.encode(effect.message))

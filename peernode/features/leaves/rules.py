@@ -1,0 +1,183 @@
+"""Decides which requests a leaf serves, from the permissions that the frontends declare for access control.
+
+These rules bind every client of a leaf, in addition to its own login. They only keep the leaf's answers true, and
+its writes uploadable: the members enforce the grants themselves.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from peernode.protocol.access.rights import Level, Permission, Scope
+from peernode.protocol.errors import RequestError
+from peernode.protocol.features.leaves.bridge_values import bridge_objection
+from peernode.protocol.features.leaves.link import LeafRange
+from peernode.protocol.features.leaves.ranges import SERVICES_PREFIX, is_local_keyspace
+from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
+from peernode.protocol.limits import KEY_BYTES_MAX
+
+from ...api.access.needs import grant_command, suggested_grant
+from ...api.api import Api, FeatureState
+from ...api.data.kv import KvMput, KvPut
+
+LISTINGS = frozenset(
+    (
+        *("kv.scan", "kv.watch", "kv.conflicts", "sync.keys", "keyspace.show"),
+        *("scan", "keys", "dbsize", "randomkey", "cluster|countkeysinslot", "cluster|getkeysinslot"),
+    )
+)
+"""The methods and Redis commands that list keys. They may ask for more than the leaf holds, and get what it has."""
+NOTIFICATIONS = frozenset(
+    (
+        *("subscribe", "psubscribe", "client|tracking", "config|set"),
+        *("pubsub|channels", "pubsub|numsub"),
+    )
+)
+"""The Redis commands that need access to keys only in order to report changes.
+
+A leaf does not restrict them, because they say nothing about which keys exist.
+"""
+
+NOT_OPENED = RequestError(
+    "unavailable",
+    "this leaf has not yet learned its grants from a member",
+    "see: peernode health",
+    retryable=True,
+)
+NO_MEMBERS = RequestError(
+    "not_allowed",
+    "this node is a leaf, which cannot admit or join other nodes",
+    "run `peernode invite` on a member; for a client of this leaf, run: peernode invite --client",
+)
+NO_ACKS = RequestError(
+    "not_allowed",
+    "nothing was done: this node is a leaf, which cannot wait for acknowledgements",
+    "omit --acks; to see whether a member has a key, run: peernode sync status --keys KEY",
+)
+NO_EPHEMERAL_KEYS = RequestError(
+    "not_allowed",
+    "a leaf cannot upload a key that ends with a node or a connection",
+    "give the key a TTL, or write it to a keyspace whose name begins with local/",
+)
+NO_KEYSPACE_CHANGES = RequestError(
+    "not_allowed",
+    "a leaf can create or change only the keyspaces whose names begin with local/",
+    "create or change the keyspace on a member, with: peernode keyspace",
+)
+NOT_UPLOADED = RequestError(
+    "not_allowed",
+    "this leaf has writes that no member is known to hold",
+    "wait until `peernode ok-to-stop` succeeds, or pass --force",
+)
+
+
+class LeafRules:
+    """Refuses the requests that lie outside a leaf's ranges, or that only a member can serve."""
+
+    def __init__(self, api: Api) -> None:
+        assert api.node.uplink is not None
+        self._node, self._uplink = api.node, api.node.uplink
+
+    def check_call(
+        self, method: str, params: object, needs: Iterable[Permission] | None
+    ) -> RequestError | None:
+        """Return the refusal of an RPC request, or None if the leaf serves it."""
+        if method == "cluster.join" or (method == "ticket.create" and not _is_for_client(params)):
+            return NO_MEMBERS
+        if method == "cluster.leave" and not getattr(params, "force", False):
+            return NOT_UPLOADED if self._uplink.status().waiting_rows else None
+        if method.startswith("kv.") and getattr(params, "acks", None):
+            return NO_ACKS
+        shared = [it for it in needs or () if not _is_local(it)]
+        if shared and getattr(params, "lives", None):
+            return NO_EPHEMERAL_KEYS
+        refusal = self.check(method, shared)
+        if refusal is None and shared and isinstance(params, KvPut | KvMput):
+            return self._check_values(params, shared[0])
+        return refusal
+
+    def check(self, name: str, needs: Iterable[Permission]) -> RequestError | None:
+        """Return the refusal of a method or Redis command with these needs, or None if the leaf serves it."""
+        if name in NOTIFICATIONS:
+            return None
+        for need in needs:
+            if not _is_local(need) and (refusal := self._check_need(need, is_listing=name in LISTINGS)):
+                return refusal
+        return None
+
+    def holds_part_of(self, keyspace: str) -> bool:
+        is_local = keyspace == DEFAULT_KEYSPACE or is_local_keyspace(keyspace)
+        return is_local or any(it.keyspace == keyspace for it in self._uplink.ranges)
+
+    def _check_values(self, params: KvPut | KvMput, need: Permission) -> RequestError | None:
+        def may_write(key: bytes) -> bool:
+            return self._check_need(replace(need, prefix=key), is_listing=False) is None
+
+        for write in [params] if isinstance(params, KvPut) else params.items:
+            if reason := bridge_objection(write.key, write.value, may_write):
+                return RequestError("not_allowed", reason, details=(("leaf_of", self._uplink.user),))
+        return None
+
+    def _check_need(self, need: Permission, *, is_listing: bool) -> RequestError | None:
+        if need.level is Level.ADMIN:
+            return replace(NO_KEYSPACE_CHANGES, details=(("leaf_of", self._uplink.user),))
+        if not self._uplink.user:
+            return NOT_OPENED
+        ranges = [it for it in self._uplink.ranges if it.keyspace == need.keyspace]
+        covering = [it for it in ranges if need.prefix.startswith(it.prefix)]
+        if any(it.level >= need.level for it in covering):
+            return None if any(it.is_filled for it in covering) else _filling_error(covering[0])
+        inside = [it for it in ranges if it.prefix.startswith(need.prefix)]
+        if is_listing and (inside or (need.keyspace == DEFAULT_KEYSPACE and not need.prefix)):
+            return next((_filling_error(it) for it in inside if not it.is_filled), None)
+        return self._missing_grant_error(need, is_listing=is_listing)
+
+    def _missing_grant_error(self, need: Permission, *, is_listing: bool) -> RequestError:
+        need = replace(need, keyspace=need.keyspace[:KEY_BYTES_MAX], prefix=need.prefix[:KEY_BYTES_MAX])
+        user = self._uplink.user
+        unreplicated = self._uplink.status().unreplicated
+        scope = replace(need, prefix=b"").arguments().partition(" ")[2]
+        if any(f"{it} ".partition(" ")[2].startswith(f"{scope} ") for it in unreplicated):
+            text = (
+                f"a leaf holds only keyspaces without shards or voters, so it cannot serve {need.keyspace!r}"
+            )
+            return RequestError("not_allowed", text, "send the request to a member, or use another keyspace")
+        grant = need if is_listing else suggested_grant(need, user)  # a listing names its prefix itself
+        text = f"this node is a leaf of the user {user}, and lacks the grant: {grant.arguments()}"
+        if unreplicated:
+            text += f"; these grants have no effect on a leaf: {', '.join(unreplicated)}"
+        return RequestError("not_allowed", text, grant_command(grant, user), details=(("leaf_of", user),))
+
+
+LEAF_RULES: FeatureState[LeafRules | None] = FeatureState(
+    lambda api: LeafRules(api) if api.node.config.is_leaf else None
+)
+"""The rules of this node, or None if it is a member."""
+
+
+def stays_at_site(keyspace: str, key: bytes) -> bool:
+    return is_local_keyspace(keyspace) or (keyspace == DEFAULT_KEYSPACE and key.startswith(SERVICES_PREFIX))
+
+
+def grant_text(held: LeafRange) -> str:
+    """Return a range as the arguments of `peernode user grant NAME`."""
+    return Permission(held.level, Scope.KEYS, held.keyspace, held.prefix).arguments()
+
+
+def _is_local(need: Permission) -> bool:
+    return need.scope is not Scope.KEYS or stays_at_site(need.keyspace, need.prefix)
+
+
+def _is_for_client(params: object) -> bool:
+    return bool(getattr(params, "client", False) or getattr(params, "user", None))
+
+
+def _filling_error(held: LeafRange) -> RequestError:
+    return RequestError(
+        "unavailable",
+        f"this leaf has not yet received all keys of the grant: {grant_text(held)}",
+        "try again later, and see: peernode sync status",
+        retryable=True,
+    )

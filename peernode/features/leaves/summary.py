@@ -1,0 +1,185 @@
+"""The summary that a leaf sends about itself: its version, tags, problems and the state of its bridges.
+
+Each summary costs the leaf traffic, and the members a replicated write. It therefore has no counts or times, and is
+sent only when it has changed. A member treats it as untrusted text, of which it stores a bounded amount.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any, Literal
+
+import msgspec
+
+from peernode.protocol.errors import DECODE_ERRORS
+from peernode.protocol.features.leaves.link import SUMMARY_BYTES_MAX
+
+from ...admin.diagnostics.health import health_findings
+from ...api.api import Api, FeatureState
+from ...bridge_reports import COMMANDS, OUT_OF_SYNC_FIELDS, SENDS, Report, decode_report
+from ...limits import STOPPED_BRIDGE_KEPT_S
+from ..access.method_needs import BRIDGES_KEYSPACE
+from .token_bucket import TokenBucket
+
+TEXT_CHARS_MAX = 200
+"""The length of each text in a summary. The leaf's own `health` has the whole text."""
+ITEMS_MAX = 32
+"""The most stopped bridges that a leaf remembers. A list in an oversized summary is also first cut to this length."""
+SUMMARY_BURST = 5
+"""The summaries that may follow each other without a pause, as when a leaf and its bridges start."""
+SUMMARY_INTERVAL_S, METERED_SUMMARY_INTERVAL_S = 60.0, 600.0
+"""The least average time between the summaries of a leaf that keeps changing.
+
+A metered leaf uses the shorter one for a new checksum, which tells the operator that a change has arrived.
+"""
+
+
+class BridgeSummary(msgspec.Struct, frozen=True, array_like=True):
+    """One bridge. `total` is the checksum of a directory's versions, or of a copy of a database."""
+
+    command: str
+    place: str
+    keyspace: str
+    state: Literal["idle", "busy", "stuck", "stopped"]
+    total: str = ""
+
+
+class Summary(msgspec.Struct, frozen=True, array_like=True):
+    """What a leaf reports about itself, unverified. `is_cut` means that tags, problems or bridges were left out."""
+
+    name: str
+    version: str
+    is_healthy: bool
+    tags: dict[str, str]
+    problems: list[str]
+    bridges: list[BridgeSummary]
+    is_cut: bool = False
+
+
+class SummarySchedule:
+    """Decides which summaries a leaf sends on one link."""
+
+    def __init__(self, *, is_metered: bool) -> None:
+        self._rate = TokenBucket(SUMMARY_INTERVAL_S, SUMMARY_BURST)
+        self._metered_rate = TokenBucket(METERED_SUMMARY_INTERVAL_S, SUMMARY_BURST) if is_metered else None
+        self._sent = b""
+        self._sent_checksums: set[tuple[str, str]] = set()
+
+    def take(self, summary: Summary, now_s: float) -> bytes | None:
+        """Return the encoded summary if it has changed and may be sent now, and count it as sent."""
+        if (encoded := encode_summary(summary)) == self._sent or not self._rate.allows(now_s):
+            return None
+        checksums = {(it.place, it.total) for it in summary.bridges if it.state == "idle" and it.total}
+        if self._metered_rate and checksums <= self._sent_checksums and not self._metered_rate.take(now_s):
+            return None
+        self._rate.take(now_s)
+        self._sent, self._sent_checksums = encoded, checksums
+        return encoded
+
+
+class SeenBridges:
+    """Remembers the bridges that have run on this leaf since the daemon started, to report those that have stopped.
+
+    A bridge's own status report cannot show that, because the report is deleted when the bridge exits.
+    """
+
+    def __init__(self) -> None:
+        self._seen_s: dict[BridgeSummary, float] = {}
+        """Maps each bridge's summary, with the state "stopped", to when it was last seen running, latest first."""
+
+    def observe(self, running: list[BridgeSummary], now_s: float) -> list[BridgeSummary]:
+        """Note the running bridges, and return the stopped ones.
+
+        A stopped bridge is forgotten after `STOPPED_BRIDGE_KEPT_S`, or when a new bridge starts on the same
+        directory, database or keyspace.
+        """
+        current = {BridgeSummary(it.command, it.place, it.keyspace, "stopped"): now_s for it in running}
+        started = current.keys() - self._seen_s.keys()
+        stopped = [
+            bridge
+            for bridge, seen_s in self._seen_s.items()
+            if bridge not in current
+            and now_s < seen_s + STOPPED_BRIDGE_KEPT_S
+            and not any(it.place == bridge.place or it.keyspace == bridge.keyspace for it in started)
+        ][:ITEMS_MAX]
+        self._seen_s = current | {it: self._seen_s[it] for it in stopped}
+        return stopped
+
+
+SEEN_BRIDGES = FeatureState(lambda _: SeenBridges())
+
+
+def summarize(api: Api) -> Summary:
+    """Describe this leaf. The numbers in its problems become `#`, because most of them change all the time."""
+    findings = list(health_findings(api))
+    troubled = {it["bridge"] for it in findings if "bridge" in it}
+    problems = [_short(re.sub(r"(?<![\w./-])\d[\d.]*(?![\w/-])", "#", it["text"])) for it in findings]
+    bridges = observe_bridges(api, troubled)
+    bridges.sort(key=lambda it: (it.state not in ("stuck", "stopped"), it.command, it.place))
+    config = api.node.config
+    return Summary(config.name, config.software, not findings, dict(api.node.record.tags), problems, bridges)
+
+
+def observe_bridges(api: Api, troubled: set[str]) -> list[BridgeSummary]:
+    """Return this leaf's running and stopped bridges. `troubled` names those for which `health` has a problem."""
+    running = [_bridge_summary(kind, report, troubled) for kind, report in bridge_reports(api)]
+    return running + SEEN_BRIDGES.get(api).observe(running, api.now().mono_s)
+
+
+def encode_summary(summary: Summary) -> bytes:
+    """Encode a summary, leaving out the end of its longest list until it fits."""
+    tags, problems, bridges = sorted(summary.tags.items()), [*summary.problems], [*summary.bridges]
+    lists: tuple[list[Any], ...] = tags, problems, bridges
+    while True:
+        encoded = msgspec.msgpack.encode(summary)
+        if len(encoded) <= SUMMARY_BYTES_MAX:
+            return encoded
+        longest = max(lists, key=lambda it: len(msgspec.msgpack.encode(it)))
+        del longest[min(len(longest) - 1, ITEMS_MAX) :]
+        summary = msgspec.structs.replace(
+            summary, tags=dict(tags), problems=problems, bridges=bridges, is_cut=True
+        )
+
+
+def decode_summary(encoded: bytes) -> Summary | None:
+    """Decode what a leaf has sent, or return None if it is no summary."""
+    try:
+        return msgspec.msgpack.decode(encoded, type=Summary)
+    except DECODE_ERRORS:
+        return None
+
+
+def bridge_reports(api: Api) -> Iterator[tuple[str, Report]]:
+    """Yield the kind and the report of each bridge that runs in this node's cluster."""
+    for keyspace, entry in api.store.queries.ephemeral_entries():
+        if keyspace == BRIDGES_KEYSPACE and (report := decode_report(entry.key, entry.value)):
+            yield entry.key.partition(b"/")[0].decode(), report
+
+
+def total_of(report: Report) -> str:
+    """Return the checksum in a bridge's report, which equal copies share, or "" if it has none.
+
+    The result for `sql keep --send-only` is "" too, because its checksum changes with each commit.
+    """
+    return "" if report.get("total") is None or report.get("role") == SENDS else _short(str(report["total"]))
+
+
+def _bridge_summary(kind: str, report: Report, troubled: set[str]) -> BridgeSummary:
+    is_stuck = (
+        any(report.get(it) for it in ("problems", "paused", "held"))
+        or f"{COMMANDS[kind]} {report['place']}" in troubled
+    )
+    is_busy = any(report.get(it) for it in (*OUT_OF_SYNC_FIELDS, "transfer"))
+    state: Literal["idle", "busy", "stuck"] = "stuck" if is_stuck else "busy" if is_busy else "idle"
+    return BridgeSummary(
+        COMMANDS[kind], _short(report["place"]), _short(report["keyspace"]), state, total_of(report)
+    )
+
+
+def _short(text: str) -> str:
+    """Escape the bytes of a path that are not UTF-8, and cut a long text, after a word if possible."""
+    text = text.encode(errors="backslashreplace").decode()
+    if len(text) <= TEXT_CHARS_MAX:
+        return text
+    return re.sub(r"(\s\S{0,40}|.)\Z", "…", text[:TEXT_CHARS_MAX], count=1)

@@ -1,0 +1,123 @@
+"""The channel on which the ends of a link describe themselves: a leaf sends its summary, and a member its name."""
+
+from __future__ import annotations
+
+import trio
+
+from peernode.protocol.features.leaves.link import LeafCloseReason, SetLeafSummary
+from peernode.protocol.membership.table import MemberState
+from peernode.protocol.types import LinkId
+
+from ...api.api import Api
+from .claims import UPLINK_NOTES
+from .link import LeafLink
+from .summary import (
+    SUMMARY_BURST,
+    SUMMARY_INTERVAL_S,
+    TEXT_CHARS_MAX,
+    SummarySchedule,
+    observe_bridges,
+    summarize,
+)
+from .switchboard import SWITCHBOARD, ChannelHandler
+from .token_bucket import TokenBucket
+
+SUMMARY_CHECK_S = 2.0
+"""How often a connected leaf checks whether its summary has changed, and a member its own description."""
+PATIENCE_S = (60.0, 3600.0)
+"""How long a leaf stays with a member that reports trouble, at first and at most.
+
+The time doubles while the leaf finds no better member.
+"""
+
+
+class SummaryReceiver(ChannelHandler):
+    """The member's end, which receives the summaries of leaves and sends them a description of this member.
+
+    The description is the member's name, and on a second line why it may miss the other members' writes. A link that
+    sends summaries at more than twice the allowed rate is closed, because a dropped summary would not be sent again.
+    """
+
+    def __init__(self, api: Api, channel: int) -> None:
+        self._api, self._channel = api, channel
+        self._rates: dict[LinkId, TokenBucket] = {}
+        self._description = b""
+        """What every link was told last. It is empty while `_announce_changes` does not run."""
+
+    def on_up(self, link: LeafLink) -> None:
+        self._rates[link.id] = TokenBucket(SUMMARY_INTERVAL_S / 2, SUMMARY_BURST)
+        if not self._description:
+            self._description = self._describe()
+            self._api.runtime.start_task(self._announce_changes)
+        link.send(self._channel, self._description)
+
+    def on_payload(self, link: LeafLink, payload: bytes) -> None:
+        if self._rates[link.id].take(self._api.now().mono_s):
+            self._api.runtime.dispatch(SetLeafSummary(link.id, payload))
+        else:
+            link.close(LeafCloseReason.PROTOCOL, "the leaf sends its summary too often")
+
+    def on_down(self, link: LeafLink) -> None:
+        self._rates.pop(link.id, None)
+
+    async def _announce_changes(self) -> None:
+        while self._rates:
+            await trio.sleep(SUMMARY_CHECK_S)
+            if (description := self._describe()) != self._description:
+                self._description = description
+                for link in SWITCHBOARD.get(self._api).links.values():
+                    link.send(self._channel, description)
+        self._description = b""
+
+    def _describe(self) -> bytes:
+        node, trouble = self._api.node, ""
+        states = {it.state for it in node.members.values()} - {MemberState.LEFT}
+        if node.record.cannot_store:
+            trouble = "cannot store writes"
+        elif states and MemberState.ALIVE not in states:
+            trouble = "reaches no other member"
+        return f"{node.config.name}\n{trouble}".encode()
+
+
+class SummarySender(ChannelHandler):
+    """The leaf's end, which sends the leaf's summary, and closes the link if the member keeps reporting trouble.
+
+    The first summary on a link is delayed, because it would otherwise describe only the reconnection.
+    """
+
+    def __init__(self, api: Api, channel: int) -> None:
+        self._api, self._channel, self._notes = api, channel, UPLINK_NOTES.get(api)
+        self._patience_s = PATIENCE_S[0]
+        api.runtime.start_task(self._observe_bridges)
+
+    def on_up(self, link: LeafLink) -> None:
+        self._notes.silent_s = lambda: trio.current_time() - link.received_s
+        self._api.runtime.nursery.start_soon(self._watch, link)
+
+    def on_payload(self, link: LeafLink, payload: bytes) -> None:
+        name, _, trouble = payload.decode(errors="replace").partition("\n")
+        self._notes.member_name, self._notes.member_trouble = name[:TEXT_CHARS_MAX], trouble[:TEXT_CHARS_MAX]
+
+    def on_down(self, link: LeafLink) -> None:
+        self._notes.member_name, self._notes.cut_off_s = "", self._api.now().mono_s
+
+    async def _observe_bridges(self) -> None:
+        """Record the running bridges periodically, so that one that starts and stops offline is reported too."""
+        while True:
+            await trio.sleep(SUMMARY_CHECK_S)
+            observe_bridges(self._api, set())
+
+    async def _watch(self, link: LeafLink) -> None:
+        schedule = SummarySchedule(is_metered=self._api.node.record.is_metered)
+        jitter, well_s = self._api.runtime.environment.random().uniform(0.5, 1), trio.current_time()
+        while True:
+            await trio.sleep(SUMMARY_CHECK_S)
+            if link.end is not None:
+                return
+            if summary := schedule.take(summarize(self._api), now_s := trio.current_time()):
+                link.send(self._channel, summary)
+            if not self._notes.member_trouble:
+                self._patience_s, well_s = PATIENCE_S[0], now_s
+            elif now_s >= well_s + jitter * self._patience_s:  # the dialer tries the other members first
+                self._patience_s = min(2 * self._patience_s, PATIENCE_S[1])
+                link.close(None, f"the member {self._notes.member_trouble}")

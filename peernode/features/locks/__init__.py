@@ -1,0 +1,1 @@
+"""Locks with leases and fencing tokens, built on transactions. Start with methods.py."""

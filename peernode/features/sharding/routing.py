@@ -1,0 +1,272 @@
+"""Runs a service on a replica of a shard: directly if this node has a usable one, or else through the core's router.
+
+A forwarded request and its response only pass through this node's memory. They are not stored, cached or logged.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from peernode.protocol.errors import Outcome, RequestError
+from peernode.protocol.features.sharding.forwarding.inputs import (
+    RequestServed,
+    Routed,
+    RouteRequest,
+    ServeRequest,
+)
+from peernode.protocol.features.sharding.forwarding.watermarks import has_reached
+from peernode.protocol.features.sharding.replicas.local_replicas import NOT_HERE
+from peernode.protocol.features.sharding.replicas.messages import ReplicaState
+from peernode.protocol.features.sharding.replicas.supervisor import placement_of
+from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
+from peernode.protocol.keyspaces.placement import ShardId
+from peernode.protocol.outcomes import Done
+from peernode.protocol.tokens.session import ScopedHead, join_heads, scope_heads, unscope_heads
+from peernode.protocol.wire.fields import Head
+
+from ...api.access.forwarding import Caller, check_caller
+from ...api.api import Api, FeatureState
+from ...api.call_shares import wait_for_heads
+from ...api.rpc_types import Responder
+from .services import ServiceCall, decode_call, decode_result, encode_result, load_service
+from .shard_api import evaluate, shard_api
+
+HeadsSource = Callable[[], list[Head]]
+"""Returns the version vector of the replica that served a call. Call it after running a deferred read."""
+
+ShardResponder = Callable[[object, HeadsSource], None]
+"""Receives the outcome of a service, which is a function if a local replica has deferred the read."""
+
+UNENCODABLE = RequestError(
+    "invalid",
+    "the request contains a number beyond 64 bits, or text that is not Unicode",
+    "correct the parameter",
+)
+
+
+def start(api: Api) -> None:
+    """Create the router now, because other members may forward requests before any client connects."""
+    ROUTER.get(api)
+
+
+def route(
+    api: Api,
+    shard: ShardId,
+    service: str,
+    params: object,
+    respond: Responder[Any],
+    *,
+    is_write: bool,
+    at_primary: bool = False,
+    is_long_poll: bool = False,
+    caller: Caller | None = None,
+) -> None:
+    """Run a service of `SERVICE_TABLE` on a replica of `shard`, and pass its result or error to `respond`.
+
+    Calls with the same `shard` and `at_primary` start in order, except for long polls. `respond` may be called before
+    this function returns. The replica checks the needs of `caller` before it runs the service.
+    """
+
+    def on_outcome(outcome: object, _: HeadsSource) -> None:
+        respond(outcome() if callable(outcome) else outcome)
+
+    ROUTER.get(api).call(
+        shard, ServiceCall(service, params, is_write, [], caller), on_outcome, at_primary, is_long_poll
+    )
+
+
+def route_remotely(
+    api: Api, shard: ShardId, call: ServiceCall, respond: Responder[Any], *, is_long_poll: bool
+) -> None:
+    """Run a service on another member's replica of `shard`, even if this node has one."""
+
+    def on_routed(routed: Routed | RequestError) -> None:
+        respond(decode_result(routed.body) if isinstance(routed, Routed) else routed)
+
+    body = msgspec.msgpack.encode(call)
+    api.dispatch(RouteRequest(on_routed, shard, body, call.is_write, False, is_long_poll, is_remote=True))
+
+
+def shards_of(definition: KeyspaceDefinition) -> list[ShardId]:
+    return [(definition.id, index) for index in range(placement_of(definition).shards)]
+
+
+def direct_api(api: Api, shard: ShardId, at_primary: bool = False) -> Api | None:
+    """Return the local replica's `Api` if it may serve a client now, without overtaking a routed request."""
+    return ROUTER.get(api).direct_api(shard, at_primary)
+
+
+class ServiceRouter:
+    """Routes the service calls of this node's clients, and executes those that the core hands to this node."""
+
+    def __init__(self, api: Api) -> None:
+        self._api, self._runtime = api, api.runtime
+        self._unstarted: defaultdict[tuple[ShardId, bool], set[object]] = defaultdict(set)
+        """The refs of routed calls that have neither started here nor been answered, by shard and `at_primary`."""
+        self._last_heads: dict[ShardId, list[Head]] = {}
+        self._backlog: deque[ServeRequest | Callable[[], None]] = deque()
+        self._is_draining = False
+        self._runtime.subscribe(ServeRequest, self._backlog.append)
+        self._runtime.after_turn.append(self._drain)
+
+    def direct_api(self, shard: ShardId, at_primary: bool) -> Api | None:
+        if self._unstarted.get((shard, at_primary)):
+            return None
+        replica = self._api.node.direct_replica(shard, at_primary)
+        return shard_api(self._api, replica) if replica is not None else None
+
+    def call(
+        self,
+        shard: ShardId,
+        call: ServiceCall,
+        respond: ShardResponder,
+        at_primary: bool = False,
+        is_long_poll: bool = False,
+    ) -> None:
+        """Run `call` on a replica of `shard`."""
+        view = self.direct_api(shard, at_primary)
+        if view is None:
+            self._route(shard, call, respond, at_primary, is_long_poll)
+            return
+
+        def on_outcome(outcome: object) -> None:
+            if outcome is NOT_HERE or (callable(outcome) and view.store.replica.state is ReplicaState.NONE):
+                self._route(shard, call, respond, at_primary, is_long_poll)
+            else:
+                respond(
+                    partial(evaluate, view, outcome) if callable(outcome) else outcome,
+                    lambda: view.store.queries.token_heads,
+                )
+
+        run_service(view, call, on_outcome)
+
+    def seen_heads(self) -> list[ScopedHead]:
+        """Return token heads that cover every write to a shard that a client of this node may have seen."""
+        node = self._api.node
+        local = [
+            (shard, node.store_of(it).token_heads)
+            for shard, it in node.shards.replicas.items()
+            if not it.is_retained
+        ]
+        vectors = [it for it in (*self._last_heads.items(), *local) if any(head for _, _, head in it[1])]
+        return join_heads(*(token_heads_of(self._api, shard, heads) for shard, heads in vectors))
+
+    def _route(
+        self, shard: ShardId, call: ServiceCall, respond: ShardResponder, at_primary: bool, is_long_poll: bool
+    ) -> None:
+        unstarted = self._unstarted[shard, at_primary]
+
+        def on_routed(routed: Routed | RequestError) -> None:
+            outcome, heads = (
+                (decode_result(routed.body), routed.heads) if isinstance(routed, Routed) else (routed, [])
+            )
+            if heads:
+                self._last_heads[shard] = heads
+            if on_routed in unstarted:
+                unstarted.remove(on_routed)
+                self._api.node.shards.forwarded_counts[
+                    outcome.code if isinstance(outcome, RequestError) else "ok"
+                ] += 1
+            respond(outcome, lambda: heads)
+
+        try:
+            body = msgspec.msgpack.encode(call)
+        except (OverflowError, UnicodeError):
+            respond(UNENCODABLE, list)
+            return
+        if not is_long_poll:
+            unstarted.add(on_routed)
+        self._dispatch_batched(RouteRequest(on_routed, shard, body, call.is_write, at_primary, is_long_poll))
+
+    def _dispatch_batched(self, node_input: RouteRequest | RequestServed) -> None:
+        """Dispatch an input. Those that effects give rise to share one turn, and so one message for each peer."""
+        if self._runtime.is_busy or self._backlog:
+            self._backlog.append(partial(self._runtime.dispatch, node_input))
+        else:
+            self._runtime.dispatch(node_input)
+
+    def _drain(self) -> None:
+        if not self._backlog or self._is_draining:
+            return
+        self._is_draining = True
+        while self._backlog:
+            with self._runtime.batch:
+                while self._backlog:
+                    if isinstance(work := self._backlog.popleft(), ServeRequest):
+                        self._serve(work)
+                    else:
+                        work()
+        self._is_draining = False
+
+    def _serve(self, request: ServeRequest) -> None:
+        replica = self._api.node.shards.ready(request.shard)
+        if replica is None or (request.at_primary and not replica.role.is_acting):
+            self._dispatch_batched(RequestServed(request.ticket, None))
+            return
+        view = shard_api(self._api, replica)
+
+        def respond(outcome: object) -> None:
+            outcome = evaluate(view, outcome)
+            self._dispatch_batched(
+                RequestServed(request.ticket, None if outcome is NOT_HERE else encode_result(outcome))
+            )
+
+        self._unstarted[request.shard, request.at_primary].discard(request.ref)
+        if isinstance(call := decode_call(request.body), RequestError):
+            respond(call)
+        else:
+            run_service(view, call, respond)
+
+
+def run_service(view: Api, call: ServiceCall, respond: Callable[[object], None]) -> None:
+    """Run a service on a local replica, once that has caught up with the client's session."""
+    function = load_service(call.service).function
+    if call.caller is not None:
+        function = partial(_run_for_caller, call, call.caller)
+    if not call.after:
+        function(view, call.params, respond)
+        return
+
+    def on_caught_up(outcome: Outcome) -> None:
+        if isinstance(outcome, Done):
+            function(view, call.params, respond)
+        else:
+            respond(outcome)
+
+    heads = unscope_heads(call.after, (view.node.node_id, *view.node.members, *view.store.queries.writers))
+    if has_reached(view.store.replica, heads):
+        function(view, call.params, respond)
+    else:
+        user = call.caller.user if call.caller else ""
+        wait_for_heads(view, user, tuple(heads), on_caught_up, for_write=call.is_write)
+
+
+def _run_for_caller(
+    call: ServiceCall, caller: Caller, view: Api, params: object, respond: Callable[[object], None]
+) -> None:
+    """Check the caller before the service runs, and after a read if the users have changed while it waited."""
+    users = view.node.users
+    change_count = users.change_count
+
+    def respond_if_allowed(outcome: object) -> None:
+        login = check_caller(view, caller, call.service) if users.change_count != change_count else None
+        respond(login if isinstance(login, RequestError) else outcome)
+
+    if isinstance(refusal := check_caller(view, caller, call.service), RequestError):
+        respond(refusal)
+    else:
+        load_service(call.service).function(view, params, respond if call.is_write else respond_if_allowed)
+
+
+def token_heads_of(api: Api, shard: ShardId, heads: list[Head]) -> list[ScopedHead]:
+    """Convert the version vector of a replica to its form in a session token."""
+    me, members = api.node.node_id, api.node.members
+    return scope_heads(shard, heads, lambda node: node == me or node in members)
+
+
+ROUTER = FeatureState(ServiceRouter)

@@ -1,0 +1,93 @@
+"""Runs the parts of an RPC request on their shards, within the client's session."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from peernode.protocol.errors import RequestError
+from peernode.protocol.keyspaces.placement import ShardId
+from peernode.protocol.tokens.session import ScopedHead, heads_of_shard, join_heads
+
+from ...api.access.forwarding import caller_of
+from ...api.api import Api
+from ...api.rpc_types import Params, Responder
+from ...api.session_tokens import ShardOutcome, decode_session_token
+from ...api.subscriptions import NotificationSink
+from ...method_table import METHOD_TABLE
+from ..access.method_needs import needs_of
+from .routing import ROUTER, HeadsSource, token_heads_of
+from .services import ServiceCall
+
+
+class ShardedRequest:
+    """One call of an RPC method on a sharded keyspace. The service that it runs has the name of the method."""
+
+    def __init__(
+        self, api: Api, method: str, params: Params, respond: Responder[Any], sink: NotificationSink
+    ) -> None:
+        spec = METHOD_TABLE[method]
+        assert spec.token_param is not None
+        self._api, self._method, self._respond, self._login = api, method, respond, sink.login
+        self._token_param, self._is_write = spec.token_param, not spec.is_read_only
+        self._token: str | None = getattr(params, spec.token_param)
+        session = decode_session_token(self._token) if self._token else None
+        assert not isinstance(session, RequestError)  # `with_session` has rejected a malformed token
+        self._after = session.shards if session is not None else []
+
+    def run_on(self, shard: ShardId, params: Params) -> None:
+        """Respond with the outcome at one shard."""
+
+        def on_outcome(outcome: object, heads: HeadsSource) -> None:
+            finish = partial(self._evaluate, shard, outcome, heads)
+            self._respond(finish if callable(outcome) else finish())
+
+        ROUTER.get(self._api).call(shard, self._call_for(shard, params), on_outcome)
+
+    def run_on_all(
+        self, parts: Mapping[ShardId, Params], merge: Callable[[dict[ShardId, Any]], object]
+    ) -> None:
+        """Run each part on its shard, and respond with what `merge` makes of the outcomes.
+
+        A read fails if any part fails, so only the `merge` of a write sees errors.
+        """
+        pending: dict[ShardId, Callable[[], ShardOutcome]] = {}
+
+        def finish() -> ShardOutcome:
+            results = {shard: pending[shard]() for shard in parts}
+            outcomes = {shard: result.outcome for shard, result in results.items()}
+            errors = [it for it in outcomes.values() if isinstance(it, RequestError) and not self._is_write]
+            heads = [head for result in results.values() for head in result.heads]
+            return ShardOutcome(errors[0] if errors else merge(outcomes), heads)
+
+        def on_outcome(shard: ShardId, outcome: object, heads: HeadsSource) -> None:
+            pending[shard] = partial(self._evaluate, shard, outcome, heads)
+            if len(pending) == len(parts):
+                self._respond(finish() if self._is_write else finish)
+
+        for shard, params in parts.items():
+            ROUTER.get(self._api).call(shard, self._call_for(shard, params), partial(on_outcome, shard))
+        if not parts:
+            self._respond(finish())
+
+    def _call_for(self, shard: ShardId, params: Params) -> ServiceCall:
+        caller = caller_of(self._login, needs_of(self._api, self._method, params)) if self._login else None
+        if not self._token:
+            return ServiceCall(self._method, params, self._is_write, [], caller)
+        without_token = replace(params, **{self._token_param: ""})
+        return ServiceCall(
+            self._method, without_token, self._is_write, heads_of_shard(shard, self._after), caller
+        )
+
+    def _evaluate(self, shard: ShardId, outcome: object, heads: HeadsSource) -> ShardOutcome:
+        outcome = outcome() if callable(outcome) else outcome
+        served: list[ScopedHead] = []
+        if isinstance(outcome, RequestError):
+            # The replica may not have caught up with the session, so its vector must not replace the client's.
+            served = join_heads(heads_of_shard(shard, self._after), token_heads_of(self._api, shard, heads()))
+        elif self._is_write or self._token is not None:
+            served = token_heads_of(self._api, shard, heads())
+        return ShardOutcome(outcome, served)

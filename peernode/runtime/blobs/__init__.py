@@ -1,1 +1,0 @@
-"""Stores, transfers, repairs and collects the chunks of blobs. Start with service.py."""

@@ -1,0 +1,273 @@
+"""The responder's side of permits: hands requests to local responders, and sends their messages to requesters.
+
+Each responder gets a `Claim` with the request. The claim contains everything that the requester needs to identify the
+request, so a responder can still ask for its permit or send its answer after this node has restarted. The request for
+a permit and the answer are repeated until the requester responds.
+
+A requester of 0.4 or earlier gives no permits. This node then grants the permit itself, if the request is recent
+(old_requesters.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import count
+from math import inf
+from typing import TYPE_CHECKING, TypeVar
+
+import msgspec
+
+from ...core.component import Component, InputHandler
+from ...core.effects import Reply
+from ...core.turn import Turn
+from ...inputs import Input
+from ...limits import CLAIM_RETRY_S_MAX, EVENT_OVERHEAD_BYTES, NODE_REPLIES_BYTES_MAX, REQUESTS_INCOMING_MAX
+from ...membership.cluster_view import ClusterView
+from ...outcomes import PermitDecision
+from ...types import NodeId
+from ...versions import PERMITS_SINCE
+from .courier import REDIAL_S, Courier, resend_delay_s
+from .messages import Answer, Claim, OfferOutcome, OfferStatus, Permit, PermitRequest, RequestOffer
+from .old_requesters import OldRequesters
+from .replay_buffer import BufferedEvent, EventCursor, ReplayBuffer, StreamId
+from .request_reply import DISCONNECTED, send_reply
+
+if TYPE_CHECKING:
+    from ...links.peer import PeerLink
+
+K = TypeVar("K")
+V = TypeVar("V")
+RequestId = tuple[NodeId, int, int, bool]
+"""Identifies a request by (requester, run, seq, whether it is a request to selected members)."""
+
+STARTING_S = 5.0
+"""For how long after the start of a node its responders may still be reconnecting."""
+SHUTDOWN_S = 1.0
+"""How long this node waits before it reports a responder's disconnection to the sender of a plain request.
+
+The cause may be that this node is stopping, and the responder can still answer after the restart.
+"""
+TOO_LATE = "not started: the request came late, and its node is too old to confirm that it is still open"
+
+
+class SendClaim(Input, frozen=True):
+    """Send a responder's `PermitRequest` or `Answer` to the requester's node, in place of an earlier one.
+
+    Answered by a `PermitDecision` once that node has responded, or will never do so.
+    """
+
+    ref: object
+    requester: NodeId
+    message: PermitRequest | Answer
+
+
+class Unconfirmed(msgspec.Struct):
+    """A responder's message that is repeated until the requester responds.
+
+    `ref` identifies the client that waits for the response, and is None if no client waits.
+    """
+
+    ref: object
+    message: PermitRequest | Answer
+    due_s: float
+    expires_s: float
+    sent_count: int = 0
+
+    @property
+    def size(self) -> int:
+        data = self.message.data if isinstance(self.message, Answer) else None
+        return 16 * EVENT_OVERHEAD_BYTES + len(data or b"")
+
+
+class Deliveries(Component):
+    """Tracks the requests that were handed to local responders that take permits.
+
+    `me` is this node's id and run. Deliveries are numbered from `first_number`, which must be random if another
+    machine may have the same id and run.
+    """
+
+    def __init__(
+        self,
+        me: StreamId,
+        cluster: ClusterView,
+        courier: Courier,
+        replay_buffer: ReplayBuffer,
+        first_number: int,
+    ) -> None:
+        self._me, self._cluster, self._courier, self._replay_buffer = me, cluster, courier, replay_buffer
+        self.old_requesters = OldRequesters(cluster)
+        self._started_s = inf
+        """When this node got its first link."""
+        self._numbers = count(first_number)
+        self._claims: dict[RequestId, dict[object, Claim]] = {}
+        """For each request, the claims of the responders that have not answered yet."""
+        self._outbox: dict[tuple[NodeId, Claim], Unconfirmed] = {}
+        self._outbox_bytes = 0
+        self._due_s = inf
+        self._open_from: dict[StreamId, int] = {}
+        """For each requester, the event number below which all its plain requests are known to have ended."""
+        courier.receivers |= {RequestOffer: self._on_offer, Permit: self._on_permit}
+
+    def input_handlers(self) -> Mapping[type, InputHandler]:
+        return {SendClaim: self._on_send_claim}
+
+    @property
+    def deadline_s(self) -> float:
+        return min(self._due_s, self.old_requesters.deadline_s)
+
+    def tick(self, turn: Turn) -> None:
+        self.old_requesters.tick(turn)
+        if turn.now.mono_s >= self._due_s:
+            for key in [key for key, item in self._outbox.items() if item.due_s <= turn.now.mono_s]:
+                self._transmit(turn, *key)
+            self._due_s = min((item.due_s for item in self._outbox.values()), default=inf)
+
+    def on_link_up(self, turn: Turn, link: PeerLink) -> None:
+        self._started_s = min(self._started_s, turn.now.mono_s)
+        self._resend_soon(turn, link.peer, 0.0)
+
+    def on_uplink_up(self, turn: Turn) -> None:
+        """On a leaf, repeat all unconfirmed messages, because its only link, the path to all requesters, is up."""
+        self._started_s = min(self._started_s, turn.now.mono_s)
+        for requester in {requester for requester, _ in self._outbox}:
+            self._resend_soon(turn, requester, 0.0)
+
+    def on_peer_lost(self, turn: Turn, node: NodeId) -> None:
+        self._resend_soon(turn, node, REDIAL_S)
+
+    # Requests
+
+    def claim_of(self, event: BufferedEvent, responder: EventCursor) -> Claim | None:
+        """Return a responder's claim to a request, or None if it was not given that request or has answered."""
+        return self._claims.get(_id_of(event), {}).get(responder)
+
+    def deliver(self, event: BufferedEvent, responders: list[EventCursor], total: int) -> None:
+        """Give each of the `responders` a claim to a request.
+
+        `total` is the number of all local responders to the request, including those that take no permits.
+        """
+        _, run, seq, is_selected = request = _id_of(event)
+        delivery = (self._me[1], next(self._numbers))
+        claims: dict[object, Claim] = {
+            responder: Claim(run, seq, is_selected, event.body.topic, delivery, index, total)
+            for index, responder in enumerate(responders)
+        }
+        _remember(self._claims, request, claims)
+
+    def _on_offer(self, turn: Turn, requester: NodeId, offer: RequestOffer) -> None:
+        event = BufferedEvent(requester, offer.run, 0, offer.body, offer_seq=offer.seq)
+        outcome = OfferOutcome.ACCEPTED
+        if _id_of(event) not in self._claims:
+            if responders := self._replay_buffer.responders(event):
+                self.deliver(event, responders, len(responders))
+                self._replay_buffer.add(event)
+            elif self._replay_buffer.responders(BufferedEvent(requester, offer.run, 1, offer.body)):
+                outcome = OfferOutcome.TOO_OLD
+            else:
+                outcome = OfferOutcome.NO_RESPONDER
+        is_starting = requester != self._me[0] and turn.now.mono_s < self._started_s + STARTING_S
+        self._courier.send(turn, requester, OfferStatus(offer.run, offer.seq, outcome, is_starting))
+
+    def on_unsubscribe(self, turn: Turn, responder: object) -> None:
+        """Tell the requesters that a responder has disconnected with their requests unanswered."""
+        unanswered = [(key[0], it[responder]) for key, it in self._claims.items() if responder in it]
+        for requester, claim in unanswered:
+            self._settle(turn, requester, claim)
+            if claim.is_selected:
+                status = OfferStatus(claim.run, claim.seq, OfferOutcome.WITHDRAWN, False)
+                self._courier.send(turn, requester, status)
+            else:
+                self._enqueue(turn, None, requester, Answer(claim, None, DISCONNECTED), SHUTDOWN_S)
+
+    # Permits and answers
+
+    def _on_send_claim(self, turn: Turn, request: SendClaim) -> None:
+        self._enqueue(turn, request.ref, request.requester, request.message, 0.0)
+        self._transmit(turn, request.requester, request.message.claim)
+
+    def _enqueue(
+        self, turn: Turn, ref: object, requester: NodeId, message: PermitRequest | Answer, delay_s: float
+    ) -> None:
+        self._dequeue(turn, requester, message.claim, 0)
+        if isinstance(message, Answer):
+            self._release(requester, message.claim)
+        item = Unconfirmed(ref, message, turn.now.mono_s + delay_s, turn.now.mono_s + CLAIM_RETRY_S_MAX)
+        self._outbox[requester, message.claim] = item
+        self._outbox_bytes += item.size
+        self._due_s = min(self._due_s, item.due_s)
+        while self._outbox_bytes > NODE_REPLIES_BYTES_MAX:
+            self._settle(turn, *next(iter(self._outbox)))
+
+    def _transmit(self, turn: Turn, requester: NodeId, claim: Claim) -> None:
+        item, now_s = self._outbox[requester, claim], turn.now.mono_s
+        if now_s >= item.expires_s or self._has_ended(requester, claim):
+            self._settle(turn, requester, claim)
+        elif self._cluster.is_below(requester, PERMITS_SINCE):
+            self._stand_in_for(turn, requester, item.message)
+        elif self._courier.send_claim(turn, requester, item.message):
+            item.due_s = now_s + resend_delay_s(item.size, item.sent_count)
+            item.sent_count += 1
+        else:
+            item.due_s = now_s + REDIAL_S
+
+    def _has_ended(self, requester: NodeId, claim: Claim) -> bool:
+        is_passed = not claim.is_selected and claim.seq < self._open_from.get((requester, claim.run), 0)
+        return is_passed or self._cluster.has_later_run((requester, claim.run))
+
+    def _stand_in_for(self, turn: Turn, requester: NodeId, message: PermitRequest | Answer) -> None:
+        """Handle a responder's message to a requester that is too old to give permits.
+
+        A request for a permit is granted here if the request is recent, and otherwise becomes a failure reply. An
+        answer is sent in the older form of a reply.
+        """
+        claim = message.claim
+        if isinstance(message, PermitRequest):
+            if valid_ms := self.old_requesters.valid_ms(turn, (requester, claim.run, claim.seq)):
+                self._dequeue(turn, requester, claim, valid_ms)
+                return
+            message = Answer(claim, None, TOO_LATE)
+        send_reply(turn, self._cluster, requester, message.as_reply())
+        self._settle(turn, requester, claim)
+
+    def _on_permit(self, turn: Turn, requester: NodeId, permit: Permit) -> None:
+        if permit.open_from:
+            _remember(self._open_from, (requester, permit.claim.run), permit.open_from)
+        item = self._outbox.get((requester, permit.claim))
+        if not permit.valid_ms:
+            self._settle(turn, requester, permit.claim)
+        elif item and isinstance(item.message, PermitRequest) and item.message.attempt == permit.attempt:
+            self._dequeue(turn, requester, permit.claim, permit.valid_ms)
+
+    def _resend_soon(self, turn: Turn, node: NodeId, delay_s: float) -> None:
+        for (requester, _), item in self._outbox.items():
+            if requester == node:
+                item.due_s, item.sent_count = turn.now.mono_s + delay_s, 0
+                self._due_s = min(self._due_s, item.due_s)
+
+    def _settle(self, turn: Turn, requester: NodeId, claim: Claim) -> None:
+        """Forget a claim for which the requester wants nothing more."""
+        self._release(requester, claim)
+        self._dequeue(turn, requester, claim, 0)
+
+    def _release(self, requester: NodeId, claim: Claim) -> None:
+        request = (requester, claim.run, claim.seq, claim.is_selected)
+        if others := {key: it for key, it in self._claims.get(request, {}).items() if it != claim}:
+            self._claims[request] = others
+        else:
+            self._claims.pop(request, None)
+
+    def _dequeue(self, turn: Turn, requester: NodeId, claim: Claim, valid_ms: int) -> None:
+        if (item := self._outbox.pop((requester, claim), None)) is not None:
+            self._outbox_bytes -= item.size
+            if item.ref is not None:
+                turn.emit(Reply(item.ref, PermitDecision(valid_ms)))
+
+
+def _id_of(event: BufferedEvent) -> RequestId:
+    return (event.node, event.run, event.offer_seq or event.seq, bool(event.offer_seq))
+
+
+def _remember(table: dict[K, V], key: K, value: V) -> None:
+    table[key] = value
+    if len(table) > REQUESTS_INCOMING_MAX:
+        del table[next(iter(table))]

@@ -1,0 +1,269 @@
+"""The messages of the event bus."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Annotated
+
+import msgspec
+
+from ...limits import (
+    CLOSE_TEXT_CHARS_MAX,
+    ERROR_OUTPUT_CHARS_MAX,
+    EVENT_OVERHEAD_BYTES,
+    GOSSIP_STREAMS_MAX,
+    SELECTED_MEMBERS_MAX,
+    TOPIC_CHARS_MAX,
+)
+from ...types import Payload
+from ...versions import EVENT_HEADS_SINCE, EVENTS_SINCE, LEAVES_SINCE, PERMITS_SINCE
+from ...wire.fields import Counter, Head, Id32, ValueBytes
+from ...wire.registry import MessageRoute, MessageStream
+
+StreamHeads = Annotated[list[Head], msgspec.Meta(max_length=GOSSIP_STREAMS_MAX)]
+
+
+class EventBody(Payload, frozen=True):
+    """The topic and data of one event. Topics that start with `peernode.` are local, and invalid on the wire."""
+
+    topic: Annotated[str, msgspec.Meta(min_length=1, max_length=TOPIC_CHARS_MAX, pattern=r"^(?!peernode\.)")]
+    data: ValueBytes
+    is_request: bool = False
+    """Whether the publisher expects replies."""
+
+    @property
+    def size(self) -> int:
+        """The approximate memory that the event takes, in bytes."""
+        return EVENT_OVERHEAD_BYTES + len(self.topic.encode()) + len(self.data)
+
+
+class EventBatch(Payload, frozen=True):
+    """Events that one node published in one turn, numbered consecutively from `first_seq` within its run.
+
+    `ack_from` is the id of the linked member that must respond immediately with an `EventAck`, or empty for none.
+    """
+
+    first_seq: Annotated[int, msgspec.Meta(ge=1, le=(1 << 62) - 1)]
+    events: Annotated[list[EventBody], msgspec.Meta(min_length=1)]
+    ack_from: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
+
+
+class EventAck(Payload, frozen=True):
+    """Acknowledges that the sender has all of the receiver's events up to `seq`.
+
+    With `is_request`, it instead asks the receiver to acknowledge the sender's events.
+    """
+
+    seq: Counter
+    is_request: bool = False
+
+
+class ReplayRequest(Payload, frozen=True):
+    """Requests all events that the sender lacks. `streams` lists the last (author, run, seq) that it has of each.
+
+    `after` is the pagination cursor: 0 at first, then the `next` of the previous response.
+    """
+
+    streams: StreamHeads
+    after: Counter = 0
+
+
+class ReplayResponse(Payload, frozen=True):
+    """One page of the response to a `ReplayRequest`. `next` is 0 in the last page.
+
+    The first page has `evicted_seqs`: for each stream in which the requester lacks events, the sequence number up
+    to which the sender no longer has any.
+    """
+
+    evicted_seqs: StreamHeads
+    events: list[tuple[Id32, Counter, Counter, EventBody]]
+    next: Counter
+
+
+class EventHeads(Payload, frozen=True):
+    """Announces events that the sender has received by replay, as the last (author, run, seq) of each stream."""
+
+    streams: StreamHeads
+
+
+class EventReply(Payload, frozen=True):
+    """One subscriber's reply to the request event that the receiver published as (`run`, `seq`).
+
+    `reply_count` is the total number of replies that the sender will send. If it is 0, this message only reports
+    that there are none. If `data` is None, the subscriber failed and `error` describes the failure.
+    """
+
+    run: Counter
+    seq: Counter
+    reply_count: Counter
+    data: ValueBytes | None
+    error: Annotated[str, msgspec.Meta(max_length=CLOSE_TEXT_CHARS_MAX)]
+
+
+class RelayedEventReply(EventReply, frozen=True):
+    """An `EventReply` that travels by gossip, because the sender has no link to `requester`."""
+
+    requester: Id32
+
+
+class RequestOffer(Payload, frozen=True):
+    """Offers the receiver a request for which it was selected. `run` and `seq` identify it at the sender."""
+
+    run: Counter
+    seq: Annotated[int, msgspec.Meta(ge=1, le=(1 << 62) - 1)]
+    body: EventBody
+
+
+class OfferOutcome(IntEnum):
+    """What a member has done with a `RequestOffer`."""
+
+    ACCEPTED = 0
+    NO_RESPONDER = 1
+    TOO_OLD = 2
+    """All responders for the topic are programs that take no permits."""
+    WITHDRAWN = 3
+    """A responder that had the request has disconnected."""
+
+
+class OfferStatus(Payload, frozen=True):
+    """The response to a `RequestOffer`. With `is_starting`, the sender's responders may still be reconnecting."""
+
+    run: Counter
+    seq: Counter
+    outcome: OfferOutcome
+    is_starting: bool
+
+
+class Claim(Payload, frozen=True):
+    """One responder's claim to handle the request that `run` and `seq` identify at the requester.
+
+    The responder is number `index` of the `count` responders on its node. `delivery` is the run of that node, and a
+    number that is new each time that the node hands out a request. The responder's rights are checked against
+    `topic`, so the requester verifies that this is the topic of the request.
+    """
+
+    run: Counter
+    seq: Counter
+    is_selected: bool
+    topic: Annotated[str, msgspec.Meta(max_length=TOPIC_CHARS_MAX)]
+    delivery: tuple[Counter, Counter]
+    index: Counter
+    count: Counter
+
+
+class PermitRequest(Payload, frozen=True):
+    """Asks whether a responder may start a request now.
+
+    `attempt` lets the responder match a permit to the `PermitRequest` that it answers.
+    """
+
+    claim: Claim
+    attempt: Counter
+
+
+class Permit(Payload, frozen=True):
+    """Lets a responder start within `valid_ms` of the moment at which it asked.
+
+    If `valid_ms` is 0, the requester wants nothing more for this claim. Such a permit also serves to acknowledge an
+    `Answer`. All requests that the sender has gossiped with an event number below `open_from` have ended.
+    """
+
+    claim: Claim
+    attempt: Counter
+    valid_ms: Counter
+    open_from: Counter
+
+
+class Answer(Payload, frozen=True):
+    """The reply of a responder that takes permits. If `data` is None, it failed, and the other fields say how."""
+
+    claim: Claim
+    data: ValueBytes | None
+    error: Annotated[str, msgspec.Meta(max_length=CLOSE_TEXT_CHARS_MAX)] = ""
+    exit_code: Annotated[int, msgspec.Meta(ge=-255, le=255)] | None = None
+    stderr: Annotated[str, msgspec.Meta(max_length=ERROR_OUTPUT_CHARS_MAX)] = ""
+
+    def as_reply(self) -> EventReply:
+        return EventReply(self.claim.run, self.claim.seq, self.claim.count, self.data, self.error)
+
+
+class RelayedClaim(Payload, frozen=True):
+    """One message about a plain request that travels by gossip, because the sender has no link to `recipient`."""
+
+    recipient: Id32
+    permit_request: PermitRequest | None
+    permit: Permit | None
+    answer: Answer | None
+
+    @classmethod
+    def of(cls, recipient: bytes, message: PermitRequest | Permit | Answer) -> RelayedClaim:
+        return cls(
+            recipient,
+            message if isinstance(message, PermitRequest) else None,
+            message if isinstance(message, Permit) else None,
+            message if isinstance(message, Answer) else None,
+        )
+
+
+class LeafOffer(Payload, frozen=True):
+    """Asks the receiver to pass an offer on to its leaves. The sender keeps `share_bytes` of each answer."""
+
+    offer: RequestOffer
+    leaves: Annotated[list[Id32], msgspec.Meta(max_length=SELECTED_MEMBERS_MAX)]
+    share_bytes: Counter
+
+
+class LeafPermit(Payload, frozen=True):
+    """Asks the receiver to pass a permit on to one of its leaves."""
+
+    leaf: Id32
+    permit: Permit
+
+
+class FromLeaf(Payload, frozen=True):
+    """One message of a leaf about a request of `requester`. It does not say which leaf has sent it."""
+
+    requester: Id32
+    status: OfferStatus | None
+    permit_request: PermitRequest | None
+    answer: Answer | None
+
+    @classmethod
+    def of(cls, requester: bytes, message: Payload) -> FromLeaf:
+        return cls(
+            requester,
+            message if isinstance(message, OfferStatus) else None,
+            message if isinstance(message, PermitRequest) else None,
+            message if isinstance(message, Answer) else None,
+        )
+
+    @property
+    def content(self) -> OfferStatus | PermitRequest | Answer | None:
+        return self.status or self.permit_request or self.answer
+
+
+class LeafResponse(Payload, frozen=True):
+    """A message that the sender has received from the leaf whose certificate has the id `leaf`."""
+
+    leaf: Id32
+    message: FromLeaf
+
+
+ROUTES = (
+    MessageRoute(60, EventAck, MessageStream.LINK, since=EVENTS_SINCE),
+    MessageRoute(61, ReplayRequest, MessageStream.LINK, since=EVENTS_SINCE),
+    MessageRoute(62, ReplayResponse, MessageStream.LINK, since=EVENTS_SINCE, bulk=True),
+    MessageRoute(63, EventReply, MessageStream.LINK, since=EVENTS_SINCE, bulk=True),
+    MessageRoute(64, EventHeads, MessageStream.LINK, since=EVENT_HEADS_SINCE),
+    MessageRoute(65, RequestOffer, MessageStream.LINK, since=PERMITS_SINCE, bulk=True),
+    MessageRoute(66, OfferStatus, MessageStream.LINK, since=PERMITS_SINCE),
+    MessageRoute(67, PermitRequest, MessageStream.LINK, since=PERMITS_SINCE),
+    MessageRoute(68, Permit, MessageStream.LINK, since=PERMITS_SINCE),
+    MessageRoute(69, Answer, MessageStream.LINK, since=PERMITS_SINCE, bulk=True),
+    MessageRoute(120, LeafOffer, MessageStream.LINK, since=LEAVES_SINCE, bulk=True),
+    MessageRoute(121, LeafPermit, MessageStream.LINK, since=LEAVES_SINCE),
+    MessageRoute(122, LeafResponse, MessageStream.LINK, since=LEAVES_SINCE, bulk=True),
+    MessageRoute(1000, EventBatch, MessageStream.GOSSIP, since=EVENTS_SINCE, bulk=True),
+    MessageRoute(1001, RelayedEventReply, MessageStream.GOSSIP, since=EVENTS_SINCE, bulk=True),
+    MessageRoute(1002, RelayedClaim, MessageStream.GOSSIP, since=PERMITS_SINCE, bulk=True),
+)

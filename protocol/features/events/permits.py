@@ -1,0 +1,93 @@
+"""The requester's side of permits, which keep a responder from starting a request after its end, or twice.
+
+A deadline in the request could not prevent a late start, because the responder's clock may be wrong. So the responder
+asks for a permit just before it starts, and only the run of the node that holds the open request gives one. As with a
+lease (Gray and Cheriton, 1989), the permit is a duration, which the responder counts from the moment at which it
+asked. It thus expires before the request's timeout, however long the messages took.
+
+A member's node may hand a request to its responders more than once, for example after a restart. Each time is a
+*delivery*, and only the delivery that asks first gets permits. A responder that has not started may ask again under
+the same `Claim`, and gets the same permit with a new duration, so a lost message loses nothing. The responder itself
+uses each claim once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from ...core.turn import Turn
+from ...limits import PERMIT_MS_MAX
+from ...types import NodeId
+from .courier import Courier
+from .messages import Answer, Claim, Permit, PermitRequest
+
+
+class OpenRequest(msgspec.Struct):
+    """The permits of one request."""
+
+    topic: str
+    ends_s: float
+    on_answer: Callable[[Turn, NodeId, Answer], None]
+    """Called once for each claim that is answered."""
+    admitted: set[NodeId] | None = None
+    """The members that may get a permit, or None for all."""
+    holders: dict[NodeId, Claim] = {}
+    """The members that have got a permit, each with its first claim."""
+    answered: set[tuple[NodeId, int]] = set()
+
+    def admits(self, node: NodeId, claim: Claim) -> bool:
+        """Return whether a claim may get a permit and be answered."""
+        first = self.holders.get(node, claim)
+        return (
+            (self.admitted is None or node in self.admitted)
+            and (claim.topic, claim.delivery, claim.count) == (self.topic, first.delivery, first.count)
+            and claim.index < claim.count
+            and (node, claim.index) not in self.answered
+        )
+
+
+class PermitIssuer:
+    """Issues the permits of this node's open requests, and receives their answers. `run` is this node's run."""
+
+    def __init__(self, run: int, courier: Courier) -> None:
+        self._run, self._courier = run, courier
+        self.plain: dict[int, OpenRequest] = {}
+        """The open requests that were gossiped to all members, by event number, oldest first.
+
+        A request that is removed from here gets no more permits.
+        """
+        self.selected: dict[int, OpenRequest] = {}
+        """The open requests to selected members, by request number. They are numbered separately from events."""
+        courier.receivers |= {PermitRequest: self._respond, Answer: self._respond}
+
+    def decide(self, turn: Turn, node: NodeId, message: PermitRequest | Answer) -> Permit:
+        """Handle a message from a member or a leaf, and return the response."""
+        if isinstance(message, Answer):
+            return self._on_answer(turn, node, message)
+        return self._on_permit_request(turn, node, message)
+
+    def _respond(self, turn: Turn, node: NodeId, message: PermitRequest | Answer) -> None:
+        self._courier.send_claim(turn, node, self.decide(turn, node, message))
+
+    def _on_permit_request(self, turn: Turn, node: NodeId, asked: PermitRequest) -> Permit:
+        request, valid_ms = self._find(node, asked.claim), 0
+        if request is not None and (valid_ms := self._valid_ms(turn, request)):
+            request.holders.setdefault(node, asked.claim)
+        open_from = next(iter(self.plain), asked.claim.seq + 1) if asked.claim.run == self._run else 0
+        return Permit(asked.claim, asked.attempt, valid_ms, 0 if asked.claim.is_selected else open_from)
+
+    def _valid_ms(self, turn: Turn, request: OpenRequest) -> int:
+        return max(0, min(PERMIT_MS_MAX, int(1000 * (request.ends_s - turn.now.mono_s))))
+
+    def _on_answer(self, turn: Turn, node: NodeId, answer: Answer) -> Permit:
+        if (request := self._find(node, answer.claim)) is not None:
+            request.holders.setdefault(node, answer.claim)
+            request.answered.add((node, answer.claim.index))
+            request.on_answer(turn, node, answer)
+        return Permit(answer.claim, 0, 0, 0)
+
+    def _find(self, node: NodeId, claim: Claim) -> OpenRequest | None:
+        request = (self.selected if claim.is_selected else self.plain).get(claim.seq)
+        return request if request and claim.run == self._run and request.admits(node, claim) else None

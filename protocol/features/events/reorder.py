@@ -1,0 +1,389 @@
+"""Receives the events of other members: reorders them, removes duplicates, and requests missing ones.
+
+Gossip delivers messages in any order, and repairs most losses. Events that arrive out of order wait in a reorder
+buffer. If gossip has not filled a gap after a second, a `ReplayRequest` goes to the linked peers one at a time, the
+author first, since each keeps its recent events (replay_buffer.py). The gap is skipped if the author no longer has
+the events, or if no peer sends them within a few seconds. Subscribers are then notified of how many events were
+lost.
+
+Every newly linked peer also gets a `ReplayRequest`. The two sides of a healed partition thus exchange their events,
+and a node that has just started gets earlier events for replay. Other peers may never get a link to the source of a
+replay, so a node announces what a replay has brought (`EventHeads`), and a peer that lacks it requests it in turn.
+
+Until its first complete replay response, a node is *starting*. Replayed events then count as *past* events, which
+predate its subscribers: they are not delivered as new, and missing ones are not reported as lost. The responding
+peer may have started at the same time and have no history either. For a short grace period, the rule therefore
+still applies to publishers that started before this node.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+import msgspec
+
+from ...config import Config
+from ...core.turn import Turn
+from ...limits import (
+    GOSSIP_STREAMS_MAX,
+    REORDER_BUFFER_BYTES_MAX,
+    REPLAY_PEERS_MAX,
+    REPLAY_RESPONSE_BYTES_MAX,
+)
+from ...membership.cluster_view import ClusterView
+from ...types import LinkId, NodeId
+from ...wire.fields import COUNTER_MAX, Head
+from .messages import EventBody, EventHeads, ReplayRequest, ReplayResponse
+from .replay_buffer import BufferedEvent, EventGap, ReplayBuffer, StreamId
+
+RUNS_PER_AUTHOR = 2
+"""How many runs of each publisher are tracked. Events from before its last restart may still be in flight."""
+
+
+class EventStreamState(msgspec.Struct):
+    """The delivery state of one stream: the events of one run of one publisher.
+
+    All events up to `head` were delivered or skipped. `head` is None until this node knows where to start in the
+    stream. `out_of_order` holds events that wait for their predecessors.
+    """
+
+    head: int | None
+    out_of_order: dict[int, EventBody] = {}
+    past_seq: int = 0
+    """The highest sequence number that peers replayed to this node while it was starting."""
+    live_from: int = COUNTER_MAX
+    """The lowest sequence number that arrived live rather than by replay."""
+    evicted_seq: int = 0
+    """The highest sequence number that a peer has had, but could no longer replay."""
+
+    @property
+    def has_gap(self) -> bool:
+        """Whether the event after `head` is known to exist."""
+        return bool(self.out_of_order) or self.evicted_seq > (self.head or 0)
+
+    def is_past(self, seq: int) -> bool:
+        """Return whether event `seq` predates this node's start, and thus its subscribers."""
+        return seq <= self.past_seq and seq < self.live_from
+
+
+class PendingReplay(msgspec.Struct, frozen=True):
+    """An outstanding `ReplayRequest`: the link that it was sent on, and the deadline for the response."""
+
+    link: LinkId
+    deadline_s: float
+
+
+class ReorderBuffer:
+    """Delivers each publisher's events to the replay buffer in order, and fetches missing events from peers.
+
+    `me` is this node's stream.
+    """
+
+    def __init__(
+        self, config: Config, me: StreamId, replay_buffer: ReplayBuffer, cluster: ClusterView
+    ) -> None:
+        self._config = config
+        self._me = me
+        self._replay_buffer = replay_buffer
+        self._cluster = cluster
+        self._streams: dict[StreamId, EventStreamState] = {me: EventStreamState(0)}
+        self._runs: dict[NodeId, list[int]] = {me[0]: [me[1]]}
+        """The tracked runs of each author, oldest first."""
+        replay_buffer.evicted_seqs[me] = 0
+        self._gaps: dict[StreamId, float] = {}
+        """For each stream with missing events, the time since which it has made no progress."""
+        self._out_of_order_bytes = 0
+        self._links: dict[LinkId, StreamId] = {}
+        self._links_to_query: dict[LinkId, None] = {}
+        self._requested_at_s: dict[LinkId, float] = {}
+        self._pending: PendingReplay | None = None
+        self._replay_requests: dict[LinkId, ReplayRequest] = {}
+        """The latest replay request received on each link in this turn."""
+        self._round_started_s = float("-inf")
+        """When the last round of replay requests to peers began."""
+        self._unannounced: dict[StreamId, int] = {}
+        """The heads that replays have advanced, which are announced at `_announce_at_s`."""
+        self._announce_at_s = inf
+        self._is_starting = True
+        self._grace_until_s = float("-inf")
+        self.lost = 0
+        """The number of events that were skipped because they could not be recovered."""
+
+    @property
+    def heads(self) -> dict[StreamId, int]:
+        """For each stream, the sequence number up to which events were delivered or skipped."""
+        return {stream: state.head for stream, state in self._streams.items() if state.head is not None}
+
+    def head(self, stream: StreamId) -> int:
+        state = self._streams.get(stream)
+        return state.head or 0 if state is not None else 0
+
+    @property
+    def deadline_s(self) -> float:
+        return min(self._query_at_s, self._announce_at_s)
+
+    @property
+    def _query_at_s(self) -> float:
+        return self._gap_due_s() if self._pending is None else self._pending.deadline_s
+
+    def add_local(self, event: BufferedEvent) -> None:
+        """Deliver an event that this node published to the replay buffer."""
+        self._streams[self._me].head = event.seq
+        self._replay_buffer.add(event)
+
+    def receive(
+        self, turn: Turn, stream: StreamId, events: list[tuple[int, EventBody]], *, is_replay: bool = False
+    ) -> None:
+        """Accept events of one stream, possibly out of order, and deliver those whose predecessors have arrived.
+
+        `is_replay` means that they come from a peer's replay buffer rather than by gossip.
+        """
+        state = self._track(turn, stream, events[0][0]) if events and stream != self._me else None
+        if state is None:
+            return
+        for seq, body in events:
+            if seq > (state.head or 0) and seq not in state.out_of_order:
+                state.out_of_order[seq] = body
+                self._out_of_order_bytes += body.size
+        if not is_replay:
+            state.live_from = min(state.live_from, events[0][0])
+        elif self._predates_start(turn, stream):
+            state.past_seq = max(state.past_seq, events[-1][0])
+        self._deliver(turn, stream, state)
+        while self._out_of_order_bytes > REORDER_BUFFER_BYTES_MAX and state.out_of_order:
+            self._skip_gap(turn, stream)
+
+    def on_link_up(self, turn: Turn, link: LinkId, peer: StreamId) -> None:
+        """Register a new peer that supports events, and queue a request to it for events that we lack."""
+        self._links[link] = peer
+        self._queue_query(turn, link)
+
+    def on_heads(self, turn: Turn, link: LinkId, heads: EventHeads) -> None:
+        """Request a replay from a peer that announces events which this node lacks."""
+        if any(head > self.head((NodeId(author), run)) for author, run, head in heads.streams):
+            self._queue_query(turn, link)
+
+    def on_link_down(self, turn: Turn, link: LinkId) -> None:
+        self._links.pop(link, None)
+        self._replay_requests.pop(link, None)
+        self._links_to_query.pop(link, None)
+        self._requested_at_s.pop(link, None)
+        if self._pending is not None and self._pending.link == link:
+            self._query_next_peer(turn)
+
+    def tick(self, turn: Turn) -> None:
+        if turn.now.mono_s >= self._query_at_s:
+            self._query_next_peer(turn)
+        if turn.now.mono_s >= self._announce_at_s:
+            turn.send(
+                self._links, EventHeads([(*stream, head) for stream, head in self._unannounced.items()])
+            )
+            self._unannounced, self._announce_at_s = {}, inf
+
+    # Replay requests and responses
+
+    def on_replay_request(self, link: LinkId, request: ReplayRequest) -> None:
+        self._replay_requests[link] = request
+
+    def end_turn(self, turn: Turn) -> None:
+        """Serve at most one replay request per peer in this turn.
+
+        A response can take about 10 ms, and hundreds of requests may arrive at once.
+        """
+        while self._replay_requests:
+            self._send_replay(turn, *self._replay_requests.popitem())
+
+    def _send_replay(self, turn: Turn, link: LinkId, request: ReplayRequest) -> None:
+        """Send a peer one page of the buffered events that it lacks, in buffer order."""
+        peer_heads = {(NodeId(author), run): head for author, run, head in request.streams}
+        lacking = {s: peer_heads.get(s, 0) for s, head in self.heads.items() if head > peer_heads.get(s, 0)}
+        replay_buffer, size = self._replay_buffer, 0
+        events: list[tuple[bytes, int, int, EventBody]] = []
+        index = max(replay_buffer.first, request.after) if lacking else replay_buffer.end
+        while index < replay_buffer.end and size < REPLAY_RESPONSE_BYTES_MAX:
+            event = replay_buffer.at(index)
+            index += 1
+            if isinstance(event, BufferedEvent) and event.seq > lacking.get(event.stream, event.seq):
+                events.append((*event.stream, event.seq, event.body))
+                size += event.size
+        evicted_seqs: list[Head] = []
+        if not request.after:
+            evicted_seqs = [
+                (*stream, replay_buffer.evicted_seqs.get(stream, 0)) for stream in sorted(lacking)
+            ]
+        turn.send((link,), ReplayResponse(evicted_seqs, events, index if index < replay_buffer.end else 0))
+
+    def on_replay_response(self, turn: Turn, link: LinkId, response: ReplayResponse) -> None:
+        """Process a page of replayed events, even if its request has timed out."""
+        for author, run, evicted_seq in response.evicted_seqs:
+            stream = (NodeId(author), run)
+            if self._cluster.is_known_run(stream):
+                self._on_evicted(turn, stream, evicted_seq)
+        by_stream: dict[StreamId, list[tuple[int, EventBody]]] = {}
+        for author, run, seq, body in response.events:
+            by_stream.setdefault((NodeId(author), run), []).append((seq, body))
+        for stream, events in by_stream.items():
+            if self._cluster.is_known_run(stream):
+                old_head = self.head(stream)
+                self.receive(turn, stream, events, is_replay=True)
+                if self.head(stream) > old_head:
+                    self._announce_later(turn, stream)
+        if link not in self._links:
+            return
+        if response.next:
+            self._request_replay(turn, link, response.next)
+            return
+        self._finish_startup(turn)
+        peer = self._links[link]
+        if self._gaps.get(peer, inf) < self._requested_at_s.get(link, 0.0):
+            # The gap predates our request, so even the author no longer has the events.
+            self._skip_gap(turn, peer)
+        if self._pending is not None and self._pending.link == link:
+            self._query_next_peer(turn)
+
+    def _on_evicted(self, turn: Turn, stream: StreamId, evicted_seq: int) -> None:
+        """Record that a peer can no longer replay a stream's events up to `evicted_seq`.
+
+        The gap is tracked at once, because there may be no later event that would reveal it.
+        """
+        if self._predates_start(turn, stream):
+            self._start_after(turn, stream, evicted_seq)
+        elif (
+            evicted_seq > self.head(stream) and stream != self._me and (state := self._track(turn, stream, 1))
+        ):
+            state.evicted_seq = max(state.evicted_seq, evicted_seq)
+            self._deliver(turn, stream, state)
+
+    def _announce_later(self, turn: Turn, stream: StreamId) -> None:
+        """Announce a stream's present head once gossip has had the time to bring the same events to the peers."""
+        self._unannounced[stream] = self.head(stream)
+        self._announce_at_s = min(self._announce_at_s, turn.now.mono_s + self._config.event_gap_s)
+
+    def _finish_startup(self, turn: Turn) -> None:
+        """Leave the starting state, in which replayed events count as history rather than as new events.
+
+        Streams without a starting point begin at their first received event.
+        """
+        if self._is_starting:
+            self._is_starting, self._grace_until_s = False, turn.now.mono_s + self._config.write_gate_s
+        for stream in [stream for stream, state in self._streams.items() if state.head is None]:
+            self._skip_gap(turn, stream)
+
+    def _predates_start(self, turn: Turn, stream: StreamId) -> bool:
+        """Return whether replayed events of this stream count as published before this node started."""
+        return self._is_starting or (turn.now.mono_s < self._grace_until_s and stream[1] < self._me[1])
+
+    def _queue_query(self, turn: Turn, link: LinkId) -> None:
+        self._links_to_query[link] = None
+        if self._pending is None:
+            self._query_next_peer(turn)
+
+    def _query_next_peer(self, turn: Turn) -> None:
+        """Request missing events from the next queued peer. If none is left and a gap is due, start a new round."""
+        self._pending = None
+        if not self._links_to_query and turn.now.mono_s >= self._gap_due_s():
+            self._round_started_s = turn.now.mono_s
+            self._skip_expired_gaps(turn)
+            authors = {author for author, _ in self._gaps}
+            links = sorted(self._links, key=lambda link: self._links[link][0] not in authors)
+            self._links_to_query = dict.fromkeys(links[:REPLAY_PEERS_MAX])
+        if self._links_to_query:
+            link = next(iter(self._links_to_query))
+            del self._links_to_query[link]
+            self._request_replay(turn, link, 0)
+
+    def _request_replay(self, turn: Turn, link: LinkId, after: int) -> None:
+        turn.send(
+            (link,), ReplayRequest([(*stream, head) for stream, head in sorted(self.heads.items())], after)
+        )
+        self._pending = PendingReplay(link, turn.now.mono_s + self._config.replay_timeout_s)
+        if not after:
+            self._requested_at_s[link] = turn.now.mono_s
+
+    # Gaps
+
+    def _gap_due_s(self) -> float:
+        """Return when the next round of replay requests is due, or inf if no events are missing."""
+        if not self._gaps:
+            return inf
+        return max(min(self._gaps.values()), self._round_started_s) + self._config.event_gap_s
+
+    def _skip_expired_gaps(self, turn: Turn) -> None:
+        cutoff_s = turn.now.mono_s - self._config.event_lost_s
+        if any(since_s <= cutoff_s for since_s in self._gaps.values()):
+            self._finish_startup(turn)
+        for stream in [stream for stream, since_s in self._gaps.items() if since_s <= cutoff_s]:
+            self._skip_gap(turn, stream)
+
+    def _skip_gap(self, turn: Turn, stream: StreamId) -> None:
+        """Give up the first gap of a stream, and resume delivery after it."""
+        state = self._streams[stream]
+        if state.has_gap:
+            self._skip_to(stream, state, min(state.out_of_order, default=state.evicted_seq + 1) - 1)
+            self._deliver(turn, stream, state)
+            self._announce_later(turn, stream)
+
+    def _skip_to(self, stream: StreamId, state: EventStreamState, last: int) -> None:
+        first, is_past = (state.head or 0) + 1, state.head is None or state.is_past(last)
+        if last >= first:
+            self.lost += 0 if is_past else last - first + 1
+            self._replay_buffer.add(EventGap(*stream, first, last, is_past))
+        state.head = last
+
+    def _deliver(self, turn: Turn, stream: StreamId, state: EventStreamState) -> None:
+        """Move a stream's waiting events to the replay buffer, up to the first gap."""
+        old_head = state.head
+        while state.head is not None and (body := state.out_of_order.pop(state.head + 1, None)) is not None:
+            state.head += 1
+            self._out_of_order_bytes -= body.size
+            self._replay_buffer.add(BufferedEvent(*stream, state.head, body, state.is_past(state.head)))
+        if not state.has_gap:
+            self._gaps.pop(stream, None)
+        elif stream not in self._gaps or state.head != old_head:
+            self._gaps[stream] = turn.now.mono_s
+
+    # Streams
+
+    def _start_after(self, turn: Turn, stream: StreamId, evicted_seq: int) -> None:
+        """Set the starting point of a stream that has none, given that a peer has no events up to `evicted_seq`.
+
+        The stream starts after `evicted_seq`, or at the first event already received if that is earlier.
+        """
+        state = self._track(turn, stream, evicted_seq + 1)
+        if state is not None and state.head is None:
+            self._skip_to(stream, state, min([evicted_seq, *(seq - 1 for seq in state.out_of_order)]))
+            self._deliver(turn, stream, state)
+
+    def _track(self, turn: Turn, stream: StreamId, first: int) -> EventStreamState | None:
+        """Return the state of a stream, creating it if necessary.
+
+        Returns None for a run that is older than the author's tracked runs, or for a later run of this node.
+        """
+        if stream in self._streams:
+            self._streams[stream] = self._streams.pop(stream)  # keep the streams in LRU order
+            return self._streams[stream]
+        if stream[0] == self._me[0] and stream[1] > self._me[1]:
+            return None  # a later run of this node exists, so the current run is about to end
+        runs = self._runs.get(stream[0], [])
+        if len(runs) == RUNS_PER_AUTHOR:
+            if stream[1] < runs[0]:
+                return None
+            self._forget((stream[0], runs[0]))
+        if len(self._streams) >= GOSSIP_STREAMS_MAX:
+            self._forget(next(other for other in self._streams if other != self._me))
+        self._replay_buffer.evicted_seqs[stream] = 0
+        self._runs[stream[0]] = sorted([*self._runs.get(stream[0], []), stream[1]])
+        self._streams[stream] = EventStreamState(
+            None if first > 1 and self._predates_start(turn, stream) else 0
+        )
+        return self._streams[stream]
+
+    def _forget(self, stream: StreamId) -> None:
+        self._out_of_order_bytes -= sum(body.size for body in self._streams.pop(stream).out_of_order.values())
+        author, run = stream
+        self._runs[author].remove(run)
+        if not self._runs[author]:
+            del self._runs[author]
+        self._gaps.pop(stream, None)
+        self._unannounced.pop(stream, None)
+        self._replay_buffer.evicted_seqs.pop(stream, None)

@@ -1,0 +1,243 @@
+"""The replay buffer: this node's most recent events, in the order in which subscribers receive them.
+
+Each subscriber has a cursor into the buffer (`EventCursor`) and reads at its own pace. A slow subscriber therefore
+delays no other, and loses nothing until events at its cursor are evicted. It is then notified of how many it lost.
+A replay starts at the oldest buffered event. A resumed subscription does too, but skips the events that it has
+already received.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+import msgspec
+
+from ...limits import EVENT_OVERHEAD_BYTES, REPLAY_BUFFER_BYTES_MAX
+from ...prefix_index import PrefixIndex
+from ...types import NodeId
+from ...wire.fields import COUNTER_MAX
+from .messages import EventBody
+
+StreamId = tuple[NodeId, int]
+"""(author, run): identifies the events of one start of one node, which are numbered consecutively."""
+
+
+class BufferedEvent(msgspec.Struct, frozen=True, gc=False):
+    """One event in the replay buffer.
+
+    A `seq` of 0 marks an event for local subscribers only. `is_past` means that the event predates this node's
+    start.
+    """
+
+    node: NodeId
+    run: int
+    seq: int
+    body: EventBody
+    is_past: bool = False
+    offer_seq: int = 0
+    """If this is a request to selected members, its number at the requester, and otherwise 0.
+
+    Only responders that take permits receive such a request.
+    """
+
+    @property
+    def stream(self) -> StreamId:
+        return (self.node, self.run)
+
+    @property
+    def id(self) -> tuple[NodeId, int, int]:
+        """The id of the event: (author, run, seq)."""
+        return (self.node, self.run, self.seq)
+
+    @property
+    def last(self) -> int:
+        return self.seq
+
+    @property
+    def size(self) -> int:
+        return self.body.size
+
+
+class EventGap(msgspec.Struct, frozen=True, gc=False):
+    """A placeholder in the replay buffer for unrecoverable events of one stream, `first` to `last` inclusive."""
+
+    node: NodeId
+    run: int
+    first: int
+    last: int
+    is_past: bool = False
+    size: int = EVENT_OVERHEAD_BYTES
+
+    @property
+    def stream(self) -> StreamId:
+        return (self.node, self.run)
+
+
+class ReplayBuffer:
+    """A log of recent events, bounded in bytes by evicting the oldest. Entries have stable indexes, starting at 0."""
+
+    def __init__(self) -> None:
+        self._entries: deque[BufferedEvent | EventGap] = deque()
+        self._bytes = 0
+        self.first = 0
+        """The index of the oldest entry that has not been evicted."""
+        self.evicted_seqs: dict[StreamId, int] = {}
+        """For each tracked stream, the sequence number up to which the buffer no longer has any events."""
+        self.cursors: dict[EventCursor, None] = {}
+        self.active: dict[EventCursor, None] = {}
+        """The cursors that may have unread events. The others are idle, and skip events of other topics."""
+        self._by_prefix: PrefixIndex[EventCursor] = PrefixIndex()
+        self.event_count = 0
+
+    @property
+    def end(self) -> int:
+        """The index that the next entry will have."""
+        return self.first + len(self._entries)
+
+    def at(self, index: int) -> BufferedEvent | EventGap:
+        return self._entries[index - self.first]
+
+    def attach(self, cursor: EventCursor) -> None:
+        self.cursors[cursor] = self.active[cursor] = None
+        self._by_prefix.add(cursor.prefix, cursor)
+
+    def detach(self, cursor: EventCursor) -> None:
+        self.cursors.pop(cursor, None)
+        self.active.pop(cursor, None)
+        self._by_prefix.discard(cursor.prefix, cursor)
+
+    def add(self, entry: BufferedEvent | EventGap) -> None:
+        for cursor in self.cursors if isinstance(entry, EventGap) else self._candidates(entry):
+            if cursor not in self.active:
+                cursor.index, self.active[cursor] = self.end, None
+        self._entries.append(entry)
+        self._bytes += entry.size
+        self.event_count += isinstance(entry, BufferedEvent)
+        if isinstance(entry, EventGap) and entry.first <= self.evicted_seqs.get(entry.stream, -1) + 1:
+            self.evicted_seqs[entry.stream] = entry.last
+        while self._bytes > REPLAY_BUFFER_BYTES_MAX:
+            self._drop_oldest()
+
+    def responders(self, request: BufferedEvent) -> list[EventCursor]:
+        """Return the cursors of the subscribers that offered to reply to this request event."""
+        return [
+            cursor for cursor in self._candidates(request) if cursor.is_responder and cursor.accepts(request)
+        ]
+
+    def _candidates(self, event: BufferedEvent) -> list[EventCursor]:
+        return self._by_prefix.matching(event.body.topic.encode())
+
+    def _drop_oldest(self) -> None:
+        oldest = self._entries[0]
+        for cursor in self.active:
+            if cursor.index == self.first:
+                cursor.on_evicted(oldest)
+        self._entries.popleft()
+        self.first += 1
+        self._bytes -= oldest.size
+        if oldest.last > self.evicted_seqs.get(oldest.stream, oldest.last):
+            self.evicted_seqs[oldest.stream] = oldest.last
+
+
+class EventCursor:
+    """One subscriber's position in the replay buffer. Close it when the subscriber disconnects.
+
+    `matches` returns whether an event belongs to the subscription. Every matching topic must start with `prefix`.
+    With `is_responder`, the subscriber gets only request events, and must reply to them. With
+    `takes_permits`, it starts none without a permit (permits.py).
+
+    By default, the cursor starts at the next new event, and with `replay` at the oldest buffered one. `received`
+    resumes a subscription: it gives the last sequence number received of each stream, and the cursor continues from
+    there as far as the events are still buffered. Both together resume a replay, which starts from the oldest
+    buffered event for streams that `received` does not list.
+    """
+
+    def __init__(
+        self,
+        buffer: ReplayBuffer,
+        matches: Callable[[BufferedEvent], bool],
+        *,
+        replay: bool = False,
+        received: dict[StreamId, int] | None = None,
+        is_responder: bool = False,
+        takes_permits: bool = False,
+        prefix: bytes = b"",
+    ) -> None:
+        self._buffer, self._matches, self.is_responder, self.prefix = buffer, matches, is_responder, prefix
+        self.takes_permits = takes_permits
+        self._resumes, self._received = received is not None, received or {}
+        self._replays, self._includes_past = replay, replay or self._resumes
+        self.index = buffer.first if self._includes_past else buffer.end
+        self.lost = 0
+        """The number of lost events that matched the subscription, or may have matched it.
+
+        The caller resets this after notifying the subscriber.
+        """
+        if self._resumes:
+            for (node, run), evicted_seq in buffer.evicted_seqs.items():
+                if not self._starts_fresh((node, run)):
+                    self._count_lost(EventGap(node, run, 1, evicted_seq))
+        buffer.attach(self)
+
+    def close(self) -> None:
+        self._buffer.detach(self)
+
+    def rewind_to_last(self, count: int) -> None:
+        """Move the cursor back, so that it starts with the last `count` matching events."""
+        self.index = self._buffer.end
+        while count > 0 and self.index > self._buffer.first:
+            self.index -= 1
+            entry = self._buffer.at(self.index)
+            count -= isinstance(entry, BufferedEvent) and self.accepts(entry)
+
+    def peek(self) -> BufferedEvent | None:
+        """Return the next matching event without consuming it, or None. Call `advance` to consume it.
+
+        Any losses that `lost` counts after this call precede the returned event.
+        """
+        if self not in self._buffer.active:
+            return None
+        while self.index < self._buffer.end:
+            entry = self._buffer.at(self.index)
+            if isinstance(entry, EventGap):
+                self._count_lost(entry)
+            elif self.accepts(entry):
+                return entry
+            self.index += 1
+        del self._buffer.active[self]
+        return None
+
+    def advance(self) -> None:
+        self.index += 1
+
+    def on_evicted(self, entry: BufferedEvent | EventGap) -> None:
+        """Step past an unread entry that is about to be evicted, and count the events that the subscriber loses."""
+        if isinstance(entry, EventGap):
+            self._count_lost(entry)
+        elif self.accepts(entry):
+            self.lost += 1
+        self.index += 1
+
+    def accepts(self, event: BufferedEvent) -> bool:
+        """Return whether this event should be delivered to the subscriber."""
+        if (event.is_past and not self._includes_past) or (self.is_responder and not event.body.is_request):
+            return False
+        if event.offer_seq and not self.takes_permits:
+            return False
+        if self._received and 0 < event.seq <= self._received.get(event.stream, 0):
+            return False
+        return self._matches(event)
+
+    def _count_lost(self, gap: EventGap) -> None:
+        """Count a gap's events as lost. A gap from before this node started counts only if the cursor resumes."""
+        if gap.is_past and self._starts_fresh(gap.stream):
+            return
+        lost = max(0, gap.last - max(gap.first - 1, self._received.get(gap.stream, 0)))
+        self.lost = min(COUNTER_MAX, self.lost + lost)
+        if self._resumes:
+            self._received[gap.stream] = max(gap.last, self._received.get(gap.stream, 0))
+
+    def _starts_fresh(self, stream: StreamId) -> bool:
+        """Return whether the cursor has no position to resume in this stream, so that older events are not losses."""
+        return not self._resumes or (self._replays and stream not in self._received)

@@ -1,0 +1,243 @@
+"""Sends a request to selected members, and reports a `Verdict` for each of them.
+
+Such a request is not an event. It is offered to each member on a link, so that other members, and released versions,
+never see it. The offer is repeated on every new link until the member holds a permit (permits.py). The request is
+reported as not run only for a member that has got no permit, and that member gets no permit afterwards.
+
+A leaf counts as a member here, except that its member forwards its messages (leaves/requests.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from itertools import count
+from math import inf
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+
+from ...core.component import Component, InputHandler
+from ...core.effects import Reply
+from ...core.turn import Turn
+from ...inputs import Input
+from ...limits import NEEDED_LINKS_MAX, NODE_REPLIES_BYTES_MAX, REQUEST_REPLIES_BYTES_MAX, VALUE_BYTES_MAX
+from ...membership.cluster_view import ClusterView
+from ...outcomes import MemberResult, MemberResults, Verdict
+from ...types import LinkId, NodeId
+from ...versions import PERMITS_SINCE
+from .courier import REDIAL_S, Courier, resend_delay_s
+from .messages import Answer, EventBody, LeafOffer, OfferOutcome, OfferStatus, RequestOffer
+from .permits import OpenRequest, PermitIssuer
+from .request_reply import TOO_MANY_REQUESTS, check_event
+
+if TYPE_CHECKING:
+    from ...links.peer import PeerLink
+
+DIALS_MAX = NEEDED_LINKS_MAX // 2
+"""How many links one request may ask for at a time. In a large cluster, more would displace each other."""
+REFUSALS = {OfferOutcome.NO_RESPONDER: Verdict.NO_RESPONDER, OfferOutcome.TOO_OLD: Verdict.TOO_OLD}
+AWAY = "the leaf is away"
+
+
+class RequestMembers(Input, frozen=True):
+    """Send a request to one batch of members. Answered by `MemberResults` or `RequestError`.
+
+    `total` is the number of members in all batches, which share the limit on the size of the results.
+    `progress_ref` also gets `MemberResults` with each result that is final before the end of the batch.
+    Those of the `members` that are in `leaves` are leaves.
+    """
+
+    ref: object
+    topic: str
+    data: bytes
+    members: tuple[NodeId, ...]
+    timeout_ms: int
+    total: int = 1
+    progress_ref: object = None
+    leaves: frozenset[NodeId] = frozenset()
+
+
+class LeafPlace(NamedTuple):
+    """Where a leaf is connected: the member that serves it, and the timestamp at which their link was opened."""
+
+    member: NodeId
+    opened: int
+
+
+class Target(msgspec.Struct):
+    """The state of a request for one selected member: when it is offered next, and what the member has responded."""
+
+    due_s: float = 0.0
+    sent_count: int = 0
+    refusal: Verdict | None = None
+    result: MemberResult | None = None
+    path: tuple[LeafPlace, LinkId | None] | None = None
+    """For a connected leaf: where it is connected, and this node's link to that member.
+
+    The request is offered again when either changes.
+    """
+
+
+class Batch(msgspec.Struct):
+    """An open request. `pending` has the members whose verdict may still change."""
+
+    request: RequestMembers
+    offer: RequestOffer
+    permits: OpenRequest
+    targets: dict[NodeId, Target]
+    pending: set[NodeId]
+
+
+class SelectedRequests(Component):
+    """The open requests of this node to selected members. `run` is this node's run."""
+
+    def __init__(
+        self,
+        run: int,
+        cluster: ClusterView,
+        courier: Courier,
+        issuer: PermitIssuer,
+        locate_leaf: Callable[[NodeId, float], LeafPlace | None],
+    ) -> None:
+        self._locate_leaf = locate_leaf
+        self._run, self._cluster, self._courier, self._issuer = run, cluster, courier, issuer
+        self._numbers = count(1)
+        self._batches: dict[int, Batch] = {}
+        self._due_s = inf
+        courier.receivers[OfferStatus] = self._on_status
+
+    def input_handlers(self) -> Mapping[type, InputHandler]:
+        return {RequestMembers: self._open}
+
+    @property
+    def deadline_s(self) -> float:
+        return self._due_s
+
+    def tick(self, turn: Turn) -> None:
+        if turn.now.mono_s >= self._due_s:
+            self._due_s = inf
+            for batch in list(self._batches.values()):
+                self._advance(turn, batch)
+
+    def on_link_up(self, turn: Turn, link: PeerLink) -> None:
+        for batch in self._batches.values():
+            if link.peer in batch.pending:
+                batch.targets[link.peer].due_s = 0.0
+                self._due_s = turn.now.mono_s
+
+    def end(self, turn: Turn, ref: object) -> None:
+        """End a request before its timeout."""
+        for batch in [batch for batch in self._batches.values() if batch.request.ref is ref]:
+            self._finish(turn, batch)
+
+    def _open(self, turn: Turn, request: RequestMembers) -> None:
+        requests = [request, *(batch.request for batch in self._batches.values())]
+        is_full = sum(it.total * share_bytes(it.total) for it in requests) > NODE_REPLIES_BYTES_MAX
+        if error := check_event(request.topic, request.data) or (TOO_MANY_REQUESTS if is_full else None):
+            turn.emit(Reply(request.ref, error))
+            return
+        seq, pending = next(self._numbers), set(request.members)
+        ends_s = turn.now.mono_s + request.timeout_ms / 1000
+        permits = OpenRequest(request.topic, ends_s, partial(self._on_answer, seq), admitted=pending)
+        offer = RequestOffer(self._run, seq, EventBody(request.topic, request.data, is_request=True))
+        batch = Batch(request, offer, permits, {node: Target() for node in request.members}, pending)
+        self._batches[seq], self._issuer.selected[seq] = batch, permits
+        self._advance(turn, batch)
+
+    def _advance(self, turn: Turn, batch: Batch) -> None:
+        if (left_s := batch.permits.ends_s - turn.now.mono_s) > 0:
+            self._send_offers(turn, batch)
+        if left_s > 0 and batch.pending:
+            self._due_s = min(self._due_s, turn.now.mono_s + min(max(left_s, 0.001), REDIAL_S))
+        else:
+            self._finish(turn, batch)
+
+    def _send_offers(self, turn: Turn, batch: Batch) -> None:
+        unlinked: dict[NodeId, int] = {}
+        leaves_by_member: dict[NodeId, list[bytes]] = {}
+        for node, target in batch.targets.items():
+            if node not in batch.pending or node in batch.permits.holders:
+                continue
+            is_leaf = node in batch.request.leaves
+            if (member := self._follow_leaf(turn, node, target) if is_leaf else node) is None:
+                continue
+            if self._cluster.is_alive(node) and self._cluster.is_below(node, PERMITS_SINCE):
+                self._conclude(turn, batch, node)
+            elif not self._courier.is_linked(member):
+                unlinked[member] = target.sent_count
+            elif turn.now.mono_s >= target.due_s:
+                target.due_s = turn.now.mono_s + resend_delay_s(len(batch.request.data), target.sent_count)
+                target.sent_count += 1
+                if is_leaf:
+                    leaves_by_member.setdefault(member, []).append(node)
+                else:
+                    self._courier.send(turn, node, batch.offer)
+        for member, leaves in leaves_by_member.items():
+            self._courier.send(turn, member, LeafOffer(batch.offer, leaves, share_bytes(batch.request.total)))
+        for node in sorted(unlinked, key=lambda it: (not self._cluster.is_alive(it), unlinked[it]))[
+            :DIALS_MAX
+        ]:
+            self._cluster.demand_link(node, turn.now.mono_s)
+
+    def _follow_leaf(self, turn: Turn, leaf: NodeId, target: Target) -> NodeId | None:
+        """Update a leaf's path, and return its member, or None if it is away."""
+        place = self._locate_leaf(leaf, turn.now.mono_s)
+        path = None if place is None else (place, self._courier.link_to(place.member))
+        if path != target.path:
+            target.path, target.due_s = path, 0.0
+        return None if place is None else place.member
+
+    def _on_status(self, turn: Turn, node: NodeId, status: OfferStatus) -> None:
+        batch = self._batches.get(status.seq) if status.run == self._run else None
+        if batch is None or node not in batch.pending or node in batch.permits.holders:
+            return
+        target = batch.targets[node]
+        target.refusal = REFUSALS.get(status.outcome)
+        target.due_s = inf if status.outcome is OfferOutcome.ACCEPTED else turn.now.mono_s + REDIAL_S
+        if target.refusal is not None and not status.is_starting:
+            self._conclude(turn, batch, node)
+
+    def _on_answer(self, seq: int, turn: Turn, node: NodeId, answer: Answer) -> None:
+        """Add an answer to its member's result. A member with several responders succeeds if all of them do."""
+        batch = self._batches[seq]
+        target, share = batch.targets[node], share_bytes(batch.request.total)
+        earlier = target.result or MemberResult(node, Verdict.OK)
+        data = b"\n".join(filter(None, (earlier.data, answer.data)))
+        result = earlier
+        if answer.data is None:
+            result = MemberResult(node, Verdict.FAILED, b"", answer.error, answer.exit_code, answer.stderr)
+        is_truncated = earlier.is_truncated or len(data) > share
+        target.result = msgspec.structs.replace(result, data=data[:share], is_truncated=is_truncated)
+        if all((node, index) in batch.permits.answered for index in range(answer.claim.count)):
+            self._conclude(turn, batch, node)
+
+    def _conclude(self, turn: Turn, batch: Batch, node: NodeId) -> None:
+        batch.pending.remove(node)
+        if not batch.pending:
+            self._finish(turn, batch)
+        elif batch.request.progress_ref is not None:
+            turn.emit(Reply(batch.request.progress_ref, MemberResults((self._result_of(batch, node),))))
+
+    def _finish(self, turn: Turn, batch: Batch) -> None:
+        if self._batches.pop(batch.offer.seq, None) is not None:
+            del self._issuer.selected[batch.offer.seq]
+            results = tuple(self._result_of(batch, node) for node in batch.targets)
+            turn.emit(Reply(batch.request.ref, MemberResults(results)))
+
+    def _result_of(self, batch: Batch, node: NodeId) -> MemberResult:
+        target = batch.targets[node]
+        if target.result is not None and node not in batch.pending:
+            return target.result
+        if node in batch.permits.holders:
+            return MemberResult(node, Verdict.NO_ANSWER)
+        if node in batch.request.leaves and target.path is None:
+            return MemberResult(node, Verdict.NOT_DELIVERED, error=AWAY)
+        if self._cluster.is_below(node, PERMITS_SINCE):
+            return MemberResult(node, Verdict.TOO_OLD)
+        return MemberResult(node, target.refusal or Verdict.NOT_DELIVERED)
+
+
+def share_bytes(total: int) -> int:
+    """Return how many bytes of each member's answer are kept if a request goes to `total` members."""
+    return min(VALUE_BYTES_MAX, REQUEST_REPLIES_BYTES_MAX // total)

@@ -1,0 +1,66 @@
+"""Relates the rows that cross a leaf link to the blobs that they name.
+
+A leaf can read every blob that its keys name. A member therefore takes such a row only after the leaf has supplied
+the blob, even if the member has it already.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from ...core.blob_format import REF_MAGIC, BlobRef, reference_in
+from ...core.rows import Entry
+from ...keyspaces.definitions import SIBLINGS_KEYSPACE
+from ...kv.conflicts import siblings
+from ...replica.store import Store
+from ...types import FullKey
+from .messages import Row
+from .ranges import Ranges
+from .rows import owner_of
+
+
+def blobs_named(rows: list[Row]) -> list[BlobRef]:
+    """Return the blobs that the uploaded rows of one key name.
+
+    Those of superseded versions are included, because a later upload can make such a version live again.
+    """
+    versions = siblings.KeyVersions(it.entry for it in rows if it.hidden_keyspace == SIBLINGS_KEYSPACE).all
+    values = [it.entry.value for it in versions] + [row.value for row in rows if not row.hidden_keyspace]
+    return [ref for value in values if (ref := reference_in(value)) is not None]
+
+
+def referrer_for(owner: FullKey, ranges: Ranges) -> bytes:
+    """Return the name under which the catalog of blobs knows a granted key."""
+    return (
+        owner[1] if ranges.definition(owner[0]).rules.sibling_tag is None else siblings.version_prefix(owner)
+    )
+
+
+def may_read_referrer(store: Store, ranges: Ranges, keyspace: int, referrer: bytes) -> bool:
+    if all(span[0] != keyspace for span in ranges.spans):
+        return False
+    if ranges.definition(keyspace).rules.sibling_tag is None:
+        return ranges.may_read((keyspace, referrer))
+    owner = next(filter(None, map(owner_of, _version_rows(store, referrer))), None)
+    return owner is not None and ranges.may_read(owner)
+
+
+def without_superseded_blob(store: Store, owner: FullKey, entry: Entry) -> Entry:
+    """Return `entry`, with its value erased if it is a superseded version that names a blob.
+
+    The leaf no longer keeps that blob, and so could not supply it.
+    """
+    if entry.keyspace != SIBLINGS_KEYSPACE or REF_MAGIC not in (entry.value or b""):
+        return entry
+    placeholder = siblings.user_entry_of_version(entry)
+    for it in siblings.KeyVersions(_version_rows(store, siblings.version_prefix(owner))).overwritten:
+        if placeholder is not None and entry.key.endswith(it.name):
+            fields = it.counter, it.seen, it.timestamp, it.original
+            return replace(entry, value=siblings.encode(placeholder.expires_ms, owner[1], None, *fields))
+    return entry
+
+
+def _version_rows(store: Store, prefix: bytes) -> Iterable[Entry]:
+    return store.scan(SIBLINGS_KEYSPACE, prefix, None, [])

@@ -1,0 +1,45 @@
+"""Refuses the writes of a leaf that would make a bridge act beyond the leaf's grants.
+
+A stored value does not say who wrote it, and outlasts the writer's grants. A bridge therefore cannot judge it, so the
+members keep such values out. The formats are those of peernode/bridges/. Only the fields that matter are decoded, so
+that no value which a bridge accepts can pass as foreign data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Literal
+
+from msgspec import Raw
+from msgspec.msgpack import Decoder
+
+from ...errors import DECODE_ERRORS
+
+IGNORE_FILE = b".peernodeignore"
+MOVED_TO = b"moved to "
+
+_version_decoder = Decoder(tuple[Raw, Raw, Raw, Raw, Raw])
+_file_decoder = Decoder(tuple[Literal["file", "link", "folder"], Raw, Raw, str, str, Raw])
+_row_decoder = Decoder(tuple[Raw, str, list[bytes]])
+
+
+def bridge_objection(key: bytes, value: bytes, may_write: Callable[[bytes], bool]) -> str:
+    """Return why a leaf must not write this, or "". `may_write` judges another key of the same keyspace."""
+    if IGNORE_FILE in key.lower().split(b"/"):
+        return "only a member may change an ignore file, because it decides which files are sent"
+    try:
+        *_, body = _version_decoder.decode(value)
+    except RecursionError:  # a bridge's decoder may go deeper
+        return "the value is nested too deeply"
+    except DECODE_ERRORS:
+        return ""
+    with suppress(*DECODE_ERRORS):
+        _, _, _, user, group, _ = _file_decoder.decode(body)
+        return "a leaf may not name the owner of a file; upgrade `peernode files`" if user or group else ""
+    with suppress(*DECODE_ERRORS):
+        *_, notes = _row_decoder.decode(body)
+        new_key = next((note.removeprefix(MOVED_TO) for note in notes if note.startswith(MOVED_TO)), None)
+        if new_key is not None and not may_write(new_key):
+            return "the row's new primary key is outside the grants of this leaf"
+    return ""

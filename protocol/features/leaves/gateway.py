@@ -1,0 +1,480 @@
+"""A member's side of its leaf links: enforces the grants, serves pages, takes uploads and forwards changes."""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Mapping
+from math import inf
+from typing import NamedTuple, assert_never
+
+from msgspec.structs import replace
+
+from ...access.directory import User
+from ...access.rows import is_access_key
+from ...core.blob_format import BlobRef
+from ...core.completeness import Completeness
+from ...core.component import Component, InputHandler
+from ...core.turn import Turn
+from ...errors import DECODE_ERRORS, RequestError
+from ...keyspaces.definitions import SYSTEM_KEYSPACE
+from ...keyspaces.epochs import EPOCH_KEY_PREFIX
+from ...lifecycle.login_gate import LoginGate
+from ...replica.store import CorruptRow
+from ...store_wiring import StoreComponents
+from ...types import CommitNumber, FullKey, LinkId, NodeId
+from ...versions import LEAVES_SINCE
+from . import link as links
+from .blobs import blobs_named, referrer_for
+from .intake import Intake, Objection
+from .link import CloseLeafLink, LeafCloseReason
+from .messages import (
+    KEY_ROWS_MAX,
+    PUSH_ROWS,
+    Ask,
+    Compared,
+    HeldOrigins,
+    Open,
+    Opened,
+    Pull,
+    Push,
+    Pushed,
+    Row,
+    Verdict,
+    decode_request,
+)
+from .presence import Presence, Presences, client_of, decode_presence
+from .ranges import Ranges, resolve_grants
+from .receipts import Receipts, merged
+from .rows import stored_row, stored_rows
+from .session import QUEUED_BYTES_MAX, Session
+from .shares import BYTES_PER_ROW, REQUEST_COST, UPLOADED_ROW_COST, Shares
+from .subscriptions import Subscriptions
+
+REQUESTS_MAX = 4
+"""How many requests may wait on one link. A leaf has at most one of each kind in progress."""
+PRESENCE_INTERVAL_S = 1.0
+"""How often the changed presence rows are written."""
+OPEN_COST = 200
+PUSH_READ_COST_MAX = 20_000
+"""How much work one push may cause by reading stored rows, in the unit of shares.py.
+
+The uploads beyond this limit are not taken, and the leaf sends them again.
+"""
+
+
+class LinkFault(Exception):
+    """Raised while serving a leaf, to close its link with a message and a reason."""
+
+    def __init__(self, detail: str, reason: LeafCloseReason = LeafCloseReason.UNAVAILABLE) -> None:
+        super().__init__(detail)
+        self.reason = reason
+
+
+class StagedPush(NamedTuple):
+    """A push whose response waits for a commit. `lost` are its rows that this member has not taken."""
+
+    commit_number: CommitNumber
+    session: Session
+    response: Pushed
+    lost: list[Row]
+
+
+class Gateway(Component):
+    """Serves the leaves that are connected to this member. It does nothing while there are none."""
+
+    def __init__(
+        self,
+        root: StoreComponents,
+        presences: Presences,
+        login_gate: LoginGate,
+        lacks_blob: Callable[[int, bytes | None], bool],
+    ) -> None:
+        self._root, self._replica, self._login_gate = root, root.replica, login_gate
+        self.intake = Intake(root)
+        self._lacks_blob = lacks_blob
+        self._receipts = Receipts(root)
+        self._presences = presences
+        self._subscriptions = Subscriptions(root.replica, root.store)
+        self._shares = Shares()
+        self.sessions: dict[LinkId, Session] = {}
+        self._by_client: defaultdict[NodeId, list[Session]] = defaultdict(list)
+        """The open sessions of each identity, oldest first."""
+        self._staged: deque[StagedPush] = deque()
+        self._to_update: dict[Session, None] = {}
+        self._half_synced: set[int] = set()
+        self._unwritten: dict[NodeId, Presence] = {}
+        self._write_presences_s = 0.0
+
+    def input_handlers(self) -> Mapping[type, InputHandler]:
+        return {
+            links.LeafConnected: self._on_connected,
+            links.LeafPayloadReceived: self._on_payload,
+            links.LeafLinkDrained: self._on_drained,
+            links.LeafLinkDown: lambda turn, down: self._remove(down.link),
+            links.LeafBlobFetched: self._on_blob_fetched,
+            links.SetLeafSummary: self._set_summary,
+            links.AnswerLeaf: self._answer,
+        }
+
+    @property
+    def deadline_s(self) -> float:
+        return min(self._shares.deadline_s, self._write_presences_s if self._unwritten else inf)
+
+    def tick(self, turn: Turn) -> None:
+        self._serve_due(turn)
+        if self.sessions:
+            self._presences.note_running(turn)
+        if self._unwritten and turn.now.mono_s >= self._write_presences_s:
+            self._write_presences_s = turn.now.mono_s + PRESENCE_INTERVAL_S
+            while self._unwritten and not self._root.disk.state.unwritable_reason:
+                self._presences.write(turn, *self._unwritten.popitem())
+
+    def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
+        if self.sessions:
+            self._review_sessions(turn)
+            self._to_update |= self._subscriptions.route()
+        while self._staged and self._staged[0].commit_number <= commit_number:
+            _, session, response, lost = self._staged.popleft()
+            session.is_storing, session.uploaded, session.pushed = False, {}, response
+            try:
+                session.queue([stored_row(self._root.store, row.owner, row.full_key) for row in lost])
+            except CorruptRow:
+                session.queue(None)
+            self._resume(turn, session)
+
+    def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
+        while self._staged:
+            self._close(turn, self._staged.popleft().session, LinkFault("the member's disk is full"))
+        for sessions in self._by_client.values():
+            self._note(sessions[-1])
+
+    def end_turn(self, turn: Turn) -> None:
+        if not self.sessions:
+            return
+        if (half_synced := self._half_synced_keyspaces()) != self._half_synced:
+            self._half_synced = half_synced
+            self._to_update |= dict.fromkeys(it for it in self.sessions.values() if it.half_synced)
+        sessions, self._to_update = self._to_update, {}
+        for session in sessions:
+            if session.link in self.sessions:
+                self._update(turn, session)
+
+    # Links
+
+    def _on_connected(self, turn: Turn, connected: links.LeafConnected) -> None:
+        self.sessions[connected.link] = Session(connected)
+
+    def _on_payload(self, turn: Turn, received: links.LeafPayloadReceived) -> None:
+        if (session := self.sessions.get(received.link)) is None:
+            return
+        session.requests.append(received.payload)
+        if len(session.requests) > REQUESTS_MAX or sum(map(len, session.requests)) > links.PAYLOAD_BYTES_MAX:
+            self._close(turn, session, LinkFault("too many requests at once", LeafCloseReason.PROTOCOL))
+        else:
+            self._resume(turn, session)
+            self._serve_due(turn)
+
+    def _on_drained(self, turn: Turn, drained: links.LeafLinkDrained) -> None:
+        if (session := self.sessions.get(drained.link)) is not None:
+            session.is_blocked = False
+            self._resume(turn, session)
+
+    def _set_summary(self, turn: Turn, request: links.SetLeafSummary) -> None:
+        session = self.sessions.get(request.link)
+        if session is not None and len(request.summary) <= links.SUMMARY_BYTES_MAX:
+            session.summary = request.summary
+            self._to_update[session] = None
+
+    def _answer(self, turn: Turn, answer: links.AnswerLeaf) -> None:
+        if (session := self.sessions.get(answer.link)) is not None:
+            session.standing = answer.standing
+            self._to_update[session] = None
+
+    def _resume(self, turn: Turn, session: Session) -> None:
+        self._to_update[session] = None
+        if session.requests and not (session.is_blocked or session.is_storing):
+            self._shares.add(session, turn.now.mono_s)
+
+    def _update(self, turn: Turn, session: Session) -> None:
+        if (presence := session.presence) is None:
+            return
+        if not session.is_blocked:
+            self._send(turn, session)
+        is_current = session.is_compared and not session.has_rows
+        summary = presence.summary if session.summary is None else session.summary
+        if (is_current, summary) != (presence.is_current, presence.summary):
+            session.presence = replace(presence, is_current=is_current, summary=summary)
+            self._note(session)
+
+    def _send(self, turn: Turn, session: Session) -> None:
+        """Send a leaf the update that is due, if any.
+
+        A keyspace that has become half synced causes no update by itself, and is reported with the next one. The end
+        of that state is reported at once.
+        """
+        half_synced = sorted(self._half_synced_keyspaces().intersection(it for it, _ in session.ranges.spans))
+        is_due = session.has_rows or session.has_response or session.standing is not None
+        if is_due or set(session.half_synced).difference(half_synced):
+            session.half_synced = half_synced
+            clock, vector = self._root.clock, self._replica.versions.vector
+            is_stale = clock.is_ahead(clock.last, turn.now)
+            session.send(turn, vector, self._root.time.time_ms(turn.now), is_time_stale=is_stale)
+
+    def _half_synced_keyspaces(self) -> set[int]:
+        return {it for mark in self._root.sync_receiver.half_syncs.marks.values() for it in mark.keyspaces}
+
+    def _note(self, session: Session) -> None:
+        if session.presence is not None and self._by_client[session.client][-1] is session:
+            self._unwritten[session.client] = session.presence
+
+    def _close(self, turn: Turn, session: Session, fault: LinkFault) -> None:
+        if session.link in self.sessions:
+            turn.emit(CloseLeafLink(session.link, fault.reason, str(fault)))
+            self._remove(session.link)
+
+    def _remove(self, link: LinkId) -> None:
+        if (session := self.sessions.pop(link, None)) is None:
+            return
+        session.requests.clear()
+        if session.presence is not None:
+            self._subscriptions.remove(session)
+            others = self._by_client[session.client]
+            others.remove(session)
+            if others:
+                self._note(others[-1])
+            else:
+                del self._by_client[session.client]
+                self._unwritten[session.client] = replace(session.presence, is_connected=False)
+
+    def _review_sessions(self, turn: Turn) -> None:
+        """Close the links that the last commit has invalidated, before any of its rows is sent to them.
+
+        A link is invalid if another start of its leaf has connected since, or if its grants or their keyspaces have
+        changed.
+        """
+        entries = [it for it in self._replica.committed_entries if it.keyspace == SYSTEM_KEYSPACE]
+        for entry in entries:
+            if (presence := decode_presence(entry)) is not None:
+                self._close_superseded(turn, client_of(entry), presence)
+        has_definitions = any(not it.key.startswith(EPOCH_KEY_PREFIX) for it in entries)
+        if has_definitions or any(is_access_key(it.key) for it in entries):
+            for session in [it for it in self.sessions.values() if it.presence is not None]:
+                try:
+                    self._check_grants(session, has_new_definitions=has_definitions)
+                except LinkFault as fault:
+                    self._close(turn, session, fault)
+
+    def _close_superseded(self, turn: Turn, client: NodeId, latest: Presence) -> None:
+        if latest.is_connected and not latest.is_cloned(self._root.time.time_ms(turn.now)):
+            for session in list(self._by_client.get(client, ())):
+                presence = session.presence
+                if presence and presence.opened < latest.opened and presence.runs[-1] != latest.runs[-1]:
+                    self._close(turn, session, LinkFault("another start of this leaf has connected"))
+
+    def _check_grants(self, session: Session, *, has_new_definitions: bool) -> None:
+        user = self._user_of(session)
+        if has_new_definitions or user is not session.user:
+            if resolve_grants(user.rights, self._root.keyspaces) != (
+                session.ranges.all,
+                session.unreplicated,
+            ):
+                raise LinkFault("the user's grants or their keyspaces have changed")
+            session.user = user
+
+    def _user_of(self, session: Session) -> User:
+        if (error := self._login_gate.error) is not None and session.presence is None:
+            raise LinkFault(error.message)
+        if self._root.keyspaces.users.damaged:
+            raise LinkFault("the member's list of users is damaged")
+        if (user := self._root.keyspaces.users.user(session.user_name)) is None:
+            raise LinkFault(f"the user {session.user_name!r} was removed", LeafCloseReason.REVOKED)
+        return user
+
+    # Requests
+
+    def _serve_due(self, turn: Turn) -> None:
+        while (session := self._shares.pop_due(turn.now.mono_s)) is not None:
+            if not session.requests:
+                continue
+            payload = session.requests.popleft()
+            cost = REQUEST_COST + len(payload) // BYTES_PER_ROW
+            try:
+                cost += self._serve(turn, session, payload)
+            except LinkFault as fault:
+                self._close(turn, session, fault)
+            except CorruptRow:
+                self._close(turn, session, LinkFault("the member's store is damaged"))
+            self._shares.charge(session.client, cost, turn.now.mono_s)
+            if session.link in self.sessions:
+                self._update(turn, session)
+                self._resume(turn, session)
+
+    def _serve(self, turn: Turn, session: Session, payload: bytes) -> int:
+        """Handle one request, and return its cost."""
+        try:
+            request = decode_request(payload)
+        except DECODE_ERRORS as error:
+            raise LinkFault(f"a request is malformed: {error}"[:200], LeafCloseReason.PROTOCOL) from None
+        if isinstance(request, Open) != (session.presence is None):
+            raise LinkFault("a link must be opened exactly once", LeafCloseReason.PROTOCOL)
+        self._require_complete_store()
+        match request:
+            case Open():
+                return self._open(turn, session, request)
+            case Pull():
+                return self._pull(turn, session, request)
+            case Push():
+                return self._push(turn, session, request)
+            case Compared():
+                session.is_compared = request.missed == session.missed
+                return 0
+            case Ask():
+                turn.emit(links.LeafAsked(session.link))
+                return OPEN_COST
+            case _:
+                assert_never(request)
+
+    def _require_complete_store(self) -> None:
+        """Raise `LinkFault` if this member is a witness, or its store may lack rows.
+
+        A leaf takes the absence of a row for a delete, so such a member must not serve it.
+        """
+        state = self._root.completeness.state
+        if self._root.config.is_witness:
+            raise LinkFault("a witness serves no leaves")
+        if state >= Completeness.DAMAGED or self._replica.lost_keys.vanished_rows.has_any:
+            raise LinkFault(f"the member's store is {max(state, Completeness.DAMAGED).name.lower()}")
+
+    def _open(self, turn: Turn, session: Session, request: Open) -> int:
+        user, client = self._user_of(session), session.client
+        if not self._root.readiness.may_write(turn):
+            raise LinkFault("the member has just started")
+        if (progress := self._receipts.progress_of(client)) is None:
+            raise LinkFault("the member has not yet received what this leaf has uploaded earlier")
+        ranges, session.unreplicated = resolve_grants(user.rights, self._root.keyspaces)
+        session.user, session.ranges, session.progress = user, Ranges(ranges), progress
+        session.presence = self._presences.begin(client, user.name, request.run, session.silence_ms, turn.now)
+        session.opened = Opened(user.name, ranges, session.unreplicated, progress)
+        self._subscriptions.add(session)
+        others = list(self._by_client[client])
+        self._by_client[client].append(session)
+        for other in others:
+            if other.presence and other.presence.runs[-1] == request.run:
+                self._close(turn, other, LinkFault("this leaf has connected again"))
+        self._note(session)
+        if not self._root.disk.state.unwritable_reason:
+            self._presences.write(turn, client, self._unwritten.pop(client))
+        return OPEN_COST + self._compare_origins(session, request.origins)
+
+    def _compare_origins(self, session: Session, origins: HeldOrigins) -> int:
+        versions, session.leaf_heads, session.ended = self._replica.versions, {}, []
+        for node, lineage, head, max_seq in origins:
+            origin = NodeId(node), lineage
+            if origin in versions.vector:
+                session.leaf_heads[origin] = head
+                session.sent_heads.setdefault(origin, 0)
+            if max_seq > versions.staged_head(origin) and self._receipts.has_ended(origin):
+                session.ended.append((node, lineage, max_seq))
+        return len(origins)
+
+    def _pull(self, turn: Turn, session: Session, pull: Pull) -> int:
+        span = pull.keyspace, pull.prefix
+        if span not in session.ranges.spans:
+            raise LinkFault("the range is not granted", LeafCloseReason.PROTOCOL)
+        cost = 0
+        if pull.origins is not None:  # a round begins, as when the leaf has failed to store rows
+            session.is_compared, cost = False, self._compare_origins(session, pull.origins)
+        heads, time_ms = None if pull.is_whole else session.leaf_heads, self._root.time.time_ms(turn.now)
+        session.page, rows_read = self._subscriptions.by_span[span].pages.page(pull.after, heads, time_ms)
+        return cost + rows_read + sum(row.size for row in session.page.rows) // BYTES_PER_ROW
+
+    def _push(self, turn: Turn, session: Session, push: Push) -> int:
+        row_count = sum(len(upload.rows) for upload in push.uploads)
+        if row_count > PUSH_ROWS + KEY_ROWS_MAX:
+            raise LinkFault("an upload has too many rows", LeafCloseReason.PROTOCOL)
+        self.intake.read_cost = 0
+        if (objection := self._check_writable() or self._take(turn, session, push)) is not None:
+            if session.awaited_blob is None:
+                session.pushed = Pushed(session.progress, 0, *objection)
+            if objection[0] is Verdict.REFUSED:
+                self._replace_refused(session, push.uploads[0].rows[0].owner)
+        return UPLOADED_ROW_COST * row_count + self.intake.read_cost
+
+    def _take(self, turn: Turn, session: Session, push: Push) -> Objection | None:
+        """Stage a push's uploads, up to the first one that has to wait or is refused.
+
+        Returns the objection if that is the very first upload, and otherwise None.
+        """
+        limit, taken, lost = self.intake.timestamp_limit(turn), list[Row](), list[Row]()
+        count = 0
+        for upload in push.uploads:
+            if self.intake.read_cost > PUSH_READ_COST_MAX:
+                break
+            objection = self.intake.objection(upload.rows, session.ranges, limit)
+            if objection is None and (ref := self._missing_blob(session, upload.rows)) is not None:
+                objection = Verdict.EARLY, ""
+                if not count:
+                    self._fetch_blob(turn, session, upload.rows[0].owner, ref)
+            if objection is not None:
+                if not count:
+                    return objection
+                break
+            session.supplied.clear()
+            lost += (losers := self.intake.store(turn, upload.rows, session.ranges))
+            for full_key in {row.full_key for row in upload.rows} - {row.full_key for row in losers}:
+                entry = self._replica.newest(full_key)
+                if entry is not None and entry.origin == self._replica.origin:
+                    session.uploaded[full_key] = entry.seq
+            session.progress = merged(session.progress, {upload.lineage: (upload.seq, 0)})
+            taken += upload.rows
+            count += 1
+        else:
+            reached = push.seq, push.seq if push.is_last else 0
+            session.progress = merged(session.progress, {push.lineage: reached})
+        self.intake.restore_headers(turn, taken)
+        self._receipts.write(turn, session.client, session.progress)
+        session.sent_heads.setdefault(self._replica.origin, 0)
+        session.is_storing = True
+        self._staged.append(StagedPush(turn.commit_number, session, Pushed(session.progress, count), lost))
+        return None
+
+    def _replace_refused(self, session: Session, owner: FullKey) -> None:
+        """Queue this member's rows of a key whose upload was refused, because the leaf then drops its own rows."""
+        if session.ranges.may_read(owner):
+            session.queue(stored_rows(self._root.store, owner))
+            self.intake.read_cost += (
+                QUEUED_BYTES_MAX if session.has_missed else session.queued_bytes
+            ) // BYTES_PER_ROW
+
+    def _missing_blob(self, session: Session, rows: list[Row]) -> BlobRef | None:
+        keyspace = rows[0].keyspace
+        for ref in blobs_named(rows):
+            if (keyspace, ref) not in session.supplied or self._lacks_blob(keyspace, ref.packed):
+                return ref
+        return None
+
+    def _fetch_blob(self, turn: Turn, session: Session, owner: FullKey, ref: BlobRef) -> None:
+        if session.awaited_blob is not None or len(session.supplied) > KEY_ROWS_MAX:
+            raise LinkFault("too many blobs at once", LeafCloseReason.PROTOCOL)
+        session.awaited_blob = owner[0], ref
+        turn.emit(links.FetchLeafBlob(session.link, owner[0], referrer_for(owner, session.ranges), ref))
+
+    def _on_blob_fetched(self, turn: Turn, fetched: links.LeafBlobFetched) -> None:
+        """Answer the push that has waited for the blob, so that the leaf repeats it."""
+        if (session := self.sessions.get(fetched.link)) is not None and session.awaited_blob is not None:
+            if not fetched.problem:
+                session.supplied.add(session.awaited_blob)
+            session.awaited_blob = None
+            session.pushed = Pushed(session.progress, 0, Verdict.EARLY, fetched.problem)
+            self._resume(turn, session)
+
+    def _check_writable(self) -> Objection | None:
+        root = self._root
+        if reason := root.disk.state.unwritable_reason:
+            if any(map(root.cluster.is_alive, root.cluster.data_peers())):
+                raise LinkFault(f"the member takes no uploads, because {reason}")
+            return Verdict.EARLY, f"the member takes no uploads, because {reason}"
+        if names := root.cluster.replicas_below(LEAVES_SINCE):
+            return Verdict.EARLY, f"these members must be upgraded first: {', '.join(sorted(names))}"
+        error = root.vector_compactor.check_first_write() or root.key_writer.check_available()
+        return None if error is None else (Verdict.EARLY, error.message)

@@ -1,0 +1,267 @@
+"""Stores the rows that a leaf uploads, as writes of this member that keep the leaf's timestamps.
+
+No timestamp is altered, because rows refer to each other's. A row from the future therefore has to wait.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import chain, islice, takewhile
+
+from msgspec.structs import replace
+
+from ...clock import AHEAD_MAX_MS, COUNTER_BITS
+from ...collections.cache import ROW_ERRORS
+from ...collections.layout import is_converted, is_header, row_kind
+from ...core.rows import Entry
+from ...core.turn import Turn
+from ...gc.orphan_entry_rewrite import is_closed
+from ...keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE, is_bridge_default
+from ...kv.conflicts import siblings
+from ...kv.conflicts.row_names import RowAuthors
+from ...kv.conflicts.row_repair import newest_rows
+from ...kv.counters.layout import COUNTER_PREFIX_BYTES, increment_key
+from ...kv.write_validation import record_keyspace_name
+from ...limits import CONTEXT_ROWS_MAX
+from ...replica.entry import outranks, row_bytes
+from ...replica.replica import LIFTED_REFRESH_STEP
+from ...replica.store import CorruptRow
+from ...replica.write_provenance import pack_source, source_of
+from ...store_wiring import StoreComponents
+from ...types import FullKey
+from ...wire.fields import COUNTER_MAX
+from .bridge_values import bridge_objection
+from .link import PAYLOAD_BYTES_MAX
+from .messages import PUSH_ROWS, Row, Verdict
+from .ranges import Ranges
+from .rows import content, is_later
+from .shares import BYTES_PER_ROW
+from .validation import is_well_formed, latest_timestamp
+
+VERSION_NAMES_MAX = CONTEXT_ROWS_MAX - 64
+"""The most row names in the versions of a key. With more, a member's write could not supersede them all."""
+KEY_VERSIONS_BYTES_MAX = PAYLOAD_BYTES_MAX
+"""The total size of a key's version rows beyond which an upload may not enlarge them. Each read needs them all."""
+COUNTER_ROWS_MAX = 65_536
+"""The rows of a counter beyond which no upload adds a writer. Each start of a leaf is a writer of its own."""
+COUNTER_FULL = "the counter has too many rows; use one counter for each site or each month"
+
+Objection = tuple[Verdict, str]
+
+
+class Intake:
+    """Decides whether the rows that a leaf uploads are acceptable, and merges them into the store."""
+
+    def __init__(self, root: StoreComponents) -> None:
+        self._root, self._replica = root, root.replica
+        self._authors = RowAuthors()
+        self.read_cost = 0
+        """The work of reading stored rows for the present push, in the unit of shares.py."""
+
+    def timestamp_limit(self, turn: Turn) -> int:
+        """Return the latest timestamp that the rows of a push may have.
+
+        With this limit, a push advances this member's clock no further than the same number of local writes would.
+        """
+        return max(self._root.clock.last, self._root.time.time_ms(turn.now) << COUNTER_BITS) + PUSH_ROWS
+
+    def objection(self, rows: list[Row], ranges: Ranges, limit: int) -> Objection | None:
+        """Return why the rows of one key cannot be stored now, or None if they can."""
+        owner = rows[0].owner
+        if not ranges.may_write(owner) or any(row.owner != owner for row in rows):
+            return Verdict.REFUSED, "the user may not write this key"
+        keyspace = ranges.definition(owner[0])
+        if not all(is_well_formed(row, keyspace.rules.sibling_tag) for row in rows):
+            return Verdict.REFUSED, "a row is malformed"
+        is_claim = is_bridge_default(keyspace.name) and not self._root.keyspaces.is_used(keyspace.name)
+        if is_claim and (keyspace.id, b"") not in ranges.writable:
+            return Verdict.EARLY, f"the keyspace {keyspace.name!r} must first be created on a member"
+        entries = [row.entry for row in rows]
+        versions = siblings.KeyVersions(it for it in entries if it.keyspace == SIBLINGS_KEYSPACE).all
+        for value in [it.entry.value or b"" for it in versions] or [b""]:
+            if reason := bridge_objection(owner[1], value, lambda key: ranges.may_write((owner[0], key))):
+                return Verdict.REFUSED, reason
+        latest = max(map(latest_timestamp, entries))
+        if latest > max(limit, *(entry.hlc for entry in entries)) + (AHEAD_MAX_MS << COUNTER_BITS):
+            return Verdict.REFUSED, "a row refers to a write in the future"
+        if latest > limit:
+            return Verdict.EARLY, "a write has a timestamp that the member's clock has not reached"
+        is_lww = keyspace.rules.sibling_tag is None
+        return self._check_counter(entries) if is_lww else self._check_versions(owner, entries)
+
+    def store(self, turn: Turn, rows: list[Row], ranges: Ranges) -> list[Row]:
+        """Merge the rows of one key, and return those whose content this member does not hold afterwards."""
+        root, owner = self._root, rows[0].owner
+        keyspace = ranges.definition(owner[0])
+        record_keyspace_name(turn, self._replica, root.keyspaces, keyspace)
+        for row in rows:
+            if not _removes_version(row):
+                self._merge(turn, row)
+        if removals := list(filter(_removes_version, rows)):
+            self._remove_superseded(turn, owner, removals)
+        # The repairs take these rows for local writes, which need none.
+        if (tag := keyspace.rules.sibling_tag) is not None:
+            with suppress(CorruptRow):  # reads of the key report it
+                if root.sibling_repair.reveal_if_live(turn, owner, tag).overwritten:
+                    root.value_eraser.schedule(owner, tag)
+        elif any(row.hidden_keyspace or row.refreshes or row.value is None for row in rows):
+            root.counter_reset.schedule_check(owner)
+            if root.collection_gate.has_rows:
+                root.repair.add(owner)
+        return [row for row in rows if not _has_content(self._replica.newest(row.full_key), row.entry)]
+
+    def restore_headers(self, turn: Turn, rows: list[Row]) -> None:
+        """Rewrite the header of each collection that has live rows under a tombstone after a push.
+
+        This must happen before a leaf is told that the collection is gone.
+        """
+        suspects = (
+            it for it in rows if it.hidden_keyspace == MEMBERS_KEYSPACE or (it.refreshes and not it.value)
+        )
+        for owner in (
+            dict.fromkeys(it.owner for it in suspects) if self._root.collection_gate.has_rows else ()
+        ):
+            entry = self._replica.newest(owner)
+            if entry is None or not (is_header(entry) or self._replica.retractions.is_retracted(entry)):
+                with suppress(*ROW_ERRORS):
+                    self._root.collection_writer.update_header(turn, owner)
+
+    def _check_counter(self, entries: list[Entry]) -> Objection | None:
+        """Return an objection if an upload would add a writer to a counter that has `COUNTER_ROWS_MAX` rows.
+
+        Each read of a counter adds up all its rows. The rows of known writers can still be changed and reset.
+        """
+        keys = {increment_key(it.key) for it in entries if it.keyspace == COUNTERS_KEYSPACE}
+        added = [key for key in keys if self._replica.newest((COUNTERS_KEYSPACE, key)) is None]
+        stored = chain.from_iterable(map(self._counter_keys, {key[:COUNTER_PREFIX_BYTES] for key in added}))
+        self.read_cost += (count := sum(1 for _ in islice(stored, COUNTER_ROWS_MAX)))
+        return (Verdict.REFUSED, COUNTER_FULL) if count == COUNTER_ROWS_MAX else None
+
+    def _counter_keys(self, prefix: bytes) -> Iterator[FullKey]:
+        following = self._root.store.full_keys_after((COUNTERS_KEYSPACE, prefix))
+        return takewhile(lambda it: it[1].startswith(prefix), following)
+
+    def _check_versions(self, owner: FullKey, entries: list[Entry]) -> Objection | None:
+        """Return an objection if an upload would give a key too many versions, or too large ones.
+
+        A member must remain able to read all versions of the key, and to supersede them with one write.
+        """
+        rows = newest_rows(self._replica, self._root.store, siblings.version_prefix(owner), corrupt=[])
+        sizes = {it.key: row_bytes(it) for it in rows}
+        old_bytes, uploaded = sum(sizes.values()), [it for it in entries if it.keyspace == SIBLINGS_KEYSPACE]
+        self.read_cost += 2 * (len(rows) + old_bytes // BYTES_PER_ROW)  # `store` reads them again
+        for entry in uploaded:  # either row may win
+            sizes[entry.key] = max(sizes.get(entry.key, 0), row_bytes(entry))
+        if sum(sizes.values()) > max(KEY_VERSIONS_BYTES_MAX, old_bytes):
+            return Verdict.REFUSED, "the versions of the key are too large"
+        stored, versions = siblings.KeyVersions(rows), siblings.KeyVersions(uploaded).all
+        named = list[siblings.Dot]()
+        for version in versions:
+            named += (version.name, version.counter), *version.seen.items(), *filter(None, [version.original])
+        known = {*stored.superseded, *(it.name for it in stored.all)} - stored.deleted.keys()
+        added = ({name for name, _ in named} - stored.deleted.keys()).union(it.name for it in versions)
+        if len(known | added) > max(VERSION_NAMES_MAX, len(known)):
+            return Verdict.REFUSED, "the key has too many versions"
+        return self._check_context(named)
+
+    def _check_context(self, named: list[siblings.Dot]) -> Objection | None:
+        """Return an objection if the `named` dots include a member's write that this member does not have.
+
+        If that write has yet to be made, a context that names it would supersede it in advance.
+        """
+        replica = self._replica
+        for name, counter in named:
+            for origin in self._authors.of(name, replica.versions.vector):
+                is_unknown = counter > replica.versions.max_seq_of(origin)
+                if is_unknown and origin == replica.origin:
+                    return Verdict.REFUSED, "a write follows one that the member has not made"
+                if is_unknown and not is_closed(origin, replica, self._root.cluster):
+                    return Verdict.EARLY, "a write follows one that the member has not received yet"
+        return None
+
+    def _remove_superseded(self, turn: Turn, owner: FullKey, removals: list[Row]) -> None:
+        """Merge the uploaded removals of a key's version rows, except those of live versions.
+
+        Removing a live version would make all watchers of the keyspace start over.
+        """
+        prefix = siblings.version_prefix(owner)
+        versions = siblings.KeyVersions(newest_rows(self._replica, self._root.store, prefix, corrupt=[]))
+        live = {prefix + it.name for it in versions.live}
+        for row in removals:
+            if row.hidden_key not in live:
+                self._merge(turn, row)
+
+    def _merge(self, turn: Turn, row: Row) -> None:
+        replica, current = self._replica, self._replica.newest(row.full_key)
+        entry = self._as_own(row, current)
+        if _has_content(current, entry) or (row.continues and _is_gone(entry, current)):
+            return
+        if current is not None and not self._wins(turn, entry, current):
+            for observer in replica.observers.outranked:
+                observer.on_outranked(entry, current)
+            return
+        self._root.clock.observe(latest_timestamp(entry))
+        if not entry.is_live_at(replica.digests.swept_ms) and self._is_purged(entry):
+            return
+        pre_horizon = self._root.sync_receiver.pre_horizon
+        if pre_horizon.resolve(turn, [entry], synced_until=COUNTER_MAX if row.continues else 0):
+            replica.rewrite(turn, entry if current is None else self._ranked_above(entry, current))
+
+    def _as_own(self, row: Row, current: Entry | None) -> Entry:
+        """Return an uploaded row as an entry with this member's next dot.
+
+        The row's `source` names a dot of the leaf, which no member knows, so it is replaced too.
+        """
+        origin, seq = self._replica.origin, self._replica.versions.next_seq
+        entry = replace(row.entry, node=origin[0], lineage=origin[1], seq=seq, source=b"")
+        if not (row.source and row.refreshes):
+            return entry
+        is_same_write = current is not None and current.write_hlc == entry.write_hlc
+        source = source_of(current) if current is not None and is_same_write else b""
+        return replace(entry, source=source or pack_source(origin, seq))
+
+    def _wins(self, turn: Turn, entry: Entry, current: Entry) -> bool:
+        if self._replaces_old_tombstone(entry, current):
+            self._replica.record_purged(turn, current)
+            return True
+        return is_later(entry, current) or self._replica.retractions.is_retracted(current)
+
+    def _replaces_old_tombstone(self, entry: Entry, current: Entry) -> bool:
+        return self._replica.horizons.counter_supersedes(entry, current, self._replica.digests.swept_ms)
+
+    def _is_purged(self, tombstone: Entry) -> bool:
+        rules = self._replica.horizons.collection_rules
+        return self._replica.is_pre_horizon(tombstone) and not (rules and rules.is_exempt(tombstone))
+
+    def _ranked_above(self, entry: Entry, current: Entry) -> Entry:
+        """Return a form of the winning `entry` that also wins on the other members, which decide by rank."""
+        is_obsolete = self._replica.retractions.is_retracted(current) or self._replaces_old_tombstone(
+            entry, current
+        )
+        if is_obsolete or outranks(entry, current):
+            return entry
+        if current.is_lifted:
+            rank = current.value_hlc + LIFTED_REFRESH_STEP
+            return replace(entry, hlc=entry.write_hlc, refreshes=entry.refreshes_for(rank))
+        return replace(entry, hlc=entry.hlc + 1, refreshes=entry.refreshes_for(entry.value_hlc))
+
+
+def _removes_version(row: Row) -> bool:
+    return row.hidden_keyspace == SIBLINGS_KEYSPACE and row.value is None
+
+
+def _has_content(current: Entry | None, entry: Entry) -> bool:
+    return current is not None and content(current) == content(entry)
+
+
+def _is_gone(entry: Entry, current: Entry | None) -> bool:
+    """Return whether the write that `entry` refreshes or increments has been deleted on this member.
+
+    `current` is the stored entry of its key. For a header, its absence proves nothing. Nor does it for a TTL row or a
+    converted row, which continues the write of another key.
+    """
+    if entry.keyspace == COUNTERS_KEYSPACE:
+        return current is None or current.value is None
+    is_derived = entry.keyspace == MEMBERS_KEYSPACE and (row_kind(entry.key) is None or is_converted(entry))
+    return current is None and not (is_derived or is_header(entry))

@@ -1,0 +1,238 @@
+"""The payloads of a leaf link. A leaf sends requests, and a member sends only `Update`."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Annotated
+
+import msgspec
+
+from ...access.rights import Level
+from ...core.rows import Entry
+from ...limits import KEY_BYTES_MAX, MEMBER_ROW_BYTES_MAX, ORIGINS_MAX
+from ...replica.entry import ROW_OVERHEAD_BYTES
+from ...replica.write_provenance import SOURCE_BYTES_MAX
+from ...types import FullKey, NodeId
+from ...wire.fields import Counter, Head, Id32, KeyBytes, Timestamp
+
+PUSH_ROWS = 256
+"""The number of rows at which a leaf ends a push. A member stores them in one turn."""
+KEY_ROWS_MAX = 2048
+"""The most rows of one key that travel together, such as the resets of a counter that many leaves increment."""
+BATCH_BYTES = 128 * 1024
+"""The size at which an upload or a page ends. It takes a slow link a few seconds."""
+
+Position = tuple[KeyBytes, Counter, KeyBytes]
+"""The place of a row in a range: (user key, hidden keyspace, key of the hidden row), or (user key, 0, b"")."""
+START: Position = (b"", 0, b"")
+
+Progress = dict[int, tuple[int, int]]
+"""How far the members hold a leaf's outbox, by lineage of the leaf.
+
+Each value is the sequence number that the uploads have reached, and the one at which the outbox was last empty.
+"""
+
+HeldOrigins = Annotated[list[tuple[Id32, Counter, Counter, Counter]], msgspec.Meta(max_length=ORIGINS_MAX)]
+"""The members' origins that a leaf knows: (node, lineage, adopted head, highest sequence number held)."""
+
+
+class Message(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """Base class of the payloads and their parts. Unknown trailing fields are ignored."""
+
+
+class Row(Message, frozen=True, gc=False):
+    """An entry, with the user key that it belongs to. A `seq` of 0 says that the member has no such entry.
+
+    `continues` marks an uploaded refresh or increment of a write that the members have had.
+    """
+
+    keyspace: Counter
+    key: KeyBytes
+    seq: Counter = 0
+    hlc: Timestamp = 0
+    value: Annotated[bytes, msgspec.Meta(max_length=MEMBER_ROW_BYTES_MAX)] | None = None
+    node: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
+    lineage: Counter = 0
+    expires_ms: Counter = 0
+    refreshes: Timestamp = 0
+    hidden_keyspace: Counter = 0
+    hidden_key: KeyBytes = b""
+    source: Annotated[bytes, msgspec.Meta(max_length=SOURCE_BYTES_MAX)] = b""
+    continues: bool = False
+
+    @classmethod
+    def of(cls, owner: FullKey, entry: Entry) -> Row:
+        (keyspace, key), is_hidden = owner, entry.keyspace != owner[0]
+        return cls(
+            keyspace,
+            key,
+            entry.seq,
+            entry.hlc,
+            entry.value,
+            entry.node,
+            entry.lineage,
+            entry.expires_ms,
+            entry.refreshes,
+            entry.keyspace if is_hidden else 0,
+            entry.key if is_hidden else b"",
+            entry.source,
+        )
+
+    @classmethod
+    def absent(cls, owner: FullKey, full_key: FullKey) -> Row:
+        keyspace, key = (0, b"") if full_key == owner else full_key
+        return cls(*owner, hidden_keyspace=keyspace, hidden_key=key)
+
+    @property
+    def owner(self) -> FullKey:
+        return self.keyspace, self.key
+
+    @property
+    def full_key(self) -> FullKey:
+        """The key under which the entry is stored."""
+        return (self.hidden_keyspace, self.hidden_key) if self.hidden_keyspace else self.owner
+
+    @property
+    def entry(self) -> Entry:
+        (keyspace, key), dot = self.full_key, (NodeId(self.node), self.lineage, self.seq)
+        return Entry(keyspace, key, self.hlc, *dot, self.value, self.expires_ms, self.refreshes, self.source)
+
+    @property
+    def size(self) -> int:
+        return len(self.key) + len(self.hidden_key) + len(self.value or b"") + 2 * ROW_OVERHEAD_BYTES
+
+
+class Range(Message, frozen=True):
+    """One grant on keys that a leaf holds, with the id and the policy that its keyspace has on the member."""
+
+    name: str
+    keyspace: int
+    policy: str
+    prefix: Annotated[bytes, msgspec.Meta(max_length=KEY_BYTES_MAX)]
+    level: Level
+    is_created: bool = False  # an `lww` keyspace can also be used without that
+
+
+class Open(Message, frozen=True, tag=1):
+    """The first request on a link. `run` differs for each start of the leaf."""
+
+    run: Counter
+    origins: HeldOrigins
+
+
+class Pull(Message, frozen=True, tag=2):
+    """Asks for the page after a position: the rows above the leaf's heads, or all rows if `is_whole`."""
+
+    keyspace: Counter
+    prefix: KeyBytes
+    after: Position
+    is_whole: bool
+    origins: HeldOrigins | None = None
+
+
+class Upload(Message, frozen=True):
+    """The outbox's row with the dot (`lineage`, `seq`), and the waiting rows of its key that must accompany it."""
+
+    lineage: Counter
+    seq: Counter
+    rows: Annotated[list[Row], msgspec.Meta(min_length=1, max_length=KEY_ROWS_MAX)]
+
+
+class Push(Message, frozen=True, tag=3):
+    """Uploads a leaf's outbox up to the dot (`lineage`, `seq`). `is_last` means that no further row is waiting."""
+
+    uploads: Annotated[list[Upload], msgspec.Meta(max_length=PUSH_ROWS)]
+    lineage: Counter
+    seq: Counter
+    is_last: bool
+
+
+class Compared(Message, frozen=True, tag=4):
+    """Tells the member that the leaf has compared all its ranges, and holds the member's rows.
+
+    `missed` is the number of updates with `has_missed` that the leaf has received on this link.
+    """
+
+    missed: Counter
+
+
+class Ask(Message, frozen=True, tag=5):
+    """Asks for a `Standing`. The member's earlier changes arrive with it or before it."""
+
+
+class Standing(Message, frozen=True):
+    """A member's answer to `Ask`: whether it is up to date, as found by a fresh survey of the other members.
+
+    `problem` says why it may lack another member's writes, and `unreachable` names those that did not answer.
+    """
+
+    problem: str
+    is_behind: bool
+    unreachable: list[str]
+
+
+class Opened(Message, frozen=True):
+    user: str
+    ranges: list[Range]
+    unreplicated: list[str]
+    progress: Progress
+
+
+class Page(Message, frozen=True):
+    """The response to `Pull`: one page of a range, which ends at `until`, or at the end of the range if that is None.
+
+    `digest` covers all rows of the page that are live at `Update.time_ms`, including those that `rows` omits.
+    """
+
+    until: Position | None
+    digest: bytes
+    rows: list[Row]
+
+
+class Verdict(IntEnum):
+    """What a member says of an upload."""
+
+    TAKEN = 0
+    EARLY = 1  # it may be taken later
+    REFUSED = 2  # it will never be taken
+
+
+class Pushed(Message, frozen=True):
+    """The response to `Push`. The first `count` uploads are durable, or have lost against later writes.
+
+    If `count` is 0, `verdict` and `problem` say why. An update with a refusal also has the member's rows of the
+    refused key, unless it sets `has_missed`.
+    """
+
+    progress: Progress
+    count: int
+    verdict: Verdict = Verdict.TAKEN
+    problem: str = ""
+
+
+class Update(Message, frozen=True):
+    """The rows and heads that have changed since the last update, and the responses that are due.
+
+    `has_missed` means that changed rows were left out, so that the leaf must compare its ranges again. `ended` has
+    the heads up to which the writes of lost origins count as seen. `time_ms` is the member's cluster time, or 0 if
+    the update has no response. `is_time_stale` means that this time is behind the member's own timestamps.
+    """
+
+    rows: list[Row]
+    heads: list[Head]
+    half_synced: list[int] = []
+    has_missed: bool = False
+    time_ms: int = 0
+    pushed: Pushed | None = None
+    page: Page | None = None
+    opened: Opened | None = None
+    ended: list[Head] = []
+    is_time_stale: bool = False
+    standing: Standing | None = None
+
+
+Request = Open | Pull | Push | Compared | Ask
+
+encode = msgspec.msgpack.Encoder().encode
+decode_request = msgspec.msgpack.Decoder(Request).decode
+decode_update = msgspec.msgpack.Decoder(Update).decode

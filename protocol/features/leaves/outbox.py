@@ -1,0 +1,202 @@
+"""A leaf's outbox: the rows that the leaf has written, and that no member's receipt covers yet.
+
+The outbox is not stored separately, but is read from the store's index by origin. Downloaded rows keep the members'
+origins, so they are never uploaded. A leaf takes a new lineage at each start, and uploads in order, so a receipt for
+one lineage also stands for the earlier ones on this disk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import chain, islice
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from ...core.rows import Entry
+from ...keyspaces.definitions import COUNTERS_KEYSPACE, SIBLINGS_KEYSPACE
+from ...kv.counters.layout import increment_key
+from ...kv.counters.sums import SEQ_BYTES
+from ...recovery.write_gate import RunIdentity, fresh_lineage
+from ...replica.replica import Replica
+from ...replica.store import Origin, Store
+from ...types import FullKey, NodeId
+from .blobs import without_superseded_blob
+from .messages import BATCH_BYTES, KEY_ROWS_MAX, PUSH_ROWS, Progress, Push, Row, Upload
+from .ranges import Ranges, is_local_key
+from .rows import has_hidden_rows, hidden_prefix, hidden_rows, owner_of
+
+if TYPE_CHECKING:
+    from random import Random
+
+SCANNED_ROWS_MAX = 2048
+"""The rows that one step reads. Most of them may be local ones, which are not uploaded."""
+PREFIX_BYTES = 24
+"""The part of a collection row's or version row's key that identifies its user key."""
+
+Dot = tuple[int, int]
+"""(lineage, sequence number) of a write of this leaf."""
+
+
+class Outbox:
+    """Knows which rows the member has seen, and assembles pushes from the others.
+
+    `is_mirrored` returns whether an entry belongs to a keyspace that is or was granted.
+    """
+
+    def __init__(self, replica: Replica, store: Store, is_mirrored: Callable[[Entry], bool]) -> None:
+        self._replica, self._store, self._is_mirrored = replica, store, is_mirrored
+        self._me = replica.origin[0]
+        self.member_heads: dict[Origin, int] = {}
+        """How far the connected member has seen each of the members' origins."""
+        self.reached: Dot = (0, 0)
+        self.drained: Dot = (0, 0)
+        self._skipped: Dot = (0, 0)
+        """The dot up to which no row needs an upload. It is at or after `reached`."""
+
+    def resume_at(self, reached: Dot) -> None:
+        self.reached = self._skipped = reached
+
+    def set_progress(self, progress: Progress) -> None:
+        """Set how far the member holds this outbox, from its receipts.
+
+        They may cover less than earlier receipts did. Lineages that this disk does not know are ignored.
+        """
+        own = {
+            it: numbers for it, numbers in progress.items() if (self._me, it) in self._replica.versions.vector
+        }
+        reached = max(((it, seq) for it, (seq, _) in own.items()), default=(0, 0))
+        self._skipped = max(reached, self._skipped) if reached >= self.reached else reached
+        self.reached = reached
+        self.drained = max(((it, seq) for it, (_, seq) in own.items() if seq), default=(0, 0))
+
+    def is_seen(self, entry: Entry) -> bool:
+        """Return whether the member has had an entry, so that the member's state of that key is the newer one."""
+        if entry.node == self._me:
+            return (entry.lineage, entry.seq) <= self._skipped
+        return entry.seq <= self.member_heads.get(entry.origin, 0)
+
+    def is_waiting(self, entry: Entry) -> bool:
+        return entry.node == self._me and not self.is_seen(entry) and self._needs_upload(entry)
+
+    def count(self, limit: int) -> int:
+        staged = self._replica.staging
+        stored = (it for it in self._unsent() if not staged.holds(it))
+        return sum(1 for _ in islice(filter(self.is_waiting, chain(staged.entries(), stored)), limit))
+
+    def next_push(self, ranges: Ranges) -> tuple[Push | None, dict[FullKey, Entry], bool]:
+        """Return the next push, the keys that may not be written, and whether more rows are waiting.
+
+        The second item has one row of each such key. If there is any, the push is None.
+        """
+        entries = list(islice(self._unsent(), SCANNED_ROWS_MAX))
+        uploads, included, refused = list[Upload](), set[FullKey](), dict[FullKey, Entry]()
+        owners: dict[FullKey, FullKey | None] = {}
+        size, last, has_more = 0, self._skipped, len(entries) == SCANNED_ROWS_MAX
+        for entry in entries:
+            if len(included) >= PUSH_ROWS or size >= BATCH_BYTES or not self._replica.is_durable(entry):
+                has_more = self._replica.is_durable(entry)
+                break
+            last = entry.lineage, entry.seq
+            if not self._needs_upload(entry) or (entry.keyspace, entry.key) in included:
+                continue
+            owner = owner_of(entry) or self._owner_of_tombstone(entry, owners, ranges)
+            if owner is None or is_local_key(owner):
+                continue
+            if not ranges.may_write(owner):
+                refused[owner] = entry
+            else:
+                rows = [self._as_row(owner, it) for it in self._with_companions(owner, entry, included)]
+                uploads.append(Upload(*last, rows))
+                included.update(row.full_key for row in rows)
+                size += sum(row.size for row in rows)
+        if refused:
+            return None, refused, True
+        if not uploads:
+            self._skipped = last
+            return None, {}, has_more
+        # A staged refresh may have replaced a write that is therefore never sent.
+        return Push(uploads, *last, is_last=not (has_more or self._replica.has_staged)), {}, has_more
+
+    def _unsent(self) -> Iterator[Entry]:
+        first, seq = self._skipped
+        lineages = [
+            it for node, it in self._replica.versions.staged_coverage if node == self._me and it >= first
+        ]
+        for lineage in sorted(lineages):
+            yield from self._store.by_origin((self._me, lineage), seq if lineage == first else 0, corrupt=[])
+
+    def _needs_upload(self, entry: Entry) -> bool:
+        return self._is_mirrored(entry) and not (entry.keyspace == COUNTERS_KEYSPACE and entry.value is None)
+
+    def _with_companions(self, owner: FullKey, entry: Entry, included: set[FullKey]) -> list[Entry]:
+        """Return `entry` with the other waiting rows of its key that must be uploaded together with it.
+
+        A member that received only some of them would take the key for damaged, and repair it.
+        """
+        is_user_entry = (entry.keyspace, entry.key) == owner
+        anchor = entry if is_user_entry else self._replica.newest(owner)
+        if anchor is None or (is_user_entry and not self._may_have_companions(entry)):
+            return [entry]
+        hidden = hidden_rows(self._store, anchor, (SIBLINGS_KEYSPACE, COUNTERS_KEYSPACE), corrupt=[])
+        waiting = (
+            it for it in chain([anchor], hidden) if self.is_waiting(it) and self._replica.is_durable(it)
+        )
+        others = (it for it in waiting if it != entry and (it.keyspace, it.key) not in included)
+        return sorted([entry, *islice(others, KEY_ROWS_MAX - 1)], key=lambda it: (it.lineage, it.seq))
+
+    def _may_have_companions(self, entry: Entry) -> bool:
+        return has_hidden_rows(entry) or self._replica.keyspaces.holds_siblings(entry.keyspace)
+
+    def _owner_of_tombstone(
+        self, tombstone: Entry, owners: dict[FullKey, FullKey | None], ranges: Ranges
+    ) -> FullKey | None:
+        """Return the user key to which the tombstone of a hidden row belongs, or None if it cannot be found.
+
+        The tombstone has only a hash of that key. The key is taken from another row with the same hash, or else found
+        by hashing the keys of the keyspace. `owners` caches the results.
+        """
+        group = keyspace, prefix = tombstone.keyspace, tombstone.key[:PREFIX_BYTES]
+        if group not in owners:
+            neighbors = self._store.scan_present(keyspace, prefix, None, 0, [])
+            user_keyspace = int.from_bytes(prefix[:8])
+            recent = self._store.by_origin(tombstone.origin, tombstone.seq, corrupt=[])
+            spans = (it for it in ranges.spans if it[0] == user_keyspace)
+            granted = chain.from_iterable(self._store.scan(*span, None, []) for span in spans)
+            keys = (
+                it for it in chain(islice(recent, SCANNED_ROWS_MAX), granted) if it.keyspace == user_keyspace
+            )
+            matches = (it for it in keys if hidden_prefix(keyspace, it) == prefix)
+            owners[group] = next(filter(None, map(owner_of, chain(neighbors, matches))), None)
+        return owners[group]
+
+    def _as_row(self, owner: FullKey, entry: Entry) -> Row:
+        entry = without_superseded_blob(self._store, owner, entry)
+        return replace(Row.of(owner, entry), seq=0, node=b"", lineage=0, continues=self._continues(entry))
+
+    def _continues(self, entry: Entry) -> bool:
+        """Return whether an entry refreshes or increments a write that the member has had."""
+        if entry.keyspace == COUNTERS_KEYSPACE:
+            first = entry.origin, int.from_bytes(entry.key[-SEQ_BYTES:])
+            return entry.key == increment_key(entry.key) and self._has_had(*first)
+        sources = self._replica.horizons.sources.unpack(entry.source, self._replica.versions.staged_coverage)
+        return any(self._has_had(*dot) for dot in sources)
+
+    def _has_had(self, origin: Origin, seq: int) -> bool:
+        """Return whether the member has certainly had the write with this dot.
+
+        For the leaf's own writes, this needs the outbox to have been empty since. A receipt that has merely passed a
+        write proves nothing, because an upload skips the rows that were replaced.
+        """
+        if origin[0] == self._me:
+            return (origin[1], seq) <= self.drained
+        return seq <= self.member_heads.get(origin, 0)
+
+
+def with_new_lineage(identity: RunIdentity, node: NodeId, store: Store, rng: Random) -> RunIdentity:
+    """Return `identity` with a new lineage, which a leaf takes at each start.
+
+    A leaf has no peer that could tell it that its disk was rolled back.
+    """
+    last = max((lineage for author, lineage in store.coverage() if author == node), default=0)
+    return replace(identity, lineage=fresh_lineage(identity.run, rng, max(last, identity.lineage)))

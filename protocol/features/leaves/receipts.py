@@ -1,0 +1,115 @@
+"""Receipts: replicated rows that say how far the members hold the outbox of each leaf.
+
+A leaf sends whatever lies beyond them, so it repeats no write that may have been deleted since, and it repeats every
+write that a member has lost. Each member writes its own receipt, in the commit of the rows that it stands for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from ...clock import timestamp_ms
+from ...core.rows import Entry
+from ...core.turn import Turn
+from ...errors import DECODE_ERRORS
+from ...keyspaces.definitions import SYSTEM_KEYSPACE
+from ...replica.messages import as_heads, as_vector
+from ...replica.store import Origin
+from ...store_wiring import StoreComponents
+from ...types import FullKey, NodeId
+from ...wire.fields import Head
+from .messages import Message, Progress, encode
+
+RECEIPT_PREFIX = b"\0leaf-receipt"
+LINEAGES_KEPT = 16
+"""The lineages of a leaf in one receipt. Only a restored or cloned leaf needs any but the last."""
+
+
+class Receipt(Message, frozen=True):
+    """How far one member holds a leaf's outbox.
+
+    `progress` is valid only on a member whose version vector covers `vector`. Its most recent lineage comes last.
+    """
+
+    progress: Progress
+    vector: list[Head]
+
+
+class Receipts:
+    """Reads and writes the receipts of the root store."""
+
+    def __init__(self, root: StoreComponents) -> None:
+        self._root, self._replica = root, root.replica
+
+    def progress_of(self, client: NodeId) -> Progress | None:
+        """Return how far this member holds a leaf's outbox.
+
+        Returns None while a receipt stands for rows that have not arrived here yet, but still may.
+        """
+        if self._replica.is_staged(self._own_key(client)):
+            return None
+        progress: Progress = {}
+        for entry in sorted(self._stored(client), key=lambda it: it.hlc):
+            receipt = _decode(entry)
+            missing = _missing(receipt, self._replica.versions.checkpoints.head_of)
+            if not missing:
+                progress = merged(progress, receipt.progress)
+            elif not all(map(self.has_ended, missing)):
+                return None
+        return progress
+
+    def write(self, turn: Turn, client: NodeId, progress: Progress) -> None:
+        """Stage this member's receipt. It keeps what another link of the same identity has uploaded."""
+        versions, full_key = self._replica.versions, self._own_key(client)
+        old = _decode(self._replica.newest(full_key))
+        if not _missing(old, lambda it: max(versions.staged_head(it), versions.checkpoints.head_of(it))):
+            progress = merged(old.progress, progress)
+        self._replica.put(turn, full_key, encode(Receipt(progress, as_heads(versions.staged_heads()))), 0)
+
+    def last_uploads_ms(self) -> dict[bytes, int]:
+        """Return the time of each client's latest receipt."""
+        entries = sorted(self._stored(b""), key=lambda it: it.hlc)
+        return {it.key[len(RECEIPT_PREFIX) : -32]: timestamp_ms(it.hlc) for it in entries}
+
+    def has_ended(self, origin: Origin) -> bool:
+        """Return whether the writes of an origin that this member lacks are lost for good."""
+        (node, lineage), cluster, sync = origin, self._root.cluster, self._root.sync_receiver
+        if sync.is_catching_up:
+            return False
+        if node == self._replica.origin[0] or cluster.has_left(node):
+            return True
+        if node not in cluster.remaining_peers():  # it was forgotten, unless it has joined beyond a partition
+            return all(map(cluster.is_alive, cluster.remaining_peers()))
+        has_restarted = any(later > lineage for later, _ in self._replica.versions.max_seqs_of(node))
+        return has_restarted and node in sync.compared and not sync.lag(node).behind
+
+    def _stored(self, client: bytes) -> list[Entry]:
+        return list(self._root.store.scan(SYSTEM_KEYSPACE, RECEIPT_PREFIX + client, None, corrupt=[]))
+
+    def _own_key(self, client: NodeId) -> FullKey:
+        return SYSTEM_KEYSPACE, RECEIPT_PREFIX + client + self._replica.origin[0]
+
+
+def merged(earlier: Progress, later: Progress) -> Progress:
+    """Combine two `Progress` values by taking the higher numbers of each lineage.
+
+    Beyond `LINEAGES_KEPT`, the least recently used lineages are dropped, because a higher one need not be newer.
+    """
+    progress = dict(earlier)
+    for lineage, (reached, drained) in later.items():
+        old_reached, old_drained = progress.pop(lineage, (0, 0))
+        progress[lineage] = max(reached, old_reached), max(drained, old_drained)
+    return dict(list(progress.items())[-LINEAGES_KEPT:])
+
+
+def _missing(receipt: Receipt, head_of: Callable[[Origin], int]) -> list[Origin]:
+    return [origin for origin, head in as_vector(receipt.vector).items() if head_of(origin) < head]
+
+
+def _decode(entry: Entry | None) -> Receipt:
+    try:
+        return msgspec.msgpack.decode((entry and entry.value) or b"", type=Receipt)
+    except DECODE_ERRORS:
+        return Receipt({}, [])

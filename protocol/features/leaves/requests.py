@@ -1,0 +1,132 @@
+"""Carries requests to selected leaves, and carries the leaves' permit requests and answers back.
+
+The requester's node treats a leaf like a member (events/selected.py), and the leaf runs the responder's side
+unchanged (events/deliveries.py). The member between them only forwards. Every decision thus stays with the requester,
+and a leaf can continue on any other member. The I/O layer of the forwarding member checks the leaf's grants.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from ...core.component import Component, InputHandler
+from ...core.effects import Effect
+from ...core.turn import Turn
+from ...inputs import Input
+from ...limits import LEAF_RESPONDERS_MAX
+from ...membership.cluster_view import ClusterView
+from ...types import NodeId, Payload
+from ...versions import LEAVES_SINCE
+from ...wire.fields import Id32
+from ..events.courier import Courier
+from ..events.deliveries import Deliveries
+from ..events.messages import (
+    FromLeaf,
+    LeafOffer,
+    LeafPermit,
+    LeafResponse,
+    OfferStatus,
+    Permit,
+    RequestOffer,
+)
+from ..events.permits import PermitIssuer
+
+
+class ToLeaf(msgspec.Struct, frozen=True, array_like=True):
+    """What a member sends to a leaf on behalf of `requester`: an offer or a permit."""
+
+    requester: Id32
+    offer: RequestOffer | None
+    permit: Permit | None
+
+
+class ForwardFromLeaf(Input, frozen=True):
+    """On a member: pass a leaf's message on to the requester's node. `leaf` is the id in its certificate."""
+
+    leaf: NodeId
+    message: FromLeaf
+
+
+class ReceiveFromRequester(Input, frozen=True):
+    """On a leaf: its member has sent a message."""
+
+    message: ToLeaf
+
+
+class ResendClaims(Input, frozen=True):
+    """On a leaf: a link is up, so repeat the permit requests and answers that no requester has confirmed."""
+
+
+class ForwardToLeaves(Effect, frozen=True):
+    """On a member: send a requester's message to those of its leaves that are connected here."""
+
+    requester: NodeId
+    message: LeafOffer | LeafPermit
+
+
+class SendToRequester(Effect, frozen=True):
+    """On a leaf: send a message to its member, or drop it if there is no link."""
+
+    message: FromLeaf
+
+
+class UplinkCourier(Courier):
+    """The courier of a leaf, which reaches every other node through its member."""
+
+    def send(self, turn: Turn, node: NodeId, message: Payload) -> bool:
+        if self.is_linked(node):
+            return super().send(turn, node, message)
+        turn.emit(SendToRequester(FromLeaf.of(node, message)))
+        return True
+
+
+class LeafRequests(Component):
+    """Passes the messages about requests between the leaf links, the courier and the issuer of permits."""
+
+    def __init__(
+        self, cluster: ClusterView, courier: Courier, issuer: PermitIssuer, deliveries: Deliveries
+    ) -> None:
+        self._cluster, self._courier = cluster, courier
+        self._issuer, self._deliveries = issuer, deliveries
+        courier.receivers |= {
+            LeafOffer: self._forward_to_leaves,
+            LeafPermit: self._forward_to_leaves,
+            LeafResponse: self._on_response,
+        }
+
+    def input_handlers(self) -> Mapping[type, InputHandler]:
+        return {
+            ForwardFromLeaf: self._forward_from_leaf,
+            ReceiveFromRequester: self._receive,
+            ResendClaims: lambda turn, _: self._deliveries.on_uplink_up(turn),
+        }
+
+    def _forward_to_leaves(self, turn: Turn, requester: NodeId, message: LeafOffer | LeafPermit) -> None:
+        turn.emit(ForwardToLeaves(requester, message))
+
+    def _forward_from_leaf(self, turn: Turn, forward: ForwardFromLeaf) -> None:
+        requester, cluster = NodeId(forward.message.requester), self._cluster
+        is_reachable = self._courier.is_linked(requester) or cluster.is_alive(requester)
+        if is_reachable and not cluster.is_below(requester, LEAVES_SINCE):
+            self._courier.send(turn, requester, LeafResponse(forward.leaf, forward.message))
+
+    def _on_response(self, turn: Turn, member: NodeId, response: LeafResponse) -> None:
+        """On the requester's node, handle a leaf's message, and send any permit back through the leaf's member.
+
+        A claim to a request without a selection gets no permit. Such a request admits any node, but is not for
+        leaves.
+        """
+        leaf, message = NodeId(response.leaf), response.message.content
+        if isinstance(message, OfferStatus):
+            self._courier.receive(turn, leaf, message)
+        elif message is not None:
+            permit = Permit(message.claim, 0, 0, 0)
+            if message.claim.is_selected and message.claim.count <= LEAF_RESPONDERS_MAX:
+                permit = self._issuer.decide(turn, leaf, message)
+            self._courier.send(turn, member, LeafPermit(leaf, permit))
+
+    def _receive(self, turn: Turn, received: ReceiveFromRequester) -> None:
+        if (message := received.message.offer or received.message.permit) is not None:
+            self._courier.receive(turn, NodeId(received.message.requester), message)

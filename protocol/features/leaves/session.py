@@ -1,0 +1,124 @@
+"""The state of one leaf's link on a member, and the updates that it is sent."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Mapping
+
+from ...access.directory import User
+from ...core.blob_format import BlobRef
+from ...core.turn import Turn
+from ...replica.messages import as_heads
+from ...replica.store import Origin
+from ...types import FullKey, NodeId
+from ...wire.fields import Head
+from .link import LeafConnected, SendLeafPayload
+from .messages import Opened, Page, Progress, Pushed, Row, Standing, Update, encode
+from .presence import Presence
+from .ranges import Ranges
+
+WINDOW_BYTES = 64 * 1024
+"""How much is handed to a link before the next update waits until the link has taken it."""
+QUEUED_BYTES_MAX = 512 * 1024
+"""The changed rows that wait for one leaf. Beyond this they are dropped, and the leaf compares its ranges again."""
+
+
+class Session:
+    """The state of one leaf link on a member.
+
+    An update holds the latest state of each row that has changed, so the heads in it never cover a row that the leaf
+    has not been sent.
+    """
+
+    def __init__(self, connected: LeafConnected) -> None:
+        self.link, self.client, self.user_name = connected.link, connected.client, connected.user
+        self.silence_ms = connected.silence_ms
+        self.requests: deque[bytes] = deque()
+        self.is_scheduled = False
+        self.user: User | None = None
+        self.presence: Presence | None = None
+        """None until the leaf's `Open` has been accepted."""
+        self.ranges = Ranges()
+        self.unreplicated: list[str] = []
+        self.progress: Progress = {}
+        self.leaf_heads: dict[Origin, int] = {}
+        self.sent_heads: dict[Origin, int] = {}
+        """The origins that concern the leaf, each with the head that it was told last."""
+        self.is_compared = False
+        self.missed = 0
+        """How many updates have said, or will say, that rows were left out."""
+        self.summary: bytes | None = None
+        self.uploaded: dict[FullKey, int] = {}
+        """The rows of the running push, with their sequence numbers here. The leaf is not sent them again."""
+        self.supplied: set[tuple[int, BlobRef]] = set()
+        """The blobs that the leaf has supplied for its next upload, with their keyspaces."""
+        self.awaited_blob: tuple[int, BlobRef] | None = None
+        """The blob that is being fetched. The response to the push waits for it."""
+        self.is_storing = self.is_blocked = False
+        self.half_synced: list[int] = []
+        self.opened: Opened | None = None
+        self.page: Page | None = None
+        self.pushed: Pushed | None = None
+        self.standing: Standing | None = None
+        self.ended: list[Head] = []
+        self._rows: dict[FullKey, Row] = {}
+        self.queued_bytes = self._unreported_bytes = 0
+        self.has_missed = False
+
+    @property
+    def has_response(self) -> bool:
+        return bool(self.opened or self.page or self.pushed)
+
+    @property
+    def has_rows(self) -> bool:
+        return bool(self._rows) or self.has_missed
+
+    def queue(self, rows: Iterable[Row] | None) -> None:
+        """Queue changed rows for the next update.
+
+        If `rows` is None or the queue gets too large, all queued rows are dropped and the leaf is told to compare
+        again.
+        """
+        for row in rows or ():
+            if self.queued_bytes > QUEUED_BYTES_MAX:
+                break
+            if (replaced := self._rows.pop(full_key := row.full_key, None)) is not None:
+                self.queued_bytes -= replaced.size
+            if row.seq != self.uploaded.get(full_key):
+                self._rows[full_key] = row
+                self.queued_bytes += row.size
+        if rows is None or self.queued_bytes > QUEUED_BYTES_MAX:
+            self._rows, self.queued_bytes = {}, 0
+            self.missed += not self.has_missed
+            self.has_missed, self.is_compared = True, False
+
+    def send(self, turn: Turn, vector: Mapping[Origin, int], time_ms: int, *, is_time_stale: bool) -> None:
+        """Send all that waits as one update."""
+        rows = list(self._rows.values())
+        for row in (*rows, *(self.page.rows if self.page else ())):
+            if row.seq:
+                self.sent_heads.setdefault((NodeId(row.node), row.lineage), 0)
+        heads = {it: head for it, sent in self.sent_heads.items() if (head := vector.get(it, 0)) != sent}
+        self.sent_heads |= heads
+        update = Update(
+            rows,
+            as_heads(heads),
+            self.half_synced,
+            self.has_missed,
+            time_ms if self.has_response else 0,
+            self.pushed,
+            self.page,
+            self.opened,
+            self.ended,
+            is_time_stale,
+            self.standing,
+        )
+        payload = encode(update)
+        self._unreported_bytes += len(payload)
+        self.is_blocked = self._unreported_bytes >= WINDOW_BYTES
+        if self.is_blocked:
+            self._unreported_bytes = 0
+        turn.emit(SendLeafPayload(self.link, payload, reports_drain=self.is_blocked))
+        self._rows, self.queued_bytes, self.has_missed = {}, 0, False
+        self.opened = self.page = self.pushed = self.standing = None
+        self.ended = []

@@ -1,0 +1,484 @@
+"""A leaf's side of its link: opens it, uploads the outbox, and compares the ranges in rounds.
+
+The member's updates are handled in order. A page is checked only when the rows before it are durable, and later
+updates wait for that, so the store is compared in the state that the page describes.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Mapping
+from math import inf
+
+import msgspec
+
+from ...clock import timestamp_ms
+from ...core.component import Component, InputHandler
+from ...core.durability_queue import AwaitedCommit
+from ...core.turn import Turn
+from ...errors import DECODE_ERRORS, RequestError
+from ...limits import ORIGINS_MAX
+from ...recovery.write_gate import PLAUSIBLE_CLOCK_MIN_MS
+from ...replica.messages import as_vector
+from ...replica.store import Origin
+from ...store_wiring import StoreComponents
+from ...types import CommitNumber, FullKey, Instant, LinkId, NodeId
+from . import link as links
+from .link import CloseLeafLink, LeafCloseReason, LeafRange, SendLeafPayload, UplinkStatus
+from .messages import (
+    START,
+    Ask,
+    Compared,
+    HeldOrigins,
+    Open,
+    Page,
+    Position,
+    Progress,
+    Pull,
+    Push,
+    Pushed,
+    Request,
+    Row,
+    Standing,
+    Update,
+    Verdict,
+    decode_update,
+    encode,
+)
+from .mirror import Mirror
+from .ranges import is_within
+from .rows import digest_of
+
+ROUND_INTERVAL_S = 24 * 3600.0
+"""How often a connected leaf compares its ranges, because either disk may lose rows."""
+ROUND_RETRY_S = (0.5, 600.0)
+"""The first and the longest delay before another round, after one that has left a difference."""
+PUSH_RETRY_S = (0.05, 30.0)
+STEP_S = 0.005
+"""The pause between two steps of local work."""
+INBOX_BYTES_MAX = 4 * links.PAYLOAD_BYTES_MAX
+"""The updates that wait for a slow disk. Beyond this the link is closed."""
+WAITING_COUNTED_MAX = 10_000
+
+
+class Round(msgspec.Struct):
+    """One comparison of all ranges with the member.
+
+    It `is_spoiled` if changes were missed in the meantime, or a failed commit has lost rows.
+    """
+
+    spans: deque[FullKey]
+    after: Position = START
+    is_whole: bool = False
+    is_spoiled: bool = False
+    has_lost_rows: bool = False
+
+
+class Connection(msgspec.Struct):
+    """The state of one link. `is_complete` means that a round has ended, and no row was missed since."""
+
+    link: LinkId
+    member: NodeId
+    asked_s: dict[type, float] = {}
+    inbox: deque[bytes] = msgspec.field(default_factory=deque)
+    inbox_bytes: int = 0
+    is_open: bool = False
+    is_complete: bool = False
+    missed: int = 0
+    heads: dict[Origin, int] = {}
+    half_synced: list[int] = []
+    round: Round | None = None
+    unchecked: tuple[Page, int] | None = None
+    """The page that waits for its rows to become durable, and the time of its digest."""
+    round_at_s: float = 0.0
+    round_retry_s: float = ROUND_RETRY_S[0]
+    was_full: bool = False
+    push: Push | None = None
+    push_at_s: float = 0.0
+    push_tried_s: float = 0.0
+    push_retry_s: float = PUSH_RETRY_S[0]
+    upload_problem: str = ""
+    wanted: int = 0
+    asked: int = 0
+    answered: int = 0
+    """The numbers of the last `AskMember`, of the last that was sent, and of the one that `standing` answers."""
+    standing: Standing | None = None
+
+
+class Uplink(Component):
+    """Keeps a leaf's ranges equal to those of whichever member it is connected to."""
+
+    def __init__(self, root: StoreComponents, now: Instant) -> None:
+        self._root, self._replica = root, root.replica
+        self.mirror = Mirror(root)
+        self._outbox, self._state = self.mirror.outbox, self.mirror.state
+        self._connection: Connection | None = None
+        self._awaited = AwaitedCommit()
+        """The last commit with rows of the mirror."""
+        self._erase_at_s = 0.0
+        self._is_clock_unset = now.wall_ms < PLAUSIBLE_CLOCK_MIN_MS < timestamp_ms(root.clock.last)
+        if self._is_clock_unset:  # otherwise every TTL that is set before the next link would end in 1970
+            root.time.follow(timestamp_ms(root.clock.last), now)
+        root.replica.is_mirrored, root.replica.must_keep = self.mirror.is_mirrored, self.mirror.must_keep
+        # A member's later write is no conflict, and members never offer a deleted write again.
+        root.replica.observers.discard(root.conflict_log)
+        root.replica.observers.discard(root.replica.uncovered_writes)
+
+    # Queries
+
+    @property
+    def user(self) -> str:
+        return self._state.user
+
+    @property
+    def member(self) -> NodeId | None:
+        return self._connection.member if self._connection and self._connection.is_open else None
+
+    @property
+    def ranges(self) -> tuple[LeafRange, ...]:
+        """The granted ranges. Unlike `status`, this reads nothing from the store."""
+        return tuple(
+            LeafRange(it.name, it.prefix, it.level, self._is_usable(it.name, (it.keyspace, it.prefix)))
+            for it in self._state.ranges
+        )
+
+    def status(self) -> UplinkStatus:
+        connection = self._connection if self._connection and self._connection.is_open else None
+        return UplinkStatus(
+            user=self.user,
+            member=self.member,
+            ranges=self.ranges,
+            unreplicated=tuple(self._state.unreplicated),
+            waiting_rows=self._outbox.count(WAITING_COUNTED_MAX),
+            is_compared=bool(connection and self._is_current(connection) and not self._state.is_erasing),
+            upload_problem=connection.upload_problem if connection else "",
+            refusal=self._state.refusal,
+        )
+
+    def answer_to(self, number: int) -> Standing | None:
+        """Return the member's answer to this `AskMember` or a later one, once the rows before it are staged."""
+        connection = self._connection
+        return connection.standing if connection and connection.answered >= number else None
+
+    def is_uploaded(self, keyspace: str, keys: Iterable[bytes]) -> bool:
+        """Return whether no row of these keys waits for upload."""
+        resolved = self._root.keyspaces.resolve_local(keyspace)
+        return not isinstance(resolved, RequestError) and not any(
+            self.mirror.has_waiting_rows((resolved.id, key)) for key in keys
+        )
+
+    def is_half_synced(self, keyspace: int) -> bool:
+        """Return whether a keyspace may be in a state that no member has had, so that absence proves nothing."""
+        state = self._state
+        is_unfilled = any(
+            it[0] == keyspace and not is_within(it, state.filled) for it in self.mirror.ranges.spans
+        )
+        return is_unfilled or keyspace in state.half_synced or (state.is_erasing and keyspace in state.names)
+
+    def _is_usable(self, name: str, span: FullKey) -> bool:
+        resolved = self._root.keyspaces.resolve_local(name)
+        is_defined = not isinstance(resolved, RequestError) and resolved.id == span[0]
+        return is_defined and is_within(span, self._state.filled)
+
+    def _is_current(self, connection: Connection) -> bool:
+        return connection.is_complete and not self.mirror.differs
+
+    # Hooks
+
+    def input_handlers(self) -> Mapping[type, InputHandler]:
+        return {
+            links.UplinkConnected: self._on_connected,
+            links.LeafPayloadReceived: self._on_payload,
+            links.LeafLinkDrained: lambda turn, drained: None,
+            links.LeafLinkDown: self._on_down,
+            links.AskMember: self._on_question,
+        }
+
+    @property
+    def deadline_s(self) -> float:
+        if self._awaited.is_pending:
+            return inf
+        due_s, connection = self._erase_at_s if self._state.is_erasing else inf, self._connection
+        if connection is not None and connection.is_open:
+            due_s = min(due_s, inf if connection.push else connection.push_at_s)
+            due_s = min(due_s, inf if connection.round else connection.round_at_s)
+        return due_s
+
+    def tick(self, turn: Turn) -> None:
+        if self._is_clock_unset and turn.now.wall_ms >= PLAUSIBLE_CLOCK_MIN_MS:
+            self._is_clock_unset = False
+            self._root.time.follow(max(turn.now.wall_ms, self._root.time.time_ms(turn.now)), turn.now)
+        self._proceed(turn)
+
+    def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
+        self._awaited.finish(commit_number)
+        connection, (own, _) = self._connection, self._replica.to_announce
+        if connection and connection.push_at_s == inf and any(map(self._outbox.is_waiting, own)):
+            connection.push_at_s = turn.now.mono_s
+        self._proceed(turn)
+
+    def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
+        """After a failed commit, schedule the lost work again.
+
+        The link stays up, so that a leaf with a full disk still uploads.
+        """
+        self.mirror.stored.on_commit_failed()
+        if self._awaited.is_pending:
+            self._awaited.cancel()
+            self._erase_at_s, self.mirror.erased_until = turn.now.mono_s + PUSH_RETRY_S[1], (0, b"")
+            if (connection := self._connection) is not None:
+                self._lose_track(connection, has_lost_rows=True)
+                # The commit may have held a refusal, which the next push repeats.
+                planned_s = connection.push_at_s if connection.push_at_s < inf else 0.0
+                connection.push_at_s = max(planned_s, connection.push_tried_s + 1)
+                self._proceed(turn)
+
+    def end_turn(self, turn: Turn) -> None:
+        if self.mirror.stored.is_outdated and turn.rows:
+            self.mirror.stored.stage(turn, [self._state])
+
+    # The link
+
+    def _on_connected(self, turn: Turn, connected: links.UplinkConnected) -> None:
+        self._connection = connection = Connection(connected.link, connected.member)
+        self._outbox.member_heads = {}
+        self._send(turn, connection, Open(self._root.identity.lineage, self._origins()))
+
+    def _on_down(self, turn: Turn, down: links.LeafLinkDown) -> None:
+        if self._connection is not None and self._connection.link == down.link:
+            self._connection = None
+
+    def _on_payload(self, turn: Turn, received: links.LeafPayloadReceived) -> None:
+        if (connection := self._connection) is not None and connection.link == received.link:
+            connection.inbox.append(received.payload)
+            connection.inbox_bytes += len(received.payload)
+            if connection.inbox_bytes > INBOX_BYTES_MAX:
+                self._close(turn, connection, LeafCloseReason.UNAVAILABLE, "the leaf's disk cannot keep up")
+            self._proceed(turn)
+
+    def _on_question(self, turn: Turn, question: links.AskMember) -> None:
+        if (connection := self._connection) is not None:
+            connection.wanted = question.number
+            self._ask(turn, connection)
+
+    def _ask(self, turn: Turn, connection: Connection) -> None:
+        if connection.answered == connection.asked < connection.wanted:
+            connection.asked = connection.wanted
+            self._send(turn, connection, Ask())
+
+    def _close(self, turn: Turn, connection: Connection, reason: LeafCloseReason, detail: str) -> None:
+        turn.emit(CloseLeafLink(connection.link, reason, detail))
+        self._connection = None
+
+    def _send(self, turn: Turn, connection: Connection, request: Request) -> None:
+        connection.asked_s[type(request)] = turn.now.mono_s
+        turn.emit(SendLeafPayload(connection.link, encode(request)))
+
+    def _origins(self) -> HeldOrigins:
+        versions, me = self._replica.versions, self._replica.origin[0]
+        origins = sorted((it for it in versions.staged_coverage if it[0] != me), key=lambda it: it[1])
+        return [(*it, versions.staged_head(it), versions.max_seq_of(it)) for it in origins[-ORIGINS_MAX:]]
+
+    def _proceed(self, turn: Turn) -> None:
+        """Take every step that is due, and does not have to wait for a commit."""
+        while (connection := self._connection) is not None:
+            rows = len(turn.rows)
+            if connection.unchecked is not None and not self._awaited.is_pending:
+                self._check_page(turn, connection, *connection.unchecked)
+            elif connection.inbox and connection.unchecked is None and not self._is_backlogged:
+                self._receive(turn, connection)
+            else:
+                break
+            self._settle(turn, rows)
+        rows, now_s = len(turn.rows), turn.now.mono_s
+        if self._awaited.is_pending and not (connection and connection.is_complete):
+            return  # a busy member must not hold up the uploads, but a refusal or new grants have to be durable
+        if connection is not None and connection.is_open:
+            if connection.push is None and now_s >= connection.push_at_s:
+                self._push(turn, connection)
+            if connection.round is None and now_s >= connection.round_at_s:
+                self._begin_round(turn, connection)
+        if self._state.is_erasing and now_s >= self._erase_at_s and not self._awaited.is_pending:
+            self._erase_at_s = now_s + STEP_S
+            self.mirror.erase_step(turn)
+            self._save(turn)
+        self._settle(turn, rows)
+
+    @property
+    def _is_backlogged(self) -> bool:
+        return self._replica.is_backlogged and self._awaited.is_pending
+
+    def _settle(self, turn: Turn, earlier_rows: int) -> None:
+        """Update the state after a step of work.
+
+        If the leaf is current, it adopts the member's heads, and otherwise it schedules another round. It also
+        records which keyspaces are half synced.
+        """
+        connection, changed = self._connection, self.mirror.changed
+        if connection is not None and connection.is_open:
+            is_current = self._is_current(connection)
+            if is_current:
+                for origin, head in connection.heads.items():
+                    self._replica.versions.advance(turn, origin, head)
+            elif connection.round is None:
+                is_full = bool(self._root.disk.state.unwritable_reason)
+                delay_s = STEP_S if connection.was_full and not is_full else connection.round_retry_s
+                connection.round_at_s = min(connection.round_at_s, turn.now.mono_s + delay_s)
+                connection.was_full = is_full
+            marked = self._state.half_synced
+            half_synced = {*connection.half_synced, *(() if connection.is_complete else marked | changed)}
+            if half_synced != marked:
+                self._state.half_synced, self.mirror.stored.is_outdated = half_synced, True
+                self._save(turn)
+        changed.clear()
+        if len(turn.rows) > earlier_rows:
+            self._awaited.wait_for(turn.commit_number)
+
+    def _save(self, turn: Turn) -> None:
+        if self.mirror.stored.is_outdated and not self._root.disk.state.unwritable_reason:
+            self.mirror.stored.stage(turn, [self._state])
+
+    def _lose_track(self, connection: Connection, *, has_lost_rows: bool = False) -> None:
+        connection.is_complete = False
+        if connection.round is not None:
+            connection.round.is_spoiled = True
+            connection.round.has_lost_rows |= has_lost_rows
+
+    # Updates
+
+    def _receive(self, turn: Turn, connection: Connection) -> None:
+        payload = connection.inbox.popleft()
+        connection.inbox_bytes -= len(payload)
+        try:
+            update = decode_update(payload)
+        except DECODE_ERRORS as error:
+            self._close(turn, connection, LeafCloseReason.PROTOCOL, f"an update is malformed: {error}")
+            return
+        self._follow_clock(turn, connection, update)
+        heads, seen = as_vector(update.heads), self._outbox.member_heads
+        connection.heads |= heads
+        connection.half_synced = update.half_synced
+        for origin, head in (*heads.items(), *as_vector(update.ended).items()):
+            seen[origin] = max(head, seen.get(origin, 0))
+        if update.has_missed:
+            connection.missed += 1
+            self._lose_track(connection)
+        if update.opened is not None:
+            connection.is_open = True
+            self.mirror.set_grants(update.opened)
+            self._set_progress(turn, update.opened.progress)
+        if update.pushed is not None and connection.push is not None:
+            self._on_pushed(turn, connection, connection.push, update.pushed, has_missed=update.has_missed)
+        self.mirror.apply(turn, update.rows)
+        if update.standing is not None:
+            connection.standing, connection.answered = update.standing, connection.asked
+            self._ask(turn, connection)
+        if update.page is not None and connection.round is not None:
+            self.mirror.apply(turn, update.page.rows)
+            connection.unchecked = update.page, update.time_ms
+
+    def _follow_clock(self, turn: Turn, connection: Connection, update: Update) -> None:
+        """Adopt the member's time, unless the delay of the response can explain the difference."""
+        if not update.time_ms:
+            return
+        kind = Open if update.opened else Push if update.pushed else Pull
+        delay_ms = 1000 * (turn.now.mono_s - connection.asked_s.get(kind, turn.now.mono_s))
+        own_ms, self._is_clock_unset = self._root.time.time_ms(turn.now), False
+        is_plausible = update.time_ms <= own_ms <= update.time_ms + delay_ms
+        time_ms = own_ms if is_plausible else update.time_ms
+        self._root.time.follow(None if update.is_time_stale else time_ms, turn.now)
+        self._root.clock_repair.tick(turn)
+
+    def _set_progress(self, turn: Turn, progress: Progress) -> None:
+        self._outbox.set_progress(progress)
+        if self._state.reached != self._outbox.reached:
+            self._state.reached, self.mirror.stored.is_outdated = self._outbox.reached, True
+        self._save(turn)
+
+    # Uploads
+
+    def _push(self, turn: Turn, connection: Connection) -> None:
+        connection.push_tried_s = turn.now.mono_s
+        connection.push, refused, has_more = self._outbox.next_push(self.mirror.ranges)
+        for owner, entry in refused.items():
+            self.mirror.refuse(turn, owner, [entry], "the user may not write this key")
+            self._refill(connection, owner)
+        connection.push_at_s = turn.now.mono_s + STEP_S if has_more else inf
+        if connection.push is not None:
+            self._send(turn, connection, connection.push)
+        else:
+            connection.upload_problem = ""
+
+    def _on_pushed(
+        self, turn: Turn, connection: Connection, push: Push, pushed: Pushed, *, has_missed: bool
+    ) -> None:
+        self._set_progress(turn, pushed.progress)
+        connection.push, connection.push_at_s, connection.upload_problem = None, turn.now.mono_s, ""
+        if pushed.count or not pushed.problem:
+            connection.push_retry_s = PUSH_RETRY_S[0]
+        if pushed.verdict is Verdict.EARLY:
+            connection.upload_problem = pushed.problem
+            connection.push_at_s += connection.push_retry_s
+            connection.push_retry_s = min(2 * connection.push_retry_s, PUSH_RETRY_S[1])
+        elif pushed.verdict is Verdict.REFUSED:
+            rows = push.uploads[0].rows
+            entries = [entry for row in rows if (entry := self._replica.newest(row.full_key))]
+            self.mirror.refuse(turn, rows[0].owner, entries, pushed.problem)
+            if has_missed:
+                self._refill(connection, rows[0].owner)
+
+    def _refill(self, connection: Connection, owner: FullKey) -> None:
+        """Count the range of a dropped key as not filled until the next round, so that no read finds it absent."""
+        if self.mirror.ranges.may_read(owner):
+            self._state.filled = [span for span in self._state.filled if not is_within(owner, [span])]
+            self.mirror.stored.is_outdated = True
+            self._lose_track(connection, has_lost_rows=True)
+
+    # Rounds
+
+    def _begin_round(self, turn: Turn, connection: Connection) -> None:
+        self.mirror.define_keyspaces(turn)
+        connection.is_complete &= not self.mirror.differs
+        connection.round, self.mirror.differs = Round(deque(self.mirror.ranges.spans)), False
+        self._pull(turn, connection, connection.round, self._origins())
+
+    def _pull(
+        self, turn: Turn, connection: Connection, round_: Round, origins: HeldOrigins | None = None
+    ) -> None:
+        if round_.spans:
+            round_.is_whole |= not is_within(round_.spans[0], self._state.filled)
+            self._send(turn, connection, Pull(*round_.spans[0], round_.after, round_.is_whole, origins))
+        else:
+            self._end_round(turn, connection, round_)
+
+    def _check_page(self, turn: Turn, connection: Connection, page: Page, time_ms: int) -> None:
+        round_, connection.unchecked = connection.round, None
+        assert round_ is not None
+        span = round_.spans[0]
+        local, until = self.mirror.local_page(span, round_.after, page.until)
+        if round_.is_whole:
+            present = {row.full_key for row in page.rows}
+            rows = (Row.absent((span[0], position[0]), (it.keyspace, it.key)) for position, it in local)
+            self.mirror.apply(turn, [row for row in rows if row.full_key not in present])
+        elif until != page.until or digest_of((it for _, it in local), time_ms) != page.digest:
+            round_.is_whole = not round_.is_spoiled
+            if round_.is_whole:
+                self._pull(turn, connection, round_)
+                return
+        round_.after, round_.is_whole = until or START, False
+        if until is None:
+            round_.spans.popleft()
+            if not (round_.has_lost_rows or is_within(span, self._state.filled)):
+                self._state.filled.append(span)
+                self.mirror.stored.is_outdated = True
+                self._save(turn)
+        self._pull(turn, connection, round_)
+
+    def _end_round(self, turn: Turn, connection: Connection, round_: Round) -> None:
+        connection.round, connection.is_complete = None, not round_.is_spoiled
+        connection.round_at_s = turn.now.mono_s + ROUND_INTERVAL_S
+        if self._is_current(connection):
+            connection.round_retry_s = ROUND_RETRY_S[0]
+            self._send(turn, connection, Compared(connection.missed))
+        else:
+            connection.round_retry_s = min(2 * connection.round_retry_s, ROUND_RETRY_S[1])

@@ -1,0 +1,72 @@
+"""The messages that carry forwarded requests and their responses over a direct link.
+
+Each direction of a link has a stream of requests and a stream of responses. A stream is a sequence of records, each
+a 4-byte big-endian length and that many bytes of MessagePack, and may be cut into messages at any byte. The messages
+are not bulk messages, because a full link discards those.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+import msgspec
+
+from ....types import Payload
+from ....versions import SHARDS_SINCE
+from ....wire.fields import Counter, Heads
+from ....wire.registry import MessageRoute, MessageStream
+
+
+class Forward(Payload, frozen=True):
+    """The bytes of the request stream from `offset` on. `received` acknowledges bytes of the response stream."""
+
+    offset: Counter
+    data: bytes
+    received: Counter
+
+
+class Forwarded(Payload, frozen=True):
+    """The bytes of the response stream from `offset` on. `received` acknowledges bytes of the request stream."""
+
+    offset: Counter
+    data: bytes
+    received: Counter
+
+
+class ForwardedRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A record of the request stream. The replica executes it once it has all writes up to `watermark`.
+
+    Requests of one `generation` start in order, and once one is rejected, so are all that follow it.
+    """
+
+    number: Counter
+    generation: Counter
+    shard: tuple[Counter, Counter]
+    is_write: bool
+    at_primary: bool
+    watermark: Heads
+    body: bytes
+
+
+class Disposition(IntEnum):
+    """What a member did with a forwarded request."""
+
+    SERVED = 0
+    NOT_HERE = 1  # nothing was done: the member has no ready replica, is not the primary, or has no capacity
+    BEHIND = 2  # nothing was done: the replica did not reach the watermark in time
+    RESPONSE_DROPPED = 3  # the request was executed, but there was no room for its response
+
+
+class ForwardedResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A record of the response stream. `heads` is the version vector of the replica that served the request."""
+
+    number: Counter
+    disposition: Disposition
+    heads: Heads
+    body: bytes
+
+
+ROUTES = (
+    MessageRoute(87, Forward, MessageStream.LINK, SHARDS_SINCE),
+    MessageRoute(88, Forwarded, MessageStream.LINK, SHARDS_SINCE),
+)

@@ -1,0 +1,75 @@
+"""The part of a session token that concerns shards.
+
+A token is a list of (writer, lineage, head). The writer is a node id for the root store. For a shard it is the
+keyspace id, the shard index and the first bytes of the node id. Clients join tokens by taking the highest head of
+each writer and lineage, which is correct for both kinds, so they need not know of shards.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from itertools import chain
+from typing import Annotated
+
+import msgspec
+
+from ..keyspaces.placement import ShardId
+from ..limits import TOKEN_HEADS_MAX
+from ..wire.fields import Counter, Head
+
+SCOPE_BYTES = 10
+NODE_PREFIX_BYTES = 8
+NODE_ID_BYTES = 32
+SCOPED_WRITER_BYTES = (SCOPE_BYTES + NODE_PREFIX_BYTES, SCOPE_BYTES + NODE_ID_BYTES)
+
+ScopedHead = tuple[bytes, int, int]
+"""A head whose writer includes the shard."""
+TokenHeads = Annotated[list[tuple[bytes, Counter, Counter]], msgspec.Meta(max_length=TOKEN_HEADS_MAX)]
+
+
+def scope_heads(
+    shard: ShardId, heads: Iterable[Head], is_member: Callable[[bytes], bool]
+) -> list[ScopedHead]:
+    """Convert the version vector of a replica to the form that it has in a token.
+
+    Only the ids of members are shortened. A replica that is behind could not expand others, such as a checkpoint's.
+    """
+    scope = _scope_of(shard)
+    return [
+        (scope + (node[:NODE_PREFIX_BYTES] if is_member(node) else node), lineage, head)
+        for node, lineage, head in heads
+    ]
+
+
+def heads_of_shard(shard: ShardId, token: Iterable[ScopedHead]) -> list[ScopedHead]:
+    """Return the heads of a token that a replica of `shard` must wait for."""
+    scope = _scope_of(shard)
+    return [head for head in token if head[0].startswith(scope)]
+
+
+def unscope_heads(heads: Iterable[ScopedHead], known_nodes: Iterable[bytes]) -> list[Head]:
+    """Convert one shard's heads back to a version vector. No replica reaches the head of an unknown node."""
+    nodes = {node[:NODE_PREFIX_BYTES]: node for node in known_nodes}
+    return [
+        (nodes.get(writer[SCOPE_BYTES:]) or writer[SCOPE_BYTES:].ljust(NODE_ID_BYTES, b"\0"), lineage, head)
+        for writer, lineage, head in heads
+    ]
+
+
+def advance_heads(sent: Iterable[ScopedHead], served: list[ScopedHead]) -> list[ScopedHead]:
+    """Return the heads for a response: those of the shards that served it, and the request's for all other shards.
+
+    The others must be repeated, because a client replaces the token that it sent with the one that it receives.
+    """
+    scopes = {writer[:SCOPE_BYTES] for writer, _, _ in served}
+    return [*(head for head in sent if head[0][:SCOPE_BYTES] not in scopes), *served]
+
+
+def join_heads(*vectors: Iterable[Head]) -> list[Head]:
+    """Return the least version vector that covers all of `vectors`."""
+    highest = {(writer, lineage): head for writer, lineage, head in sorted(chain(*vectors))}
+    return [(*origin, head) for origin, head in highest.items()]
+
+
+def _scope_of(shard: ShardId) -> bytes:
+    return shard[0].to_bytes(8, "big") + shard[1].to_bytes(2, "big")
