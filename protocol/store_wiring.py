@@ -68,6 +68,7 @@ from .recovery.first_sync import FirstSync
 from .recovery.seq_reuse import SeqReuseRepair
 from .recovery.write_gate import RunIdentity, WriteGate, fresh_lineage
 from .replica.messages import Batch
+from .replica.observers import DataTypeRepair
 from .replica.replica import HLC_META_KEY, Replica
 from .replica.store import Store
 from .replica.witness import WitnessReplica
@@ -122,9 +123,14 @@ class StoreComponents(ABC):
         self._build_collections()
         self._build_kv()
         self._build_garbage_collector(now)
-        self.replica.observers.add(
-            self.counter_reset, self.repair, self.conflict_log, self.superseded_headers, self.sibling_repair
+        self.repairs: tuple[DataTypeRepair, ...] = (
+            self.counter_reset,
+            self.repair,
+            self.superseded_headers,
+            self.sibling_repair,
         )
+        """The repairs of all data types, for the rows of peers and for adopted rows alike."""
+        self.replica.observers.add(self.conflict_log, *self.repairs)
 
     def _build_replica(self, memory: NodeMemory, digest_history_max: int) -> None:
         store, origin = self.store, (self._me[0], self.identity.lineage)
@@ -263,7 +269,9 @@ class StoreComponents(ABC):
         )
         self.superseded_versions = SupersededVersions(replica, store)
         replica.is_superseded_version = self.superseded_versions.includes
-        self.sibling_repair = SiblingRepair(replica, store, self.readiness, self.superseded_versions)
+        self.sibling_repair = SiblingRepair(
+            replica, store, self.readiness, self.superseded_versions, self.value_eraser
+        )
         self.withheld_versions = WithheldVersions(replica, store, self.sync_receiver.half_syncs)
         self.sync_receiver.half_syncs.withhold = self.withheld_versions.withhold
         self.sync_receiver.half_syncs.has_rival = self.withheld_versions.has_rival

@@ -28,7 +28,7 @@ from ..errors import RequestError
 from ..keyspaces.definitions import INTERNAL_KEYSPACES, MEMBERS_KEYSPACE
 from ..limits import REPAIR_QUEUE_MAX, REPAIR_STEP_BYTES_MAX, REPAIR_STEP_ROWS_MAX
 from ..replica.entry import row_bytes
-from ..replica.observers import MergeObserver
+from ..replica.observers import AdoptedKey, DataTypeRepair
 from ..replica.replica import Replica
 from ..replica.store import Store
 from ..types import CommitNumber, FullKey
@@ -56,7 +56,7 @@ SCAN_INTERVAL_AGES = 6
 """The interval between routine repair scans of the store, in tombstone retention periods: hourly by default."""
 
 
-class RepairQueue(Component, MergeObserver):
+class RepairQueue(Component, DataTypeRepair):
     """Queues collections that may need a header repair or a sweep, and checks a bounded number per turn.
 
     Repairs wait until this node has caught up, because during a sync they would act on an incomplete set of rows.
@@ -211,6 +211,10 @@ class RepairQueue(Component, MergeObserver):
                 self._add_urgent(full_key, sweep=is_local)
             else:
                 self.add(full_key)
+
+    def on_adopted(self, turn: Turn, key: AdoptedKey) -> None:
+        if self._gate.has_rows and key.may_hide_rows:
+            self.add(key.full_key)
 
     def _queue_committed(self) -> None:
         """Queue the keys of new headers and rows, unless a local command wrote them and left them consistent."""

@@ -5,6 +5,9 @@ longer knows that timestamp, so the header of a collection that it creates ranks
 still has the tombstone, or receives it later, then differs from the others although it has the same version vector,
 and a watcher that moves between them would miss the collection. The delayed repair (see maintenance_scheduler.py)
 would leave that state visible for a second or two, so this node writes a header in the same commit.
+
+It also does so for adopted rows that are live under a tombstone, whose author would otherwise be told that the
+collection is gone.
 """
 
 from __future__ import annotations
@@ -15,10 +18,11 @@ from ..antientropy.write_readiness import Readiness
 from ..core.rows import Entry
 from ..core.turn import Turn
 from ..expiry_encoding import EARLIEST_HLC
-from ..keyspaces.definitions import INTERNAL_KEYSPACES
+from ..keyspaces.definitions import INTERNAL_KEYSPACES, MEMBERS_KEYSPACE
 from ..replica.entry import dead_since_ms
-from ..replica.observers import MergeObserver
+from ..replica.observers import AdoptedKey, DataTypeRepair
 from ..replica.replica import Replica
+from ..types import FullKey
 from .cache import ROW_ERRORS
 from .format_upgrade import FormatGate
 from .layout import is_header
@@ -26,7 +30,7 @@ from .reader import CollectionReader
 from .writer import CollectionWriter
 
 
-class SupersededHeaders(MergeObserver):
+class SupersededHeaders(DataTypeRepair):
     """Collects the old tombstones that win during a turn, and rewrites the collection headers they supersede."""
 
     def __init__(
@@ -44,6 +48,8 @@ class SupersededHeaders(MergeObserver):
 
         The header is None if the tombstone was the incoming entry.
         """
+        self._adopted: dict[FullKey, None] = {}
+        """The keys of the present batch whose adopted rows may lack a header."""
 
     def repair_pending(self, turn: Turn) -> None:
         """Rewrite the collection headers that old tombstones superseded in this turn.
@@ -76,6 +82,20 @@ class SupersededHeaders(MergeObserver):
     def on_displaced(self, old: Entry, new: Entry | None) -> None:
         if new is not None and new.value is None and self._is_old_tombstone(new):
             self._tombstones.append((new, None))
+
+    def on_adopted(self, turn: Turn, key: AdoptedKey) -> None:
+        if any(it.keyspace == MEMBERS_KEYSPACE or (it.refreshes and not it.value) for it in key.entries):
+            self._adopted[key.full_key] = None
+
+    def finish_adoption(self, turn: Turn) -> None:
+        adopted, self._adopted = self._adopted, {}
+        if not self._gate.has_rows:
+            return
+        for full_key in adopted:
+            entry = self._replica.newest(full_key)
+            if entry is None or not (is_header(entry) or self._replica.retractions.is_retracted(entry)):
+                with suppress(*ROW_ERRORS):
+                    self._writer.update_header(turn, full_key)
 
     def _is_old_tombstone(self, entry: Entry) -> bool:
         """Return whether `entry` is a tombstone old enough that other nodes may have purged it.

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable
+from typing import NamedTuple
 
 from ..core.rows import Entry
+from ..core.turn import Turn
 from ..types import FullKey
 
 
@@ -35,6 +38,37 @@ class MergeObserver:
 
     def on_resurrected(self, entry: Entry) -> None:
         """Called when an entry is accepted although a tombstone that was since purged may have superseded it."""
+
+
+class AdoptedKey(NamedTuple):
+    """The rows of one user key that were written elsewhere, and that this node has merged as its own writes."""
+
+    full_key: FullKey
+    sibling_tag: int | None
+    """The policy tag of the key's keyspace, or None if the last writer wins."""
+    entries: list[Entry]
+
+    @property
+    def may_hide_rows(self) -> bool:
+        """Whether the key's entry may now disagree with the rows of a counter or a collection."""
+        return self.sibling_tag is None and any(
+            it.keyspace != self.full_key[0] or it.refreshes or it.value is None for it in self.entries
+        )
+
+
+class DataTypeRepair(MergeObserver, ABC):
+    """Restores the rules that hold between the rows of a data type, on both paths by which rows are merged.
+
+    The hooks of `MergeObserver` report the rows of peers. A leaf's rows are *adopted* instead: they get this node's
+    origin, and so look like local writes, which need no repair. `StoreComponents.repairs` lists all repairs.
+    """
+
+    @abstractmethod
+    def on_adopted(self, turn: Turn, key: AdoptedKey) -> None:
+        """Called after the rows of a key were adopted, whichever data type they have. This hook may write."""
+
+    def finish_adoption(self, turn: Turn) -> None:
+        """Called in the same turn, after the last key of a batch was adopted. This hook may write."""
 
 
 class MergeObservers:

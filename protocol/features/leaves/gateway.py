@@ -405,7 +405,7 @@ class Gateway(Component):
 
         Returns the objection if that is the very first upload, and otherwise None.
         """
-        limit, taken, lost = self.intake.timestamp_limit(turn), list[Row](), list[Row]()
+        limit, lost = self.intake.timestamp_limit(turn), list[Row]()
         count = 0
         for upload in push.uploads:
             if self.intake.read_cost > PUSH_READ_COST_MAX:
@@ -426,12 +426,11 @@ class Gateway(Component):
                 if entry is not None and entry.origin == self._replica.origin:
                     session.uploaded[full_key] = entry.seq
             session.progress = merged(session.progress, {upload.lineage: (upload.seq, 0)})
-            taken += upload.rows
             count += 1
         else:
             reached = push.seq, push.seq if push.is_last else 0
             session.progress = merged(session.progress, {push.lineage: reached})
-        self.intake.restore_headers(turn, taken)
+        self.intake.finish_push(turn)
         self._receipts.write(turn, session.client, session.progress)
         session.sent_heads.setdefault(self._replica.origin, 0)
         session.is_storing = True

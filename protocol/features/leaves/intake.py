@@ -6,13 +6,11 @@ No timestamp is altered, because rows refer to each other's. A row from the futu
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
 from itertools import chain, islice, takewhile
 
 from msgspec.structs import replace
 
 from ...clock import AHEAD_MAX_MS, COUNTER_BITS
-from ...collections.cache import ROW_ERRORS
 from ...collections.layout import is_converted, is_header, row_kind
 from ...core.rows import Entry
 from ...core.turn import Turn
@@ -25,8 +23,8 @@ from ...kv.counters.layout import COUNTER_PREFIX_BYTES, increment_key
 from ...kv.write_validation import record_keyspace_name
 from ...limits import CONTEXT_ROWS_MAX
 from ...replica.entry import outranks, row_bytes
+from ...replica.observers import AdoptedKey
 from ...replica.replica import LIFTED_REFRESH_STEP
-from ...replica.store import CorruptRow
 from ...replica.write_provenance import pack_source, source_of
 from ...store_wiring import StoreComponents
 from ...types import FullKey
@@ -100,32 +98,15 @@ class Intake:
                 self._merge(turn, row)
         if removals := list(filter(_removes_version, rows)):
             self._remove_superseded(turn, owner, removals)
-        # The repairs take these rows for local writes, which need none.
-        if (tag := keyspace.rules.sibling_tag) is not None:
-            with suppress(CorruptRow):  # reads of the key report it
-                if root.sibling_repair.reveal_if_live(turn, owner, tag).overwritten:
-                    root.value_eraser.schedule(owner, tag)
-        elif any(row.hidden_keyspace or row.refreshes or row.value is None for row in rows):
-            root.counter_reset.schedule_check(owner)
-            if root.collection_gate.has_rows:
-                root.repair.add(owner)
+        adopted = AdoptedKey(owner, keyspace.rules.sibling_tag, [row.entry for row in rows])
+        for repair in root.repairs:
+            repair.on_adopted(turn, adopted)
         return [row for row in rows if not _has_content(self._replica.newest(row.full_key), row.entry)]
 
-    def restore_headers(self, turn: Turn, rows: list[Row]) -> None:
-        """Rewrite the header of each collection that has live rows under a tombstone after a push.
-
-        This must happen before a leaf is told that the collection is gone.
-        """
-        suspects = (
-            it for it in rows if it.hidden_keyspace == MEMBERS_KEYSPACE or (it.refreshes and not it.value)
-        )
-        for owner in (
-            dict.fromkeys(it.owner for it in suspects) if self._root.collection_gate.has_rows else ()
-        ):
-            entry = self._replica.newest(owner)
-            if entry is None or not (is_header(entry) or self._replica.retractions.is_retracted(entry)):
-                with suppress(*ROW_ERRORS):
-                    self._root.collection_writer.update_header(turn, owner)
+    def finish_push(self, turn: Turn) -> None:
+        """Complete the repairs of the keys that a push has stored, before any leaf is told of them."""
+        for repair in self._root.repairs:
+            repair.finish_adoption(turn)
 
     def _check_counter(self, entries: list[Entry]) -> Objection | None:
         """Return an objection if an upload would add a writer to a counter that has `COUNTER_ROWS_MAX` rows.

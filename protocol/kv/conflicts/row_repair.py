@@ -11,6 +11,7 @@ Two rules are restored in the commit that would break them:
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from ...antientropy.write_readiness import Readiness
 from ...core.component import Component
@@ -18,21 +19,29 @@ from ...core.rows import Entry
 from ...core.turn import Turn
 from ...keyspaces.definitions import SIBLINGS_KEYSPACE
 from ...limits import GC_ROWS_MAX, HIDDEN_KEYS_MAX
-from ...replica.observers import MergeObserver
+from ...replica.observers import AdoptedKey, DataTypeRepair
 from ...replica.replica import Replica
 from ...replica.store import CorruptRow, Store
 from ...types import FullKey
 from .siblings import ROW_PREFIX_BYTES, KeyVersions, version_prefix
 from .superseded import SupersededVersions
 
+if TYPE_CHECKING:
+    from .erasure import ValueEraser
 
-class SiblingRepair(Component, MergeObserver):
+
+class SiblingRepair(Component, DataTypeRepair):
     """Notes the version rows and placeholders that a turn removes, and repairs their keys at its end."""
 
     def __init__(
-        self, replica: Replica, store: Store, readiness: Readiness, superseded: SupersededVersions
+        self,
+        replica: Replica,
+        store: Store,
+        readiness: Readiness,
+        superseded: SupersededVersions,
+        eraser: ValueEraser,
     ) -> None:
-        self._superseded = superseded
+        self._superseded, self._eraser = superseded, eraser
         self._replica, self._store, self._readiness = replica, store, readiness
         self._removed: dict[bytes, list[Entry]] = {}
         """The version rows that this turn has deleted or dropped, by the prefix of their key."""
@@ -50,6 +59,12 @@ class SiblingRepair(Component, MergeObserver):
     def on_outranked(self, entry: Entry, current: Entry) -> None:
         if entry.is_versioned and not current.is_versioned:
             self._note_hidden(entry)
+
+    def on_adopted(self, turn: Turn, key: AdoptedKey) -> None:
+        if key.sibling_tag is not None:
+            with suppress(CorruptRow):  # reads of the key report it
+                if self.reveal_if_live(turn, key.full_key, key.sibling_tag).overwritten:
+                    self._eraser.schedule(key.full_key, key.sibling_tag)
 
     def end_turn(self, turn: Turn) -> None:
         if self._removed:

@@ -24,7 +24,7 @@ from ...keyspaces.definitions import COUNTERS_KEYSPACE
 from ...keyspaces.index import Keyspaces
 from ...limits import COUNTER_CHECKS_MAX
 from ...membership.cluster_view import ClusterView
-from ...replica.observers import MergeObserver
+from ...replica.observers import AdoptedKey, DataTypeRepair
 from ...replica.replica import Replica
 from ...replica.store import CorruptRow, Origin, Store
 from ...replica.write_provenance import is_copy, original_dot
@@ -55,7 +55,7 @@ CHECKS_PER_TURN_MAX = 200
 """The maximum number of keys that are checked for hidden increments in one turn."""
 
 
-class CounterReset(Component, MergeObserver):
+class CounterReset(Component, DataTypeRepair):
     """Creates and resets counters, and restores the increments that a concurrent write has hidden.
 
     - `writer_id` uniquely identifies this start of the node.
@@ -220,6 +220,10 @@ class CounterReset(Component, MergeObserver):
 
     def on_counter_replaced(self, full_key: FullKey) -> None:
         self.schedule_check(full_key)
+
+    def on_adopted(self, turn: Turn, key: AdoptedKey) -> None:
+        if key.may_hide_rows:
+            self.schedule_check(key.full_key)
 
     def schedule_check(self, full_key: FullKey) -> None:
         """Schedule a check for concurrent increments that the key's current entry hides.

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from peernode.protocol import wiring
 from peernode.protocol.antientropy.pre_horizon import PreHorizonEntries
+from peernode.protocol.collections.urgent_header_repair import SupersededHeaders
 from peernode.protocol.features.leaves import mirror, receipts, uplink
 from peernode.protocol.features.leaves.gateway import Gateway
 from peernode.protocol.features.leaves.intake import Intake
@@ -227,7 +228,7 @@ def no_clock_repair(patch):
 @caught_by(scripts.addition_to_an_emptied_set, "last write")
 def header_repaired_later(patch):
     "A member leaves an uploaded addition to the delayed repair of headers."
-    patch.setattr(Intake, "restore_headers", noop)
+    patch.setattr(SupersededHeaders, "finish_adoption", noop)
 
 
 @caught_by(scripts.addition_to_an_emptied_set, "last write")
