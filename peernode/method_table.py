@@ -79,7 +79,7 @@ METHOD_TABLE = {
     "auth.whoami": QUERY.handled_by("features.access.auth.whoami"),
     "node.status": QUERY.handled_by("admin.status.status"),
     "node.health": QUERY.handled_by("admin.status.health"),
-    "node.ok_to_stop": NODE_QUERY.handled_by("admin.claims.ok_to_stop"),
+    "node.ok_to_stop": NODE_QUERY.handled_by("admin.claims.methods.ok_to_stop"),
     "node.log": NODE_QUERY.handled_by("admin.log.log"),
     "node.tags": ADMIN.handled_by("admin.tags.tags", is_node_local=True),
     "members.list": QUERY.handled_by("admin.members.list_all"),
@@ -140,7 +140,7 @@ METHOD_TABLE = {
     "lock.release": NODE_LOCAL.handled_by("features.locks.methods.release", needs_keys=True),
     "sync.status": QUERY.handled_by("admin.replication_status.status"),
     "sync.keys": QUERY.handled_by("admin.replication_status.keys", needs_keys=True),
-    "sync.wait": NODE_QUERY.handled_by("admin.claims.wait", needs_keys=True),
+    "sync.wait": NODE_QUERY.handled_by("admin.claims.methods.wait", needs_keys=True),
     "sync.skip": ADMIN.handled_by("admin.replication_status.skip"),
     "store.info": NODE_QUERY.handled_by("admin.status.store_info"),
     "store.check": NODE_QUERY.handled_by(

@@ -28,10 +28,10 @@ from ..api.api import Api, FeatureState
 from ..api.display_names import name_of
 from ..api.rpc_types import NoParams, Params, Responder, SubscribeResponse
 from ..api.subscriptions import NotificationSink, Subscription
-from ..features.leaves.claims import amend_attendance, describe_self
 from ..limits import FIRST_SYNC_S
 from ..responses import Member as MemberView
 from ..responses import RosterMember
+from .claims.methods import CLAIMS
 
 LastSeenMember = tuple[str, int, str]
 """A member as a client last saw it: (node id, run, state). A run identifies one start of the node."""
@@ -105,7 +105,7 @@ def own_view(api: Api) -> MemberView:
         "id": node_text(api.node.node_id),
         "address": api.node.record.address,
         "state": MemberState.ALIVE.value,
-        "why": describe_self(api),
+        "why": CLAIMS.get(api).describe_self(),
         "run": api.node.identity.run,
         "since_ms": api.now().wall_ms - api.uptime_ms,
         "rtt_ms": 0.0,
@@ -153,13 +153,14 @@ def roster(api: Api, _: NoParams, respond: Responder[list[RosterMember]]) -> Non
 def roster_view(api: Api) -> list[RosterMember]:
     """Describe the members that are present or expected back: this node first, then the others sorted by name."""
     own, *others = (roster_member(api, node, it) for node, it in api.node.attendance(api.now()).items())
-    return [amend_attendance(api, own), *sorted(others, key=lambda member: (member["name"], member["id"]))]
+    return [own, *sorted(others, key=lambda member: (member["name"], member["id"]))]
 
 
 def roster_member(api: Api, node: NodeId, attendance: Attendance) -> RosterMember:
     entry, is_self = attendance.entry, node == api.node.node_id
     if is_self:
-        state, why = MemberState.ALIVE, "this node" if attendance.is_present else "this node is cut off"
+        state = MemberState.ALIVE
+        attendance, why = CLAIMS.get(api).own_attendance(attendance)
     elif (member := api.node.members.get(node)) is not None:
         state, why = member.state, member.reason
     else:

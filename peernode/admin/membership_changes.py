@@ -36,12 +36,12 @@ from ..api.api import Api
 from ..api.rpc_types import EmptyResponse, Params, Responder, Seeds
 from ..features.access.replication import confirm_revocations
 from ..features.access.user import WaitMs
+from ..features.surveys import settled_survey
 from ..limits import CLOSE_WAIT_S, LEAVE_DRAIN_S, SEED_PROBE_S, USER_CHANGE_WAIT_MS
 from ..net.address import STREAM_ERRORS, DialError, connect, join_address, split_address
 from ..net.tls_stream import TlsStream
 from ..runtime.data_dir import DataDirError, read_key
 from ..runtime.outbound import ForeignListener, identify_foreign_listener
-from .claims import settled_survey
 from .keyspace import replace_voters
 
 

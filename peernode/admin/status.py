@@ -12,7 +12,6 @@ from ..api.display_names import name_of
 from ..api.rpc_types import NoParams, Responder
 from ..api.subscriptions import NotificationSink
 from ..features.access.redaction import visible_finding
-from ..features.leaves.claims import amend_health, amend_status
 from ..features.locks.defaults import tolerated_outage_ms
 from ..features.sharding.local_shards import complete_replicas, key_count
 from ..method_table import METHOD_TABLE, TEST_ONLY_METHODS
@@ -20,6 +19,7 @@ from ..responses import Clock, Health, Info, Status, StoreInfo
 from ..system import python_build
 from ..system.memory import resident_bytes
 from ..version import VERSION
+from .claims.methods import CLAIMS
 from .diagnostics.health import health_findings
 from .diagnostics.witness_fault_tolerance import describe_fault_tolerance
 from .key_counts import user_key_count
@@ -40,7 +40,8 @@ def info(api: Api, _: NoParams, respond: Responder[Info]) -> None:
 
 
 def status(api: Api, _: NoParams, respond: Responder[Status]) -> None:
-    node = api.node
+    node, claims = api.node, CLAIMS.get(api)
+    completeness, first_sync = claims.completeness()
     disk_bytes, used_bytes = api.runtime.disk.store_bytes()
     replicas = complete_replicas(api)
     states = Counter(member.state.value for member in node.members.values())
@@ -56,7 +57,7 @@ def status(api: Api, _: NoParams, respond: Responder[Status]) -> None:
         "state": "leaving"
         if node.is_leaving or node.is_handing_off
         else "isolated"
-        if node.is_isolated
+        if claims.is_cut_off()
         else "alive",
         "leave_waits_for": node.leave_waits_for(),
         "address": node.record.address,
@@ -89,10 +90,12 @@ def status(api: Api, _: NoParams, respond: Responder[Status]) -> None:
         "memory_target_bytes": api.runtime.memory.target_bytes,
         "refused": {fault.value: count for fault, count in node.close_counts.items()},
         "refusing_seeds": {seed: it.detail for seed, it in api.runtime.links.dialer.refusing_seeds.items()},
-        "completeness": api.store.queries.completeness.name.lower(),
-        "first_sync": waiting.message if (waiting := api.node.claims.first_sync_error) else "",
+        "completeness": completeness,
+        "first_sync": first_sync,
     }
-    respond(amend_status(api, response))
+    if uplink := claims.uplink_status():
+        response["leaf"] = uplink
+    respond(response)
 
 
 def store_info(api: Api, _: NoParams, respond: Responder[StoreInfo]) -> None:
@@ -126,7 +129,9 @@ def clock_view(api: Api) -> Clock:
 
 def health(api: Api, _: NoParams, respond: Responder[Health], sink: NotificationSink) -> None:
     reasons = [visible_finding(sink.login, it)["text"] for it in health_findings(api)]
-    response: Health = amend_health(api, {"healthy": not reasons, "reasons": reasons})
+    response: Health = {"healthy": not reasons, "reasons": reasons}
+    if (silent_ms := CLAIMS.get(api).uplink_silent_ms()) is not None:
+        response["member_silent_ms"] = silent_ms
     respond(
         {**response, "may_fail": fault_tolerance}
         if (fault_tolerance := describe_fault_tolerance(api))

@@ -25,6 +25,7 @@ from peernode.protocol.recovery.first_sync import FIRST_SYNC_PENDING
 from peernode.protocol.types import NodeId
 from peernode.protocol.versions import WITNESS_SINCE
 
+from ..admin.diagnostics.health import health_findings
 from ..admin.diagnostics.transfers import answer_surveys
 from ..api.api import Api, DaemonState
 from ..api.connection_limit import unauthenticated_max
@@ -254,7 +255,7 @@ def start_tasks(
         else:
             DIALER.get(api).configure(setup.uplink)
             nursery.start_soon(DIALER.get(api).run)
-        open_channels(api)
+        open_channels(api, health_findings)
         nursery.start_soon(serve_clients, setup.local, api, runtime.log, setup.socket_group, setup.restore)
         if setup.redis is not None:
             from ..frontends.redis.server import (

@@ -1,13 +1,21 @@
-"""Starts the surveys in which the members report on their stores (protocol/features/claims/survey.py)."""
+"""Runs the surveys in which members report on their stores (protocol/features/claims/survey.py)."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
+
+import trio
 
 from peernode.protocol.errors import Outcome
+from peernode.protocol.features.claims.stopping import OwnReports, StopVerdict
 from peernode.protocol.features.claims.survey import Survey, SurveyStores
+from peernode.protocol.membership.table import MemberState
+from peernode.protocol.types import NodeId
 
 from ..api.api import Api
+from ..api.callbacks import result_of
+from ..limits import CLAIM_POLL_S, STOP_CHECK_S
 
 
 def survey_stores(api: Api, on_survey: Callable[[Survey], None], *, checks_links: bool = False) -> None:
@@ -25,3 +33,60 @@ def with_indirect_peers(api: Api, proceed: Callable[[], None]) -> None:
         survey_stores(api, lambda _: proceed())
     else:
         proceed()
+
+
+async def settled_survey(
+    api: Api,
+    own: OwnReports,
+    has_obstacle: Callable[[OwnReports, Survey], object],
+    *,
+    checks_links: bool = False,
+) -> Survey:
+    """Survey the members until this node could stop, or for `STOP_CHECK_S`, and return the last survey."""
+    deadline_s = trio.current_time() + STOP_CHECK_S
+    while True:
+        survey: Survey = await result_of(partial(survey_stores, api, checks_links=checks_links))
+        if not has_obstacle(own, survey) or trio.current_time() >= deadline_s:
+            return survey
+        await trio.sleep(CLAIM_POLL_S)
+
+
+async def surveyed_stop_verdict(api: Api, own: OwnReports) -> StopVerdict:
+    """Return the core's judgment on whether this node may stop, with the members' latest reports."""
+    check = api.node.stop_check
+    survey = await settled_survey(
+        api, own, lambda *evidence: check.verdict(*evidence).reasons, checks_links=True
+    )
+    return check.verdict(own, survey)
+
+
+def unreachable_names(api: Api, survey: Survey) -> list[str]:
+    """Name the members that did not answer, except those that left cleanly and have been replaced."""
+    return [
+        api.node.label_of(node)
+        for node in api.node.claims.unreached_members(survey)
+        if not (api.node.members[node].state is MemberState.LEFT and api.node.is_replaced(node))
+    ]
+
+
+def unconfirmed_peers(api: Api) -> set[NodeId]:
+    """Return the alive peers on metered links that have not confirmed all writes.
+
+    Such peers rarely confirm writes unless they are asked.
+    """
+    return {
+        node
+        for node, member in api.node.members.items()
+        if (member.record.is_metered or api.node.record.is_metered)
+        and member.state is MemberState.ALIVE
+        and api.store.queries.lag(node).ahead
+    }
+
+
+def metered_names(api: Api) -> set[str]:
+    """Return the names of the metered members, which would pay for a broadcast.
+
+    Members that are away are included, because they receive the broadcast when they return.
+    """
+    members = filter(None, map(api.node.member, (*api.node.members, *api.node.forgotten)))
+    return {it.name for it in (api.node.record, *(member.record for member in members)) if it.is_metered}

@@ -19,7 +19,6 @@ from ...api.findings import CORRUPT_ENTRIES, problem
 from ...api.lost_voters import find_voter_losses
 from ...features.access import health as access
 from ...features.blobs import health as blobs
-from ...features.leaves import claims as leaves
 from ...features.sharding import health as sharding
 from ...features.sharding.local_shards import divergent_peers
 from ...limits import BRIDGE_PROBLEMS_SHOWN_MAX, BROKEN_LINK_REPORTED_S, CLIENT_MEMORY_BYTES_MAX
@@ -28,6 +27,7 @@ from ...runtime.foreign_cluster import SAME_SECRET_REMEDY
 from ...store.wal import pinning_readers
 from ...system.disk_usage import UNLIMITED_BYTES, disk_usage
 from ..bridge_heartbeat import bridge_problems
+from ..claims.methods import CLAIMS
 from ..members import live_names
 from ..store_check import store_problems
 from .voter_availability import cannot_vote_reason
@@ -41,10 +41,6 @@ CLONED = (
     "{name} is cloned: another machine starts from a copy of its data directory, and is refused; on the machine "
     "where {name} is running, run `peernode leave`, move the data directory away, and join as a new node with "
     "another --name; keep the directory of the refused machine, which then continues as {name}"
-)
-ISOLATED = (
-    "this node is isolated and cannot reach any other member: check this machine's network; "
-    "if the other members have new addresses, run: peernode join HOST:PORT"
 )
 DIVERGED = (
     "{name} and this node hold different entries although both have received the same writes: "
@@ -92,9 +88,8 @@ def health_findings(api: Api) -> Iterator[NodeFinding]:
         yield from check(api)
 
 
-def check_isolation(api: Api) -> Iterator[NodeFinding]:
-    if api.node.is_isolated:
-        yield problem("members", f"{api.node.config.name} alone", ISOLATED, is_public=True)
+def check_claims(api: Api) -> Iterator[NodeFinding]:
+    return CLAIMS.get(api).findings()
 
 
 def check_clock(api: Api) -> Iterator[NodeFinding]:
@@ -331,8 +326,7 @@ def skew_text(api: Api, skew: ClockSkew) -> str:
 
 
 CHECKS = (
-    check_isolation,
-    leaves.check_health,
+    check_claims,
     check_members,
     check_clones,
     check_broken_links,

@@ -35,6 +35,7 @@ from ...api.api import Api, FeatureState
 from ...api.callbacks import result_of
 from ...api.display_names import name_of
 from ...api.rpc_types import Params, Responder
+from ...features.surveys import metered_names
 from ...limits import BULK_BODY_BYTES_MAX, WATCH_BYTES_PER_DAY
 from ...method_table import REPORT_TOPIC
 from ...net.bulk_connection import BulkError
@@ -270,15 +271,6 @@ class ReportGatherer:
 
 
 GATHERER = FeatureState(ReportGatherer)
-
-
-def metered_names(api: Api) -> set[str]:
-    """Return the names of the metered members, which would pay for a broadcast.
-
-    Members that are away are included, because they receive the broadcast when they return.
-    """
-    members = filter(None, map(api.node.member, (*api.node.members, *api.node.forgotten)))
-    return {it.name for it in (api.node.record, *(member.record for member in members)) if it.is_metered}
 
 
 def reports(api: Api, params: MembersReports, respond: Responder[MembersReportsResponse]) -> None:

@@ -3,29 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from ...api.api import Api
 from .blob_channel import BlobChannel
 from .core_channel import CoreChannel
 from .member_news import NewsReceiver, NewsSender
 from .request_channel import RequestForwarder, RequestReceiver
-from .summary_channel import SummaryReceiver, SummarySender
+from .summary_channel import HealthCheck, SummaryReceiver, SummarySender
 from .switchboard import SWITCHBOARD, ChannelHandler
 
 Create = Callable[[Api, int], ChannelHandler]
 
-CHANNELS: dict[int, tuple[Create, Create]] = {
-    0: (CoreChannel, CoreChannel),
-    1: (NewsSender, NewsReceiver),
-    2: (SummaryReceiver, SummarySender),
-    3: (BlobChannel, BlobChannel),
-    4: (RequestForwarder, RequestReceiver),
-}
-"""The handlers of each channel on a member and on a leaf."""
 
-
-def open_channels(api: Api) -> None:
+def open_channels(api: Api, check_health: HealthCheck) -> None:
+    """Create the handler of each channel, which is the first of its pair on a member, and the second on a leaf."""
+    channels: dict[int, tuple[Create, Create]] = {
+        0: (CoreChannel, CoreChannel),
+        1: (NewsSender, NewsReceiver),
+        2: (SummaryReceiver, partial(SummarySender, check_health=check_health)),
+        3: (BlobChannel, BlobChannel),
+        4: (RequestForwarder, RequestReceiver),
+    }
     SWITCHBOARD.get(api).handlers = {
         number: (on_leaf if api.node.config.is_leaf else on_member)(api, number)
-        for number, (on_member, on_leaf) in CHANNELS.items()
+        for number, (on_member, on_leaf) in channels.items()
     }

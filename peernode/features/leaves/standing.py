@@ -13,11 +13,10 @@ from peernode.protocol.features.leaves.messages import Standing
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.types import LinkId
 
-from ...admin.claims import unreachable_names
 from ...api.api import Api
 from ...api.callbacks import result_of
 from ...limits import CLAIM_POLL_S, STOP_CHECK_S
-from ..surveys import survey_stores
+from ..surveys import survey_stores, unreachable_names
 
 
 class StandingReporter:

@@ -15,10 +15,10 @@ import msgspec
 from peernode.protocol.errors import DECODE_ERRORS
 from peernode.protocol.features.leaves.link import SUMMARY_BYTES_MAX
 
-from ...admin.diagnostics.health import health_findings
 from ...api.api import Api, FeatureState
 from ...bridge_reports import COMMANDS, OUT_OF_SYNC_FIELDS, SENDS, Report, decode_report
 from ...limits import STOPPED_BRIDGE_KEPT_S
+from ...responses import NodeFinding
 from ..access.method_needs import BRIDGES_KEYSPACE
 from .token_bucket import TokenBucket
 
@@ -110,9 +110,8 @@ class SeenBridges:
 SEEN_BRIDGES = FeatureState(lambda _: SeenBridges())
 
 
-def summarize(api: Api) -> Summary:
+def summarize(api: Api, findings: list[NodeFinding]) -> Summary:
     """Describe this leaf. The numbers in its problems become `#`, because most of them change all the time."""
-    findings = list(health_findings(api))
     troubled = {it["bridge"] for it in findings if "bridge" in it}
     problems = [_short(re.sub(r"(?<![\w./-])\d[\d.]*(?![\w/-])", "#", it["text"])) for it in findings]
     bridges = observe_bridges(api, troubled)

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
 import trio
 
 from peernode.protocol.features.leaves.link import LeafCloseReason, SetLeafSummary
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.types import LinkId
 
-from ...api.api import Api
-from .claims import UPLINK_NOTES
+from ...api.api import Api, FeatureState
+from ...responses import NodeFinding
 from .link import LeafLink
 from .summary import (
     SUMMARY_BURST,
@@ -29,6 +32,23 @@ PATIENCE_S = (60.0, 3600.0)
 
 The time doubles while the leaf finds no better member.
 """
+
+HealthCheck = Callable[[Api], Iterable[NodeFinding]]
+"""Finds all problems of a node. That takes every feature, so it is passed in from above them."""
+
+
+@dataclass
+class UplinkNotes:
+    """What the I/O layer remembers about a leaf's link, such as the member's name and when the link was last lost."""
+
+    member_name: str
+    cut_off_s: float
+    member_trouble: str = ""
+    silent_s: Callable[[], float] = float
+    """Returns how long ago the member was last heard."""
+
+
+UPLINK_NOTES = FeatureState(lambda api: UplinkNotes("", api.shared.started_s))
 
 
 class SummaryReceiver(ChannelHandler):
@@ -85,8 +105,9 @@ class SummarySender(ChannelHandler):
     The first summary on a link is delayed, because it would otherwise describe only the reconnection.
     """
 
-    def __init__(self, api: Api, channel: int) -> None:
+    def __init__(self, api: Api, channel: int, check_health: HealthCheck) -> None:
         self._api, self._channel, self._notes = api, channel, UPLINK_NOTES.get(api)
+        self._check_health = check_health
         self._patience_s = PATIENCE_S[0]
         api.runtime.start_task(self._observe_bridges)
 
@@ -114,7 +135,8 @@ class SummarySender(ChannelHandler):
             await trio.sleep(SUMMARY_CHECK_S)
             if link.end is not None:
                 return
-            if summary := schedule.take(summarize(self._api), now_s := trio.current_time()):
+            current = summarize(self._api, list(self._check_health(self._api)))
+            if summary := schedule.take(current, now_s := trio.current_time()):
                 link.send(self._channel, summary)
             if not self._notes.member_trouble:
                 self._patience_s, well_s = PATIENCE_S[0], now_s

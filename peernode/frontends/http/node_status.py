@@ -7,10 +7,10 @@ from peernode.protocol.membership.table import MemberState
 from peernode.protocol.network_profile import Network
 from peernode.protocol.types import node_text
 
+from ...admin.claims.methods import CLAIMS
 from ...admin.members import members_view
 from ...api.api import Api
 from ...api.reachability import is_reachable_here
-from ...features.leaves import claims as leaves
 from ...net.address import is_own_machine, join_address, split_address
 from ..dispatch import WITNESS_ERROR
 from .api_adapter import call_for
@@ -43,10 +43,7 @@ async def readyz(api: Api, request: HttpRequest) -> HttpResponse:
     node = api.node
     errors = [WITNESS_ERROR] if node.config.is_witness else []
     errors += filter(None, [api.store.queries.new_origin_error])
-    reasons = [f"{error.message}; {error.hint}" for error in errors] + api.node.claims.unready_reasons()
-    reasons += (
-        ["this leaf has not yet received all keys of its grants"] if leaves.unready_reasons(api) else []
-    )
+    reasons = [f"{error.message}; {error.hint}" for error in errors] + CLAIMS.get(api).unready_reasons()
     if "reads" in request.query:
         reasons += node.claims.unreadable_reasons(has_started=api.runtime.disk.committer is not None)
     elif full_reason := api.runtime.disk.measure().full_reason:

@@ -14,7 +14,6 @@ import trio
 
 from peernode.protocol.membership.table import MemberState
 
-from ....admin.diagnostics.member_reports import metered_names
 from ....api.api import Api
 from ....bridge_reports import (
     KEEP_TOPIC,
@@ -33,6 +32,7 @@ from ....bridge_reports import (
     unreadable_report_doubt,
 )
 from ....features.access.method_needs import BRIDGES_KEYSPACE
+from ....features.surveys import metered_names
 from ....limits import DASHBOARD_PATHS_MAX
 from ..api_adapter import call_for
 from ..messages import HttpError, HttpRequest
