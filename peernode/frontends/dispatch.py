@@ -22,12 +22,12 @@ from ..api.subscriptions import NotificationSink
 from ..features.access.admin_calls import audited, is_administrative
 from ..features.access.method_needs import METHOD_NEEDS, needs_of
 from ..features.access.user_requests import responder_for, with_private_request_id
-from ..features.leaves.rules import LEAF_RULES
 from ..features.sharding.methods import with_shards
 from ..limits import ECHOED_CHARS_MAX, MESSAGE_BYTES_MAX, UNNORMALIZED_CHARS_MAX
 from ..method_table import METHOD_TABLE, TEST_ONLY_METHODS
 from .param_sizes import check_sizes
 from .params import parse_params
+from .request_guard import REQUEST_GUARD
 
 
 class MethodHandler(msgspec.Struct, frozen=True):
@@ -144,19 +144,14 @@ def call(
     if size > UNNORMALIZED_CHARS_MAX and (refusal := check_sizes(checked)) is not None:
         respond(refusal)
         return
-    leaf = LEAF_RULES.get(api) if api.node.config.is_leaf else None
-    needs = None if login is None and leaf is None and name in DATA_METHODS else needs_of(api, name, checked)
-    if login is not None:
-        if (refusal := ACCESS.get(api).check(login, name, needs)) is not None:
-            respond(refusal)
-            return
-        checked, respond = (
-            with_private_request_id(login, checked),
-            responder_for(login, name, checked, respond),
-        )
-    if leaf is not None and (refusal := leaf.check_call(name, checked, needs)) is not None:
+    is_restricted = login is not None or api.node.config.is_leaf
+    needs = needs_of(api, name, checked) if is_restricted or name not in DATA_METHODS else None
+    if is_restricted and (refusal := REQUEST_GUARD.get(api).check(login, name, needs, checked)) is not None:
         respond(refusal)
         return
+    if login is not None:
+        checked = with_private_request_id(login, checked)
+        respond = responder_for(login, name, checked, respond)
     if name not in DATA_METHODS and is_administrative(name, needs):
         respond = audited(api, name, checked, sink, respond, is_owner=is_owner)
     if api.node.disk.state.refuses_values:

@@ -16,7 +16,6 @@ from ...api.access.control import ACCESS, Login
 from ...api.api import Api
 from ...api.client_memory import Account
 from ...api.connection_limit import Permits, Slot, host_client, user_client
-from ...features.leaves.rules import LEAF_RULES
 from ...limits import (
     HTTP_HEARTBEAT_S,
     HTTP_JSON_BYTES_MAX,
@@ -25,6 +24,7 @@ from ...limits import (
     HTTP_STREAMS_MAX,
     REPLY_BYTES_ALWAYS,
 )
+from ..request_guard import REQUEST_GUARD
 from .authentication import HttpAuthenticator
 from .conditions import conditional_response, failed_precondition, precondition_error
 from .config import HttpConfig
@@ -204,13 +204,10 @@ def check_needs(api: Api, route: HttpRoute, request: HttpRequest) -> None:
 
     On a leaf, the needs must also lie within its ranges.
     """
-    login, leaf, name = request.login, LEAF_RULES.get(api), route.method or route.name
-    if login is None and leaf is None:
+    if request.login is None and not api.node.config.is_leaf:
         return
     needs = route.needs(api, request) if callable(route.needs) else route.needs
-    if login is not None and (refusal := ACCESS.get(api).check(login, name, needs)) is not None:
-        raise HttpError(refusal)
-    if leaf is not None and (refusal := leaf.check(name, needs or ())) is not None:
+    if refusal := REQUEST_GUARD.get(api).check(request.login, route.method or route.name, needs):
         raise HttpError(refusal)
 
 

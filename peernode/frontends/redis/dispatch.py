@@ -107,7 +107,7 @@ class CommandDispatcher:
                 "only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
             )
             return self._reject(f"ERR Can't execute '{command.name}': {allowed}")
-        if (session.login or session.leaf) and (refusal := self._refusal(command, arguments)):
+        if (session.login or session.is_on_leaf) and (refusal := self._refusal(command, arguments)):
             return refusal
         if command.as_write is not None and self._buffer_write(command, arguments):
             return OK
@@ -279,7 +279,7 @@ class CommandDispatcher:
         return (
             session.queue is not None
             or not session.is_authenticated
-            or session.leaf is not None
+            or session.is_on_leaf
             or session.frontend.changes.observes_commands
             or self._disk.state.refuses_values
             or bool(session.subscriptions or session.replies_to_skip or session.locks)

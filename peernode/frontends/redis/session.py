@@ -16,8 +16,8 @@ from peernode.protocol.access.rows import DEFAULT_USER
 
 from ...api.access.control import Login
 from ...api.connection_limit import Slot
-from ...features.leaves.rules import LEAF_RULES
 from ...limits import TRANSACTION_BYTES_MAX
+from ..request_guard import REQUEST_GUARD
 from .database import RedisDatabase
 from .interfaces import ClientConnection, DeferredReply, IncrementalWork
 from .resp.encoder import CommandError, array, bulk, error
@@ -61,7 +61,8 @@ class RedisSession:
         self.is_authenticated = frontend.is_open
         self.login: Login | None = None
         """The user's login, or None for `default`, which needs no grants."""
-        self.leaf = LEAF_RULES.get(self.context.api)
+        self.guard = REQUEST_GUARD.get(self.context.api)
+        self.is_on_leaf = self.context.api.node.config.is_leaf
         self.subscriptions: set[tuple[str, bytes]] = set()
         """The client's subscriptions as (kind, name), where the kind is `channel`, `pattern` or `shard`."""
         self.shard_subscriptions = 0
@@ -114,7 +115,7 @@ class RedisSession:
     @property
     def is_restricted(self) -> bool:
         """Whether `require` must check each command, because the client is a user or this node is a leaf."""
-        return self.login is not None or self.leaf is not None
+        return self.login is not None or self.is_on_leaf
 
     @property
     def has_login_ended(self) -> bool:
@@ -125,15 +126,10 @@ class RedisSession:
 
         A leaf also refuses the keys that it does not hold, with NOPERM, or with LOADING if they are on their way.
         """
-        if self.leaf is not None and needs is not None:
-            needs = list(needs)
-        if self.login and (refusal := self.frontend.access.check(self.login, command_name, needs)):
+        if refusal := self.guard.check(self.login, command_name, needs):
+            code = "LOADING" if refusal.retryable else "NOPERM"
             raise CommandError(
-                LOGIN_ENDED if self.has_login_ended else f"NOPERM {refusal.message} ({refusal.hint})"
-            )
-        if self.leaf is not None and (refusal := self.leaf.check(command_name, needs or ())):
-            raise CommandError(
-                f"{'LOADING' if refusal.retryable else 'NOPERM'} {refusal.message} ({refusal.hint})"
+                LOGIN_ENDED if self.has_login_ended else f"{code} {refusal.message} ({refusal.hint})"
             )
 
     def may_read(self, database: RedisDatabase, prefix: bytes) -> bool:

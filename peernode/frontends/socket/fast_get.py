@@ -25,7 +25,7 @@ from ...api.response_cache import ResponseCache
 from ...api.rpc_types import GetResponse
 from ...api.session_tokens import with_token
 from ...api.staleness import unmeasured_keyspace
-from ...features.leaves.rules import LEAF_RULES
+from ..request_guard import REQUEST_GUARD
 from .rpc import RESPONSE, Message, encode, response
 
 
@@ -33,7 +33,7 @@ class FastGetHandler:
     """Caches encoded `kv.get` responses, and serves simple `kv.get` requests without the dispatcher."""
 
     def __init__(self, api: Api, puts: PutBuffer) -> None:
-        self._puts, self._leaf = puts, LEAF_RULES.get(api)
+        self._puts, self._guard, self._is_leaf = puts, REQUEST_GUARD.get(api), api.node.config.is_leaf
         self._cache: ResponseCache[msgspec.Raw] = ResponseCache(api)
         self._api, self._shared, self._is_staged = api, api.shared, api.store.queries.is_staged
         api.shared.on_read = self._cache_response
@@ -57,12 +57,10 @@ class FastGetHandler:
             return None  # regular dispatch will interpret or reject the message
         if type(key) is not bytes or type(keyspace) is not str:
             return None
-        if login is not None and not login.rights.allows(key_need(self._api, Level.READ, keyspace, key)):
-            return None
-        if self._leaf is not None and self._leaf.check(
-            method, [key_need(self._api, Level.READ, keyspace, key)]
-        ):
-            return None
+        if login is not None or self._is_leaf:
+            need = key_need(self._api, Level.READ, keyspace, key)
+            if not self._guard.allows(login, method, [need]):
+                return None
         if has_pending:
             self._puts.submit()
         cached = self._cache.get(keyspace, key)

@@ -73,10 +73,7 @@ def is_allowed(session: RedisSession, command: Command, arguments: list[bytes]) 
     if not session.is_restricted:
         return True
     request = CommandRequest(session, command, arguments, session.database)
-    if session.leaf is not None and session.leaf.check(command.name, needs_of(request) or ()):
-        return False
-    needs = needs_of(request)
-    return session.login is None or (needs is not None and session.login.rights.first_missing(needs) is None)
+    return session.guard.allows(session.login, command.name, needs_of(request))
 
 
 def needs_of(request: CommandRequest) -> Needs | None:

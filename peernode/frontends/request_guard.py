@@ -1,0 +1,52 @@
+"""Decides whether a client's request is served: first by the grants of its login, then by the ranges of a leaf."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from peernode.protocol.access.rights import Permission
+from peernode.protocol.errors import RequestError
+
+from ..api.access.control import ACCESS, Login
+from ..api.api import Api, FeatureState
+from ..features.leaves.rules import LEAF_RULES
+
+
+class RequestGuard:
+    """Checks the permissions that a request needs. If they are None, the request is refused to every user.
+
+    A member serves every client that has no login, so a frontend then need not compute the needs.
+    """
+
+    def __init__(self, api: Api) -> None:
+        self._api, self._leaf = api, LEAF_RULES.get(api)
+
+    def check(
+        self, login: Login | None, name: str, needs: Iterable[Permission] | None, params: object = None
+    ) -> RequestError | None:
+        """Return the refusal of a method, route or command, or None. A user's missing grant goes to the audit log.
+
+        `params` are those of an RPC method, some of which a leaf refuses. Only a leaf's refusal can be retryable.
+        """
+        needs = self._repeatable(needs)
+        if login is not None and (refusal := ACCESS.get(self._api).check(login, name, needs)) is not None:
+            return refusal
+        if self._leaf is None:
+            return None
+        if params is None:
+            return self._leaf.check(name, needs or ())
+        return self._leaf.check_call(name, params, needs)
+
+    def allows(self, login: Login | None, name: str, needs: Iterable[Permission] | None) -> bool:
+        """Return whether the login's rights and the leaf's ranges cover a request, without auditing a refusal."""
+        needs = self._repeatable(needs)
+        if login is not None and (needs is None or not all(map(login.rights.allows, needs))):
+            return False
+        return self._leaf is None or self._leaf.check(name, needs or ()) is None
+
+    def _repeatable(self, needs: Iterable[Permission] | None) -> Iterable[Permission] | None:
+        """Return `needs` in a form that a leaf can read again after the check of the login."""
+        return needs if self._leaf is None or needs is None else list(needs)
+
+
+REQUEST_GUARD = FeatureState(RequestGuard)
