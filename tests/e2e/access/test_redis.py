@@ -39,7 +39,7 @@ AccessControl._review = lambda self, logins: review(self, [it for it in logins i
 """Keeps the rights of the open connections of the user `stale`, like a node that has not received a revocation."""
 
 LISTS_ALL_DENIALS = """
-from peernode.features.access import audit
+from peernode.api.access import audit
 audit.AUDIT_LINES_MAX = 10_000
 """
 """Otherwise the denials of earlier tests in the same second could displace the line that a test waits for."""
