@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 from .antientropy.completeness import CompletenessTracker
 from .antientropy.divergence import DivergenceDetector
+from .antientropy.half_syncs import HalfSyncs
 from .antientropy.peer_watermarks import PeerWatermarks
 from .antientropy.permanent_gaps import GapMonitor
 from .antientropy.pull_session import PullControl
@@ -17,7 +19,7 @@ from .antientropy.write_readiness import Readiness
 from .clock import ClusterTime, HybridClock
 from .collections.cache import CollectionCache
 from .collections.format_upgrade import FormatGate
-from .collections.gc_protection import FloorGuard
+from .collections.gc_protection import CollectionParts, FloorGuard
 from .collections.maintenance_scheduler import RepairQueue, RepairScan
 from .collections.majority_watermark import MajorityWatermark
 from .collections.packed_view import PackedRenderer
@@ -33,6 +35,7 @@ from .config import Config
 from .core.component import Component
 from .core.disk import DiskView
 from .core.memory import NodeMemory
+from .core.rows import Entry
 from .core.turn import Turn
 from .gc.collector import GarbageCollector, GcTask, TombstonePurger
 from .gc.digest_scrub import Scrubber
@@ -67,9 +70,11 @@ from .recovery.clock_repair import ClockRepair, RetractionCutoffs
 from .recovery.first_sync import FirstSync
 from .recovery.seq_reuse import SeqReuseRepair
 from .recovery.write_gate import RunIdentity, WriteGate, fresh_lineage
+from .replica.custody import Custody
+from .replica.entry import WithheldVersion
 from .replica.messages import Batch
-from .replica.observers import DataTypeRepair
-from .replica.replica import HLC_META_KEY, Replica
+from .replica.observers import DataTypeRepair, MergeObserver
+from .replica.replica import HLC_META_KEY, Replica, SiblingRules
 from .replica.store import Store
 from .replica.witness import WitnessReplica
 from .types import Instant, LinkId, NodeId
@@ -81,13 +86,16 @@ if TYPE_CHECKING:
     from .links.peer import PeerLink
 
 
-class StoreComponents(ABC):
+class StoreComponents(CollectionParts, SiblingRules, ABC):
     """The components that store, replicate, serve and garbage-collect one set of keys.
 
     Every member holds the *root store* (`Components` in wiring.py). Each replica of a shard is another store, with
     its own writer id, version vector and GC horizon (sharding/replicas/components.py). `cluster` and `links`
     describe the peers that hold the same store. The abstract methods carry the calls from a store up to its owner.
     """
+
+    readiness: Readiness
+    withheld_versions: WithheldVersions
 
     def __init__(
         self,
@@ -105,6 +113,8 @@ class StoreComponents(ABC):
         pulls: PullControl,
         digest_history_max: int,
         reports_skipped_rows: bool,
+        custody: Custody,
+        purge_sharers: Callable[[], Iterable[TombstonePurger]],
         rng: Random,
         now: Instant,
     ) -> None:
@@ -115,14 +125,14 @@ class StoreComponents(ABC):
         self._writer_id = make_writer_id(node, identity.run, now)
         self.links: dict[LinkId, PeerLink] = {}
         """The established links to the peers that hold this store."""
-        self._build_replica(memory, digest_history_max)
+        self._build_replica(memory, digest_history_max, custody)
         self._build_recovery()
         self._build_anti_entropy(pulls, reports_skipped_rows=reports_skipped_rows)
         self._build_store_maintenance(now)
         self._build_counters()
         self._build_collections()
         self._build_kv()
-        self._build_garbage_collector(now)
+        self._build_garbage_collector(now, purge_sharers)
         self.repairs: tuple[DataTypeRepair, ...] = (
             self.counter_reset,
             self.repair,
@@ -130,9 +140,9 @@ class StoreComponents(ABC):
             self.sibling_repair,
         )
         """The repairs of all data types, for the rows of peers and for adopted rows alike."""
-        self.replica.observers.add(self.conflict_log, *self.repairs)
+        self.replica.observers.add(*self._merge_observers())
 
-    def _build_replica(self, memory: NodeMemory, digest_history_max: int) -> None:
+    def _build_replica(self, memory: NodeMemory, digest_history_max: int, custody: Custody) -> None:
         store, origin = self.store, (self._me[0], self.identity.lineage)
         self.clock = HybridClock(self.time, stored_hlc(store))
         hides = self.ephemeral_owners.is_hidden
@@ -145,6 +155,9 @@ class StoreComponents(ABC):
             hides,
             memory,
             digest_history_max,
+            FloorGuard(self),
+            self,
+            custody,
         )
         self.replica = WitnessReplica(*args, self._may_write) if self.config.is_witness else Replica(*args)
         self.scrubber = Scrubber(self.replica, store, self.time, self.config.tombstone_age_s)
@@ -160,6 +173,7 @@ class StoreComponents(ABC):
             cluster=cluster,
             new_lineage=self._new_lineage,
             publish=self._publish_retractions,
+            on_rewritten=self._on_rewritten,
         )
         seq_reuse = SeqReuseRepair(replica, store)
         self.write_gate = WriteGate(
@@ -176,16 +190,22 @@ class StoreComponents(ABC):
 
     def _build_anti_entropy(self, pulls: PullControl, *, reports_skipped_rows: bool) -> None:
         config, replica, store, cluster = self.config, self.replica, self.store, self.cluster
+        half_syncs = HalfSyncs(config, replica, store, lambda: self.withheld_versions, lambda: self.readiness)
+        self.withheld_versions = WithheldVersions(replica, store, half_syncs)
         self.sync_receiver = sync = SyncReceiver(
-            config, replica, store, self.write_gate, self.first_sync, pulls, self.disk
+            config,
+            replica,
+            store,
+            self.write_gate,
+            self.first_sync,
+            pulls,
+            self.disk,
+            half_syncs,
+            self.scrubber.scrub_step,
+            self._watermark_of,
         )
         self.readiness = Readiness(config, self._me, cluster, self.write_gate, self.first_sync, sync)
         self.peer_watermarks = PeerWatermarks(config, replica, store, self.clock, sync, cluster)
-        sync.half_syncs.may_be_supplied = self.readiness.may_be_supplied
-        sync.half_syncs.is_away = self.readiness.is_away
-        sync.snapshots.withhold_versions = sync.half_syncs.withhold_versions
-        sync.snapshots.scrub_step = self.scrubber.scrub_step
-        sync.pre_horizon.watermark_of = self.peer_watermarks.synced_until
         self.sync_sender = SyncSender(
             config,
             replica,
@@ -204,7 +224,14 @@ class StoreComponents(ABC):
             config, replica, store, self.first_sync, sync, self.divergence, cluster, self.links, self.disk
         )
         self.broadcast = EntryPusher(
-            config, replica, sync, self._needs_acks, self._precedes_commit, cluster, self.disk
+            config,
+            replica,
+            sync,
+            self.withheld_versions,
+            self._needs_acks,
+            self._precedes_commit,
+            cluster,
+            self.disk,
         )
 
     def _build_store_maintenance(self, now: Instant) -> None:
@@ -231,8 +258,9 @@ class StoreComponents(ABC):
         self.majority = MajorityWatermark(
             replica, self.sync_receiver, self.cluster, time, self.config.tombstone_age_s, gate
         )
-        sweeper = CollectionSweeper(replica, store, reader, writer, time, self.majority, self.value_purger)
-        replica.horizons.collection_rules = FloorGuard(replica, reader, writer, gate, sweeper)
+        self.collection_sweeper = sweeper = CollectionSweeper(
+            replica, store, reader, writer, time, self.majority, self.value_purger
+        )
         self.repair = RepairQueue(replica, store, reader, gate, sweeper, time, self.readiness)
         self.collections = CollectionQueries(replica, store, reader, cache, gate, writer, self.repair)
         self.superseded_headers = SupersededHeaders(replica, reader, writer, gate, self.readiness)
@@ -268,15 +296,9 @@ class StoreComponents(ABC):
             self.value_eraser,
         )
         self.superseded_versions = SupersededVersions(replica, store)
-        replica.is_superseded_version = self.superseded_versions.includes
         self.sibling_repair = SiblingRepair(
             replica, store, self.readiness, self.superseded_versions, self.value_eraser
         )
-        self.withheld_versions = WithheldVersions(replica, store, self.sync_receiver.half_syncs)
-        self.sync_receiver.half_syncs.withhold = self.withheld_versions.withhold
-        self.sync_receiver.half_syncs.has_rival = self.withheld_versions.has_rival
-        self.sync_receiver.half_syncs.rows_of_key = self.withheld_versions.rows_of_key
-        self.clock_repair.on_rewritten = self.sibling_writes.duplicate_if_reused
         self.ephemeral_keys = EphemeralKeys(replica, cluster)
         self.key_writer = KeyWriter(
             replica=replica,
@@ -296,7 +318,9 @@ class StoreComponents(ABC):
         )
         self.change_feed = ChangeFeed(replica, keyspaces, store, renderer, self.ephemeral_owners)
 
-    def _build_garbage_collector(self, now: Instant) -> None:
+    def _build_garbage_collector(
+        self, now: Instant, sharers: Callable[[], Iterable[TombstonePurger]]
+    ) -> None:
         config, replica, store = self.config, self.replica, self.store
         voted = VotedTombstones(
             config, replica, self.cluster, self.clock.time, self.sync_receiver.peer_heads, self._raise_floor
@@ -305,7 +329,13 @@ class StoreComponents(ABC):
             replica, store, self.counter_reset, self.cluster, self.sync_receiver.peer_heads
         )
         self.purger = TombstonePurger(
-            config, replica, store, voted, stranded.without_needed, self.counter_reset.delete_idle_rows
+            config,
+            replica,
+            store,
+            voted,
+            stranded.without_needed,
+            self.counter_reset.delete_idle_rows,
+            sharers,
         )
         orphan_rewriter = OrphanRewriter(replica, store, self.cluster, self.counter_reset.awaits_increments)
         tasks: tuple[GcTask, ...] = (
@@ -331,6 +361,9 @@ class StoreComponents(ABC):
             self.value_purger,
             self.readiness,
         )
+
+    def _merge_observers(self) -> tuple[MergeObserver, ...]:
+        return (self.replica.uncovered_writes, self.conflict_log, *self.repairs)
 
     # The phases in which hooks are called
 
@@ -388,6 +421,18 @@ class StoreComponents(ABC):
         )
 
     # Calls from a lower layer to a higher one
+
+    def is_superseded_version(self, row: Entry) -> bool:
+        return self.superseded_versions.includes(row)
+
+    def find_unlisted(self, key: bytes) -> WithheldVersion | None:
+        return self.withheld_versions.find_unlisted(key)
+
+    def _watermark_of(self, node: NodeId) -> int:
+        return self.peer_watermarks.synced_until(node)
+
+    def _on_rewritten(self, turn: Turn, entry: Entry) -> None:
+        self.sibling_writes.duplicate_if_reused(turn, entry)
 
     def _may_write(self, turn: Turn) -> bool:
         return self.readiness.may_write(turn)

@@ -36,6 +36,7 @@ from .features.events.replay_buffer import ReplayBuffer
 from .features.events.request_reply import RequestTracker
 from .features.events.selected import SelectedRequests
 from .features.leaves.gateway import Gateway
+from .features.leaves.mirror import LeafCustody, Mirror
 from .features.leaves.outbox import with_new_lineage
 from .features.leaves.presence import LeafRecordsTask, Presences
 from .features.leaves.requests import LeafRequests, UplinkCourier
@@ -84,6 +85,8 @@ from .membership.voting_status import VotingStatus
 from .recovery.clock_repair import RetractionCutoffs, stored_retractions
 from .recovery.write_gate import RunIdentity
 from .replica import messages as replication
+from .replica.custody import MemberCustody
+from .replica.observers import MergeObserver
 from .replica.store import Origin, Store, holds_keys
 from .store_wiring import StoreComponents, stored_hlc
 from .types import Instant, Keys, LinkId, NodeId
@@ -161,6 +164,8 @@ class Components(StoreComponents):
             pulls=PullControl(),
             digest_history_max=DIGEST_HISTORY_MAX,
             reports_skipped_rows=False,
+            custody=LeafCustody(self._mirror) if config.is_leaf else MemberCustody(),
+            purge_sharers=tuple,
             rng=rng,
             now=now,
         )
@@ -355,7 +360,16 @@ class Components(StoreComponents):
             *membership,
         )
 
+    def _merge_observers(self) -> tuple[MergeObserver, ...]:
+        # On a leaf, a member's later write is no conflict, and members never offer a deleted write again.
+        unused = (self.conflict_log, self.replica.uncovered_writes) if self.config.is_leaf else ()
+        return tuple(observer for observer in super()._merge_observers() if observer not in unused)
+
     # Calls from a lower layer to a higher one
+
+    def _mirror(self) -> Mirror:
+        assert self.uplink is not None
+        return self.uplink.mirror
 
     def _needs_acks(self) -> bool:
         return self.access_writer.needs_acks or super()._needs_acks()

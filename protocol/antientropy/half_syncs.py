@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from math import inf
+from typing import Protocol
 
 import msgspec
 
@@ -53,21 +54,45 @@ class Mark(msgspec.Struct, frozen=True):
         return Mark(cut, self.keyspaces | other.keyspaces, self.has_manifest or other.has_manifest)
 
 
-class HalfSyncs(Component):
-    """Tracks the unfinished sync sessions of one store, with one `Mark` for each peer that was sending."""
+class Withholding(Protocol):
+    """Hides the versions that may show a conflict that does not exist. See kv/conflicts/withheld.py."""
 
-    def __init__(self, config: Config, replica: Replica, store: Store) -> None:
+    def withhold(self, session: PullSession, row: Entry) -> bool:
+        """Hide a staged version if it conflicts with one that the sender has had. Return whether it is hidden."""
+
+    def has_rival(self, row: Entry) -> bool:
+        """Return whether `row` is a version that conflicts with a local one that its writer may have purged."""
+
+    def rows_of_key(self, row: Entry) -> list[Entry]:
+        """Return the intact version rows, stored or staged, of the key that `row` belongs to."""
+
+
+class SupplyReadiness(Protocol):
+    """Tells whether the rest of an unfinished session may still arrive. See write_readiness.py."""
+
+    def may_be_supplied(self, sender: NodeId, heads: Mapping[Origin, int]) -> bool:
+        """Return whether a member may yet supply the `heads` that a session from `sender` has promised."""
+
+    def is_away(self, node: NodeId) -> bool:
+        """Return whether a node is a member with a copy of this store, but is not linked."""
+
+
+class HalfSyncs(Component):
+    """Tracks the unfinished sync sessions of one store, with one `Mark` for each peer that was sending.
+
+    `withholding` and `readiness` return components that depend on this one, and so are constructed after it.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        replica: Replica,
+        store: Store,
+        withholding: Callable[[], Withholding],
+        readiness: Callable[[], SupplyReadiness],
+    ) -> None:
         self._config, self._replica, self._checkpoints = config, replica, replica.versions.checkpoints
-        self.withhold: Callable[[PullSession, Entry], bool] = lambda session, row: False
-        """`WithheldVersions.withhold` of this store."""
-        self.has_rival: Callable[[Entry], bool] = lambda row: False
-        """`WithheldVersions.has_rival` of this store."""
-        self.rows_of_key: Callable[[Entry], list[Entry]] = lambda row: []
-        """`WithheldVersions.rows_of_key` of this store."""
-        self.may_be_supplied: Callable[[NodeId, Mapping[Origin, int]], bool] = lambda sender, heads: True
-        """`Readiness.may_be_supplied` of this store."""
-        self.is_away: Callable[[NodeId], bool] = lambda sender: True
-        """`Readiness.is_away` of this store."""
+        self._withholding, self._readiness = withholding, readiness
         self._stored = StoredState(HALF_SYNCS_META_KEY)
         self.marks = dict(StoredState.decode(store.get_meta(HALF_SYNCS_META_KEY), list[tuple[NodeId, Mark]]))
         self._abandoned_s: dict[NodeId, float] = {}
@@ -108,10 +133,14 @@ class HalfSyncs(Component):
             return
         rows = [row for row in merged if row.keyspace == SIBLINGS_KEYSPACE]
         if self._is_filling:
-            rows = [it for row in rows for it in self.rows_of_key(row)]
+            rows = [it for row in rows for it in self._withholding().rows_of_key(row)]
         for row in rows:
             is_beyond_cut = row.seq > self._checkpoints.head_in(session.cut, row.origin)
-            if (is_unfinished or is_beyond_cut) and self.withhold(session, row) and is_beyond_cut:
+            if (
+                (is_unfinished or is_beyond_cut)
+                and self._withholding().withhold(session, row)
+                and is_beyond_cut
+            ):
                 self._add(row.node, {row.origin: row.seq}, [_keyspace_of(row)], has_manifest=False)
 
     def skip(self, turn: Turn) -> None:
@@ -133,7 +162,7 @@ class HalfSyncs(Component):
             self._abandoned_s = {
                 node: self._abandoned_s.get(node, now_s)
                 for node, mark in self.marks.items()
-                if not self.may_be_supplied(node, self._lacking(as_vector(mark.cut)))
+                if not self._readiness().may_be_supplied(node, self._lacking(as_vector(mark.cut)))
             }
             until_s = now_s - self._config.sync_idle_s
             for node in [node for node, since_s in self._abandoned_s.items() if since_s <= until_s]:
@@ -186,7 +215,7 @@ class HalfSyncs(Component):
         """
         marks = dict(self.marks)
         cut = as_vector(marks.pop(sender, Mark()).cut)
-        if self._replica.withheld.has_any_within(cut) and self.is_away(sender):
+        if self._replica.withheld.has_any_within(cut) and self._readiness().is_away(sender):
             marks[sender] = Mark(as_heads(cut))
         self._replace_marks(turn, marks)
 

@@ -54,15 +54,17 @@ from .pull_session import PullSession
 
 
 class PreHorizonEntries:
-    """Resurrects or deletes synced entries that a purged tombstone may have superseded."""
+    """Resurrects or deletes synced entries that a purged tombstone may have superseded.
 
-    def __init__(self, replica: Replica, write_gate: WriteGate) -> None:
+    `watermark_of` returns the timestamp up to which a peer has seen this node's entries (see peer_watermarks.py).
+    """
+
+    def __init__(
+        self, replica: Replica, write_gate: WriteGate, watermark_of: Callable[[NodeId], int]
+    ) -> None:
         self._replica = replica
         self._write_gate = write_gate
-        self.watermark_of: Callable[[NodeId], int] = lambda node: 0
-        """Returns the timestamp up to which a peer has seen the writes that this node holds (see
-        peer_watermarks.py).
-        """
+        self._watermark_of = watermark_of
         self.resurrected_count = 0
 
     def resolve(self, turn: Turn, entries: list[Entry], synced_until: int) -> list[Entry]:
@@ -72,12 +74,11 @@ class PreHorizonEntries:
         writable.
         """
         to_merge, rules = [], self._replica.horizons.collection_rules
-        if rules is not None:
-            rules.prepare(turn, entries)
+        rules.prepare(turn, entries)
         for entry in entries:
             if (
                 not self._replica.is_pre_horizon(entry)
-                or (rules is not None and rules.is_exempt(entry))
+                or rules.is_exempt(entry)
                 or self._needs_no_lift(entry, synced_until)
             ):
                 to_merge.append(entry)
@@ -160,7 +161,7 @@ class PreHorizonEntries:
             return False
         return not self._keeps_seen_write(
             entry,
-            self.watermark_of(session.node),
+            self._watermark_of(session.node),
             lambda origin, seq: seq <= replica.versions.checkpoints.head_in(session.cut, origin),
         )
 
@@ -181,7 +182,7 @@ class PreHorizonEntries:
         """
         if not entry.refreshed_hlc or is_zero_based_counter(entry):
             return False
-        if (rules := self._replica.horizons.collection_rules) is not None and rules.keeps_live_members(entry):
+        if self._replica.horizons.collection_rules.keeps_live_members(entry):
             return False
         if not entry.source:
             # A converted collection row has the timestamp of its packed value plus one.

@@ -24,6 +24,7 @@ from ..replica.store import Origin
 from ..types import CommitNumber, NodeId, Payload
 from ..wire.fields import Head
 from .full_disk import batch_fits
+from .half_syncs import Withholding
 from .receiver import SyncReceiver
 
 if TYPE_CHECKING:
@@ -39,12 +40,14 @@ class EntryPusher(Component):
         config: Config,
         replica: Replica,
         sync: SyncReceiver,
+        withholding: Withholding,
         needs_ack: Callable[[], bool],
         precedes_commit: Callable[[NodeId, Batch], bool],
         cluster: ClusterView,
         disk: DiskView,
     ) -> None:
         self._disk = disk
+        self._withholding = withholding
         self._replica = replica
         self._sync = sync
         self._cluster = cluster
@@ -137,4 +140,4 @@ class EntryPusher(Component):
         has_gap = batch.first > self._replica.versions.staged_head((author, batch.lineage)) + 1
         if link.peer == author and self._sync.has_compared(link.id) and not has_gap:
             return False
-        return any(map(self._sync.half_syncs.has_rival, batch.entries(author)))
+        return any(map(self._withholding.has_rival, batch.entries(author)))

@@ -19,7 +19,7 @@ from the same store. A new replica of a large store first fetches a snapshot (sn
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -84,6 +84,9 @@ class SyncReceiver(Component):
         first_sync: FirstSync,
         pulls: PullControl,
         disk: DiskView,
+        half_syncs: HalfSyncs,
+        scrub_step: Callable[[Turn], None],
+        watermark_of: Callable[[NodeId], int],
     ) -> None:
         self._config = config
         self._replica = replica
@@ -91,10 +94,12 @@ class SyncReceiver(Component):
         self._write_gate = write_gate
         self._first_sync = first_sync
         self._versions = replica.versions
-        self.pre_horizon = PreHorizonEntries(replica, write_gate)
+        self.pre_horizon = PreHorizonEntries(replica, write_gate, watermark_of)
         self.reconciler = Reconciler(replica, store, self.pre_horizon, write_gate)
-        self.snapshots = SnapshotReceiver(config, replica, store, first_sync, self._merge_entries)
-        self.half_syncs = HalfSyncs(config, replica, store)
+        self.snapshots = SnapshotReceiver(
+            config, replica, store, first_sync, self._merge_entries, half_syncs, scrub_step
+        )
+        self.half_syncs = half_syncs
         self.received_from_stale: dict[LinkId, dict[Origin, int]] = {}
         """For each link to a peer behind our GC horizon, the version vector of all entries that the last session
         brought from it, whether or not this node covers them.

@@ -241,7 +241,7 @@ class Reconciler(Component, MergeObserver):
         """
         rules = self._replica.horizons.collection_rules
         for entry in self._entries_at(origin, seq):
-            if rules is not None and not rules.sweep(turn, entry, 0):
+            if not rules.sweep(turn, entry, 0):
                 if self._write_gate.try_open(turn):
                     rules.sweep(turn, entry, GC_ROWS_MAX)
                 return False

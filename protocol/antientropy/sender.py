@@ -49,7 +49,7 @@ from ..replica.messages import (
     group_by_origin,
 )
 from ..replica.replica import Replica
-from ..replica.snapshot_scan import BucketScan, SnapshotScan
+from ..replica.snapshot_scan import BucketScan, ScanFilters, SnapshotScan
 from ..replica.store import CorruptRow, Origin, Store
 from ..replica.vector_checkpoints import Vector, is_checkpoint
 from ..types import FullKey, LinkId, NodeId, Payload, node_text
@@ -256,7 +256,9 @@ class SyncSender(Component):
                 receiver_heads[origin] = max(head, receiver_heads.get(origin, 0))
         if pull.refetch_above:
             receiver_heads = {}
-        scan = self._replica.start_scan(link, receiver_heads, pull.refetch_above)
+        floors = self._replica.floors.describe()
+        filters = self._scan_filters(link, pull, receiver_heads, floors)
+        scan = self._replica.start_scan(link, receiver_heads, filters, pull.refetch_above)
         scan.held = HeldSeqs(pull.held)
         self._last_intact_seqs = {it for it in self._last_intact_seqs if self._is_next_row_corrupt(*it)}
         limits = self._cut_limits(scan)
@@ -264,18 +266,25 @@ class SyncSender(Component):
             limits = {self._replica.origin: 0}
         scan.cut |= {origin: min(seq, scan.cut.get(origin, 0)) for origin, seq in limits.items()}
         self._sessions[link] = SendSession(pull.session, scan, self._cut_of(scan, limits))
-        self._sessions[link].floors = self._replica.floors.describe()
+        self._sessions[link].floors = floors
         self._sessions[link].offers_snapshot = pull.accepts_snapshot and self._may_offer_snapshot(link)
-        if pull.is_disk_full:
-            scan.fits_receiver = FullDiskFilter(self._replica, self._store, scan.receiver_heads).fits
-        if link in self._links and self._links[link].established.is_witness:
-            scan.includes_keyspace = self._is_for_witnesses
-        elif self._needs_manifest(link, pull):
+        if self._needs_manifest(link, pull):
             scan.manifest = ManifestBuilder(self._replica.versions.staged_coverage)
-            scan.is_below_floor = partial(self._is_below, self._sessions[link].floors)
             self._sessions[link].received_from_stale = as_truncated_heads(self._received_from_stale(link))
             for entry in self._entries_in_flux():
                 scan.manifest.include(entry)
+
+    def _scan_filters(
+        self, link: LinkId, pull: Pull, heads: dict[Origin, int], floors: tuple[Floor, ...]
+    ) -> ScanFilters:
+        fits = None
+        if pull.is_disk_full:
+            fits = FullDiskFilter(
+                self._replica, self._store, self._replica.versions.lagging_heads(heads)
+            ).fits
+        is_witness = link in self._links and self._links[link].established.is_witness
+        includes_keyspace = self._is_for_witnesses if is_witness else lambda keyspace: True
+        return ScanFilters(includes_keyspace, partial(self._is_below, floors), fits)
 
     def _may_offer_snapshot(self, link: LinkId) -> bool:
         """Return whether this store is large, complete and intact, and the peer may have all of it."""

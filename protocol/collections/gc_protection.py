@@ -29,6 +29,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from itertools import islice
+from typing import Protocol
 
 from ..core.rows import Entry
 from ..core.turn import Turn
@@ -61,46 +62,54 @@ Stored rows are read oldest first.
 """
 
 
+class CollectionParts(Protocol):
+    """The components of a store that `FloorGuard` uses. It is constructed first, because the replica needs it."""
+
+    replica: Replica
+    collection_gate: FormatGate
+    collection_reader: CollectionReader
+    collection_writer: CollectionWriter
+    collection_sweeper: CollectionSweeper
+
+
 class FloorGuard:
     """Implements the exceptions that collections need from tombstone GC (see replica/gc_horizon.py).
 
     It has no effect in a cluster that has never stored a collection as rows.
     """
 
-    def __init__(
-        self,
-        replica: Replica,
-        reader: CollectionReader,
-        writer: CollectionWriter,
-        gate: FormatGate,
-        sweeper: CollectionSweeper,
-    ) -> None:
-        self._sweeper = sweeper
-        self._replica, self._reader, self._writer, self._gate = replica, reader, writer, gate
+    def __init__(self, parts: CollectionParts) -> None:
+        self._parts = parts
 
     def hides_rows(self, entry: Entry) -> bool:
         if entry.keyspace == MEMBERS_KEYSPACE:
             return entry.value is not None and row_kind(entry.key) is None
-        return self._gate.has_rows and self._reader.has_rows((entry.keyspace, entry.key))
+        return self._parts.collection_gate.has_rows and self._parts.collection_reader.has_rows(
+            (entry.keyspace, entry.key)
+        )
 
     def sweep(self, turn: Turn, entry: Entry, rows_max: int) -> bool:
         with suppress(*ROW_ERRORS):
             is_row = entry.keyspace == MEMBERS_KEYSPACE
-            return is_row or self._sweeper.sweep(turn, (entry.keyspace, entry.key), rows_max)
+            return is_row or self._parts.collection_sweeper.sweep(turn, (entry.keyspace, entry.key), rows_max)
         return True
 
     def is_exempt(self, entry: Entry) -> bool:
-        if entry.keyspace in INTERNAL_KEYSPACES or entry.is_counter or not self._gate.has_rows:
+        if (
+            entry.keyspace in INTERNAL_KEYSPACES
+            or entry.is_counter
+            or not self._parts.collection_gate.has_rows
+        ):
             return False
-        return is_header(entry) or not entry.is_live_at(self._replica.digests.swept_ms)
+        return is_header(entry) or not entry.is_live_at(self._parts.replica.digests.swept_ms)
 
     def is_pre_horizon(self, entry: Entry) -> bool:
-        horizons = self._replica.horizons.by_keyspace
+        horizons = self._parts.replica.horizons.by_keyspace
         if entry.refreshes and (self._converted_key(entry) is not None or self._may_be_deleted(entry)):
             return True
         if not is_before_horizon(entry, horizons) or entry.is_counter or self.is_exempt(entry):
             return False
-        current = self._replica.newest((entry.keyspace, entry.key))
+        current = self._parts.replica.newest((entry.keyspace, entry.key))
         return current is not None and self.is_exempt(current) and current.write_hlc < entry.write_hlc
 
     def keeps_live_members(self, entry: Entry) -> bool:
@@ -108,10 +117,10 @@ class FloorGuard:
         if full_key is None:
             return False
         with suppress(*ROW_ERRORS):
-            floor = self._reader.floor_of(self._reader.entry(full_key))
+            floor = self._parts.collection_reader.floor_of(self._parts.collection_reader.entry(full_key))
             for kind in CollectionKind:
-                rows = self._reader.rows_above(
-                    prefix_of(full_key), kind, floor, self._replica.digests.swept_ms
+                rows = self._parts.collection_reader.rows_above(
+                    prefix_of(full_key), kind, floor, self._parts.replica.digests.swept_ms
                 )
                 if any(added_at(it) <= written_of(entry) for it in islice(rows, TTL_EVIDENCE_ROWS_MAX)):
                     return True
@@ -121,20 +130,22 @@ class FloorGuard:
         for entry in entries:
             if entry.refreshes and (full_key := self._converted_key(entry)) is not None:
                 with suppress(*ROW_ERRORS, MalformedValue):
-                    self._writer.convert(turn, full_key)
+                    self._parts.collection_writer.convert(turn, full_key)
             if entry.refreshes and self._may_be_deleted(entry):
-                self._replica.advance_gc_horizon(turn, {}, [Horizon(MEMBERS_KEYSPACE, entry.value_hlc, 0)])
+                self._parts.replica.advance_gc_horizon(
+                    turn, {}, [Horizon(MEMBERS_KEYSPACE, entry.value_hlc, 0)]
+                )
 
     def _may_be_deleted(self, row: Entry) -> bool:
         """Return whether `row` was converted from a packed value that a purged tombstone may have deleted."""
         full_key = owner_of(row) if row.keyspace == MEMBERS_KEYSPACE and not row.is_lifted else None
         if full_key is None or row.write_hlc > self._horizon(full_key[0]):
             return False
-        return self._replica.newest((MEMBERS_KEYSPACE, row.key)) is None
+        return self._parts.replica.newest((MEMBERS_KEYSPACE, row.key)) is None
 
     def _horizon(self, keyspace: int) -> int:
         """Return the GC horizon for converted rows: the later of the horizons of `keyspace` and `MEMBERS`."""
-        horizons = self._replica.horizons.by_keyspace
+        horizons = self._parts.replica.horizons.by_keyspace
         return max(
             (horizons[it].timestamp for it in (MEMBERS_KEYSPACE, keyspace) if it in horizons), default=0
         )
@@ -152,7 +163,7 @@ class FloorGuard:
             full_key = (entry.keyspace, entry.key) if entry.value is None or is_header(entry) else None
         if full_key is None or entry.write_hlc > self._horizon(full_key[0]):
             return None
-        current = self._replica.newest(full_key)
+        current = self._parts.replica.newest(full_key)
         if current is None or packed_kind(current.value) is None:
             return None
         return full_key if current.write_hlc + is_row == entry.write_hlc else None

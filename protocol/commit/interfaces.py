@@ -23,6 +23,9 @@ Their deadlines are rounded up to it so that many fire in one wake-up; most have
 StorageCheck = Callable[[int, bytes | None], bool]
 """Returns whether this node cannot store a value of a keyspace, because it lacks the space or the value's blob."""
 
+HandoverCheck = Callable[[VoterGroup, float], list[str]]
+"""Returns the voters that must be upgraded before a group's voters can be changed (see reconfig/handover.py)."""
+
 
 class UnreadableEntry(Exception):
     """Raised when a key's stored entry is corrupt. Callers must not treat the key as absent."""

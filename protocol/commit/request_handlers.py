@@ -107,6 +107,7 @@ class Transactions(Component):
         self._is_started = False
         self.committed_store = ReplicaAdapter(replica, store)
         self.voter_sets = VoterSets(me, keyspaces, write_gate, store.records(ACTIVE_VOTER_RECORD))
+        handover = Handover(me, membership, self.voter_sets, self.committed_store)
         self.commit = CommitProtocol(
             config=config,
             me=me,
@@ -119,12 +120,10 @@ class Transactions(Component):
             is_reachable=membership.has_live_link,
             has_run_ended=self._has_run_ended,
             stored_records=store.records(TXN_RECORD).values(),
+            handover_blockers=handover.blockers,
             cannot_store=cannot_store,
             rtt_ms=membership.linked_rtt_ms,
         )
-
-        handover = Handover(me, membership, self.voter_sets, self.committed_store)
-        self.commit.voter.handover_blockers = handover.blockers
         self.voter_change = VoterChange(
             config, replica, keyspaces, membership, clock.time, self.voter_sets, self.commit, handover
         )

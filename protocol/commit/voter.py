@@ -34,7 +34,7 @@ from ..limits import (
     TXN_RECORDS_MAX,
 )
 from ..types import FullKey, NodeId
-from .interfaces import CommittedStore, StorageCheck, Timers, UnreadableEntry, VoterConfig
+from .interfaces import CommittedStore, HandoverCheck, StorageCheck, Timers, UnreadableEntry, VoterConfig
 from .locks import LockTable
 from .messages import (
     Abstain,
@@ -105,6 +105,7 @@ class LocalVoter:
         recover: Callable[[Turn, TxnHeader], None],
         rank: Callable[[TxnHeader], int],
         cannot_store: StorageCheck,
+        handover_blockers: HandoverCheck,
     ) -> None:
         self._config, self._clock = config, clock
         self._committed_store, self._voter_config = committed_store, voter_config
@@ -112,8 +113,7 @@ class LocalVoter:
         self._recover, self._rank = recover, rank
         self.records = TxnRecords(clock, outbox, rank, config)
         self._cannot_store_value = cannot_store
-        self.handover_blockers: Callable[[VoterGroup, float], list[str]] = lambda voter_group, now_s: []
-        """`Handover.blockers` of this node."""
+        self._handover_blockers = handover_blockers
         self.locks = LockTable()
         self.last_prepared: TxnHeader | None = None
         """The latest transaction on which this voter has voted YES."""
@@ -186,7 +186,7 @@ class LocalVoter:
             self._outbox.send(queued.sender, LockWait(header.txid, index))
             return
         self._queue.pop((header.txid, index), None)
-        is_blocked = header.is_reconfig and self.handover_blockers(
+        is_blocked = header.is_reconfig and self._handover_blockers(
             header.voter_groups[index], turn.now.mono_s
         )
         if no_vote is None and (is_blocked or self._cannot_store(step, index)):

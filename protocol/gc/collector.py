@@ -164,11 +164,12 @@ class TombstonePurger:
         voted: VotedTombstones,
         without_needed: Callable[[list[Entry]], list[Entry]],
         delete_counter_rows: Callable[[Turn, Entry, int], bool],
+        sharers: Callable[[], Iterable[TombstonePurger]],
     ) -> None:
         self._without_needed = without_needed
         self._config, self._replica, self._keyspaces = config, replica, replica.keyspaces
         self._store, self._voted, self._delete_counter_rows = store, voted, delete_counter_rows
-        self.sharers: Callable[[], Iterable[TombstonePurger]] = tuple
+        self._sharers = sharers
         self._retained: dict[int, int] = {}
         """For each keyspace, how many tombstones the latest pass has found to retain."""
         self._keyspace = SYSTEM_KEYSPACE
@@ -213,7 +214,7 @@ class TombstonePurger:
         is_lww = keyspace in (COUNTERS_KEYSPACE, MEMBERS_KEYSPACE) or self._keyspaces.is_lww(keyspace)
         if (is_lww and not self._config.is_witness) or self._voted.applies_to(keyspace):
             divisor = 1 if is_lww and keyspace != COUNTERS_KEYSPACE else RETENTION_DIVISOR
-            others = [it._retained.get(keyspace, 0) for it in self.sharers() if it is not self]
+            others = [it._retained.get(keyspace, 0) for it in self._sharers() if it is not self]
             self._to_skip = self._share = fair_share(self._config.tombstones_kept // divisor, others)
             self._until_ms = self._replica.digests.swept_ms
         return True

@@ -87,12 +87,11 @@ class Membership(Component):
         self.add_members(stored_members)
         self._redials = RedialPolicy(config, self.dialer, self.table, rng)
         self.routes = Routes(config, (keys.node_id, run), self.dialer, self.table)
-        self._observer = Observer(config, self.dialer, self.table, self.routes)
+        self._observer = Observer(config, self.dialer, self.table, self.routes, self._is_reported_failed)
         self._mesh_detector = MeshDetector(config, keys.node_id, self.dialer, self.table, self.routes)
         self.ring_detector = RingDetector(config, keys.node_id, self.dialer, self.table)
         self.table_sync = TableSync(config, self.table, self._overlay, self._send_own_record)
         self._dirty: DirtySet[NodeId] = DirtySet(config.redial_max_s)
-        self._observer.is_reported_failed = lambda node: self._detector.is_reported_failed(node)
         reported_s = self._mesh_detector.reported_s
         self.heartbeats = HeartbeatSender(
             config, keys.node_id, self._record, self.dialer, self.table, reported_s, heartbeat_source
@@ -131,6 +130,9 @@ class Membership(Component):
     @property
     def _detector(self) -> QuorumDetector:
         return self._mesh_detector if self._overlay.is_mesh else self.ring_detector
+
+    def _is_reported_failed(self, node: NodeId) -> bool:
+        return self._detector.is_reported_failed(node)
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
         return {

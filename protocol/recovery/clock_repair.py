@@ -64,6 +64,7 @@ class ClockRepair(Component):
         cluster: ClusterView,
         new_lineage: Callable[[], int],
         publish: Callable[[Turn, RetractionCutoffs], None],
+        on_rewritten: Callable[[Turn, Entry], None],
     ) -> None:
         self._keyspaces = keyspaces
         self._replica, self._time, self._clock = replica, time, clock
@@ -71,7 +72,7 @@ class ClockRepair(Component):
         self._cluster = cluster
         self._new_lineage = new_lineage
         self._publish = publish
-        self.on_rewritten: Callable[[Turn, Entry], None] = lambda turn, entry: None
+        self._on_rewritten = on_rewritten
         """`SiblingWrites.duplicate_if_reused` of this store."""
         self._node = replica.origin[0]
         self.cutoffs: RetractionCutoffs = []
@@ -174,6 +175,6 @@ class ClockRepair(Component):
                     turn, full_key, None, entry.expires_ms if entry.is_versioned else 0, refreshes
                 )
         for entry in entries:
-            self.on_rewritten(turn, entry)
+            self._on_rewritten(turn, entry)
         turn.stage(MetaRow(RETRACTIONS_META_KEY, msgspec.msgpack.encode(self.cutoffs)))
         turn.stage(MetaRow(HLC_META_KEY, self._clock.last.to_bytes(8, "big")))

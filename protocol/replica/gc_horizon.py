@@ -115,7 +115,7 @@ class GcHorizons:
     No tombstone is purged before it is `tombstone_age_s` old.
     """
 
-    def __init__(self, store: Store, tombstone_age_s: float) -> None:
+    def __init__(self, store: Store, tombstone_age_s: float, collection_rules: CollectionGcRules) -> None:
         stored = (msgspec.msgpack.decode(it, type=Horizon) for it in store.records(HORIZON_RECORD).values())
         self.by_keyspace = {horizon.keyspace: horizon for horizon in stored}
         self.gc_keyspaces: set[int] = set()
@@ -126,7 +126,7 @@ class GcHorizons:
         The system entries that enable GC may be the last of the session to arrive.
         """
         self.tombstone_age_ms = int(tombstone_age_s * 1000)
-        self.collection_rules: CollectionGcRules | None = None
+        self.collection_rules = collection_rules
         self.sources = SourceIndex()
         self._dirty: dict[int, None] = {}
 
@@ -193,7 +193,7 @@ class GcHorizons:
 
         `look_up` is `Replica.newest_or_damage`.
         """
-        if self.collection_rules is not None and self.collection_rules.is_pre_horizon(entry):
+        if self.collection_rules.is_pre_horizon(entry):
             return True
         horizon = self.by_keyspace.get(entry.keyspace)
         if horizon is None or not (entry.refreshes or entry.hlc <= horizon.timestamp):
@@ -249,14 +249,14 @@ class GcHorizons:
             return False
         if entry.keyspace == MEMBERS_KEYSPACE and is_converted(entry):
             return False  # this node may have had the packed value without ever having its rows
-        if self.collection_rules is not None and self.collection_rules.keeps_live_members(entry):
+        if self.collection_rules.keeps_live_members(entry):
             return False
         return is_remembered(entry) or any(
             coverage[origin].covers(seq) for origin, seq in self.sources.unpack(entry.source, coverage)
         )
 
     def hides_rows(self, entry: Entry) -> bool:
-        return self.collection_rules is not None and self.collection_rules.hides_rows(entry)
+        return self.collection_rules.hides_rows(entry)
 
     def is_stale_counter(self, entry: Entry, time_ms: int) -> bool:
         """Return whether `entry` is a counter so old that a later tombstone may already be purged.

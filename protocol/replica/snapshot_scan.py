@@ -14,7 +14,7 @@ next chunk starts after that number.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 from ..core.rows import Entry
 from ..limits import SNAPSHOT_REPLACED_MAX, SYNC_CHUNK_BYTES_MAX, SYNC_SAME_SEQ_BYTES_MAX, SYNC_SCANNED_MAX
@@ -25,6 +25,17 @@ from .entry import row_bytes
 from .held_seqs import HeldSeqs
 from .manifest import ManifestBuilder
 from .store import CorruptRow, Origin, Store
+
+
+class ScanFilters(NamedTuple):
+    """What a scan must know about its receiver to select entries."""
+
+    includes_keyspace: Callable[[int], bool]
+    """Returns whether the receiver stores a keyspace. A witness stores only a few."""
+    is_below_floor: Callable[[Entry], bool]
+    """Returns False for an entry that is newer than the manifest's floor, whose absence would prove nothing."""
+    fits_receiver: Callable[[Entry], bool] | None
+    """If the receiver's disk is full, returns whether it can store an entry all the same."""
 
 
 class SnapshotScan:
@@ -40,9 +51,11 @@ class SnapshotScan:
         cut: dict[Origin, int],
         receiver_heads: dict[Origin, int],
         staged: Iterable[FullKey],
+        filters: ScanFilters,
         refetch_above: int = 0,
     ) -> None:
         self.cut = dict(cut)
+        self._filters = filters
         self.receiver_heads, self._refetch_above = receiver_heads, refetch_above
         self._origins = sorted(receiver_heads)
         self._origin_index = 0
@@ -56,14 +69,8 @@ class SnapshotScan:
         """For each origin with corrupt rows, the last sequence number before the first such row."""
         self.manifest: ManifestBuilder | None = None
         """The manifest to send after the rows. None unless the receiver is behind the GC horizon."""
-        self.is_below_floor: Callable[[Entry], bool] = lambda entry: True
-        """Returns False for an entry that is newer than the manifest's floor, whose absence would prove nothing."""
-        self.includes_keyspace: Callable[[int], bool] = lambda keyspace: True
-        """Returns whether the receiver stores a keyspace. A witness stores only a few."""
         self.held = HeldSeqs()
         """The entries beyond `receiver_heads` that the receiver has."""
-        self.fits_receiver: Callable[[Entry], bool] | None = None
-        """If the receiver's disk is full, returns whether it can store an entry all the same."""
         self.has_omitted = False
         """Whether an entry did not fit, so that the receiver must not adopt the cut."""
 
@@ -88,7 +95,7 @@ class SnapshotScan:
         if (
             not self.is_aborted
             and self._is_unscanned(old.origin, old.seq)
-            and self.includes_keyspace(old.keyspace)
+            and self._filters.includes_keyspace(old.keyspace)
         ):
             self._keys_to_reread[old.keyspace, old.key] = None
             self.is_aborted = len(self._keys_to_reread) > SNAPSHOT_REPLACED_MAX
@@ -105,8 +112,8 @@ class SnapshotScan:
             entry.origin, entry.seq
         )
         return (
-            (self.manifest is None or not self.is_below_floor(entry))
-            and self.includes_keyspace(entry.keyspace)
+            (self.manifest is None or not self._filters.is_below_floor(entry))
+            and self._filters.includes_keyspace(entry.keyspace)
             and (is_unsent or (entry.keyspace, entry.key) in self._keys_to_reread)
         )
 
@@ -115,9 +122,9 @@ class SnapshotScan:
         chunk = ChunkBuilder(rows_max)
         with store.snapshot():
             last = self._scan_index(store, chunk) and self._reread_keys(store, chunk)
-        if self.fits_receiver is None:
+        if self._filters.fits_receiver is None:
             return chunk.entries, last
-        entries = list(filter(self.fits_receiver, chunk.entries))
+        entries = list(filter(self._filters.fits_receiver, chunk.entries))
         if len(entries) < len(chunk.entries):
             self.has_omitted, self.manifest = True, None
         return entries, last
@@ -137,7 +144,9 @@ class SnapshotScan:
                 if corrupt:
                     self.last_intact_seqs.setdefault(origin, last)
                 has_same_seq = entry.seq == self._after_seq
-                is_wanted = entry.hlc > self._refetch_above and self.includes_keyspace(entry.keyspace)
+                is_wanted = entry.hlc > self._refetch_above and self._filters.includes_keyspace(
+                    entry.keyspace
+                )
                 is_wanted = is_wanted and not self.held.includes(entry)
                 if not (chunk.try_add(entry, has_same_seq=has_same_seq) if is_wanted else chunk.skip()):
                     return False
@@ -150,7 +159,7 @@ class SnapshotScan:
 
     def _reread_keys(self, store: Store, chunk: ChunkBuilder) -> bool:
         for full_key in list(self._keys_to_reread):
-            entry = store.get(*full_key) if self.includes_keyspace(full_key[0]) else None
+            entry = store.get(*full_key) if self._filters.includes_keyspace(full_key[0]) else None
             if entry is not None and not chunk.try_add(entry):
                 return False
             del self._keys_to_reread[full_key]

@@ -55,8 +55,7 @@ class UncoveredWrites(MergeObserver):
             return False
         if not any(self.dots.get(dot) is not None for dot in (_dot_of(entry), original_dot(entry))):
             return False
-        rules = self._horizons.collection_rules
-        return rules is None or not rules.keeps_live_members(entry)
+        return not self._horizons.collection_rules.keeps_live_members(entry)
 
     def on_displaced(self, old: Entry, new: Entry | None) -> None:
         self._remember(old)

@@ -12,19 +12,19 @@ from .store import Origin
 class WithheldRows(dict[bytes, WithheldVersion]):
     """The withheld rows by key. A lookup also finds the `unlisted` ones, for which the dictionary has no room."""
 
-    def __init__(self) -> None:
+    def __init__(self, find_unlisted: Callable[[bytes], WithheldVersion | None]) -> None:
         super().__init__()
         self.unlisted: dict[Origin, SeqRange] = {}
         """For each origin, a range that includes the sequence numbers of its unlisted rows."""
-        self.find_unlisted: Callable[[bytes], WithheldVersion | None] = lambda key: None
+        self._find_unlisted = find_unlisted
 
     def __contains__(self, key: object) -> bool:
         return super().__contains__(key) or bool(
-            self.unlisted and type(key) is bytes and self.find_unlisted(key)
+            self.unlisted and type(key) is bytes and self._find_unlisted(key)
         )
 
     def __missing__(self, key: bytes) -> WithheldVersion:
-        if (found := self.find_unlisted(key)) is None:
+        if (found := self._find_unlisted(key)) is None:
             raise KeyError(key)
         return found
 

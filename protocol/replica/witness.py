@@ -26,7 +26,9 @@ from ..keyspaces.epochs import EPOCH_KEY_PREFIX
 from ..keyspaces.index import Keyspaces
 from ..limits import WITNESS_CLASSIFIED_MAX
 from ..types import CommitNumber
-from .replica import Replica
+from .custody import Custody
+from .gc_horizon import CollectionGcRules
+from .replica import Replica, SiblingRules
 from .store import Origin, Store
 
 CLEANUP_INTERVAL_S = 0.05
@@ -48,9 +50,24 @@ class WitnessReplica(Replica):
         hides: Callable[[Entry], bool],
         memory: NodeMemory,
         digest_history_max: int,
+        collection_rules: CollectionGcRules,
+        sibling_rules: SiblingRules,
+        custody: Custody,
         may_write: Callable[[Turn], bool],
     ) -> None:
-        super().__init__(origin, store, clock, keyspaces, tombstone_age_s, hides, memory, digest_history_max)
+        super().__init__(
+            origin,
+            store,
+            clock,
+            keyspaces,
+            tombstone_age_s,
+            hides,
+            memory,
+            digest_history_max,
+            collection_rules,
+            sibling_rules,
+            custody,
+        )
         self._may_write = may_write
         self._cleaned_for: Origin | None = None
         """This node's origin at the time when all stored entries were last queued for cleanup.

@@ -35,6 +35,7 @@ from ...replica.messages import Chunk, as_heads, as_vector
 from ...replica.replica import Replica
 from ...replica.store import Origin, Store
 from ...types import NodeId, node_text
+from ..half_syncs import HalfSyncs
 from ..pull_session import END_POSITION, PullSession, ResumePoint, SnapshotCursor
 from .blocks import BlockRequest, SnapshotBlock
 from .insertion import insert_rows
@@ -59,7 +60,8 @@ class BlockFetched(Input, frozen=True):
 class SnapshotReceiver:
     """Runs the sessions of a `SyncReceiver` in which the peer has offered a snapshot.
 
-    `merge` merges entries of one origin as if they had arrived in a chunk of the session.
+    `merge` merges entries of one origin as if they had arrived in a chunk of the session. `scrub_step` is
+    `Scrubber.scrub_step` of this store.
     """
 
     def __init__(
@@ -69,13 +71,12 @@ class SnapshotReceiver:
         store: Store,
         first_sync: FirstSync,
         merge: Callable[[Turn, PullSession, Origin, list[Entry]], None],
+        half_syncs: HalfSyncs,
+        scrub_step: Callable[[Turn], None],
     ) -> None:
         self._config, self._replica, self._store = config, replica, store
         self._first_sync, self._merge = first_sync, merge
-        self.scrub_step: Callable[[Turn], None] = lambda turn: None
-        """`Scrubber.scrub_step` of this store."""
-        self.withhold_versions: Callable[[PullSession, list[Entry]], None] = lambda session, merged: None
-        """`HalfSyncs.withhold_versions` of this store."""
+        self._half_syncs, self._scrub_step = half_syncs, scrub_step
         self._failures = 0
         self._unreported_rows = 0
 
@@ -162,7 +163,7 @@ class SnapshotReceiver:
                 entries += sorted(contested, key=attrgetter("node", "lineage", "seq"))
             for origin, group in groupby(entries, attrgetter("node", "lineage")):
                 self._merge(turn, session, origin, list(group))
-            self.withhold_versions(session, entries)
+            self._half_syncs.withhold_versions(session, entries)
         return not session.has_deferred
 
     def _finish_scrub(self, turn: Turn) -> None:
@@ -173,7 +174,7 @@ class SnapshotReceiver:
                 not digests.scrub.is_complete
                 and digests.staged.entries < EARLY_SCRUB_STEPS_MAX * SCRUB_ROWS_MAX
             ):
-                self.scrub_step(turn)
+                self._scrub_step(turn)
 
     def _advance(
         self, turn: Turn, session: PullSession, cursor: SnapshotCursor, block: SnapshotBlock, size: int

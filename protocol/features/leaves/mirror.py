@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from hashlib import blake2b
 from itertools import islice, takewhile
@@ -19,6 +20,7 @@ from ...kv.conflicts.siblings import read_merged
 from ...kv.counters.layout import generation_of, with_stored_sum
 from ...kv.write_validation import record_keyspace_name
 from ...limits import KEY_BYTES_MAX
+from ...replica.custody import Custody
 from ...replica.store import CorruptRow
 from ...store_wiring import StoreComponents
 from ...types import FullKey
@@ -52,6 +54,19 @@ class MirrorState(msgspec.Struct):
     """
     refusal: str = ""
     """The reason for the most recent move of a write to `REFUSED_KEYSPACE`."""
+
+
+class LeafCustody(Custody):
+    """A leaf leaves its ranges to the members. `mirror` returns its `Mirror`, which needs the replica first."""
+
+    def __init__(self, mirror: Callable[[], Mirror]) -> None:
+        self._mirror = mirror
+
+    def is_mirrored(self, full_key: FullKey) -> bool:
+        return self._mirror().is_mirrored(full_key)
+
+    def must_keep(self, entry: Entry) -> bool:
+        return self._mirror().must_keep(entry)
 
 
 class Mirror:

@@ -119,10 +119,6 @@ class Uplink(Component):
         self._is_clock_unset = now.wall_ms < PLAUSIBLE_CLOCK_MIN_MS < timestamp_ms(root.clock.last)
         if self._is_clock_unset:  # otherwise every TTL that is set before the next link would end in 1970
             root.time.follow(timestamp_ms(root.clock.last), now)
-        root.replica.is_mirrored, root.replica.must_keep = self.mirror.is_mirrored, self.mirror.must_keep
-        # A member's later write is no conflict, and members never offer a deleted write again.
-        root.replica.observers.discard(root.conflict_log)
-        root.replica.observers.discard(root.replica.uncovered_writes)
 
     # Queries
 

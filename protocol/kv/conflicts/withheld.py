@@ -61,7 +61,6 @@ class WithheldVersions(Component):
 
         A watcher that resumes later has to resync.
         """
-        self._withheld.find_unlisted = self._find_unlisted
         self._release()
 
     def withhold(self, session: PullSession, row: Entry) -> bool:
@@ -104,6 +103,23 @@ class WithheldVersions(Component):
         """Return the intact version rows, stored or staged, of the key that `row` belongs to."""
         return newest_rows(self._replica, self._store, row.key[:ROW_PREFIX_BYTES], corrupt=[])
 
+    def find_unlisted(self, key: bytes) -> WithheldVersion | None:
+        """Return the dot and the rivals of the row with this key, or None unless it lies in an unlisted range.
+
+        Both stored and staged rows are searched, because the caller may be reading either.
+        """
+        prefix = key[:ROW_PREFIX_BYTES]
+        stored = self._store.scan(SIBLINGS_KEYSPACE, prefix, None, [])
+        rows = [*stored, *self._replica.staging.rows_with_prefix(SIBLINGS_KEYSPACE, prefix).values()]
+        if (row := next((it for it in rows if it.key == key and self._is_unlisted(it)), None)) is None:
+            return None
+        others = (
+            it for it in rows if it.key != key and not (self._is_unlisted(it) or self._withheld.get(it.key))
+        )
+        return WithheldVersion(
+            row.origin, row.seq, 0, {it.name: it.counter for it in KeyVersions(others).all}
+        )
+
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
         if self._withheld:
             self._replica.displaced_entries += self._release()  # the change feed reports their keys
@@ -127,23 +143,6 @@ class WithheldVersions(Component):
         if row.keyspace != SIBLINGS_KEYSPACE or row.value is None:
             return []
         return KeyVersions([row, *(it for it in self.rows_of_key(row) if it.key != row.key)]).live
-
-    def _find_unlisted(self, key: bytes) -> WithheldVersion | None:
-        """Return the dot and the rivals of the row with this key, or None unless it lies in an unlisted range.
-
-        Both stored and staged rows are searched, because the caller may be reading either.
-        """
-        prefix = key[:ROW_PREFIX_BYTES]
-        stored = self._store.scan(SIBLINGS_KEYSPACE, prefix, None, [])
-        rows = [*stored, *self._replica.staging.rows_with_prefix(SIBLINGS_KEYSPACE, prefix).values()]
-        if (row := next((it for it in rows if it.key == key and self._is_unlisted(it)), None)) is None:
-            return None
-        others = (
-            it for it in rows if it.key != key and not (self._is_unlisted(it) or self._withheld.get(it.key))
-        )
-        return WithheldVersion(
-            row.origin, row.seq, 0, {it.name: it.counter for it in KeyVersions(others).all}
-        )
 
     def _is_unlisted(self, row: Entry) -> bool:
         first, last = self._withheld.unlisted.get(row.origin, (1, 0))

@@ -74,7 +74,14 @@ STILL_ACKING_REASON = "the member's process sends nothing, but its machine still
 class Observer:
     """Maintains this node's suspicions of other members, and records their signs of life in the member table."""
 
-    def __init__(self, config: Config, dialer: Dialer, table: MemberTable, routes: Routes) -> None:
+    def __init__(
+        self,
+        config: Config,
+        dialer: Dialer,
+        table: MemberTable,
+        routes: Routes,
+        is_reported_failed: Callable[[NodeId], bool],
+    ) -> None:
         self._config, self._dialer, self._table, self._routes = config, dialer, table, routes
         self.deadline_s = inf
         """The time by which `check_links` must be called."""
@@ -86,7 +93,7 @@ class Observer:
         """The peers whose last direct link may have led through a TCP proxy."""
         self._proxied_addresses: set[NodeId] = set()
         """The peers whose last connection dialed by this node, a link or a probe, may have led through a proxy."""
-        self.is_reported_failed: Callable[[NodeId], bool] = lambda node: False
+        self._is_reported_failed = is_reported_failed
         """Returns whether a peer that this node does not suspect reports a member as failed."""
 
     def start(self, now_s: float) -> None:
@@ -330,7 +337,7 @@ class Observer:
         sent = {(NodeId(it.subject), it.run, it.evidence) for it in self._sent_reports}
         changes = sent ^ {(NodeId(it.subject), it.run, it.evidence) for it in self._reports(now_s)}
         return any(
-            kind != Evidence.STALLED or self.is_reported_failed(subject) for subject, _, kind in changes
+            kind != Evidence.STALLED or self._is_reported_failed(subject) for subject, _, kind in changes
         )
 
     def reports_to_send(self, now_s: float) -> list[HeartbeatReport]:
@@ -381,7 +388,7 @@ class Observer:
             evidence = None
         grace_s = 0.0 if member.had_contact else self._config.first_contact_s
         due_s = member.last_seen_s + self._config.silence_s + grace_s
-        own_s = 0.0 if self.is_reported_failed(member.node) else self._config.outage_s
+        own_s = 0.0 if self._is_reported_failed(member.node) else self._config.outage_s
         tolerated_s = member.last_seen_s + max(member.record.dead_after_s, own_s) + grace_s
         match evidence:
             case Evidence.CLOSED:

@@ -24,7 +24,7 @@ def check_stored_digests(name: str, disk: Disk) -> None:
 
 
 def _wrong_values(disk: Disk) -> list[str]:
-    horizons, entries = GcHorizons(disk, 0), disk.entries.values()
+    horizons, entries = GcHorizons(disk, 0, collection_rules=None), disk.entries.values()
     for entry in disk.scan(SYSTEM_KEYSPACE, b"", None):
         horizons.on_system_entry(entry.key, entry.value)
     stored = StoreDigests(disk.get_meta(DIGESTS_META_KEY), horizons.gc_keyspaces, None)

@@ -20,7 +20,7 @@ from peernode.protocol.replica.entry import to_rows
 from peernode.protocol.replica.messages import Batch
 from peernode.protocol.replica.replica import Replica
 
-from ..mutation import caught_by, despite, mutants_of, noop, planted, scripts_of, wrap
+from ..mutation import after_init, caught_by, despite, mutants_of, noop, planted, scripts_of, wrap
 from ..snapshots.simulation import SnapshotSwarm
 from .checks import require
 from .hosts import Host
@@ -344,13 +344,21 @@ def rows_unless_filling(self, row, rows_of_key=WithheldVersions.rows_of_key):
 @caught_by(new_member_gets_a_snapshot, "conflict")
 def snapshot_withholds_nothing(patch):
     """Only chunks are checked for versions beyond the cut."""
-    patch.setattr(SnapshotReceiver, "withhold_versions", property(lambda _: noop, noop), raising=False)
+    idle = SimpleNamespace(withhold_versions=noop)
+    after_init(patch, SnapshotReceiver, lambda receiver: patch.setattr(receiver, "_half_syncs", idle))
 
 
 @caught_by(new_member_gets_the_rival_last, "conflict")
 def only_arriving_versions_are_withheld(patch):
     """A version that has arrived before its rival stays visible."""
-    patch.setattr(HalfSyncs, "rows_of_key", property(lambda _: lambda row: [row], noop), raising=False)
+
+    def hide_other_rows(half_syncs):
+        withholding = half_syncs._withholding
+        half_syncs._withholding = lambda: SimpleNamespace(
+            withhold=withholding().withhold, rows_of_key=lambda row: [row]
+        )
+
+    after_init(patch, HalfSyncs, hide_other_rows)
 
 
 @caught_by(passed_on_to_a_second_absent_node, "conflict")
@@ -377,7 +385,7 @@ def watchers_miss_the_release(patch):
 @caught_by(too_many_to_list_and_passed_on, "conflict")
 def unlisted_versions_are_visible(patch):
     """The versions beyond the limit are not withheld."""
-    patch.setattr(WithheldVersions, "_find_unlisted", noop)
+    patch.setattr(WithheldVersions, "find_unlisted", noop)
 
 
 @caught_by(too_many_to_list_and_skipped, "watch")

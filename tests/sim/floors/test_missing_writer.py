@@ -20,7 +20,7 @@ from peernode.protocol.versions import PROTOCOL_MAX
 
 from ..cluster.checks import require
 from ..cluster.scripted import ScriptedCluster
-from ..mutation import caught_by, mutants_of, noop, scripts_of
+from ..mutation import after_init, caught_by, mutants_of, noop, scripts_of
 from .history import DATA, LOCKS
 from .scenarios import delete_others, write
 from .simulation import FloorSwarm
@@ -275,7 +275,7 @@ def voters_list_every_stranded_row(patch):
 @caught_by(older_voter_survives, "liveness")
 def voter_agrees_to_a_blocked_change(patch):
     """A node does not propose a change that cannot finish, but votes for that of an older voter."""
-    patch.setattr(LocalVoter, "handover_blockers", property(lambda _: noop, noop), raising=False)
+    after_init(patch, LocalVoter, lambda voter: patch.setattr(voter, "_handover_blockers", noop))
 
 
 @caught_by(partial(only_voter_is_replaced_by_force, is_alone=True), "liveness")

@@ -7,10 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from peernode.protocol.antientropy.half_syncs import HalfSyncs
 from peernode.protocol.antientropy.pull_session import PullControl
 from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.antientropy.sender import SyncSender
-from peernode.protocol.clock import ClusterTime, HybridClock
+from peernode.protocol.clock import ClusterTime
 from peernode.protocol.config import Config
 from peernode.protocol.core.disk import DiskView
 from peernode.protocol.core.rows import Entry
@@ -26,6 +27,7 @@ from peernode.protocol.types import CommitNumber, Instant, LinkId, NodeId, Paylo
 
 from ...sim.cluster.fakes import Disk
 from ..fixtures.node import link_to
+from ..fixtures.replica import plain_replica
 
 KEYSPACE = 1
 LINK = LinkId(1)
@@ -38,9 +40,7 @@ class Store:
         self.id = NodeId(name.encode().ljust(32, b"."))
         self.disk = Disk()
         config = Config(name, f"{name}:1", sync_rows_max=1)
-        self.replica = Replica(
-            (self.id, 1), self.disk, HybridClock(ClusterTime(Instant(0.0, 0))), Keyspaces()
-        )
+        self.replica = plain_replica((self.id, 1), self.disk, Instant(0.0, 0), Keyspaces())
         self.receiver = new_receiver(config, self.replica, self.disk)
         self.sender = SyncSender(config, self.replica, self.disk, FirstSync(config, self.replica, self.disk))
         self.commits, self.now_s = 0, 1.0
@@ -90,6 +90,11 @@ def new_receiver(config: Config, replica: Replica, disk: Disk) -> SyncReceiver:
         FirstSync(config, replica, disk),
         PullControl(),
         DiskView(),
+        HalfSyncs(
+            config, replica, disk, SimpleNamespace, SimpleNamespace
+        ),  # it sees no siblings and no ticks
+        scrub_step=lambda turn: None,
+        watermark_of=lambda node: 0,
     )
 
 
@@ -180,9 +185,7 @@ def test_resume_vector_survives_receiver_restart() -> None:
 
     restarted = Store("r")
     restarted.disk = reader.disk
-    restarted.replica = Replica(
-        (restarted.id, 1), restarted.disk, HybridClock(ClusterTime(Instant(0.0, 0))), Keyspaces()
-    )
+    restarted.replica = plain_replica((restarted.id, 1), restarted.disk, Instant(0.0, 0), Keyspaces())
     restarted.receiver = new_receiver(Config("r", "r:1"), restarted.replica, restarted.disk)
     assert Session(restarted, source).finish().rows == [b"k3", b"k4"]
 
@@ -297,9 +300,7 @@ def test_resume_vector_is_ignored_after_sender_restore() -> None:
     first.interrupt()
     restored = Store("s")
     restored.disk = source.disk
-    restored.replica = Replica(
-        (restored.id, 2), restored.disk, HybridClock(ClusterTime(Instant(0.0, 0))), Keyspaces()
-    )
+    restored.replica = plain_replica((restored.id, 2), restored.disk, Instant(0.0, 0), Keyspaces())
     config = Config("s", "s:1", sync_rows_max=1)
     first_sync = FirstSync(config, restored.replica, restored.disk)
     restored.sender = SyncSender(config, restored.replica, restored.disk, first_sync)

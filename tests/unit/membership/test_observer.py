@@ -155,7 +155,7 @@ def test_stall_report_is_urgent_only_if_member_may_be_declared_dead(is_threatene
     """
     rig = unlinked()
     rig.fail_dial("x", DialOutcome.STALLED, now_s=2.0)
-    rig.observer.is_reported_failed = lambda node: is_threatened
+    rig.is_reported_failed = is_threatened
 
     assert rig.observer.has_urgent_reports(2.0) is is_threatened
 

@@ -27,7 +27,7 @@ from peernode.protocol.wire.fields import Heads
 from ...sim.cluster.fakes import Disk
 from ..fixtures.histories import ORIGINS, histories
 from ..fixtures.node import Peer, Rig, payloads
-from ..fixtures.replica import KEYSPACE, ME, ReplicaRig, winners
+from ..fixtures.replica import KEYSPACE, ME, UNFILTERED, ReplicaRig, winners
 
 READER = LinkId(1)
 FIRST: Origin = (NodeId(bytes(32)), 1)
@@ -66,7 +66,7 @@ def test_scan_delivers_everything_its_version_vector_covers(
     sender, reader = replica_with(history, writer), replica_with(history[:known], ORIGINS[0])
     last = False
     write_some(sender, meanwhile.pop())
-    scan = sender.replica.start_scan(READER, dict(reader.replica.versions.vector))
+    scan = sender.replica.start_scan(READER, dict(reader.replica.versions.vector), UNFILTERED)
     while not last:
         entries, last = scan.next_chunk(sender.disk, rows_max)
         assert len(entries) <= rows_max
@@ -94,7 +94,7 @@ def test_scan_sends_only_what_the_receiver_lacks() -> None:
     sender = ReplicaRig()
     first, second = sender.put(b"a"), sender.put(b"b")
     sender.commit()
-    scan = sender.replica.start_scan(READER, {ME: first.seq})
+    scan = sender.replica.start_scan(READER, {ME: first.seq}, UNFILTERED)
     assert scan.next_chunk(sender.disk, 10) == ([second], True)
     assert scan.cut == {ME: 2}
 
@@ -106,7 +106,7 @@ def test_key_with_staged_overwrite_at_scan_start_is_not_lost() -> None:
     kept = sender.put(b"kept")
     sender.commit()
     new = sender.put(b"a", b"new")
-    scan = sender.replica.start_scan(READER, {})
+    scan = sender.replica.start_scan(READER, {}, UNFILTERED)
     assert scan.next_chunk(sender.disk, 1) == ([kept], False)
     sender.commit()
     assert scan.next_chunk(sender.disk, 1) == ([new], True)
@@ -127,14 +127,14 @@ def test_refetch_scan_skips_older_entries() -> None:
     late = Entry(KEYSPACE, b"late", 2, *ME, SYNC_SCANNED_MAX + 1, b"")
     disk = Disk()
     disk.apply((*entries, late))
-    scan = SnapshotScan({ME: late.seq}, {ME: 0}, [], refetch_above=1)
+    scan = SnapshotScan({ME: late.seq}, {ME: 0}, [], UNFILTERED, refetch_above=1)
     assert scan.next_chunk(disk, 10) == ([], False)
     assert scan.next_chunk(disk, 10) == ([late], True)
 
 
 def test_scan_aborts_after_too_many_overwrites() -> None:
     """A scan tracks a bounded number of overwrites, so a slow or stuck receiver has to restart its session."""
-    scan = SnapshotScan({ME: 1}, {ME: 0}, [])
+    scan = SnapshotScan({ME: 1}, {ME: 0}, [], UNFILTERED)
     for n in range(SNAPSHOT_REPLACED_MAX + 9):
         assert scan.is_aborted == (n > SNAPSHOT_REPLACED_MAX)
         old = Entry(KEYSPACE, b"%d" % n, 1, *ME, n + 1, b"")

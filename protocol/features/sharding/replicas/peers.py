@@ -40,12 +40,13 @@ class ShardPeers(ClusterView):
         shard: ShardId,
         run: int,
         first_run: int,
+        lost_successors: Callable[[], set[NodeId]],
     ) -> None:
         super().__init__(membership, shard_map.me, run)
         self._map, self._shard, self.first_run = shard_map, shard, first_run
         self._root = root
         self.connected: dict[NodeId, ShardPeer] = {}
-        self.lost_successors: Callable[[], set[NodeId]] = set
+        self._lost_successors = lost_successors
         """Returns the forgotten members that took over the shard from this old copy (see old_copies.py)."""
 
     def links(self) -> list[LinkId]:
@@ -69,7 +70,7 @@ class ShardPeers(ClusterView):
         listed = filter(
             self._map.record_of, {*self._map.assigned(self._shard), *self._map.holders(self._shard)}
         )
-        return {*listed, *self.lost_successors()} - {
+        return {*listed, *self._lost_successors()} - {
             self._me,
             *(node for node, peer in self.connected.items() if not peer.is_complete),
         }

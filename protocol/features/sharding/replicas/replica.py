@@ -10,7 +10,8 @@ that lacks this node's earlier writes, so it cannot know which sequence numbers 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -22,6 +23,7 @@ from ....core.component_set import ComponentSet
 from ....core.rows import Entry, MetaRow, ReplicaRow
 from ....core.turn import Turn
 from ....errors import RequestError
+from ....gc.collector import TombstonePurger
 from ....inputs import Input, WaitForReplicas
 from ....keyspaces.definitions import KeyspaceDefinition
 from ....keyspaces.index import Keyspaces
@@ -31,6 +33,7 @@ from ....membership.membership import Membership
 from ....membership.record import Heartbeat
 from ....recovery.first_sync import FirstSyncCause
 from ....recovery.write_gate import LINEAGE_RANDOM_BITS, RunIdentity, fresh_lineage
+from ....replica.custody import MemberCustody
 from ....replica.messages import Batch, Chunk, ChunkRequest, DurableAck, Pull, as_truncated_heads
 from ....store_wiring import StoreComponents
 from ....types import CommitNumber, Instant, NodeId, Payload
@@ -80,7 +83,8 @@ class ShardHost(NamedTuple):
 class ShardReplica:
     """This node's replica of one shard. Its methods take the replica's own turn (`LocalReplicas.turn_of`).
 
-    `last_lineage` is the lineage of this node's previous replica of the shard in this process, or 0.
+    `last_lineage` is the lineage of this node's previous replica of the shard in this process, or 0. `sharers`
+    is for its `TombstonePurger`, and `lost_successors` for its `ShardPeers`.
     """
 
     def __init__(
@@ -90,6 +94,8 @@ class ShardReplica:
         row: ReplicaRow,
         last_lineage: int,
         now: Instant,
+        sharers: Callable[[], Iterable[TombstonePurger]],
+        lost_successors: Callable[[ShardReplica], set[NodeId]],
     ) -> None:
         assert definition.placement is not None
         root, me = host.root, host.map.me
@@ -101,7 +107,15 @@ class ShardReplica:
         lineage = fresh_lineage(root.identity.run, host.rng, last_lineage)
         run = lineage >> LINEAGE_RANDOM_BITS
         first_run = int.from_bytes(store.get_meta(FIRST_RUN_META_KEY) or b"", "big") or run
-        self.peers = ShardPeers(host.membership, host.map, root.first_sync, self.shard, run, first_run)
+        self.peers = ShardPeers(
+            host.membership,
+            host.map,
+            root.first_sync,
+            self.shard,
+            run,
+            first_run,
+            partial(lost_successors, self),
+        )
         config = replace(
             root.config,
             checkpoint_origins_min=min(root.config.checkpoint_origins_min, CHECKPOINT_ORIGINS_MIN),
@@ -122,6 +136,8 @@ class ShardReplica:
             pulls=self._pulls,
             digest_history_max=SHARD_DIGEST_HISTORY_MAX,
             reports_skipped_rows=True,
+            custody=MemberCustody(),
+            purge_sharers=sharers,
             rng=host.rng,
             now=now,
         )

@@ -216,9 +216,16 @@ class ShardSupervisor(Component):
         for shard in sorted(self._rows.keys() - self._local.replicas.keys()):
             if (definition := self._placed.get(shard[0])) is not None:
                 last_lineage = self._last_lineages.get(shard, 0)
-                replica = ShardReplica(self._host, definition, self._rows[shard], last_lineage, turn.now)
-                replica.components.purger.sharers = partial(self._purgers_of, shard[0])
-                replica.peers.lost_successors = partial(self._old_copies.lost_successors, replica)
+                row, sharers = self._rows[shard], partial(self._purgers_of, shard[0])
+                replica = ShardReplica(
+                    self._host,
+                    definition,
+                    row,
+                    last_lineage,
+                    turn.now,
+                    sharers,
+                    self._old_copies.lost_successors,
+                )
                 self._local.add(turn, replica)
                 self._root.replica.progress.report()
 

@@ -1,0 +1,28 @@
+"""Says whether this node may repair or purge a key. A member always may, but a leaf mostly may not."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from ..core.rows import Entry
+from ..types import FullKey
+
+
+class Custody(Protocol):
+    """The limits on a store's background work. `MemberCustody` and features/leaves/mirror.py implement it."""
+
+    def is_mirrored(self, full_key: FullKey) -> bool:
+        """Return whether this node leaves all repairs of a user key to the members."""
+
+    def must_keep(self, entry: Entry) -> bool:
+        """Return whether this node may not purge a dead entry yet, although it is old enough."""
+
+
+class MemberCustody(Custody):
+    """A member repairs and purges all keys that it stores."""
+
+    def is_mirrored(self, full_key: FullKey) -> bool:
+        return False
+
+    def must_keep(self, entry: Entry) -> bool:
+        return False
