@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 class MethodSpec(NamedTuple):
     """The properties of an RPC method that clients, frontends and shard routing need to know.
 
-    Two tables in features/access/ are separate, so that each can be audited alone: method_needs.py has the grants
-    that a user needs for each method, and redaction.py the parts of responses that a user may not see.
+    Two tables are separate, so that each can be audited alone: admin/method_needs.py has the grants that a user needs
+    for each method, and features/access/redaction.py the parts of responses that a user may not see.
     """
 
     is_read_only: bool = False
@@ -133,8 +133,8 @@ METHOD_TABLE = {
     "keyspace.drop": ADMIN.handled_by("admin.keyspace.drop"),
     "keyspace.vouch": ADMIN.handled_by("admin.keyspace.vouch"),
     "txn.commit": WRITE.handled_by("api.data.txn.commit"),
-    "txn.status": QUERY.handled_by("api.data.txn.status"),
-    "txn.list": QUERY.handled_by("api.data.txn.list_doubtful"),
+    "txn.status": QUERY.handled_by("admin.txn_status.status"),
+    "txn.list": QUERY.handled_by("admin.txn_status.list_doubtful"),
     "lock.acquire": NODE_LOCAL.handled_by("features.locks.methods.acquire", needs_keys=True),
     "lock.renew": NODE_LOCAL.handled_by("features.locks.methods.renew", needs_keys=True),
     "lock.release": NODE_LOCAL.handled_by("features.locks.methods.release", needs_keys=True),
@@ -152,7 +152,7 @@ METHOD_TABLE = {
     "event.subscribe": ACTION.handled_by(
         "features.events.methods.subscribe", http_alternative="use GET /v1/events"
     ),
-    "event.request": ACTION.handled_by("features.events.requests.request"),
+    "event.request": ACTION.handled_by("admin.requests.request"),
     "event.permit": ACTION.handled_by("features.events.requests.permit", http_alternative=USE_SOCKET),
     "event.answer": ACTION.handled_by("features.events.requests.answer", http_alternative=USE_SOCKET),
     "event.reply": ACTION.handled_by("features.events.methods.reply", http_alternative=USE_SOCKET),
@@ -188,5 +188,7 @@ METHOD_TABLE = {
 }
 TEST_ONLY_METHODS = frozenset(name for name, spec in METHOD_TABLE.items() if spec.is_test_only)
 
+UNKNOWN_REQUEST_ID = 0
+"""The request id used in an error response when no request could be parsed."""
 REPORT_TOPIC = "peernode-report"
 """The event topic on which the daemons reply with diagnostics: see admin/diagnostics/report_responder.py."""

@@ -12,9 +12,10 @@ from typing import Literal
 import msgspec
 
 from .collections.layout import CollectionKind
+from .core.disk import DiskState
 from .core.effects import DialOutcome
 from .errors import CloseReason, RequestError
-from .keyspaces.placement import Placement
+from .keyspaces.placement import Placement, ShardId
 from .types import CommitNumber, LinkId, NodeId
 from .wire.fields import Head
 from .wire.hello import EstablishedLink
@@ -125,10 +126,23 @@ class PersistFailed(Input, frozen=True):
     reason: str
 
 
+class DiskChecked(Input, frozen=True):
+    """Reports the present state of the node's disk."""
+
+    state: DiskState
+
+
 class AddressChanged(Input, frozen=True):
     """The host:port at which peers reach this node has changed."""
 
     address: str
+
+
+class ShardInput(Input, frozen=True, gc=False):
+    """Runs a request, such as `Put`, on this node's replica of a shard. It gets `NOT_HERE` unless that is ready."""
+
+    shard: ShardId
+    request: Input
 
 
 class Put(Input, frozen=True, gc=False):

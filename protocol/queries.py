@@ -16,7 +16,7 @@ from .errors import RequestError
 from .features.events.messages import Claim
 from .features.events.replay_buffer import BufferedEvent, EventCursor, ReplayBuffer, StreamId
 from .features.leaves.blobs import may_read_referrer
-from .features.leaves.link import KnownLeaf
+from .features.leaves.link import REFUSED_ID, KnownLeaf
 from .features.leaves.uplink import Uplink
 from .features.primaries.lease_view import FencedLease
 from .features.sharding.placement.move_monitor import MoveMonitor
@@ -68,6 +68,8 @@ class NodeQueries:
         self.identity = components.identity
         """The node's current run (one start of the process) and its previous run."""
         self.blobs, self.disk = components.blobs, components.disk
+        self.refused_keyspace = REFUSED_ID
+        """The id of the keyspace in which a leaf keeps the writes that it may no longer upload."""
         self.registry = components.registry
         """The registry of peer message types, used to decode messages."""
         self.close_counts = components.close_counts

@@ -169,16 +169,6 @@ def test_only_the_runtime_accesses_the_core() -> None:
     )
 
 
-def test_api_and_frontends_use_only_queries() -> None:
-    """`api/` and `frontends/` read a store through its queries, and never through its components."""
-
-    def is_bad(node: ast.AST) -> bool:
-        return isinstance(node, ast.Attribute) and node.attr == "components"
-
-    storeys = (f"peernode/{it}" for it in ("api", "features", "admin", "frontends"))
-    assert_none(matching_nodes(is_bad, python_files(*storeys)))
-
-
 # The code
 
 

@@ -44,6 +44,7 @@ from ..api.data.txn import to_client_error
 from ..api.display_names import name_of
 from ..api.rpc_types import NoParams, Params, Responder, T
 from ..api.staleness import defer_until_measured
+from ..features.blobs.service import blob_service
 from ..features.leaves.rules import LEAF_RULES, stays_at_site
 from ..features.sharding.placement_view import placement_view
 from ..features.surveys import with_indirect_peers
@@ -217,7 +218,7 @@ def voters(api: Api, params: KeyspaceVoters, respond: Responder[Keyspace]) -> No
     """Show the voters of a keyspace, or replace them and respond once a new majority can vote."""
     if params.voters:
         request = SetVoters(respond, params.name, params.voters, params.force, params.timeout_ms)
-        if api.runtime.blobs.is_in_use and not params.force:
+        if blob_service(api.runtime).is_in_use and not params.force:
             api.runtime.nursery.start_soon(hand_over_blobs, api, request, respond)
         else:
             replace_voters(api, request, respond)
@@ -231,7 +232,7 @@ async def hand_over_blobs(api: Api, request: SetVoters, respond: Responder[Keysp
     members = find_members(api.node.candidates(), request.voters)
     if isinstance(keyspace, KeyspaceDefinition) and not isinstance(members, RequestError):
         new = [member.voter.node for member in members]
-        if error := await api.runtime.blobs.handoff.check_new_voters(keyspace.id, new):
+        if error := await blob_service(api.runtime).handoff.check_new_voters(keyspace.id, new):
             respond(error)
             return
     replace_voters(api, request, respond)

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 from itertools import islice
-from typing import Annotated
-
-import msgspec
 
 from ..api.api import Api, escape_non_utf8
+from ..api.report_requests import LineCount
 from ..api.rpc_types import Params, Responder
 from ..limits import LOG_PAGE_CHARS_MAX
 from ..responses import LogLine, LogPage
-
-LineCount = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class NodeLog(Params, frozen=True):

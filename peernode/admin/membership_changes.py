@@ -36,6 +36,7 @@ from ..api.api import Api
 from ..api.rpc_types import EmptyResponse, Params, Responder, Seeds
 from ..features.access.replication import confirm_revocations
 from ..features.access.user import WaitMs
+from ..features.blobs.service import blob_service
 from ..features.surveys import settled_survey
 from ..limits import CLOSE_WAIT_S, LEAVE_DRAIN_S, SEED_PROBE_S, USER_CHANGE_WAIT_MS
 from ..net.address import STREAM_ERRORS, DialError, connect, join_address, split_address
@@ -191,12 +192,12 @@ def leave(api: Api, params: ClusterLeave, respond: Responder[EmptyResponse]) -> 
     if params.cancel:
         api.dispatch(CancelHandoff(lambda outcome: respond({} if isinstance(outcome, Done) else outcome)))
         return
-    handoff = api.runtime.blobs.handoff
+    handoff = blob_service(api.runtime).handoff
     own, refusal = api.node.own_reports(), api.node.stop_check.leave_refusal
 
     async def wait_for_copies() -> None:
         error = refusal(own, await settled_survey(api, own, refusal))
-        if error is None and api.runtime.blobs.is_in_use:
+        if error is None and blob_service(api.runtime).is_in_use:
             error = await handoff.wait_for_copies()
         if error is None:
             hand_off_shards(api, params, respond)
@@ -217,7 +218,7 @@ def hand_off_shards(api: Api, params: ClusterLeave, respond: Responder[EmptyResp
 
     def on_decided(outcome: Outcome) -> None:
         if not isinstance(outcome, Done):
-            api.runtime.blobs.handoff.cancel_leave()
+            blob_service(api.runtime).handoff.cancel_leave()
             respond(outcome)
         elif not params.wait:
             respond({})
@@ -228,7 +229,7 @@ def hand_off_shards(api: Api, params: ClusterLeave, respond: Responder[EmptyResp
         if isinstance(outcome, Done):
             transfer_votes_and_leave(api)
         else:
-            api.runtime.blobs.handoff.cancel_leave()
+            blob_service(api.runtime).handoff.cancel_leave()
 
     if api.node.shards.placed:
         api.dispatch(HandOffShards(on_decided, on_finished, params.force))

@@ -25,6 +25,7 @@ from peernode.protocol.types import NodeId
 from ..api.api import Api
 from ..api.display_names import version_of
 from ..api.rpc_types import EmptyResponse, NoParams, Params, Responder
+from ..features.blobs.service import blob_service
 from ..features.surveys import survey_stores, unconfirmed_peers, with_indirect_peers
 from ..responses import SyncPeer, SyncStatus
 from .claims.interface import Comparison, KeyCopies
@@ -67,7 +68,7 @@ def status(api: Api, params: SyncStatusParams, respond: Responder[SyncStatus]) -
     """Report how many writes this node is behind and ahead of each member, including superseded writes."""
 
     def report(comparison: Comparison) -> None:
-        own, has_blobs = own_transfers(api.runtime), api.runtime.blobs.progress().blobs > 0
+        own, has_blobs = own_transfers(api.runtime), blob_service(api.runtime).progress().blobs > 0
         views, reasons = comparison.peers, comparison.reasons
         members = [(node, api.node.members[node]) for node in views if node is not None]
         holders = [
@@ -114,7 +115,7 @@ def keys(api: Api, params: SyncKeys, respond: Responder[SyncKeysResponse]) -> No
         return api.store.queries.scan(params.keyspace, params.prefix, params.after, params.limit, api.now())
 
     def find_holders() -> None:
-        page = scan() if api.runtime.blobs.progress().blobs else None
+        page = scan() if blob_service(api.runtime).progress().blobs else None
         entries = page.items if isinstance(page, ScanPage) else ()
         blobs = list({blob for entry in entries for blob in blobs_of(entry)})
 
@@ -157,7 +158,7 @@ def key_sync_view(api: Api, keyspace: str, entry: Entry, held: HeldBlobs, rows_m
     holders = None
     if blobs := blobs_of(entry):
         holders = [node for node, confirmed in held.items() if blobs <= confirmed]
-        holders += [api.node.node_id] * all(api.runtime.blobs.is_complete(*blob) for blob in blobs)
+        holders += [api.node.node_id] * all(blob_service(api.runtime).is_complete(*blob) for blob in blobs)
     copies = CLAIMS.get(api).copies_of(keyspace, entry, holders, rows_max)
     return {"key": entry.key, "version": version_of(api, entry), **copies}
 

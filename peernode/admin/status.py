@@ -12,6 +12,7 @@ from ..api.display_names import name_of
 from ..api.rpc_types import NoParams, Responder
 from ..api.subscriptions import NotificationSink
 from ..features.access.redaction import visible_finding
+from ..features.blobs.service import blob_service
 from ..features.locks.defaults import tolerated_outage_ms
 from ..features.sharding.local_shards import complete_replicas, key_count
 from ..method_table import METHOD_TABLE, TEST_ONLY_METHODS
@@ -107,7 +108,7 @@ def store_info(api: Api, _: NoParams, respond: Responder[StoreInfo]) -> None:
             "keys": api.store.queries.content.keys,
             "disk_bytes": api.runtime.disk.store_bytes()[0],
             "collection_rows": api.store.queries.collections.has_rows,
-            "has_blobs": api.runtime.blobs.progress().blobs > 0,
+            "has_blobs": blob_service(api.runtime).progress().blobs > 0,
             "has_users": bool(api.node.users.users(limit=1)),
             "clock": clock_view(api),
         }

@@ -16,6 +16,7 @@ from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE, SYSTEM_KEY
 from ..api.api import Api
 from ..api.findings import CORRUPT_ENTRIES
 from ..api.rpc_types import EmptyResponse, NoParams, Params, Responder
+from ..features.sharding.shard_api import replica_of
 from ..features.sharding.store_check import check_shards
 from ..runtime.integrity_checks import IntegrityResult
 
@@ -61,7 +62,7 @@ def check(api: Api, params: StoreCheck, respond: Responder[EmptyResponse]) -> No
 
 def check_replica(api: Api, params: StoreCheck, respond: Responder[EmptyResponse]) -> None:
     """Verify that the key listings of a local shard replica are complete, for a `store.check` on any member."""
-    listing = f"the list of keys of {api.store.replica.definition.name!r} on the node {api.node.config.name}"
+    listing = f"the list of keys of {replica_of(api).definition.name!r} on the node {api.node.config.name}"
 
     def on_finding(finding: IntegrityResult) -> None:
         error = listing_error(api, finding, listing)

@@ -16,6 +16,7 @@ from peernode.protocol.errors import RequestError
 from ..api.api import Api, FeatureState
 from ..api.rpc_types import NoParams, Responder
 from ..api.subscriptions import NotificationSink
+from ..features.blobs.service import blob_service
 from ..responses import StoreCopy
 from ..store.online_copy import copy_database
 from ..text.progress import size_text
@@ -51,7 +52,7 @@ def copy(api: Api, _: NoParams, respond: Responder[StoreCopy], sink: Notificatio
             answer(IN_USE)
             return
         try:
-            with scope, api.runtime.blobs.collection_paused():
+            with scope, blob_service(api.runtime).collection_paused():
                 sink.call_on_close(lock, scope.cancel)
                 answer(outcome := await write_copy(api))
                 if not isinstance(outcome, RequestError):
@@ -79,7 +80,7 @@ async def write_copy(api: Api) -> StoreCopy | RequestError:
         return JOURNAL_NOT_APPLIED
     hint = f"a backup needs {size_text(size := disk.store_bytes()[0])} in {api.shared.data_dir} while it runs"
     try:
-        if size > api.runtime.blobs.files.available_bytes():
+        if size > blob_service(api.runtime).files.available_bytes():
             return RequestError("storage_full", "the disk has no room for a copy of the database", hint)
         data_dir.database_copy.parent.mkdir(0o700)
         await trio.to_thread.run_sync(

@@ -9,21 +9,23 @@ from typing import Generic, TypeVar, cast
 
 import msgspec
 
+from peernode.protocol.core.blob_format import BlobRef
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
-from peernode.protocol.inputs import Barrier
+from peernode.protocol.inputs import Barrier, Put, PutMany, Resolve, Touch, Transact
 from peernode.protocol.types import Instant
 from peernode.protocol.wire.fields import Head
 
 from ..net.server_certificate import ServerCertificate
+from ..runtime.client_memory import ClientMemory
+from ..runtime.connection_limit import ConnectionLimit
 from ..runtime.local_store import LocalStore
 from ..runtime.runtime import Runtime
-from .client_memory import ClientMemory
-from .connection_limit import ConnectionLimit
 from .data.local_memory_cache import TtlCache
 from .metrics import NodeMetrics, RedisCounts
-from .rpc_types import GetResponse
+from .rpc_types import GetResponse, Needs
 
+Write = Put | PutMany | Resolve | Touch | Transact
 T = TypeVar("T")
 
 
@@ -34,8 +36,20 @@ class DaemonState:
     which the node accepts peers.
     """
 
-    def __init__(self, runtime: Runtime, socket: str, data_dir: str, listen: tuple[str, int]) -> None:
+    def __init__(
+        self,
+        runtime: Runtime,
+        socket: str,
+        data_dir: str,
+        listen: tuple[str, int],
+        write_with_blobs: Callable[[Api, Write, list[tuple[str, BlobRef]]], None],
+        needs_of: Callable[[Api, str, object], Needs],
+    ) -> None:
         self.runtime = runtime
+        self.write_with_blobs = write_with_blobs
+        """Dispatches a write once the blobs that it names are durable enough: see features/blobs/writes.py."""
+        self.needs_of = needs_of
+        """Returns the permissions that a call of a method needs, for shard routing: see admin/method_needs.py."""
         self.socket, self.data_dir = escape_non_utf8(socket), escape_non_utf8(data_dir)
         self.listen = listen
         self.started_s = runtime.environment.now().mono_s

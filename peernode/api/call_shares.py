@@ -29,8 +29,8 @@ from peernode.protocol.limits import (
 from peernode.protocol.wire.fields import Head
 
 from ..limits import CLIENT_SURVEYS_MAX, CLIENT_SURVEYS_QUEUED_MAX
+from ..runtime.connection_limit import Permits
 from .api import Api, FeatureState
-from .connection_limit import Permits
 from .rpc_types import Responder
 from .subscriptions import NotificationSink
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Annotated, Protocol, TypedDict, TypeVar
 
 import msgspec
 
+from peernode.protocol.access.rights import Permission
 from peernode.protocol.errors import Outcome
 
 T = TypeVar("T")
@@ -20,6 +21,10 @@ builds the result, which is called once the client's send buffer has space.
 
 Seeds = Annotated[tuple[str, ...], msgspec.Meta(max_length=256)]
 """The addresses of members. This is several times as many as a node dials."""
+
+
+Needs = Sequence[Permission] | None
+"""The permissions that a request needs, or None if no grant allows it."""
 
 
 class Params(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

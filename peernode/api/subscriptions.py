@@ -13,8 +13,8 @@ from typing import Any, Protocol
 from peernode.protocol.errors import RequestError
 
 from ..limits import CLIENT_ITEM_BYTES, CLIENT_SUBSCRIPTIONS_MAX, SMALL_MESSAGE_BYTES
+from ..runtime.client_memory import Account
 from .access.control import ClientOrigin, Login
-from .client_memory import Account
 
 PARSED_BYTES_PER_BYTE = 32
 """The memory that one byte of a subscription's pattern or resume token takes once it is parsed, at most."""

@@ -18,7 +18,6 @@ from peernode.protocol.identity.keys import NodeKey
 from peernode.protocol.identity.tickets import Ticket, parse
 from peernode.protocol.types import node_text
 
-from ..api.connection_limit import unauthenticated_max
 from ..client import PeernodeError, connect_sync
 from ..limits import ISSUER_WAIT_S, JOIN_ATTEMPT_S
 from ..log import Log
@@ -37,6 +36,7 @@ from ..net.join import (
 from ..net.knock import KNOCK_PREFIX, is_knock_for
 from ..net.listener import PeerListener
 from ..net.local_addresses import reaches_listener
+from ..runtime.connection_limit import unauthenticated_max
 from ..runtime.data_dir import DataDir
 from ..runtime.time_and_random import Environment
 from ..system.daemon_registry import Registration, running

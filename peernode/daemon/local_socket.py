@@ -11,10 +11,10 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
-from ..frontends.socket.server import open_listener
 from ..store.schema import NO_SPACE_ERRNOS
 from ..system.daemon_registry import find_spare_socket, make_private, spare_socket_path
 from ..system.socket_group import make_directory, share
+from ..system.unix_listener import open_listener
 from .console import print_notice
 from .fatal_errors import StartError, caused_by_option
 

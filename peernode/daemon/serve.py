@@ -27,10 +27,12 @@ from peernode.protocol.versions import WITNESS_SINCE
 
 from ..admin.diagnostics.health import health_findings
 from ..admin.diagnostics.transfers import answer_surveys
+from ..admin.method_needs import needs_of
 from ..api.api import Api, DaemonState
-from ..api.connection_limit import unauthenticated_max
 from ..api.metrics import NodeMetrics
 from ..client.tunnel.client_certificate import Credential
+from ..features.blobs.service import BlobService, blob_service
+from ..features.blobs.writes import write_with_blobs
 from ..features.leaves.acceptor import LeafAcceptor
 from ..features.leaves.channels import open_channels
 from ..features.leaves.dialer import DIALER, NOT_CONNECTED
@@ -50,6 +52,7 @@ from ..net.knock import KNOCK_PREFIX
 from ..net.listener import RELAY_PREFIX, TLS_HANDSHAKE, HandshakeHandler, PeerListener
 from ..net.server_certificate import ServerCertificate
 from ..net.tls import TlsContexts
+from ..runtime.connection_limit import unauthenticated_max
 from ..runtime.data_dir import DataDir
 from ..runtime.fault_injection import FaultInjector
 from ..runtime.inbound import InboundHandler
@@ -159,6 +162,7 @@ async def serve(
             environment=environment,
             log=log,
             nursery=nursery,
+            open_blobs=BlobService,
         )
         if setup.local is not None:
             api = open_api(read_only, setup, READ_ONLY_SERVICES)
@@ -198,6 +202,7 @@ async def serve(
                 environment=environment,
                 log=log,
                 nursery=nursery,
+                open_blobs=BlobService,
                 write_access=WriteAccess(partial(setup.new_committer or start_thread, writer), checks),
                 faults=setup.faults,
             )
@@ -268,7 +273,7 @@ def start_tasks(
     runtime.dispatch(start_input(setup))
     if setup.secret_id or setup.data_dir.is_from_secret:
         nursery.start_soon(resolve_seeds, runtime, setup.seeds)
-    nursery.start_soon(runtime.blobs.run)
+    nursery.start_soon(blob_service(runtime).run)
     nursery.start_soon(persist_known_peers, runtime, setup.data_dir)
     if setup.on_moved is not None:
         nursery.start_soon(follow_own_address, runtime, setup.address, setup.seeds, setup.on_moved)
@@ -293,7 +298,9 @@ def start_input(setup: DaemonSetup) -> Start:
 
 def open_api(runtime: Runtime, setup: DaemonSetup, services: tuple[Service, ...]) -> Api:
     listen = split_address(setup.address) if setup.listener is None else setup.listener.getsockname()[:2]
-    shared = DaemonState(runtime, setup.local_path, str(setup.data_dir.path), listen)
+    shared = DaemonState(
+        runtime, setup.local_path, str(setup.data_dir.path), listen, write_with_blobs, needs_of
+    )
     shared.uplink_error = NOT_CONNECTED if setup.uplink is not None else None
     api = shared.root_view()
     shared.certificate = setup.certificate

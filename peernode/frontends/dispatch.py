@@ -11,6 +11,7 @@ import msgspec
 
 from peernode.protocol.errors import RequestError
 
+from ..admin.method_needs import METHOD_NEEDS, needs_of
 from ..api.access.control import ACCESS
 from ..api.api import Api
 from ..api.call_shares import CALL_SHARES, METHODS_WITH_SHARES
@@ -20,7 +21,6 @@ from ..api.rpc_types import Params, Responder
 from ..api.session_tokens import with_session
 from ..api.subscriptions import NotificationSink
 from ..features.access.admin_calls import audited, is_administrative
-from ..features.access.method_needs import METHOD_NEEDS, needs_of
 from ..features.access.user_requests import responder_for, with_private_request_id
 from ..features.sharding.methods import with_shards
 from ..limits import ECHOED_CHARS_MAX, MESSAGE_BYTES_MAX, UNNORMALIZED_CHARS_MAX

@@ -12,12 +12,10 @@ from peernode.protocol.core.effects import (
     Stage,
     StoreAltered,
 )
-from peernode.protocol.features.claims.publisher import DiskChecked
-from peernode.protocol.inputs import Durable, Input, PersistFailed
+from peernode.protocol.inputs import DiskChecked, Durable, Input, PersistFailed
 from peernode.protocol.queries import NodeQueries
 from peernode.protocol.types import FullKey
 
-from ..features.blobs.service import BlobService
 from ..limits import DISK_STUCK_S, GROUP_ROWS_MAX, ROOM_CHECK_BYTES
 from ..log import Log
 from ..store.committer import (
@@ -30,6 +28,7 @@ from ..store.committer import (
     StoreFailed,
 )
 from ..store.reader import StoreReader
+from .blob_observer import BlobObserver
 from .data_dir import DataDir
 from .data_loss_log import DataLossLog
 from .disk_health import DiskHealth
@@ -61,7 +60,7 @@ class DiskOwner(Protocol):
     losses: DataLossLog
     keepalives: Keepalives
     write_trace: WriteTrace
-    blobs: BlobService
+    blobs: BlobObserver
 
     def dispatch(self, input_: Input) -> None: ...
     def fail(self, error: BaseException) -> None: ...

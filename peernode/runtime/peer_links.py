@@ -25,7 +25,6 @@ from peernode.protocol.types import LinkId, NodeId, node_text
 from peernode.protocol.versions import FRAME_PARTS_SINCE
 from peernode.protocol.wire.hello import Compression, Hello, close_frame
 
-from ..features.blobs.service import BlobService
 from ..log import Log
 from ..net.handshake import HandshakeResult
 from ..net.lingering_close import lingering_close
@@ -33,6 +32,7 @@ from ..net.link import Link, TrafficCounters
 from ..net.read_loop import ReadLoop
 from ..net.tls import TlsContexts, credential_of
 from ..net.tls_stream import TlsStream
+from .blob_observer import BlobObserver
 from .bulk import BulkTransport
 from .fault_injection import FaultInjector
 from .foreign_cluster import ForeignDials
@@ -52,7 +52,7 @@ class PeerLinksOwner(Protocol):
     log: Log
     nursery: trio.Nursery
     batch: InputBatch
-    blobs: BlobService
+    blobs: BlobObserver
 
     def dispatch(self, input_: Input) -> None: ...
 

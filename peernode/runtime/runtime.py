@@ -29,10 +29,8 @@ from peernode.protocol.core.effects import (
     EntriesFetched,
     EntrySuperseded,
     Halt,
-    Invalidated,
     MemberChanged,
-    NewChanges,
-    NewEvents,
+    Notification,
     Reply,
     Restart,
     Send,
@@ -43,12 +41,6 @@ from peernode.protocol.core.effects import (
 )
 from peernode.protocol.core.turn import Turn
 from peernode.protocol.errors import CloseReason, RequestError
-from peernode.protocol.features.leaves.link import CloseLeafLink, FetchLeafBlob, LeafAsked, SendLeafPayload
-from peernode.protocol.features.leaves.requests import ForwardToLeaves, SendToRequester
-from peernode.protocol.features.sharding.forwarding.inputs import ServeRequest
-from peernode.protocol.features.sharding.replicas.local_replicas import ShardChanges
-from peernode.protocol.features.sharding.replicas.replica import ShardReplica
-from peernode.protocol.features.sharding.replicas.supervisor import ShardRolesChanged
 from peernode.protocol.identity.certificates import ClientIdentity
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.inputs import (
@@ -68,10 +60,11 @@ from peernode.protocol.membership.relays.messages import DialRelayEnd, JoinRelay
 from peernode.protocol.node import Node
 from peernode.protocol.types import NodeId, node_text
 
-from ..features.blobs.service import BlobService
 from ..log import Log
 from ..net.tls import TlsContexts
 from ..store.reader import StoreReader
+from .blob_observer import BlobObserver
+from .bulk import BulkTransport
 from .certificate_install import install_certificates
 from .data_dir import DataDir
 from .data_loss_log import DataLossLog
@@ -87,22 +80,6 @@ from .snapshots.service import SnapshotService
 from .time_and_random import Environment
 from .write_trace import WriteTrace
 
-Notification = (
-    Invalidated
-    | MemberChanged
-    | NewChanges
-    | NewEvents
-    | ServeRequest
-    | ShardChanges
-    | ShardRolesChanged
-    | SendLeafPayload
-    | CloseLeafLink
-    | ForwardToLeaves
-    | SendToRequester
-    | FetchLeafBlob
-    | LeafAsked
-)
-"""The effects that `Runtime.subscribe` can deliver."""
 N = TypeVar("N", bound=Notification)
 
 AttachRemoteClient = Callable[
@@ -148,6 +125,7 @@ class Runtime:
         environment: Environment,
         log: Log,
         nursery: trio.Nursery,
+        open_blobs: Callable[[Runtime, BulkTransport, StoreReader], BlobObserver],
         *,
         write_access: WriteAccess | None = None,
         faults: FaultInjector | None = None,
@@ -216,7 +194,8 @@ class Runtime:
         self.links = PeerLinks(self, contexts, faults)
         self.poller_fds = [self.links.read_loop.fileno()]
         """The epoll descriptors of the links and of each frontend's poll loop."""
-        self.blobs = BlobService(self, self.links.bulk, reader)
+        self.blobs = open_blobs(self, self.links.bulk, reader)
+        """The blob service. Code above the runtime gets its whole interface from `blob_service`."""
         self.snapshots = SnapshotService(node.components, self.links.bulk, reader, keys, self.dispatch)
         self.keepalives = Keepalives(node, self.links.by_id, lambda: self._sleep.deadline)
         node.components.replica.progress.report = self.keepalives.send_if_late
@@ -272,10 +251,6 @@ class Runtime:
     def fail(self, error: BaseException) -> None:
         """Stop the daemon with a fatal error."""
         self.nursery.start_soon(raise_fatal, error)
-
-    def open_shard_store(self, replica: ShardReplica) -> LocalStore:
-        """Return a new `LocalStore` for this node's replica of a shard."""
-        return LocalStore(self, self.core, self.reader, replica)
 
     @property
     def turn(self) -> Turn | None:
@@ -369,6 +344,7 @@ class Runtime:
         """Return the function that performs each type of effect, except for `Send`."""
         nursery, links, log = self.nursery, self.links, self.log
         return {
+            **dict.fromkeys(Notification.__subclasses__(), self._notify),
             Reply: self._reply,
             Stage: self._stage,
             Dial: lambda effect: nursery.start_soon(links.dialer.dial, effect),
@@ -383,18 +359,6 @@ class Runtime:
             EntriesFetched: self.write_trace.on_fetched,
             EntrySuperseded: self.write_trace.on_superseded,
             StoreAltered: self.disk.on_altered,
-            Invalidated: self._notify,
-            NewChanges: self._notify,
-            NewEvents: self._notify,
-            ServeRequest: self._notify,
-            ShardChanges: self._notify,
-            ShardRolesChanged: self._notify,
-            SendLeafPayload: self._notify,
-            CloseLeafLink: self._notify,
-            ForwardToLeaves: self._notify,
-            SendToRequester: self._notify,
-            FetchLeafBlob: self._notify,
-            LeafAsked: self._notify,
             EmitLog: lambda line: log.event(line.event, **dict(line.fields)),
             InstallCertificates: lambda effect: nursery.start_soon(self._install_certificates, effect),
             Shutdown: lambda _: self.stopped.set(),

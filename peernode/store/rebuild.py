@@ -25,8 +25,7 @@ from typing import Any
 
 from peernode.protocol.antientropy.pull_session import RESUME_META_KEY
 from peernode.protocol.collections.layout import TIMESTAMP_BYTES
-from peernode.protocol.core.rows import ReplicaRow
-from peernode.protocol.features.sharding.replicas.supervisor import LAST_REPLICA_META_KEY
+from peernode.protocol.core.rows import LAST_REPLICA_META_KEY, ReplicaRow
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
 from peernode.protocol.kv.idempotency import REQUEST_RECORD
 from peernode.protocol.recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncCause

@@ -19,6 +19,10 @@ class Effect(msgspec.Struct, frozen=True):
     """Base class of the actions that the core returns for the runtime to perform."""
 
 
+class Notification(Effect, frozen=True):
+    """Base class of the effects that the runtime passes to the subscribers of their type, as features need."""
+
+
 class Stage(Effect, frozen=True):
     """Store `rows` durably in one transaction, then report `Durable(number)` or `PersistFailed`.
 
@@ -96,7 +100,7 @@ class Reply(Effect, frozen=True):
     outcome: Outcome
 
 
-class MemberChanged(Effect, frozen=True):
+class MemberChanged(Notification, frozen=True):
     """A member is new, or its state has changed."""
 
     node: NodeId
@@ -141,7 +145,7 @@ class StoreAltered(Effect, frozen=True):
     is_only_replica: bool = False
 
 
-class Invalidated(Effect, frozen=True, gc=False):
+class Invalidated(Notification, frozen=True, gc=False):
     """Another node has invalidated the cached value of a key, or of all keys that match a glob."""
 
     node: NodeId
@@ -149,11 +153,11 @@ class Invalidated(Effect, frozen=True, gc=False):
     is_glob: bool
 
 
-class NewChanges(Effect, frozen=True, gc=False):
+class NewChanges(Notification, frozen=True, gc=False):
     """Wake the watchers, because keys have changed or expired."""
 
 
-class NewEvents(Effect, frozen=True, gc=False):
+class NewEvents(Notification, frozen=True, gc=False):
     """Wake the subscribers, because the replay buffer has new events."""
 
 

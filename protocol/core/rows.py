@@ -13,6 +13,9 @@ import msgspec
 from ..expiry_encoding import Lifetime
 from ..types import NodeId
 
+LAST_REPLICA_META_KEY = "last_replica"
+"""The `MetaRow` that holds the highest number that this store has given to a shard replica."""
+
 
 class Entry(msgspec.Struct, Lifetime, frozen=True, gc=False):
     """One version of one key: the unit that is stored, replicated and compared.

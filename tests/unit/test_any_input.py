@@ -23,7 +23,6 @@ from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import CloseReason
 from peernode.protocol.features.blobs.rules import NeedLinks
 from peernode.protocol.features.claims.overrides import AcknowledgeDamage
-from peernode.protocol.features.claims.publisher import DiskChecked
 from peernode.protocol.features.claims.survey import SurveyStores
 from peernode.protocol.features.events.bus import Publish, PublishLocal, Unsubscribe
 from peernode.protocol.features.events.deliveries import SendClaim
@@ -51,7 +50,6 @@ from peernode.protocol.features.leaves.requests import (
 from peernode.protocol.features.sharding.forwarding.inputs import RequestServed, RouteRequest
 from peernode.protocol.features.sharding.placement.departure import CancelHandoff, HandOffShards
 from peernode.protocol.features.sharding.placement.planner import Rebalance
-from peernode.protocol.features.sharding.replicas.local_replicas import ShardInput
 from peernode.protocol.identity.tickets import JoinRequest
 from peernode.protocol.inputs import (
     AddressChanged,
@@ -60,6 +58,7 @@ from peernode.protocol.inputs import (
     CreateKeyspace,
     Delete,
     DialFailed,
+    DiskChecked,
     DropKeyspace,
     Durable,
     Expect,
@@ -85,6 +84,7 @@ from peernode.protocol.inputs import (
     SetExpiry,
     SetPrimary,
     SetVoters,
+    ShardInput,
     SkipFirstSync,
     Start,
     Tick,

@@ -10,6 +10,7 @@ import trio
 from ...api.api import Api, FeatureState
 from ...api.rpc_types import NoParams, Params, Responder
 from ...api.session_tokens import encode_token
+from ...features.blobs.service import blob_service
 from ...features.sharding.sync_wait import wait_for_shards
 from ...limits import SYNC_WAIT_MS_MAX
 from ...responses import CaughtUp, MissingData, OkToStop
@@ -37,8 +38,8 @@ def ok_to_stop(api: Api, _: NoParams, respond: Responder[OkToStop]) -> None:
         reasons, warnings = await CLAIMS.get(api).stop_verdict(own)
         if (
             not reasons
-            and api.runtime.blobs.is_in_use
-            and (blobs := await api.runtime.blobs.handoff.sole_copies())
+            and blob_service(api.runtime).is_in_use
+            and (blobs := await blob_service(api.runtime).handoff.sole_copies())
         ):
             reasons.append(f"no reachable member has a copy of {blobs}")
         respond({"ok": not reasons, "reasons": reasons, "warnings": warnings})

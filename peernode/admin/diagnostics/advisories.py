@@ -15,10 +15,10 @@ from peernode.protocol.types import NodeId
 from peernode.protocol.versions import PROFILES_SINCE
 
 from ...api.api import Api, FeatureState
-from ...api.connection_limit import RAISE_FILE_LIMIT_HINT, files_for_clients
 from ...api.findings import warning
 from ...limits import CLIENTS_MAX, MEMORY_EXCESS_FACTOR, RESTART_LOOP_MIN, RESTARTS_APART_S
 from ...responses import NodeFinding
+from ...runtime.connection_limit import RAISE_FILE_LIMIT_HINT, files_for_clients
 from ...system.memory import resident_bytes
 from .health import network_remedy
 

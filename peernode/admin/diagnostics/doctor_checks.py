@@ -24,6 +24,7 @@ from peernode.protocol.types import node_text
 from ...api.api import Api
 from ...api.findings import problem, warning
 from ...features.access.health import check_merged_users
+from ...features.blobs.service import blob_service
 from ...features.sharding.local_shards import LagTotals
 from ...features.sharding.placement_checks import check_placement
 from ...limits import (
@@ -193,7 +194,8 @@ def check_free_space(api: Api) -> Iterator[NodeFinding]:
         if free < min(DISK_FREE_BYTES_LOW, total // 10):
             yield full_disk_finding(api, "the disk is nearly full")
         elif (
-            api.runtime.blobs.progress().blobs and api.runtime.blobs.files.available_bytes() < CHUNK_BYTES_MAX
+            blob_service(api.runtime).progress().blobs
+            and blob_service(api.runtime).files.available_bytes() < CHUNK_BYTES_MAX
         ):
             yield full_disk_finding(api, "the disk has room for small writes, but not for large files")
 

@@ -34,12 +34,13 @@ from peernode.protocol.versions import COLLECTORS_SINCE
 from ...api.api import Api, FeatureState
 from ...api.callbacks import result_of
 from ...api.display_names import name_of
+from ...api.report_requests import ReportRequest
 from ...api.rpc_types import Params, Responder
 from ...features.surveys import metered_names
 from ...limits import BULK_BODY_BYTES_MAX, WATCH_BYTES_PER_DAY
 from ...method_table import REPORT_TOPIC
 from ...net.bulk_connection import BulkError
-from .report_responder import ReportRequest, figures_reply
+from .report_responder import figures_reply
 
 OWN_KIND, ALL_KIND = "report", "reports"
 REQUEST = ReportRequest("figures", with_links=True, with_shard_counts=True)

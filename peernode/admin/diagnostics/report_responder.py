@@ -15,11 +15,10 @@ from typing import Any
 
 import msgspec
 
-from peernode.protocol.errors import DECODE_ERRORS
-from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 from peernode.protocol.types import node_text
 
 from ...api.api import Api
+from ...api.report_requests import ReportRequest, decode_request
 from ...api.reported_findings import kind_of
 from ...api.subscriptions import NotificationSink
 from ...features.events import methods as event
@@ -27,29 +26,10 @@ from ...method_table import REPORT_TOPIC
 from ...responses import MetricsReport, NodeFinding
 from ...version import VERSION
 from ..key_counts import shard_counts, user_key_count
-from ..log import LineCount, read_log_page
+from ..log import read_log_page
 from .doctor_checks import ProbeRunner
 from .health import health_findings
 from .trace import trace_key
-
-
-class ReportRequest(msgspec.Struct, frozen=True):
-    """A request for the diagnostic report named by `about`.
-
-    For the log report, `after` maps node ids to log cursors, and a node without a cursor returns its `last` lines.
-    For a write trace, `keyspace` and `key` select the key. With `with_links`, the reply also lists the ids of the
-    members to which the node has a live direct link. With `with_shard_counts`, it has the number of keys in each of
-    the node's shard replicas.
-    """
-
-    about: str
-    after: dict[str, str] = {}
-    last: LineCount = 0
-    keyspace: str = DEFAULT_KEYSPACE
-    key: bytes = b""
-    with_links: bool = False
-    with_shard_counts: bool = False
-
 
 ReportSender = Callable[[object], None]
 
@@ -105,13 +85,6 @@ def figures_reply(api: Api, request: ReportRequest) -> bytes:
     findings = list(health_findings(api))
     kinds = [kind_of(it) for it in findings]
     return encode_reply(api, request, metrics_report(api, findings), reason_kinds=kinds)
-
-
-def decode_request(data: bytes) -> ReportRequest:
-    try:
-        return msgspec.json.decode(data, type=ReportRequest)
-    except DECODE_ERRORS:
-        return ReportRequest("nothing")
 
 
 def metrics_report(api: Api, findings: list[NodeFinding]) -> MetricsReport:

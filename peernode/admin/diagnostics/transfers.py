@@ -21,6 +21,7 @@ from peernode.protocol.types import NodeId
 from peernode.protocol.wire.fields import COUNTER_MAX
 
 from ...api.api import Api, FeatureState
+from ...features.blobs.service import blob_service
 from ...limits import TRANSFER_SURVEY_BLOBS_MAX, TRANSFER_SURVEY_S, TRANSFER_SURVEYS_MAX
 from ...net.bulk_connection import BulkError
 from ...runtime.runtime import Runtime
@@ -54,12 +55,14 @@ class TransferReport(msgspec.Struct, frozen=True):
 
 
 def own_transfers(runtime: Runtime, blobs: Sequence[NamedBlob] = ()) -> TransferReport:
-    progress, (done, remaining) = runtime.blobs.progress(), runtime.snapshots.progress()
+    progress, (done, remaining) = blob_service(runtime).progress(), runtime.snapshots.progress()
     return TransferReport(
         min(progress.bytes_done + done, COUNTER_MAX),
         min(progress.bytes_remaining + remaining, COUNTER_MAX),
         progress.blobs_incomplete,
-        frozenset(position for position, blob in enumerate(blobs) if runtime.blobs.is_complete(*blob)),
+        frozenset(
+            position for position, blob in enumerate(blobs) if blob_service(runtime).is_complete(*blob)
+        ),
     )
 
 

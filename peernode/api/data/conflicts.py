@@ -19,11 +19,11 @@ from peernode.protocol.limits import SCAN_BYTES_MAX, SCAN_ITEMS_MAX
 from peernode.protocol.outcomes import Written
 from peernode.protocol.replica.entry import row_bytes, version_text
 
-from ...features.blobs.writes import dispatch_write
 from ...responses import Conflicts, Sibling, Undecided
 from ..api import Api
 from ..display_names import name_of
 from ..rpc_types import Params, Responder
+from ..writes import dispatch_write
 
 
 class KvConflicts(Params, frozen=True):

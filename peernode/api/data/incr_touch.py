@@ -13,10 +13,10 @@ from peernode.protocol.kv.counters.increment import COUNTER_VALUE_MAX
 from peernode.protocol.outcomes import CountResult, KeyAbsent, Written
 from peernode.protocol.replica.entry import version_text
 
-from ...features.blobs.writes import dispatch_write, value_naming_blob
 from ..api import Api
 from ..rpc_types import Params, Responder
 from ..session_tokens import with_read_repair
+from ..writes import dispatch_write, value_naming_blob
 from .kv import PutResponse, not_found
 
 

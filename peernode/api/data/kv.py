@@ -37,13 +37,13 @@ from peernode.protocol.limits import (
 from peernode.protocol.outcomes import KeyAbsent, Written
 from peernode.protocol.replica.entry import row_bytes, version_text
 
-from ...features.blobs.writes import dispatch_write
 from ..api import Api
 from ..display_names import name_of, version_of
 from ..rpc_types import GetResponse, LagFields, Params, Responder, T
 from ..session_tokens import with_read_repair
 from ..staleness import NO_LAG, defer_until_measured, get_fresh, lag_within, local_lag, with_lag
 from ..subscriptions import NotificationSink
+from ..writes import dispatch_write
 from .conflicts import find_sibling, unresolved_read_error
 from .keepalive import with_timer
 from .txn import conflict_error, to_client_error

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import trio
 
-from ...frontends.socket.server import open_listener
+from ...system.unix_listener import open_listener
 from ..transport import fork_safety
 from ..transport.connection import CONNECT_RETRY_S
 from ..transport.fork_safety import BackgroundThread, PerProcess, ProcessId, this_process

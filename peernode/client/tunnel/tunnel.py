@@ -11,13 +11,14 @@ from pathlib import Path
 import msgpack
 import trio
 
-from ...frontends.socket.rpc import RESPONSE, UNKNOWN_REQUEST_ID
-from ...frontends.socket.server import open_listener
 from ...limits import ACCEPT_RETRY_S
+from ...method_table import UNKNOWN_REQUEST_ID
 from ...net.lingering_close import lingering_close
 from ...net.tunnel_relay import relay
+from ...system.unix_listener import open_listener
 from ..errors import UNSENT, PeernodeError
 from ..transport.login import Password, login_params
+from ..transport.rpc import RESPONSE
 from .client_certificate import Credential
 from .connect import NoMemberReachable, close_on_fork, connect_any_member
 from .login import log_in

@@ -16,16 +16,15 @@ from peernode.protocol.access.rights import Level
 from peernode.protocol.access.rows import DEFAULT_USER
 from peernode.protocol.errors import RequestError
 
-from ...admin.diagnostics.report_responder import decode_request
 from ...api.access.audit import AuditLog
 from ...api.access.control import ClientOrigin, Login, credential_text
 from ...api.api import Api, FeatureState
-from ...api.rpc_types import Params, Responder
+from ...api.report_requests import decode_request
+from ...api.rpc_types import Needs, Params, Responder
 from ...api.subscriptions import NotificationSink
 from ...limits import AUDIT_READS_INTERVAL_S
 from ...method_table import METHOD_TABLE
 from ..events.methods import EventRequest
-from .method_needs import Needs
 
 LOGGED_TEXTS = frozenset("name id user node level scope keyspace policy voters seeds set remove".split())  # noqa: SIM905
 """The text parameters that are known to hold no secret, key or value. Numbers and flags are always logged."""

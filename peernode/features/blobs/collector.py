@@ -20,7 +20,6 @@ from itertools import islice
 import trio
 
 from peernode.protocol.features.blobs.catalog import Blob, KeyspaceBlobs
-from peernode.protocol.features.leaves.link import REFUSED_ID
 from peernode.protocol.limits import BLOB_RESUME_S, CHUNK_BYTES_MAX
 
 from ...limits import BLOB_COLLECT_REST, BLOB_FILES_PER_JOB, BLOB_POLL_S
@@ -124,7 +123,7 @@ class Collector:
         rules, keyspace, marks = self._context.rules, space.keyspace, Marks()
         pending = rules.staged_references(keyspace) | rules.prepared_references(keyspace)
         pending.update(blob.ref for blob in self._fetcher.running if blob.keyspace == keyspace)
-        if (refused := self._context.catalog.get(REFUSED_ID)) is not None:
+        if (refused := self._context.catalog.get(self._context.owner.node.refused_keyspace)) is not None:
             # Keep the blobs of a leaf's refused writes until they have been copied to `local/refused`.
             pending.update(blob.ref for blob in refused.wanted)
         if self._context.has_remote_members:

@@ -24,7 +24,6 @@ from peernode.protocol.core.blob_format import Chunk, unpack_reference
 from peernode.protocol.features.blobs.catalog import Blob
 from peernode.protocol.features.blobs.delta import SimilarChunks
 from peernode.protocol.features.blobs.messages import FindChunks, IsFetching
-from peernode.protocol.features.leaves.link import REFUSED_ID
 from peernode.protocol.limits import BLOB_BATCH_MAX
 from peernode.protocol.types import NodeId
 from peernode.protocol.versions import DELTAS_SINCE
@@ -169,7 +168,8 @@ class Fetcher:
 
     async def _fetch(self, blob: Blob, source: NodeId | None) -> str | None:
         """Try to complete a blob. Return the reason if it stays incomplete, or None if it waits for a hub."""
-        if self._context.owner.node.config.is_leaf and blob.keyspace == REFUSED_ID and blob.entries:
+        node = self._context.owner.node
+        if node.config.is_leaf and blob.keyspace == node.refused_keyspace and blob.entries:
             await self._copy_refused(blob)
             return await self._ask_each([], blob, "this leaf has lost chunks of a refused write")
         if self._context.uplink is not None:

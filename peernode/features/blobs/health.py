@@ -8,6 +8,7 @@ from ...api.api import Api, escape_non_utf8
 from ...api.findings import problem, warning
 from ...responses import NodeFinding
 from ...text.progress import size_text
+from .service import blob_service
 
 BLOBS_REMEDY = (
     "free disk space, or start a member that has the data, and the transfer resumes automatically; "
@@ -17,7 +18,7 @@ BLOBS_REMEDY = (
 
 def check_health(api: Api) -> Iterator[NodeFinding]:
     """Report blobs that this node lacks: as a warning while they arrive, and as a problem if fetching is stuck."""
-    progress, about = api.runtime.blobs.progress(), f"{api.node.config.name} blobs"
+    progress, about = blob_service(api.runtime).progress(), f"{api.node.config.name} blobs"
     if not progress.blobs_incomplete:
         return
     lacking = f"{size_text(progress.bytes_remaining)} of blobs (the content of large files and databases)"

@@ -32,6 +32,7 @@ from ...api.subscriptions import NotificationSink
 from ...limits import BLOB_PACED_REST_MAX_S, BLOB_WAIT_MS_MAX, SMALL_MESSAGE_BYTES
 from .handles import HANDLES, Handle
 from .keyspaces import keyspace_id
+from .service import blob_service
 from .types import BlobError
 from .uploads import Upload
 
@@ -151,7 +152,7 @@ def check(api: Api, params: BlobCheck, respond: Responder[CheckResponse]) -> Non
     """Report why blobs cannot be stored in a keyspace. The reason is empty if they can."""
 
     async def work(keyspace: int) -> CheckResponse:
-        error = api.runtime.blobs.unsupported(keyspace)
+        error = blob_service(api.runtime).unsupported(keyspace)
         return {"reason": "" if error is None else error.message}
 
     _run(api, params.keyspace, work, respond)
@@ -161,7 +162,7 @@ def begin(api: Api, params: BlobBegin, respond: Responder[HandleResponse], sink:
     """Open an upload, whose chunks are kept until it is closed."""
 
     async def work(keyspace: int) -> HandleResponse:
-        upload = api.runtime.blobs.open_upload(keyspace, params.size, params.acks)
+        upload = blob_service(api.runtime).open_upload(keyspace, params.size, params.acks)
         return {"handle": HANDLES.get(api).add(sink, Handle(keyspace, upload.close, upload))}
 
     _run(api, params.keyspace, work, respond)
@@ -232,9 +233,9 @@ def pin(api: Api, params: BlobPin, respond: Responder[HandleResponse], sink: Not
     async def work(keyspace: int) -> HandleResponse:
         pins = ExitStack()
         if params.ref is None:
-            pins.enter_context(api.runtime.blobs.collection_paused())
+            pins.enter_context(blob_service(api.runtime).collection_paused())
         else:
-            pins.callback(api.runtime.blobs.pin(keyspace, _parse_ref(params.ref)))
+            pins.callback(blob_service(api.runtime).pin(keyspace, _parse_ref(params.ref)))
         return {"handle": HANDLES.get(api).add(sink, Handle(keyspace, pins.close))}
 
     _run(api, params.keyspace, work, respond)
@@ -244,13 +245,15 @@ def state(api: Api, params: BlobQuery, respond: Responder[StateResponse]) -> Non
     """Report how much of a blob this node holds, after waiting for it to be complete."""
 
     async def work(keyspace: int) -> StateResponse:
-        held = await api.runtime.blobs.state(keyspace, _parse_ref(params.ref), params.wait_ms / 1000)
+        held = await blob_service(api.runtime).state(keyspace, _parse_ref(params.ref), params.wait_ms / 1000)
         return {
             "size": held.size,
             "bytes_held": held.bytes_held,
             "is_complete": held.is_complete,
             "error": held.error,
-            "pause_ms": round(1000 * BLOB_PACED_REST_MAX_S) if api.runtime.blobs.pacer.is_active else 0,
+            "pause_ms": round(1000 * BLOB_PACED_REST_MAX_S)
+            if blob_service(api.runtime).pacer.is_active
+            else 0,
         }
 
     _run(api, params.keyspace, work, respond)
@@ -262,8 +265,12 @@ def list_chunks(
     """Read the chunk list of a blob. A client that has named no user also learns where the chunks are stored."""
 
     async def work(keyspace: int) -> ListResponse:
-        chunks = await api.runtime.blobs.chunk_list(keyspace, _parse_ref(params.ref), params.wait_ms / 1000)
-        directory = b"" if sink.login else bytes(api.runtime.blobs.files.root.absolute() / str(keyspace))
+        chunks = await blob_service(api.runtime).chunk_list(
+            keyspace, _parse_ref(params.ref), params.wait_ms / 1000
+        )
+        directory = (
+            b"" if sink.login else bytes(blob_service(api.runtime).files.root.absolute() / str(keyspace))
+        )
         return {"chunks": pack_chunk_list(chunks), "directory": directory}
 
     _run(api, params.keyspace, work, respond)
@@ -274,7 +281,9 @@ def get(api: Api, params: BlobGet, respond: Responder[ChunkResponse]) -> None:
 
     async def work(keyspace: int) -> ChunkResponse:
         ref, chunk = _parse_ref(params.ref), Chunk(params.hash, params.size)
-        return {"data": await api.runtime.blobs.read_chunk(keyspace, ref, chunk, params.wait_ms / 1000)}
+        return {
+            "data": await blob_service(api.runtime).read_chunk(keyspace, ref, chunk, params.wait_ms / 1000)
+        }
 
     _run(api, params.keyspace, work, respond)
 

@@ -1,4 +1,4 @@
-"""The daemon's interface to blobs, `Runtime.blobs`. docs/internals/blobs.md explains the rules that it keeps."""
+"""The daemon's interface to blobs, `BlobService`. docs/internals/blobs.md explains the rules that it keeps."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from peernode.protocol.types import FullKey
 
 from ...limits import BLOB_WAITS_MAX
 from ...runtime.bulk import BulkTransport
+from ...runtime.runtime import Runtime
 from ...store.blob_references import read_referrer, read_referrers
 from ...store.reader import StoreReader
-from ..leaves.blob_transfers import LeafTransfers
 from .auditor import Auditor
 from .chunk_holds import HOLD_ALL
 from .collector import Collector
@@ -36,11 +36,17 @@ from .uploads import Uploads
 FOREIGN_CHUNK = RequestError("invalid", "the blob has no chunk with this hash", "blob.list gives its chunks")
 
 
+def blob_service(runtime: Runtime) -> BlobService:
+    """Return the blob service of a node, which its runtime knows only as a `BlobObserver`."""
+    assert isinstance(runtime.blobs, BlobService)
+    return runtime.blobs
+
+
 class BlobService:
     """Keeps the catalog in step with the database, and serves reads. Methods raise `BlobError`."""
 
     def __init__(self, owner: BlobOwner, bulk: BulkTransport, reader: StoreReader) -> None:
-        self._context = context = BlobContext(owner, bulk)
+        self.context = context = BlobContext(owner, bulk)
         self._reader, self._catalog, self._disk = reader, context.catalog, context.disk
         self._is_witness = owner.node.config.is_witness
         self._fetcher = Fetcher(context)
@@ -52,9 +58,9 @@ class BlobService:
         self.files, self.counters, self.pacer = self._disk.files, self._disk.counters, self._disk.pacer
         self.unsupported, self.is_complete = context.rules.unsupported, self._catalog.is_complete
         self.open_upload, self.admit_write = uploads.open_upload, uploads.admit_write
-        self.collection_paused, self.on_entries_lost = self._collector.paused, self._collector.begin_recovery
+        self.collection_paused = self._collector.paused
         self.scrub, self.run_blocking = self._auditor.scrub, self._disk.run
-        self.leaf_transfers = LeafTransfers(context, self._fetcher.exchange)
+        self.exchange = self._fetcher.exchange
         self._knows_holds = False
         self._waits = 0
         if not self._is_witness:
@@ -62,13 +68,13 @@ class BlobService:
 
     async def run(self) -> None:
         """Check, fetch and collect chunks, from the first use of a blob on. Call this after the input `Start`."""
-        owner = self._context.owner
+        owner = self.context.owner
         if owner.node.root_store.completeness.awaits_first_sync or owner.losses.incidents:
             self.on_entries_lost()
-        await self._context.in_use.wait()
+        await self.context.in_use.wait()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._fetcher.run)
-            nursery.start_soon(self._context.abandon_silent_members)
+            nursery.start_soon(self.context.abandon_silent_members)
             await self._auditor.check_at_startup()
             self.handoff.is_checked = True
             nursery.start_soon(self._promises.run)
@@ -79,7 +85,7 @@ class BlobService:
 
     @property
     def is_in_use(self) -> bool:
-        return self._context.in_use.is_set()
+        return self.context.in_use.is_set()
 
     @property
     def bytes_stored(self) -> int:
@@ -104,7 +110,7 @@ class BlobService:
         """Return how much of a blob this node holds, after waiting up to `wait_s` for all of it."""
         with self._pinned(keyspace, ref, is_urgent=wait_s > 0) as blob:
             with self._waiting(wait_s) as allowed_s:
-                await self._context.wait_until(lambda: blob.is_complete, allowed_s)
+                await self.context.wait_until(lambda: blob.is_complete, allowed_s)
             return BlobState(ref.size, blob.bytes_held, blob.is_complete, blob.error)
 
     async def chunk_list(self, keyspace: int, ref: BlobRef, wait_s: float) -> list[Chunk]:
@@ -116,13 +122,16 @@ class BlobService:
 
     def set_uplink(self, uplink: Callable[[BlobRef], LinkSource] | None) -> None:
         """On a leaf, set the source from which blobs are fetched, or None while the leaf is cut off."""
-        self._context.uplink = uplink
+        self.context.uplink = uplink
         self.on_link_up()
+
+    def on_entries_lost(self) -> None:
+        self._collector.begin_recovery()
 
     def on_link_up(self) -> None:
         if self.is_in_use:
             self._fetcher.on_link_up()
-            self._context.notify()
+            self.context.notify()
 
     def on_durable(self, stages: Iterable[Stage]) -> None:
         """Update the catalog from committed rows. This runs for every row, so the common case comes first."""
@@ -147,7 +156,7 @@ class BlobService:
         """Return whether a row was written here, and not by a program that is waiting for its own transfers."""
         if not isinstance(row, Entry):
             return isinstance(row, ShardRows)
-        is_local = row.node == self._context.owner.keys.node_id
+        is_local = row.node == self.context.owner.keys.node_id
         return is_local and row.keyspace not in self._catalog and row.keyspace != SIBLINGS_KEYSPACE
 
     def _on_row(self, keyspace: int, key: bytes, entry: Entry | None) -> None:
@@ -174,7 +183,7 @@ class BlobService:
         return space.set_referrer(referrer[1], refs, trio.current_time())
 
     def _load(self) -> None:
-        context = self._context
+        context = self.context
         for referrer, refs in read_referrers(self._reader):
             if self._set_referrer(referrer, refs):
                 context.in_use.set()
@@ -221,7 +230,7 @@ class BlobService:
         with self._pinned(keyspace, ref, is_urgent=True) as blob, self._waiting(wait_s) as allowed_s:
             deadline_s, is_repairing = trio.current_time() + allowed_s, False
             while True:
-                changed, was_complete = self._context.changed, blob.is_complete
+                changed, was_complete = self.context.changed, blob.is_complete
                 may_exist = was_complete or self._disk.has_file(keyspace, chunk_hash)
                 if may_exist and (data := await self._disk.read(keyspace, chunk_hash)) is not None:
                     return data

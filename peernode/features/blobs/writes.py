@@ -6,31 +6,25 @@ reference that the client merely copied from another value, the other members ar
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import ExitStack
 
 import msgspec
 import trio
 
-from peernode.protocol.core.blob_format import BlobRef, reference_in
+from peernode.protocol.core.blob_format import BlobRef
 from peernode.protocol.errors import Outcome, RequestError
-from peernode.protocol.inputs import ACKS_WAIT_MS, Barrier, Put, PutMany, Resolve, Touch, Transact
+from peernode.protocol.inputs import ACKS_WAIT_MS, Barrier, Put, PutMany, Transact
 
-from ...api.api import Api
-from ...api.rpc_types import KeyParams
+from ...api.api import Api, Write
 from ...limits import BLOB_WAIT_MS_MAX
 from .keyspaces import keyspace_id
+from .service import blob_service
 from .types import BlobError
 
-Write = Put | PutMany | Resolve | Touch | Transact
 
-
-def dispatch_write(api: Api, write: Write, values: Iterable[tuple[str, bytes | None]]) -> None:
-    """Dispatch a write, or reply to it with an error. `values` has the keyspace name and value of each key."""
-    named = [(name, ref) for name, value in values if (ref := reference_in(value))]
-    if not named:
-        api.dispatch(write)
-        return
+def write_with_blobs(api: Api, write: Write, named: list[tuple[str, BlobRef]]) -> None:
+    """Dispatch a write, or reply to it with an error. `named` has the keyspace name and reference of each blob."""
     assert callable(write.ref)
     try:
         blobs = {(keyspace_id(api, name), ref) for name, ref in named}
@@ -38,15 +32,6 @@ def dispatch_write(api: Api, write: Write, values: Iterable[tuple[str, bytes | N
         write.ref(failure.error)
     else:
         BlobWrite(api, write, write.ref, sorted(blobs)).start()
-
-
-def value_naming_blob(api: Api, params: KeyParams) -> bytes | None:
-    """Return the key's value if it names a blob, which this node must hold in order to extend the key's life."""
-    keyspace = api.store.queries.resolve(params.keyspace)
-    newest = None if isinstance(keyspace, RequestError) else api.store.queries.newest(keyspace.id, params.key)
-    if newest is None or reference_in(newest.value) is None:
-        return None
-    return None if api.store.queries.get(params.keyspace, params.key, api.now()) is None else newest.value
 
 
 class BlobWrite:
@@ -79,7 +64,7 @@ class BlobWrite:
 
     def _admit(self) -> None:
         for keyspace, ref in self._blobs:
-            release = self._api.runtime.blobs.admit_write(keyspace, ref, self._acks)
+            release = blob_service(self._api.runtime).admit_write(keyspace, ref, self._acks)
             if isinstance(release, RequestError):
                 raise BlobError(release)
             self._pins.callback(release)
@@ -89,7 +74,7 @@ class BlobWrite:
         deadline_s = trio.current_time() + min(self._wait_ms, BLOB_WAIT_MS_MAX) / 1000
         try:
             for keyspace, ref in self._blobs:
-                upload = self._api.runtime.blobs.open_upload(keyspace, 0, self._acks)
+                upload = blob_service(self._api.runtime).open_upload(keyspace, 0, self._acks)
                 self._pins.callback(upload.close)
                 await upload.adopt(ref)
                 await upload.replicate(self._acks, max(0.0, deadline_s - trio.current_time()))

@@ -18,7 +18,6 @@ from peernode.protocol.types import NodeId, node_text
 
 from ...api.access.control import ACCESS, ClientOrigin, Login
 from ...api.api import Api
-from ...api.connection_limit import ClientPort, Slot, user_client
 from ...limits import (
     LEAF_BUFFERS_BYTES_MAX,
     LEAF_HANDSHAKE_S,
@@ -33,6 +32,7 @@ from ...net.lingering_close import reject_plain_connection
 from ...net.listener import TLS_HANDSHAKE, PeerListener, ServeConnection
 from ...net.tls import credential_of, remote_client_of
 from ...net.tls_stream import TlsStream
+from ...runtime.connection_limit import ClientPort, Slot, user_client
 from ...runtime.inbound import InboundHandler
 from ...runtime.time_and_random import sleep_aligned
 from ...system.resource_limits import files_max

@@ -27,8 +27,9 @@ from peernode.protocol.types import LinkId
 from ...api.api import Api
 from ...limits import CHUNK_DOWNLOADS_MAX, LEAF_CHUNK_WAIT_S, LEAF_TRANSFERS_MAX
 from ...net.bulk_connection import BulkError
+from ..blobs.service import blob_service
 from ..blobs.types import BlobError, unavailable
-from .blob_transfers import rest_after
+from .blob_transfers import LeafTransfers, rest_after
 from .link import DETAIL_CHARS_MAX, LeafLink, decode
 from .switchboard import SWITCHBOARD, ChannelHandler
 
@@ -108,7 +109,8 @@ class BlobChannel(ChannelHandler):
     """Both ends of the blob channel. Each user has one transfer at a time in each direction, at a limited rate."""
 
     def __init__(self, api: Api, channel: int) -> None:
-        self._api, self._blobs, self._channel = api, api.runtime.blobs, channel
+        self._api, self._blobs, self._channel = api, blob_service(api.runtime), channel
+        self._leaf_transfers = LeafTransfers(self._blobs.context, self._blobs.exchange)
         self._board = SWITCHBOARD.get(api)
         self._transfers: dict[LinkId, Transfers] = {}
         self._sending, self._receiving = Turns(), Turns()
@@ -178,7 +180,7 @@ class BlobChannel(ChannelHandler):
 
     async def _read(self, link: LeafLink, ref: BlobRef, request: GetDelta) -> bytes:
         keyspace, blobs = request.keyspace, self._blobs
-        if blobs.leaf_transfers.is_readable(keyspace, ref, self._may_read(link, keyspace)):
+        if self._leaf_transfers.is_readable(keyspace, ref, self._may_read(link, keyspace)):
             chunks = await blobs.chunk_list(keyspace, ref, LEAF_CHUNK_WAIT_S)
             if request.hash == ref.hash:
                 return pack_chunk_list(chunks)
@@ -196,9 +198,7 @@ class BlobChannel(ChannelHandler):
         link, keyspace, ref, problem = transfers.link, effect.keyspace, effect.ref, ""
         source, may_read = BlobOnLink(transfers, ref), self._may_read(link, keyspace)
         try:
-            await self._blobs.leaf_transfers.receive(
-                source, link.peer, effect.referrer, keyspace, ref, may_read
-            )
+            await self._leaf_transfers.receive(source, link.peer, effect.referrer, keyspace, ref, may_read)
         except (BlobError, BulkError) as error:
             problem = f"the member cannot fetch the blob that a write names: {error}"
         await rest_after(trio.current_time(), 0)

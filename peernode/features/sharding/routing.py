@@ -34,7 +34,7 @@ from ...api.api import Api, FeatureState
 from ...api.call_shares import wait_for_heads
 from ...api.rpc_types import Responder
 from .services import ServiceCall, decode_call, decode_result, encode_result, load_service
-from .shard_api import evaluate, shard_api
+from .shard_api import evaluate, replica_of, shard_api
 
 HeadsSource = Callable[[], list[Head]]
 """Returns the version vector of the replica that served a call. Call it after running a deferred read."""
@@ -135,7 +135,7 @@ class ServiceRouter:
             return
 
         def on_outcome(outcome: object) -> None:
-            if outcome is NOT_HERE or (callable(outcome) and view.store.replica.state is ReplicaState.NONE):
+            if outcome is NOT_HERE or (callable(outcome) and replica_of(view).state is ReplicaState.NONE):
                 self._route(shard, call, respond, at_primary, is_long_poll)
             else:
                 respond(
@@ -239,7 +239,7 @@ def run_service(view: Api, call: ServiceCall, respond: Callable[[object], None])
             respond(outcome)
 
     heads = unscope_heads(call.after, (view.node.node_id, *view.node.members, *view.store.queries.writers))
-    if has_reached(view.store.replica, heads):
+    if has_reached(replica_of(view), heads):
         function(view, call.params, respond)
     else:
         user = call.caller.user if call.caller else ""

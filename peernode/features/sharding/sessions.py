@@ -18,7 +18,6 @@ from ...api.rpc_types import Params, Responder
 from ...api.session_tokens import ShardOutcome, decode_session_token
 from ...api.subscriptions import NotificationSink
 from ...method_table import METHOD_TABLE
-from ..access.method_needs import needs_of
 from .routing import ROUTER, HeadsSource, token_heads_of
 from .services import ServiceCall
 
@@ -74,7 +73,8 @@ class ShardedRequest:
             self._respond(finish())
 
     def _call_for(self, shard: ShardId, params: Params) -> ServiceCall:
-        caller = caller_of(self._login, needs_of(self._api, self._method, params)) if self._login else None
+        api, login = self._api, self._login
+        caller = caller_of(login, api.shared.needs_of(api, self._method, params)) if login else None
         if not self._token:
             return ServiceCall(self._method, params, self._is_write, [], caller)
         without_token = replace(params, **{self._token_param: ""})

@@ -33,9 +33,9 @@ from ...api.display_names import version_of
 from ...api.rpc_types import Responder
 from ...api.session_tokens import SessionHeads, decode_session_token
 from ...api.subscriptions import NotificationSink, Subscription
-from ..access.method_needs import needs_of
 from .routing import ROUTER
 from .services import UNKNOWN_RESULT, ServiceCall
+from .shard_api import replica_of
 
 TICK_S = 1.0
 """How often failed polls are repeated and expired watchers are closed."""
@@ -69,7 +69,7 @@ def watch(
 
 def serve_poll(api: Api, params: WatchPoll, respond: Responder[Any]) -> None:
     """Run one poll of a watch on this node's replica of a shard."""
-    HUB.get(api).server.serve(api.store.replica, params, respond)
+    HUB.get(api).server.serve(replica_of(api), params, respond)
 
 
 def _initial_state(definition: KeyspaceDefinition, params: KvWatch) -> ShardedWatch | RequestError:
@@ -99,7 +99,7 @@ class ShardedSubscription:
         respond: Responder[WatchResponse],
         sink: NotificationSink,
     ) -> None:
-        self._sink, self._needs = sink, needs_of(api, "kv.watch", params)
+        self._sink, self._needs = sink, api.shared.needs_of(api, "kv.watch", params)
         self._api, self._hub, self._subscription = api, HUB.get(api), subscription
         self._keyspace, self.state, self._params = keyspace, state, params
         self._respond: Responder[WatchResponse] | None = respond

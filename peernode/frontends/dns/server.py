@@ -15,8 +15,6 @@ from weakref import WeakValueDictionary
 import trio
 
 from ...api.api import Api
-from ...api.client_memory import Account
-from ...api.connection_limit import ClientPort, Permits, Slot, host_client
 from ...limits import (
     DNS_CLIENTS_MAX,
     DNS_DATAGRAM_BYTES_MAX,
@@ -27,6 +25,8 @@ from ...limits import (
 )
 from ...net.address import STREAM_ERRORS
 from ...net.listener import accept
+from ...runtime.client_memory import Account
+from ...runtime.connection_limit import ClientPort, Permits, Slot, host_client
 from .config import DnsConfig
 from .host_names import HostNames
 from .messages import parse_query, render

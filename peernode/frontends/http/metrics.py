@@ -21,6 +21,7 @@ from ...admin.diagnostics.voter_availability import count_available_voters
 from ...api.access.control import ACCESS
 from ...api.api import Api
 from ...api.metrics import BUCKET_BOUNDS_S, DurationHistogram
+from ...features.blobs.service import blob_service
 from ...features.leaves.listing import leaf_views
 from ...features.sharding.local_shards import LagTotals, complete_replicas, key_count, local_replicas
 from ...features.sharding.placement_view import STATES
@@ -228,7 +229,7 @@ def store_metrics(api: Api, status: Status) -> Iterator[Metric]:
 
 
 def transfer_metrics(api: Api) -> Iterator[Metric]:
-    blobs = api.runtime.blobs
+    blobs = blob_service(api.runtime)
     progress, counters = blobs.progress(), blobs.counters
     incomplete = progress.blobs_incomplete
     states = {("complete",): progress.blobs - incomplete, ("incomplete",): incomplete}

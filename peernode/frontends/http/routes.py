@@ -11,9 +11,10 @@ import msgspec
 from peernode.protocol.access.rights import Level
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 
+from ...admin.method_needs import METHOD_NEEDS
 from ...api.access.needs import READ_STATUS, key_need
 from ...api.api import Api
-from ...features.access.method_needs import METHOD_NEEDS, Needs
+from ...api.rpc_types import Needs
 from ...method_table import METHOD_TABLE
 from ...version import VERSION
 from ..dispatch import METHODS

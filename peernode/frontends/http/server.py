@@ -8,9 +8,9 @@ from contextlib import closing
 import trio
 
 from ...api.api import Api
-from ...api.connection_limit import ClientPort, ConnectionLimit, Permits, Slot, host_client
 from ...limits import HTTP_CLIENTS_MAX, HTTP_LARGE_RESPONSES_MAX, HTTP_SEND_BUFFER_BYTES
 from ...net.listener import accept
+from ...runtime.connection_limit import ClientPort, ConnectionLimit, Permits, Slot, host_client
 from ..tls_socket import TlsSocket
 from .config import HttpConfig
 from .connection import HttpConnection

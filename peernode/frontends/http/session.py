@@ -14,8 +14,6 @@ from peernode.protocol.limits import VALUE_BYTES_MAX
 
 from ...api.access.control import ACCESS, Login
 from ...api.api import Api
-from ...api.client_memory import Account
-from ...api.connection_limit import Permits, Slot, host_client, user_client
 from ...limits import (
     HTTP_HEARTBEAT_S,
     HTTP_JSON_BYTES_MAX,
@@ -24,6 +22,8 @@ from ...limits import (
     HTTP_STREAMS_MAX,
     REPLY_BYTES_ALWAYS,
 )
+from ...runtime.client_memory import Account
+from ...runtime.connection_limit import Permits, Slot, host_client, user_client
 from ..request_guard import REQUEST_GUARD
 from .authentication import HttpAuthenticator
 from .conditions import conditional_response, failed_precondition, precondition_error

@@ -20,7 +20,6 @@ from peernode.protocol.tokens.watch import RESYNC_TOKEN, is_sharded_token
 
 from ...api.access.control import Login
 from ...api.api import Api, FeatureState
-from ...api.connection_limit import Permits
 from ...api.subscriptions import NotificationSink, is_large
 from ...features.events.methods import StreamCursor
 from ...limits import (
@@ -30,6 +29,7 @@ from ...limits import (
     HTTP_STREAMS_BYTES_MAX,
     HTTP_STREAMS_MAX,
 )
+from ...runtime.connection_limit import Permits
 from .api_adapter import call_method, params_of
 from .messages import EVENTS, HttpError, HttpRequest, HttpResponse, WriteChunk, encode_json, invalid
 

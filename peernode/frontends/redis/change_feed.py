@@ -19,7 +19,7 @@ from peernode.protocol.kv.change_feed import ChangeFeed
 from peernode.protocol.kv.user_key_mapping import MemberChange
 from peernode.protocol.types import FullKey
 
-from ...runtime.local_store import LocalStore
+from ...features.sharding.shard_store import ShardStore
 from .collections.packed_writer import PackedWriter
 from .context import RequestContext
 from .database import RedisDatabase
@@ -66,7 +66,7 @@ class ChangeDispatcher:
         self._databases.append(database)
         return database
 
-    def open_shard(self, store: LocalStore) -> RedisDatabase:
+    def open_shard(self, store: ShardStore) -> RedisDatabase:
         """Create the database for a shard whose primary this node has become, and dispatch its changes."""
         database = RedisDatabase(self._context, store.replica.definition.name, self.packed, self, store)
         self.shards[store.replica.shard] = database

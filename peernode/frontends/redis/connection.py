@@ -11,8 +11,8 @@ from collections.abc import Callable
 
 from peernode.protocol.inputs import Barrier, WaitUntilDurable
 
-from ...api.client_memory import Account
 from ...limits import CLIENT_BYTES_MAX, CLIENTS_BYTES_MAX, INCREMENTAL_STAGED_BYTES_MAX, RECEIVE_BYTES_MAX
+from ...runtime.client_memory import Account
 from ...system.epoll import HANG_UP, READ, WRITE
 from ..poll_loop import PollLoop
 from ..tls_socket import TlsSocket

@@ -28,6 +28,7 @@ from peernode.protocol.types import FullKey
 from peernode.protocol.versions import REFRESH_SINCE
 
 from ...api.access.needs import key_need
+from ...features.sharding.shard_store import ShardStore
 from ...limits import WRITE_BATCH_KEYS
 from ...runtime.local_store import LocalStore
 from .context import RequestContext
@@ -121,7 +122,7 @@ class RedisDatabase:
         self.packed = packed
         self._observer = observer
         self.store, self.queries = store, store.queries
-        self.shard = store if store.is_shard else None
+        self.shard = store if isinstance(store, ShardStore) else None
         self._id, self._view_number = 0, -1
         self.is_flushable = name != DEFAULT_KEYSPACE
         """Whether FLUSHDB is allowed. False for the default keyspace, which may hold a cluster's configuration."""

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from peernode.protocol.kv.write_validation import DISK_FULL
 
-from ...runtime.local_store import LocalStore
+from ...features.sharding.shard_store import ShardStore
 from .access.login import audit_missing_login, refuse_http_client
 from .access.needs import authorize
 from .collections.index_preload import load_indexes
@@ -54,7 +54,7 @@ class DatabaseRouter(Protocol):
     def route(self, command: Command, arguments: list[bytes]) -> RedisDatabase | DeferredReply: ...
     def plain_values(self, keys: list[bytes]) -> Iterable[bytes | None]: ...
     def is_unsharded(self) -> bool: ...
-    def record_write(self, shard: LocalStore) -> None: ...
+    def record_write(self, shard: ShardStore) -> None: ...
 
 
 class CommandDispatcher:

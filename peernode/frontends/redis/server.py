@@ -17,10 +17,11 @@ import trio
 from peernode.protocol.inputs import WaitUntilDurable, WaitUntilWritable
 
 from ...api.api import Api, FeatureState
-from ...api.connection_limit import ClientPort, Slot, host_client
+from ...features.sharding.shard_api import replica_of
 from ...limits import CLIENTS_MAX
 from ...log import Log
 from ...net.tcp_info import enable_keepalive
+from ...runtime.connection_limit import ClientPort, Slot, host_client
 from ...system.epoll import READ
 from ..poll_loop import PollLoop
 from ..tls_socket import TlsSocket
@@ -183,7 +184,7 @@ def serve_batch(api: Api, batch: CommandBatch, respond: Callable[[object], None]
     """Run the Redis commands that a member has routed to this node as the primary of a shard."""
     frontend = FRONTEND.get(api)
     frontend.resume_later(
-        BatchRunner(frontend, frontend.shards.primaries, api.store.replica.shard, batch, respond)
+        BatchRunner(frontend, frontend.shards.primaries, replica_of(api).shard, batch, respond)
     )
 
 

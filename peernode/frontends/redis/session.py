@@ -15,8 +15,8 @@ from peernode.protocol.access.rights import Level, Permission
 from peernode.protocol.access.rows import DEFAULT_USER
 
 from ...api.access.control import Login
-from ...api.connection_limit import Slot
 from ...limits import TRANSACTION_BYTES_MAX
+from ...runtime.connection_limit import Slot
 from ..request_guard import REQUEST_GUARD
 from .database import RedisDatabase
 from .interfaces import ClientConnection, DeferredReply, IncrementalWork

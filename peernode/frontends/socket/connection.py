@@ -24,8 +24,6 @@ from peernode.protocol.inputs import OwnerDisconnected
 from peernode.protocol.limits import CHUNK_BYTES_MAX
 
 from ...api.access.control import ACCESS, LOGIN_FAILED, ClientOrigin, Login
-from ...api.client_memory import Account
-from ...api.connection_limit import Slot, user_client
 from ...api.subscriptions import NotificationSink, is_large
 from ...limits import (
     CLIENT_BYTES_MAX,
@@ -38,6 +36,8 @@ from ...limits import (
     UNREAD_BYTES_MAX,
 )
 from ...method_table import METHOD_TABLE
+from ...runtime.client_memory import Account
+from ...runtime.connection_limit import Slot, user_client
 from ...system.epoll import HANG_UP, HAS_EPOLL, READ, WRITE, has_hung_up
 from ...system.large_buffers import prepare_for_chunks
 from ..dispatch import ANONYMOUS_METHODS, call

@@ -6,9 +6,9 @@ from typing import Generic, Protocol, TypeVar
 
 import trio
 
-from ...api.connection_limit import Permits
 from ...api.data.put_buffer import PutBuffer
 from ...limits import CLOSE_S, LARGE_REQUESTS_MAX, UNREAD_BYTES_MAX
+from ...runtime.connection_limit import Permits
 from ..poll_loop import PolledConnection, PollLoop
 from .fast_get import FastGetHandler
 

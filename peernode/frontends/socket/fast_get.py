@@ -21,11 +21,11 @@ from ...api.api import Api
 from ...api.data.kv import read_local
 from ...api.data.put_buffer import PutBuffer
 from ...api.metrics import OK
-from ...api.response_cache import ResponseCache
 from ...api.rpc_types import GetResponse
 from ...api.session_tokens import with_token
 from ...api.staleness import unmeasured_keyspace
 from ..request_guard import REQUEST_GUARD
+from ..response_cache import ResponseCache
 from .rpc import RESPONSE, Message, encode, response
 
 

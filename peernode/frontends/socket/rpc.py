@@ -13,11 +13,10 @@ import msgspec
 from peernode.protocol.errors import RequestError
 
 from ...limits import ECHOED_CHARS_MAX, MESSAGE_BYTES_MAX, RECEIVE_BYTES_MAX, SMALL_MESSAGE_BYTES
+from ...method_table import UNKNOWN_REQUEST_ID
 from .unpacker import ESCAPES, ValueCounter, new_unpacker, restore_bytes, unpack_counting
 
 REQUEST, RESPONSE, NOTIFICATION = 0, 1, 2
-UNKNOWN_REQUEST_ID = 0
-"""The request id used in an error response when no request could be parsed."""
 TOO_LARGE = f"the request is larger than the limit of {MESSAGE_BYTES_MAX} bytes"
 PARSE_ERRORS = (ValueError, TypeError, RecursionError, msgpack.UnpackException)
 

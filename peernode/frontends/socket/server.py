@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import os
 import socket
-import stat
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 
 import trio
 
@@ -17,10 +15,10 @@ from peernode.protocol.types import node_text
 
 from ...api.access.control import ClientOrigin, Login
 from ...api.api import Api
-from ...api.connection_limit import ClientPort, Slot, user_client
 from ...features.access.client_login import log_in_client
 from ...limits import CLIENTS_MAX
 from ...log import Log
+from ...runtime.connection_limit import ClientPort, Slot, user_client
 from ...runtime.time_and_random import sleep_aligned
 from ...system.daemon_registry import peer_credentials, peer_uid
 from ...system.peer_groups import is_peer_in_group
@@ -33,27 +31,6 @@ SOCKET_CHECK_INTERVAL_S = 1.0
 
 RestoreListener = Callable[[], socket.socket | None]
 """A function that returns a new listening socket if the socket file was removed, and otherwise None."""
-
-
-def open_listener(path: Path) -> socket.socket:
-    """Listen on a Unix socket at `path` with mode 0600, replacing a stale socket file.
-
-    Raise `FileExistsError` if another daemon is listening at `path`, or if the file is not a socket.
-    """
-    _remove_stale(path)
-    listener = socket.socket(socket.AF_UNIX)
-    mask = os.umask(0o177)
-    try:
-        listener.bind(str(path))
-    except OSError:
-        listener.close()
-        raise
-    finally:
-        os.umask(mask)
-    # A large backlog: clients without our library fail immediately when it is full.
-    listener.listen(CLIENTS_MAX)
-    listener.setblocking(False)
-    return listener
 
 
 async def serve(
@@ -192,22 +169,3 @@ class SocketServer(PollLoop[SocketConnection]):
 def _refuse(accepted: socket.socket, error: RequestError) -> None:
     with accepted, suppress(OSError):
         accepted.send(encode(connection_error(error)))
-
-
-def _remove_stale(path: Path) -> None:
-    """Remove a socket file on which no process is listening.
-
-    Raise `FileExistsError` if a process is listening on it, or if the file is not a socket.
-    """
-    try:
-        if not stat.S_ISSOCK(path.lstat().st_mode):
-            raise FileExistsError(f"{path} already exists and is not a socket")
-        with socket.socket(socket.AF_UNIX) as probe:
-            probe.setblocking(False)
-            probe.connect(str(path))
-    except FileNotFoundError:
-        return
-    except ConnectionRefusedError:
-        path.unlink(missing_ok=True)
-        return
-    raise FileExistsError(f"another daemon is listening at {path}")

@@ -7,10 +7,9 @@ from collections.abc import Callable
 import msgspec
 
 from peernode.protocol.antientropy.snapshot.transfer import BlockFetched, FetchBlock
-from peernode.protocol.features.sharding.replicas.local_replicas import ShardInput
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.identity.signatures import SIGNATURE_BYTES
-from peernode.protocol.inputs import Input
+from peernode.protocol.inputs import Input, ShardInput
 from peernode.protocol.wiring import Components
 
 from ...net.bulk_connection import BulkError

@@ -10,17 +10,10 @@ from collections.abc import Mapping
 
 from ...core.completeness import Completeness
 from ...core.component import Component, InputHandler
-from ...core.disk import DiskState
 from ...core.turn import Turn
-from ...inputs import Input
+from ...inputs import DiskChecked
 from ...membership.membership import Membership
 from ...store_wiring import StoreComponents
-
-
-class DiskChecked(Input, frozen=True):
-    """Reports the present state of the node's disk."""
-
-    state: DiskState
 
 
 class StatePublisher(Component):

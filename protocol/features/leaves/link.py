@@ -13,7 +13,7 @@ import msgspec
 
 from ...access.rights import Level
 from ...core.blob_format import BlobRef
-from ...core.effects import Effect
+from ...core.effects import Notification
 from ...inputs import Input
 from ...keyspaces.definitions import define
 from ...types import LinkId, NodeId
@@ -79,7 +79,7 @@ class AskMember(Input, frozen=True):
     number: int
 
 
-class LeafAsked(Effect, frozen=True):
+class LeafAsked(Notification, frozen=True):
     """On a member: survey the other members, and report the result with `AnswerLeaf`."""
 
     link: LinkId
@@ -92,7 +92,7 @@ class AnswerLeaf(Input, frozen=True):
     standing: Standing
 
 
-class SendLeafPayload(Effect, frozen=True, gc=False):
+class SendLeafPayload(Notification, frozen=True, gc=False):
     """Queue a payload on a leaf link. The I/O layer must not drop it.
 
     With `reports_drain`, the core gets `LeafLinkDrained` once it is written, and thus limits what it queues.
@@ -103,7 +103,7 @@ class SendLeafPayload(Effect, frozen=True, gc=False):
     reports_drain: bool = False
 
 
-class FetchLeafBlob(Effect, frozen=True):
+class FetchLeafBlob(Notification, frozen=True):
     """On a member: have the leaf supply the blob that an upload to `referrer` names, and report `LeafBlobFetched`."""
 
     link: LinkId
@@ -127,7 +127,7 @@ class LeafCloseReason(StrEnum):
     PROTOCOL = "protocol"  # the other end has sent something invalid
 
 
-class CloseLeafLink(Effect, frozen=True):
+class CloseLeafLink(Notification, frozen=True):
     """Tell the other end the reason, and close the link. No `LeafLinkDown` needs to follow."""
 
     link: LinkId

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 import msgspec
 
 from ...core.component import Component, InputHandler
-from ...core.effects import Effect
+from ...core.effects import Notification
 from ...core.turn import Turn
 from ...inputs import Input
 from ...limits import LEAF_RESPONDERS_MAX
@@ -59,14 +59,14 @@ class ResendClaims(Input, frozen=True):
     """On a leaf: a link is up, so repeat the permit requests and answers that no requester has confirmed."""
 
 
-class ForwardToLeaves(Effect, frozen=True):
+class ForwardToLeaves(Notification, frozen=True):
     """On a member: send a requester's message to those of its leaves that are connected here."""
 
     requester: NodeId
     message: LeafOffer | LeafPermit
 
 
-class SendToRequester(Effect, frozen=True):
+class SendToRequester(Notification, frozen=True):
     """On a leaf: send a message to its member, or drop it if there is no link."""
 
     message: FromLeaf

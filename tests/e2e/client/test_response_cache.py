@@ -128,12 +128,12 @@ def test_cached_keyspace_names_are_bounded(daemons: Daemons) -> None:
 
 
 NEVER_INVALIDATES = """
-from peernode.api.response_cache import ResponseCache
+from peernode.frontends.response_cache import ResponseCache
 ResponseCache._invalidate = lambda self, stages: None
 """
 
 COUNTS_NAMES = """
-from peernode.api import response_cache
+from peernode.frontends import response_cache
 response_cache.KEYSPACES_MAX = 4
 keep = response_cache.ResponseCache.put
 def keep_few(self, *entry):

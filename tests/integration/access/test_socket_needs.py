@@ -10,10 +10,10 @@ from typing import Any
 import msgpack
 import pytest
 
+from peernode.admin.method_needs import METHOD_NEEDS
 from peernode.client import Client
 from peernode.client.blob_format import chunk_of, reference_of
 from peernode.client.errors import Conflict, NotAllowed, PeernodeError
-from peernode.features.access.method_needs import METHOD_NEEDS
 from peernode.method_table import METHOD_TABLE, REPORT_TOPIC, TEST_ONLY_METHODS
 from tests.e2e.access.users import add_user
 from tests.e2e.harness.daemons import Daemon, daemons_in

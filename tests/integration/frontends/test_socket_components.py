@@ -18,7 +18,7 @@ import trio
 import trio.testing
 
 from peernode.admin.members import change_view
-from peernode.api.api import Api, DaemonState
+from peernode.api.api import Api
 from peernode.api.data.kv import KvGet, KvMget, KvMput, KvPut, MputItem
 from peernode.api.data.ttl_cache_methods import CACHE_SUBSCRIBERS
 from peernode.api.display_names import name_of
@@ -41,6 +41,7 @@ from peernode.protocol.inputs import CreateKeyspace
 from peernode.protocol.membership.forget_messages import Forgotten
 from peernode.system.epoll import HANG_UP, READ, WRITE, SelectorPoller
 
+from ...root_api import root_api
 from ...unit.fixtures.node import Peer, Rig, effects_of
 from ...waiting import DEADLINE_S
 from .raw_client import request
@@ -200,7 +201,7 @@ def idle_api() -> Api:
         links=SimpleNamespace(faults=None),
         on_effects=[],
     )
-    return DaemonState(runtime, "", "", ("", 0)).root_view()
+    return root_api(runtime)
 
 
 def receive_messages(sock: socket.socket) -> list[Any]:

@@ -18,7 +18,6 @@ from tempfile import TemporaryDirectory
 
 import trio
 
-from peernode.api.api import DaemonState
 from peernode.api.subscriptions import NotificationSink
 from peernode.features.locks import methods as lock
 from peernode.limits import LOCK_TTL_MS_MAX
@@ -26,6 +25,7 @@ from peernode.protocol.errors import RequestError
 from peernode.protocol.identity.cluster_secret import ClusterSecret
 from peernode.protocol.identity.keys import NodeKey
 
+from ...root_api import root_api
 from .network import HOST
 from .simulation import PORT, Host, Simulation, simulate
 
@@ -90,7 +90,7 @@ class Deployment:
 
         HOST.set(host.ip)
         lock.acquire(
-            DaemonState(host.runtime, "", "", (host.ip, PORT)).root_view(),
+            root_api(host.runtime, (host.ip, PORT)),
             lock.LockAcquire(name, LOCK_TTL_MS_MAX),
             respond,
             NotificationSink(lambda *_: True),

@@ -7,12 +7,12 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from peernode.api.api import DaemonState
 from peernode.features.locks import methods as lock
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Put
 from peernode.protocol.wire.envelope import EnvelopeSigner
 
+from ...root_api import root_api
 from .clients import KEYSPACE
 from .network import Direction
 from .simulation import simulate
@@ -36,7 +36,7 @@ def sent(monkeypatch):
 
 async def locking(host, method, params):
     send, receive = trio.open_memory_channel(1)
-    api = DaemonState(host.runtime, "", "", (host.ip, 1)).root_view()
+    api = root_api(host.runtime, (host.ip, 1))
     method(api, params, send.send_nowait, SimpleNamespace(login=None))
     return await receive.receive()
 

@@ -7,7 +7,6 @@ import pytest
 import trio
 
 from peernode.admin.diagnostics.health import check_members, health_findings
-from peernode.api.api import DaemonState
 from peernode.daemon.fatal_errors import StartError
 from peernode.daemon.secret_start import enroll
 from peernode.protocol.errors import RequestError
@@ -19,6 +18,7 @@ from peernode.protocol.kv.keyspace_admin import find_members
 from peernode.protocol.types import node_text
 from peernode.runtime.data_dir import DataDir
 
+from ...root_api import root_api
 from .formation import Deployment
 from .simulation import PORT, simulate
 
@@ -26,7 +26,7 @@ OTHER_SECRET = ClusterSecret.create(NodeKey.from_seed(b"x" * 32), b"y" * 32)
 
 
 def api_of(host):
-    return DaemonState(host.runtime, "", str(host.directory), (host.ip, PORT)).root_view()
+    return root_api(host.runtime, (host.ip, PORT), str(host.directory))
 
 
 def health(host):

@@ -12,19 +12,18 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from peernode.api.api import DaemonState
 from peernode.api.data import kv
 from peernode.features.locks import methods as lock
 from peernode.protocol.commit.reconfig.voter_sets import VoterSets
 from peernode.protocol.commit.request_types import TxnCommitted
 from peernode.protocol.core.completeness import Completeness
 from peernode.protocol.errors import RequestError
-from peernode.protocol.features.sharding.replicas.local_replicas import ShardInput
 from peernode.protocol.features.sharding.replicas.replica import ShardReplica
-from peernode.protocol.inputs import CreateKeyspace, Put
+from peernode.protocol.inputs import CreateKeyspace, Put, ShardInput
 from peernode.protocol.keyspaces.placement import Placement
 from peernode.protocol.wire.envelope import EnvelopeSigner
 
+from ...root_api import root_api
 from .clients import KEYSPACE
 from .runs import form_cluster
 from .simulation import Host, Simulation, simulate
@@ -65,7 +64,7 @@ async def ask(host: Host, request: Callable[[object], object]) -> object:
 async def call(host: Host, method: Callable[..., None], params: object, *more: object) -> dict:
     """Call a method of the client API, and return its response."""
     send, receive = trio.open_memory_channel[object](1)
-    method(DaemonState(host.runtime, "", "", (host.ip, 1)).root_view(), params, send.send_nowait, *more)
+    method(root_api(host.runtime, (host.ip, 1)), params, send.send_nowait, *more)
     response = await receive.receive()
     assert isinstance(response, dict), response
     return response

@@ -20,7 +20,7 @@ import msgspec
 import pytest
 import trio
 
-from peernode.api.api import Api, DaemonState
+from peernode.api.api import Api
 from peernode.daemon import serve
 from peernode.features.locks import lease_file as lock_lease_file
 from peernode.features.locks import lease_tracking as lock_lease_tracking
@@ -34,6 +34,7 @@ from peernode.protocol.inputs import Vouch
 from peernode.protocol.network_profile import Network
 from peernode.protocol.types import Instant
 
+from ...root_api import root_api
 from ..mutation import after_init, caught_by, mutants_of, noop, scripts_of, wrap
 from .network import HOST
 from .simulation import EPOCH_MS, PORT, Host, SimEnvironment, Simulation, simulate
@@ -57,7 +58,7 @@ class Cluster:
         wrap(patch, serve, "start_tasks", self._start_tasks)
 
     def _start_tasks(self, original, runtime, *arguments) -> None:
-        self.apis[runtime] = api = DaemonState(runtime, "", "", ("", PORT)).root_view()
+        self.apis[runtime] = api = root_api(runtime, ("", PORT))
         lock_lease_tracking.start(api)
         original(runtime, *arguments)
 

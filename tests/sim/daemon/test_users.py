@@ -4,7 +4,6 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from peernode.api.api import DaemonState
 from peernode.daemon import serve
 from peernode.features.access.replication import answer_confirmation_requests, store_change
 from peernode.features.events import methods as event
@@ -15,6 +14,7 @@ from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Delete
 from peernode.protocol.keyspaces.definitions import DEFAULT_ID
 
+from ...root_api import root_api
 from .formation import Deployment
 from .network import HOST
 from .simulation import PORT, simulate
@@ -31,7 +31,7 @@ def password(text, user="app"):
 
 
 def api_of(host):
-    return DaemonState(host.runtime, "", "", (host.ip, PORT)).root_view()
+    return root_api(host.runtime, (host.ip, PORT))
 
 
 def has_user(host):

@@ -15,12 +15,12 @@ from typing import Any
 import msgpack
 import trio
 
-from peernode.api.api import DaemonState
 from peernode.frontends.socket.connection import SocketConnection
 from peernode.frontends.socket.server import SocketServer
 from peernode.system.epoll import READ
 
 from ...integration.frontends.raw_client import request
+from ...root_api import root_api
 from .simulation import Simulation, simulate
 
 ROOT = Path(__file__).parents[3]
@@ -51,7 +51,7 @@ def test_write_visits_files_in_the_documented_order(tmp_path: Path) -> None:
         await simulation.until(lambda: a.runtime.core.deadline_s - trio.current_time() > QUIET_S, "silence")
         ours, theirs = socket.socketpair()
         unused: Any = None
-        clients = SocketServer(unused, DaemonState(a.runtime, "", "", ("", 0)).root_view(), unused, unused)
+        clients = SocketServer(unused, root_api(a.runtime), unused, unused)
         a.runtime.after_turn.append(clients.flush)
         readable = poll()
         readable.register(ours, POLLIN)

@@ -9,10 +9,9 @@ from itertools import count
 
 from msgspec.structs import replace
 
-from peernode.protocol.features.sharding.replicas.local_replicas import ShardInput
 from peernode.protocol.features.sharding.replicas.messages import ReplicaState
 from peernode.protocol.features.sharding.replicas.queries import ShardQueries
-from peernode.protocol.inputs import CreateKeyspace, Put
+from peernode.protocol.inputs import CreateKeyspace, Put, ShardInput
 from peernode.protocol.keyspaces.placement import Placement
 from peernode.protocol.limits import SHARDS_MAX
 from peernode.protocol.outcomes import KeyspaceCreated, Written

@@ -6,12 +6,11 @@ from peernode.protocol.access.rights import Level
 from peernode.protocol.access.rows import AccessRow
 from peernode.protocol.clock import JUMP_HOLD_S
 from peernode.protocol.core.disk import DiskState
-from peernode.protocol.features.claims.publisher import DiskChecked
 from peernode.protocol.features.leaves import intake, presence, session
 from peernode.protocol.features.leaves.link import REFUSED_KEYSPACE
 from peernode.protocol.features.leaves.session import QUEUED_BYTES_MAX, WINDOW_BYTES
 from peernode.protocol.features.leaves.shares import LEAF_BURST_S, LEAF_ROWS_PER_S, UPLOADED_ROW_COST
-from peernode.protocol.inputs import PutMany
+from peernode.protocol.inputs import DiskChecked, PutMany
 
 from ..cluster.hosts import Host
 from .fleet import GC_AGE_S

@@ -23,8 +23,7 @@ from random import Random
 from peernode.protocol.core.disk import DiskState
 from peernode.protocol.core.effects import Halt, Invalidated
 from peernode.protocol.errors import CloseReason
-from peernode.protocol.features.claims.publisher import DiskChecked
-from peernode.protocol.inputs import LinkDown, Put
+from peernode.protocol.inputs import DiskChecked, LinkDown, Put
 from peernode.protocol.lifecycle.removal import ForgetMember, Revoke
 from peernode.protocol.membership.admission.revocation import DOMAIN
 from peernode.protocol.membership.table import MemberState

@@ -6,7 +6,7 @@ import pytest
 
 from peernode.protocol.core.disk import DiskState
 from peernode.protocol.core.effects import DialOutcome
-from peernode.protocol.features.claims.publisher import DiskChecked
+from peernode.protocol.inputs import DiskChecked
 from peernode.protocol.lifecycle.drain import Leave
 from peernode.protocol.lifecycle.removal import ForgetMember
 from peernode.protocol.membership.record import MemberRecord

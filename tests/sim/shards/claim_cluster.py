@@ -10,8 +10,7 @@ from msgspec.structs import replace
 
 from peernode.protocol.core.disk import DiskState
 from peernode.protocol.errors import RequestError
-from peernode.protocol.features.claims.publisher import DiskChecked
-from peernode.protocol.inputs import Put
+from peernode.protocol.inputs import DiskChecked, Put
 from peernode.protocol.keyspaces.definitions import DEFAULT_ID, DEFAULT_KEYSPACE
 from peernode.protocol.lifecycle.removal import ForgetMember
 from peernode.protocol.outcomes import Written

@@ -15,8 +15,7 @@ from peernode.protocol.features.sharding.forwarding.inputs import (
     RouteRequest,
     ServeRequest,
 )
-from peernode.protocol.features.sharding.replicas.local_replicas import ShardInput
-from peernode.protocol.inputs import Put, WaitForHeads
+from peernode.protocol.inputs import Put, ShardInput, WaitForHeads
 from peernode.protocol.outcomes import Done, Written
 from peernode.protocol.tokens import session as tokens
 

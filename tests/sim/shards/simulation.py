@@ -13,9 +13,17 @@ from peernode.protocol.collections.layout import CollectionKind, member_key, pre
 from peernode.protocol.config import Config
 from peernode.protocol.core.turn import Turn
 from peernode.protocol.errors import RequestError
-from peernode.protocol.features.sharding.replicas.local_replicas import ShardInput
 from peernode.protocol.features.sharding.replicas.replica import ShardReplica
-from peernode.protocol.inputs import Delete, Increment, Input, Put, Touch, WaitForHeads, WriteMembers
+from peernode.protocol.inputs import (
+    Delete,
+    Increment,
+    Input,
+    Put,
+    ShardInput,
+    Touch,
+    WaitForHeads,
+    WriteMembers,
+)
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE, SYSTEM_KEYSPACE, define_sharded, encode
 from peernode.protocol.keyspaces.placement import Placement
 from peernode.protocol.keyspaces.shard_directory import (

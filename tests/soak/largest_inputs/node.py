@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from peernode.features.access.method_needs import METHOD_NEEDS
+from peernode.admin.method_needs import METHOD_NEEDS
 
 from ...e2e.access.users import add_user
 from ...e2e.harness.daemons import daemons_in

@@ -14,9 +14,9 @@ import trio
 from peernode.protocol.errors import DECODE_ERRORS
 from peernode.protocol.kv.reads import ScanPage
 
+from ....api.access.needs import BRIDGES_KEYSPACE
 from ....api.api import Api, FeatureState
 from ....bridge_reports import COMMANDS, Report, decode_report
-from ....features.access.method_needs import BRIDGES_KEYSPACE
 from ....limits import DASHBOARD_BRIDGES_MAX, DASHBOARD_SCAN_BYTES_MAX, STOPPED_BRIDGE_KEPT_S
 
 OBSERVE_S = 10.0

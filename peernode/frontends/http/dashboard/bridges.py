@@ -14,6 +14,7 @@ import trio
 
 from peernode.protocol.membership.table import MemberState
 
+from ....api.access.needs import BRIDGES_KEYSPACE
 from ....api.api import Api
 from ....bridge_reports import (
     KEEP_TOPIC,
@@ -31,7 +32,6 @@ from ....bridge_reports import (
     topic_of,
     unreadable_report_doubt,
 )
-from ....features.access.method_needs import BRIDGES_KEYSPACE
 from ....features.surveys import metered_names
 from ....limits import DASHBOARD_PATHS_MAX
 from ..api_adapter import call_for

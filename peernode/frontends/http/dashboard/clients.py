@@ -16,10 +16,9 @@ from peernode.protocol.commit.lock_record import decode_lock
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, LOCKS_KEYSPACE
 
 from ....api.access.control import ACCESS, Login
-from ....api.access.needs import ADMIN_STATUS
+from ....api.access.needs import ADMIN_STATUS, BRIDGES_KEYSPACE
 from ....api.api import Api
 from ....api.display_names import name_of
-from ....features.access.method_needs import BRIDGES_KEYSPACE
 from ....features.catalog import instance_view
 from ....limits import (
     DASHBOARD_BRIDGES_MAX,

@@ -8,7 +8,7 @@ from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 from ....api.access.control import Login
 from ....api.access.needs import READ_ALL_KEYS, READ_STATUS
 from ....api.api import Api
-from ....features.access.method_needs import Needs
+from ....api.rpc_types import Needs
 from ..messages import HttpRequest
 
 

@@ -8,7 +8,7 @@ from peernode.protocol.access.rows import DEFAULT_USER
 from peernode.protocol.errors import RequestError
 
 from ....api.access.control import ClientOrigin, Login
-from ....api.connection_limit import host_client, user_client
+from ....runtime.connection_limit import host_client, user_client
 from ..database import to_command_error
 from ..resp.encoder import CommandError, error
 from ..session import RedisSession

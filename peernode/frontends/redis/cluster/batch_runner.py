@@ -13,8 +13,8 @@ from peernode.protocol.features.sharding.forwarding.write_positions import Write
 from peernode.protocol.keyspaces.placement import ShardId
 
 from ....api.access.forwarding import check_caller
+from ....features.sharding.shard_store import ShardStore
 from ....limits import REDIS_BATCH_BYTES
-from ....runtime.local_store import LocalStore
 from ...poll_loop import PollLoop
 from ..context import GroupCommit
 from ..database import RedisDatabase, to_command_error
@@ -147,7 +147,7 @@ class BatchRunner:
     def is_unsharded(self) -> bool:
         return False
 
-    def record_write(self, shard: LocalStore) -> None:
+    def record_write(self, shard: ShardStore) -> None:
         self._written = shard.queries.origin, shard.queries.next_seq - 1
 
     @property

@@ -25,6 +25,7 @@ from ....api.access.forwarding import caller_of
 from ....api.api import Api
 from ....features.sharding.routing import route, route_remotely
 from ....features.sharding.services import UNKNOWN_CALL, UNKNOWN_RESULT, ServiceCall, load_service
+from ....features.sharding.shard_api import replica_of
 from ....limits import REDIS_BATCH_BYTES, REDIS_PRIMARY_WAIT_S, TRANSACTION_BYTES_MAX
 from ..database import to_command_error
 from ..resp.encoder import CommandError, error
@@ -122,7 +123,7 @@ def relay(api: Api, call: RelayedCall, respond: Callable[[object], None]) -> Non
     except msgspec.ValidationError:
         respond(UNKNOWN_CALL)
     else:
-        call_primary(api, api.store.replica.shard, msgspec.structs.replace(call, params=params), respond)
+        call_primary(api, replica_of(api).shard, msgspec.structs.replace(call, params=params), respond)
 
 
 class ShardQueue:

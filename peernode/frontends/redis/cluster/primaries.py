@@ -5,6 +5,7 @@ from __future__ import annotations
 from peernode.protocol.features.sharding.replicas.supervisor import ShardRolesChanged
 from peernode.protocol.keyspaces.placement import ShardId
 
+from ....features.sharding.shard_store import ShardStore
 from ..database import RedisDatabase
 from ..shared_services import FrontendState
 
@@ -50,7 +51,7 @@ class LocalPrimaries:
         replica = self._shards.ready(shard)
         if replica is None or not replica.role.is_acting:
             return None
-        return self._changes.open_shard(self._runtime.open_shard_store(replica))
+        return self._changes.open_shard(ShardStore(self._runtime.root_store, replica))
 
     def _on_roles_changed(self, _: ShardRolesChanged) -> None:
         """Open the shards of database 0 before their first command, because other clients' writes cause events."""

@@ -13,7 +13,7 @@ from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import HASH_SLOTS, ShardId
 
 from ....features.sharding.routing import direct_api, shards_of
-from ....runtime.local_store import LocalStore
+from ....features.sharding.shard_store import ShardStore
 from ..commands.lock_script_runner import UNSUPPORTED_ON_LOCK
 from ..database import RedisDatabase
 from ..interfaces import DeferredReply, PipelinedConnection
@@ -93,7 +93,7 @@ class SlotRouter:
         """Return whether commands on keys run directly on the database that the client has selected."""
         return not self._session.is_cluster and self._keyspace() is None
 
-    def record_write(self, shard: LocalStore) -> None:
+    def record_write(self, shard: ShardStore) -> None:
         self._client.written.add(shard.replica.shard, (shard.queries.origin, shard.queries.next_seq - 1))
 
     def _keyspace(self) -> KeyspaceDefinition | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from peernode.protocol.keyspaces.placement import hash_slot
 
-from ....runtime.local_store import LocalStore
+from ....features.sharding.shard_store import ShardStore
 from ..resp.encoder import CommandError
 from ..session import Command
 
@@ -35,7 +35,7 @@ def check_portable(command: Command, code: str = "ERR") -> None:
         )
 
 
-def check_script_call(shard: LocalStore, command: Command, arguments: list[bytes]) -> None:
+def check_script_call(shard: ShardStore, command: Command, arguments: list[bytes]) -> None:
     """Raise `CommandError` if a script calls a command that would reach beyond the script's shard."""
     check_portable(command)
     replica = shard.replica

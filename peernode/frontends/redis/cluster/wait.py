@@ -13,6 +13,7 @@ from peernode.protocol.inputs import WaitForReplicas
 from peernode.protocol.outcomes import CountResult
 
 from ....api.api import Api
+from ....features.sharding.shard_api import replica_of
 from ..commands.wait import parse_wait
 from ..resp.encoder import number
 from .forwarder import ShardClient
@@ -52,4 +53,4 @@ def count_acks(api: Api, request: AckRequest, respond: Callable[[object], None])
     if request.position[0] == api.store.queries.origin:
         api.dispatch(WaitForReplicas(on_outcome, request.replicas, request.wait_ms))
     else:  # the write was made by an earlier primary
-        respond(count_copies(api.store.replica, request.position))
+        respond(count_copies(replica_of(api), request.position))

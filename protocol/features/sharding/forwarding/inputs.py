@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ....core.effects import Effect
+from ....core.effects import Notification
 from ....errors import Outcome
 from ....inputs import Input
 from ....keyspaces.placement import ShardId
@@ -33,7 +33,7 @@ class Routed(Outcome, frozen=True):
     heads: list[Head]
 
 
-class ServeRequest(Effect, frozen=True):
+class ServeRequest(Notification, frozen=True):
     """Execute `body` on the local replica of `shard`, in the order of these effects, and report `RequestServed`.
 
     `ref` is that of the `RouteRequest` if the request entered at this node.

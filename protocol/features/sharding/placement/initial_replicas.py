@@ -11,13 +11,13 @@ from collections.abc import Iterator
 
 from ....core.completeness import Completeness
 from ....core.component import Component
-from ....core.rows import MetaRow
+from ....core.rows import LAST_REPLICA_META_KEY, MetaRow
 from ....core.turn import Turn
 from ....keyspaces.definitions import KeyspaceDefinition
 from ....keyspaces.placement import ShardId
 from ....store_wiring import StoreComponents
 from ..replicas.local_replicas import LocalReplicas
-from ..replicas.supervisor import LAST_REPLICA_META_KEY, placement_of
+from ..replicas.supervisor import placement_of
 from .assignments import Assignments
 
 AWAITS_REPLICAS_META_KEY = "awaits_replicas"

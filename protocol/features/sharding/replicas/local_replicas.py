@@ -14,11 +14,11 @@ import msgspec
 
 from ....antientropy.snapshot.transfer import BlockFetched, FetchBlock
 from ....core.component import Component, InputHandler, MessageHandler
-from ....core.effects import Effect, EmitLog, NewChanges, Reply, StoreAltered
+from ....core.effects import EmitLog, NewChanges, Notification, Reply, StoreAltered
 from ....core.rows import ShardRows
 from ....core.turn import AfterCommit, Outgoing, Turn
 from ....errors import RequestError
-from ....inputs import Input, WaitForReplicas
+from ....inputs import ShardInput, WaitForReplicas
 from ....keyspaces.placement import ShardId
 from ....kv.startup_queue import GatedRequest
 from ....links.peer import PeerLink
@@ -39,14 +39,7 @@ NOT_HERE = RequestError(
 ABSENT = ShardStatus(ReplicaState.NONE)
 
 
-class ShardInput(Input, frozen=True, gc=False):
-    """Runs a request, such as `Put`, on this node's replica of a shard. It gets `NOT_HERE` unless that is ready."""
-
-    shard: ShardId
-    request: Input
-
-
-class ShardChanges(Effect, frozen=True, gc=False):
+class ShardChanges(Notification, frozen=True, gc=False):
     """The change feed of this node's replica of a shard has new items."""
 
     shard: ShardId

@@ -15,8 +15,8 @@ import msgspec
 from ....core.completeness import Completeness
 from ....core.component import Component
 from ....core.durability_queue import AwaitedCommit
-from ....core.effects import Effect
-from ....core.rows import MetaRow, PurgeReplica, RecordRow, ReplicaRow, ShardRows
+from ....core.effects import Notification
+from ....core.rows import LAST_REPLICA_META_KEY, MetaRow, PurgeReplica, RecordRow, ReplicaRow, ShardRows
 from ....core.turn import Turn
 from ....errors import RequestError
 from ....gc.collector import TombstonePurger
@@ -33,13 +33,12 @@ from .messages import ReplicaState
 from .old_copies import OldCopies
 from .replica import ShardHost, ShardReplica
 
-LAST_REPLICA_META_KEY = "last_replica"
 FOUNDED_RECORD = "founded"
 """The kind of record that holds, per keyspace id, the last generation of founders that this store has acted on."""
 PURGE_INTERVAL_S = 0.02
 
 
-class ShardRolesChanged(Effect, frozen=True):
+class ShardRolesChanged(Notification, frozen=True):
     """The shard map, or the state or primary role of one of this node's shard replicas, may have changed."""
 
 

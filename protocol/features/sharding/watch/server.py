@@ -15,13 +15,13 @@ from typing import NamedTuple, Protocol
 
 from ....core.rows import Entry
 from ....errors import Outcome, RequestError
-from ....inputs import Input, WaitForHeads
+from ....inputs import Input, ShardInput, WaitForHeads
 from ....kv.feed_items import FeedReader
 from ....kv.watcher import ChangeKind, Watcher
 from ....limits import SHARD_WATCHERS_MAX, WATCH_POLL_S, WATCH_RESULT_BYTES_MAX
 from ....replica.entry import PackedCollectionEntry
 from ....tokens.polls import KeyChange, PollResult, PollState, ShardPosition, WatchPoll, change_bytes
-from ..replicas.local_replicas import NOT_HERE, ShardInput
+from ..replicas.local_replicas import NOT_HERE
 from ..replicas.messages import ReplicaState
 from ..replicas.replica import ShardReplica
 

@@ -6,8 +6,7 @@ import pytest
 from peernode.protocol.core.effects import Send
 from peernode.protocol.features.sharding.forwarding.inputs import RequestServed, RouteRequest, ServeRequest
 from peernode.protocol.features.sharding.forwarding.messages import Forward
-from peernode.protocol.features.sharding.replicas.local_replicas import ShardInput
-from peernode.protocol.inputs import Put
+from peernode.protocol.inputs import Put, ShardInput
 from peernode.protocol.keyspaces.shard_directory import ASSIGNMENT_PREFIX, Assignment, directory_key
 from peernode.protocol.lifecycle.drain import Leave
 from peernode.protocol.limits import FORWARD_WINDOW_BYTES

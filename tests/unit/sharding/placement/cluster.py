@@ -2,8 +2,7 @@
 
 from peernode.protocol.features.sharding.placement.departure import HandOffShards
 from peernode.protocol.features.sharding.placement.planner import Rebalance
-from peernode.protocol.features.sharding.replicas.local_replicas import ShardInput
-from peernode.protocol.inputs import CreateKeyspace, Put
+from peernode.protocol.inputs import CreateKeyspace, Put, ShardInput
 from peernode.protocol.keyspaces.placement import Placement
 from peernode.protocol.lifecycle.drain import Leave
 from peernode.protocol.outcomes import KeyspaceCreated

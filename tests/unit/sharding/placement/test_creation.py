@@ -5,9 +5,8 @@ import pytest
 from peernode.client.calls.requests import TIMEOUT_S
 from peernode.protocol.features.sharding.placement import assignments
 from peernode.protocol.features.sharding.placement.tag_rules import format_rules, parse_rules
-from peernode.protocol.features.sharding.replicas.local_replicas import ShardInput
 from peernode.protocol.features.sharding.replicas.pull_scheduler import PullScheduler
-from peernode.protocol.inputs import CreateKeyspace, DropKeyspace, Put
+from peernode.protocol.inputs import CreateKeyspace, DropKeyspace, Put, ShardInput
 from peernode.protocol.keyspaces.definitions import id_text
 from peernode.protocol.keyspaces.placement import Placement
 from peernode.protocol.kv.writes import REPLICATION_TIMEOUT_S

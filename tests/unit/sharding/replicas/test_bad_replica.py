@@ -11,14 +11,13 @@ from msgspec.structs import replace
 
 from peernode.protocol.features.sharding.forwarding.inputs import RequestServed, RouteRequest
 from peernode.protocol.features.sharding.forwarding.messages import ForwardedRequest, ForwardedResponse
-from peernode.protocol.features.sharding.replicas.local_replicas import ShardInput
 from peernode.protocol.features.sharding.replicas.messages import (
     ITEM_REGISTRY,
     ShardBulk,
     ShardControl,
     ShardStatus,
 )
-from peernode.protocol.inputs import Put
+from peernode.protocol.inputs import Put, ShardInput
 from peernode.protocol.keyspaces import shard_directory as rows
 
 from ...fixtures.node import sent_messages

@@ -7,8 +7,7 @@ import pytest
 
 from peernode.protocol.config import CacheSizes
 from peernode.protocol.core.memory import NodeMemory, StoreMemory
-from peernode.protocol.features.sharding.replicas.local_replicas import ShardInput
-from peernode.protocol.inputs import Put
+from peernode.protocol.inputs import Put, ShardInput
 from peernode.protocol.keyspaces.definitions import define_sharded, encode
 from peernode.protocol.keyspaces.placement import Placement
 from peernode.protocol.keyspaces.shard_directory import (

@@ -2,8 +2,8 @@
 
 import msgspec
 
-from peernode.protocol.features.sharding.replicas.local_replicas import NOT_HERE, ShardInput
-from peernode.protocol.inputs import Put
+from peernode.protocol.features.sharding.replicas.local_replicas import NOT_HERE
+from peernode.protocol.inputs import Put, ShardInput
 from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE, define_sharded, encode
 from peernode.protocol.keyspaces.placement import HASH_SLOTS, Placement, hash_slot
 from peernode.protocol.keyspaces.shard_directory import (

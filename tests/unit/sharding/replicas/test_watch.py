@@ -6,10 +6,9 @@ from random import Random
 
 import msgspec
 
-from peernode.protocol.features.sharding.replicas.local_replicas import ShardInput
 from peernode.protocol.features.sharding.watch.server import WatchServer
 from peernode.protocol.features.sharding.watch.sharded_watch import ShardedWatch, shards_with_prefix
-from peernode.protocol.inputs import Put
+from peernode.protocol.inputs import Put, ShardInput
 from peernode.protocol.keyspaces.placement import Placement
 from peernode.protocol.limits import WATCH_FETCHES_MAX, WATCH_POLL_S, WATCH_RESULT_BYTES_MAX
 from peernode.protocol.recovery.write_gate import fresh_lineage

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from math import inf
 
 from ..limits import CLIENT_MEMORY_BYTES_MAX, CLIENT_MEMORY_STEP_BYTES, CLIENT_REFUSED_ALERT_S
-from ..runtime.runtime import Runtime
+from .runtime import Runtime
 
 
 class Account:

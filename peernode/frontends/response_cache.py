@@ -20,9 +20,9 @@ from peernode.protocol.limits import KEYSPACE_CHARS_MAX, KEYSPACES_MAX
 from peernode.protocol.replica.entry import PackedCollectionEntry
 from peernode.protocol.types import FullKey, NodeId
 
+from ..api.api import Api
+from ..api.display_names import name_of
 from ..limits import RESPONSE_OVERHEAD_BYTES
-from .api import Api
-from .display_names import name_of
 
 A = TypeVar("A")
 """The type of a response that is encoded in a frontend's wire format."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -12,31 +12,28 @@ from peernode.protocol.invalidation import Glob
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, LOCKS_KEYSPACE, normal_form
 from peernode.protocol.limits import KEY_BYTES_MAX
 
-from ...admin.diagnostics.report_responder import decode_request
-from ...admin.keyspace import KeyspaceCreate
-from ...api.access.needs import ADMIN_STATUS, READ_ALL_KEYS, READ_STATUS, key_need
-from ...api.access.reserved_topics import BRIDGE_TOPICS, publish_needs
-from ...api.api import Api
-from ...api.data.conflicts import KvConflicts, KvResolve
-from ...api.data.kv import KvPut, MputItem
-from ...api.data.scan import KvScan
-from ...api.data.ttl_cache_methods import CacheInvalidate
-from ...api.data.txn import TxnCommit, WriteParams
-from ...api.rpc_types import KeyParams
-from ...method_table import REPORT_TOPIC
-from ...service_keys import is_dns_label, service_prefix
-from ..blobs.methods import BlobCheck, BlobPin
-from ..catalog import CatalogList
-from ..events.methods import ClaimParams, EventRequest, EventSubscribe, parse_claim
-from ..locks.methods import LockAcquire, LockRelease
+from ..api.access.needs import ADMIN_STATUS, BRIDGES_KEYSPACE, READ_ALL_KEYS, READ_STATUS, key_need
+from ..api.access.reserved_topics import BRIDGE_TOPICS, publish_needs
+from ..api.api import Api
+from ..api.data.conflicts import KvConflicts, KvResolve
+from ..api.data.kv import KvPut, MputItem
+from ..api.data.scan import KvScan
+from ..api.data.ttl_cache_methods import CacheInvalidate
+from ..api.data.txn import TxnCommit, WriteParams
+from ..api.report_requests import decode_request
+from ..api.rpc_types import KeyParams, Needs
+from ..features.blobs.methods import BlobCheck, BlobPin
+from ..features.catalog import CatalogList
+from ..features.events.methods import ClaimParams, EventRequest, EventSubscribe, parse_claim
+from ..features.locks.methods import LockAcquire, LockRelease
+from ..method_table import REPORT_TOPIC
+from ..service_keys import is_dns_label, service_prefix
+from .keyspace import KeyspaceCreate
 
-Needs = Sequence[Permission] | None
-"""The permissions that a request needs, or None if no grant allows it."""
 NeedsRule = Callable[[Api, Any], Needs]
 """Computes the needs of a request from its parsed parameters."""
 
 READ, WRITE, ADMIN = Level.READ, Level.WRITE, Level.ADMIN
-BRIDGES_KEYSPACE = "bridges"
 
 
 def needs_of(api: Api, method: str, params: object) -> Needs:

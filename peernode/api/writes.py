@@ -1,0 +1,28 @@
+"""Dispatches the writes of clients. One whose values name blobs goes to the blob writer of `DaemonState`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from peernode.protocol.core.blob_format import reference_in
+from peernode.protocol.errors import RequestError
+
+from .api import Api, Write
+from .rpc_types import KeyParams
+
+
+def dispatch_write(api: Api, write: Write, values: Iterable[tuple[str, bytes | None]]) -> None:
+    """Dispatch a write, or reply to it with an error. `values` has the keyspace name and value of each key."""
+    if named := [(name, ref) for name, value in values if (ref := reference_in(value))]:
+        api.shared.write_with_blobs(api, write, named)
+    else:
+        api.dispatch(write)
+
+
+def value_naming_blob(api: Api, params: KeyParams) -> bytes | None:
+    """Return the key's value if it names a blob, which this node must hold in order to extend the key's life."""
+    keyspace = api.store.queries.resolve(params.keyspace)
+    newest = None if isinstance(keyspace, RequestError) else api.store.queries.newest(keyspace.id, params.key)
+    if newest is None or reference_in(newest.value) is None:
+        return None
+    return None if api.store.queries.get(params.keyspace, params.key, api.now()) is None else newest.value
