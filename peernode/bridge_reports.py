@@ -19,6 +19,7 @@ from .limits import REPORT_DEPTH_MAX, REPORT_VALUES_MAX
 Report = dict[str, Any]
 Shape = Callable[[object], bool]
 
+REPORTS_KEYSPACE = "bridges"
 COMMANDS = {"files": "files", "keep": "sql keep", "sync": "sql sync"}
 """The command of each kind of bridge."""
 KEEP_TOPIC = "bridges.keep.status"

@@ -20,7 +20,14 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ..bridge_reports import COMMANDS, Report, decode_replies, decode_report, unreadable_report_doubt
+from ..bridge_reports import (
+    COMMANDS,
+    REPORTS_KEYSPACE,
+    Report,
+    decode_replies,
+    decode_report,
+    unreadable_report_doubt,
+)
 from ..client import Client, NotAllowed, PeernodeError
 from ..limits import BRIDGE_PROBLEM_CHARS_MAX, BRIDGE_PROBLEMS_MAX, BRIDGE_RETRY_S
 from ..system import daemon_registry
@@ -31,7 +38,6 @@ from .report_pacing import ReportPacer
 from .version_store import is_refusal_of_leaf
 
 UNUSED_KEYSPACE_HINT = "pass an unused name to --keyspace; the keyspace is created automatically"
-REPORTS_KEYSPACE = "bridges"
 REPORT_INTERVAL_S = 0.25
 """The minimum interval between two status reports."""
 REPORT_REFRESH_S = 2.0

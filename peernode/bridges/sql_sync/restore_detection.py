@@ -11,7 +11,8 @@ import re
 from collections.abc import Collection
 from contextlib import suppress
 
-from ..main_loop import REPORTS_KEYSPACE, Bridge
+from ...bridge_reports import REPORTS_KEYSPACE
+from ..main_loop import Bridge
 from .backend import Backend, IncompatibleRow, SyncedTable
 from .row_versions import UNKNOWN_MS, checksum, encode_store_key
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import click
 
-from ...bridge_reports import Report
+from ...bridge_reports import REPORTS_KEYSPACE, Report
 from ...bridges.cluster_clock import ClusterClock
 from ...bridges.files.comparison.convergence_check import current_reports
 from ...bridges.files.disk.directory_io import SyncedDirectory
@@ -32,7 +32,7 @@ from ...bridges.files.path_versions import DIRECTORY, is_within
 from ...bridges.files.safeguards.missing_files import has_files
 from ...bridges.files.safeguards.root_monitor import refill_key
 from ...bridges.files.settings import read_settings
-from ...bridges.main_loop import REPORTS_KEYSPACE, invalid_error, own_name, read_reports
+from ...bridges.main_loop import invalid_error, own_name, read_reports
 from ...bridges.replica_freshness import POLL_S
 from ...client import Client, NoDaemon, NotAllowed, NotFound
 from ...limits import SYNCED_FILE_BYTES_MAX

@@ -17,7 +17,7 @@ from peernode.protocol.features.leaves.link import SUMMARY_BYTES_MAX
 
 from ...api.access.needs import BRIDGES_KEYSPACE
 from ...api.api import Api, FeatureState
-from ...bridge_reports import COMMANDS, OUT_OF_SYNC_FIELDS, SENDS, Report, decode_report
+from ...bridge_reports import COMMANDS, OUT_OF_SYNC_FIELDS, REPORTS_KEYSPACE, SENDS, Report, decode_report
 from ...limits import STOPPED_BRIDGE_KEPT_S
 from ...responses import NodeFinding
 from .token_bucket import TokenBucket
@@ -152,7 +152,7 @@ def decode_summary(encoded: bytes) -> Summary | None:
 def bridge_reports(api: Api) -> Iterator[tuple[str, Report]]:
     """Yield the kind and the report of each bridge that runs in this node's cluster."""
     for keyspace, entry in api.store.queries.ephemeral_entries():
-        if keyspace == BRIDGES_KEYSPACE and (report := decode_report(entry.key, entry.value)):
+        if keyspace == REPORTS_KEYSPACE and (report := decode_report(entry.key, entry.value)):
             yield entry.key.partition(b"/")[0].decode(), report
 
 

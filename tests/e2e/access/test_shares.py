@@ -33,7 +33,7 @@ bus.EventBus._request_ack = lambda self, _: setattr(self, "_ack_deadline_s", bus
 from peernode.api import call_shares
 refuse = call_shares._overloaded
 call_shares._overloaded = lambda pool: spy("refusal of " + pool, refuse)(pool)
-from peernode.admin.claims import member
+from peernode.admin.claims.member import MemberClaims
 from peernode.features.sharding import sync_wait
 from peernode.protocol.kv.ephemeral import EphemeralKeys
 def spy(name, function):
@@ -41,7 +41,7 @@ def spy(name, function):
 sync_wait.wait_for_shard = spy("shard", sync_wait.wait_for_shard)
 EphemeralKeys._on_disconnect = spy("expiry", EphemeralKeys._on_disconnect)
 surveys = []
-member.survey_stores = spy("survey", lambda _, on_survey: surveys.append(on_survey))
+MemberClaims.compare = lambda _, on_compared, is_passive: spy("survey", surveys.append)(on_compared)
 """
 """Logs some calls, shrinks pools, and never ends the audit interval, a wait or a survey of `sync.status`."""
 

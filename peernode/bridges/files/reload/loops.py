@@ -14,7 +14,8 @@ from collections import deque
 from contextlib import suppress
 from pathlib import Path
 
-from ...main_loop import REPORTS_KEYSPACE, Bridge, read_reports
+from ....bridge_reports import REPORTS_KEYSPACE
+from ...main_loop import Bridge, read_reports
 from ...versions import ItemVersion
 from ..path_versions import CONFLICT_SUFFIX
 

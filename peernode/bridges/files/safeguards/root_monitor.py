@@ -8,7 +8,8 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
-from ...main_loop import REPORTS_KEYSPACE, Bridge
+from ....bridge_reports import REPORTS_KEYSPACE
+from ...main_loop import Bridge
 from ..disk.directory_io import SyncedDirectory
 from ..ignore.rules import IgnoreRules
 from ..path_versions import Distrust
