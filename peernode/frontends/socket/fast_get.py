@@ -1,7 +1,7 @@
 """The fast path for the most common request: `kv.get` with only a key and optionally a keyspace.
 
 Such a request needs neither parameter validation nor session handling. Its response is usually cached already, in
-encoded form (see `api/response_cache.py`).
+encoded form (see `frontends/response_cache.py`).
 """
 
 from __future__ import annotations
