@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from ..system.atomic_files import replace_file
 from ..system.boot_clock import boot_time_s
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
@@ -68,9 +69,6 @@ class AgeClock:
             return
         self._next_save_s = boot_s + SAVE_INTERVAL_S
         temporary = self._path.with_suffix(f".{os.getpid()}")
-        with suppress(OSError):
-            try:
-                temporary.write_text(json.dumps(Reading(self.now_s(), time.time(), self._boot_id, boot_s)))
-                temporary.replace(self._path)
-            finally:
-                temporary.unlink(missing_ok=True)
+        reading = Reading(self.now_s(), time.time(), self._boot_id, boot_s)
+        with suppress(OSError), replace_file(self._path, temporary, mode=0o666, is_synced=False) as file:
+            file.write(json.dumps(reading).encode())

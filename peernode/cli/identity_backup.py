@@ -34,7 +34,7 @@ from ..store.check import check
 from ..store.reader import StoreReader
 from ..store.replicas import read_replicas
 from ..store.rollback_detection import CommitCounter
-from ..store.schema import sync_directory
+from ..system.atomic_files import sync_directory
 from ..text.point_in_time import format_time
 from .catch_up import catch_up, report_gaps, require_all
 from .commands.import_export import (

@@ -43,6 +43,7 @@ from ..store.rollback_detection import counter_files
 from ..store.schema import NO_SPACE_ERRNOS, open_reader
 from ..store.wal import StorageFull
 from ..store.writer import StoreWriter
+from ..system.atomic_files import replace_file, sync_directory
 
 T = TypeVar("T")
 
@@ -350,19 +351,9 @@ class DataDir:
     def _write(self, name: str, content: bytes) -> None:
         temp_path = self.path / f".{name}.new"
         temp_path.unlink(missing_ok=True)
-        handle = os.open(
-            temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600
-        )
-        with os.fdopen(handle, "wb") as file:
+        with replace_file(self.path / name, temp_path, is_exclusive=True) as file:
             file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        temp_path.rename(self.path / name)
-        data_dir = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(data_dir)
-        finally:
-            os.close(data_dir)
+        sync_directory(self.path)
 
 
 def members_in(cluster: Path) -> dict[str, bool]:

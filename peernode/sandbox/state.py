@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Self
 
 from ..system import daemon_registry
+from ..system.atomic_files import replace_file
 from .errors import ClusterError
 from .node import FRONTENDS, TOTAL_LOSS, NodeView, RouteFaults, SandboxNode
 from .process import POLL_S, DetachedProcess
@@ -148,13 +149,8 @@ class SandboxState:
 
 def write_json(file: Path, content: object) -> None:
     """Atomically replace `file` with `content` encoded as JSON."""
-    temporary = file.with_suffix(".new")
-    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-    with os.fdopen(fd, "w") as out:
-        json.dump(content, out, indent=1)
-        out.flush()
-        os.fsync(out.fileno())
-    temporary.rename(file)
+    with replace_file(file, file.with_suffix(".new")) as out:
+        out.write(json.dumps(content, indent=1).encode())
 
 
 @contextmanager

@@ -30,6 +30,7 @@ from peernode.protocol.expiry_encoding import COUNTER_REFRESHES_MIN, DELETED_MS,
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
 
 from ..limits import MIGRATION_SPARE_BYTES, WAL_BYTES_MAX, WRITER_CACHE_BYTES_MAX
+from ..system.atomic_files import replace_file, sync_directory
 from ..system.disk_usage import disk_usage
 from ..version import VERSION
 from .tables import ROOT
@@ -420,11 +421,9 @@ def rewrite_wal(database: Path) -> None:
 def _replace_with_copy(wal: Path) -> None:
     temp_path = wal.with_name(f"{wal.name}.new")
     try:
-        _copy_durably(wal, temp_path)
-        temp_path.rename(wal)
+        with wal.open("rb") as old, replace_file(wal, temp_path, mode=0o666) as new:
+            shutil.copyfileobj(old, new, COPY_BYTES)
     except OSError as error:
-        with suppress(OSError):  # a full disk can refuse even this
-            temp_path.unlink()
         if error.errno not in NO_SPACE_ERRNOS:
             raise
         _rewrite_durably(wal)
@@ -435,22 +434,6 @@ def _replace_with_copy(wal: Path) -> None:
 def _rename_durably(temp_path: Path, path: Path) -> None:
     temp_path.rename(path)
     sync_directory(path.parent)
-
-
-def sync_directory(path: Path) -> None:
-    """Fsync a directory, so that the creation and renaming of its files is durable."""
-    directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
-
-
-def _copy_durably(wal: Path, temp_path: Path) -> None:
-    with wal.open("rb") as old, temp_path.open("wb") as new:
-        shutil.copyfileobj(old, new, COPY_BYTES)
-        new.flush()
-        os.fsync(new.fileno())
 
 
 def _rewrite_durably(wal: Path) -> None:

@@ -21,6 +21,7 @@ from peernode.protocol.recovery.write_gate import RUN_META_KEY
 
 from ..limits import CHECK_AT_START_BYTES_MAX, DISK_FREE_BYTES_MIN, RESERVE_BELOW_BYTES
 from ..memory_budget import FULL_BUDGET, MemoryBudget
+from ..system.atomic_files import sync_directory
 from ..system.disk_usage import disk_usage
 from ..version import VERSION
 from .changes import Changes
@@ -40,7 +41,6 @@ from .schema import (
     open_writer,
     schema_of,
     sizes,
-    sync_directory,
 )
 from .table_writer import ChangeWriter
 from .tables import ROOT

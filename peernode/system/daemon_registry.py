@@ -19,6 +19,7 @@ from pathlib import Path
 from shlex import quote
 
 from ..text.file_names import path_variable
+from .atomic_files import replace_file
 
 SOCKET_PATH_BYTES_MAX = 100
 """The longest Unix socket path that is used. The system's limit is 108 bytes, or 104 on some systems."""
@@ -189,14 +190,8 @@ def _write(directory: Path, registration: Registration) -> None:
     make_private(directory)
     file = _file_in(directory, registration)
     temp_path = file.with_suffix(f".{registration.pid}.new")
-    try:
-        handle = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-        with os.fdopen(handle, "w") as out:
-            json.dump(asdict(registration), out)
-        temp_path.rename(file)
-    except OSError:
-        temp_path.unlink(missing_ok=True)
-        raise
+    with replace_file(file, temp_path, is_synced=False) as out:
+        out.write(json.dumps(asdict(registration)).encode())
     if (link := _link_to_home()) is not None:
         make_private(link.parent)
         link.unlink(missing_ok=True)

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from ...system.atomic_files import sync_directory
 from .page_checksums import PageReader
 from .tamper_detection import SUFFIXES, lstat_or_none
 from .wal import DatabaseBusy, write_all
@@ -90,11 +91,3 @@ def remove_logs(path: Path) -> None:
     """Remove the WAL and journal of a deleted database, which SQLite would apply to a new file at `path`."""
     for suffix in filter(None, SUFFIXES):
         Path(f"{path}{suffix}").unlink(missing_ok=True)
-
-
-def sync_directory(path: Path) -> None:
-    directory = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)

@@ -11,6 +11,7 @@ from operator import xor
 from pathlib import Path
 
 from ...client import PeernodeError
+from ...system.atomic_files import sync_directory
 from ..main_loop import invalid_error
 from .history.records import Mark
 from .page_checksums import (
@@ -25,7 +26,6 @@ from .page_checksums import (
 from .page_fetcher import PageFetcher
 from .page_patch import PagePatch
 from .page_store import PageStore
-from .raw_file_writer import sync_directory
 from .sent_store import SentStore
 from .tamper_detection import SUFFIXES
 from .transfer import ProgressListener, Transfer, with_progress

@@ -16,11 +16,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ...limits import SENT_VERSIONS_SAVED_MAX, WRITER_TERMS_KEPT
+from ...system.atomic_files import replace_file, sync_directory
 from ..database_lock import sender_directory
 from ..sqlite_sharing import saved_copy_path
 from .page_checksums import FileHead
 from .passive.file_mark import FileMark
-from .raw_file_writer import sync_directory
 from .sent_format import RANDOM_BITS, TERM_SHIFT
 from .standby import sidecar_path
 from .wal import write_all
@@ -183,10 +183,7 @@ def _write_state(path: Path, fields: dict[str, object]) -> None:
                 write_all(file.fileno(), content[sector], sector.start)
             os.fsync(file.fileno())
             return
-    with (temporary := Path(f"{path}.new")).open("wb") as file:
+    with replace_file(path, Path(f"{path}.new"), mode=0o666) as file:
         os.fchmod(file.fileno(), 0o644)  # the sender of a recovered file may be another user
         file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
-    temporary.replace(path)
     sync_directory(path.parent)

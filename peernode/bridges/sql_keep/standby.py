@@ -15,6 +15,7 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 
 from ...client import PeernodeError
+from ...system.atomic_files import replace_file
 from ..main_loop import Bridge, invalid_error
 from .database import SqliteFile
 from .file_permissions import RECEIVED_PERMISSIONS, FileOwner
@@ -229,8 +230,8 @@ class LocalCopy:
     def _write_sidecar(self, snapshots: list[FileSnapshot], *, is_checkpointed: bool) -> None:
         wal = {"salt": self._salt, "frames": self._frames, "checkpointed": is_checkpointed}
         temporary = Path(f"{self._sidecar}.new")
-        temporary.write_text(json.dumps({"of": self._owner, "moments": snapshots, **wal}))
-        temporary.replace(self._sidecar)
+        with replace_file(self._sidecar, temporary, mode=0o666, is_synced=False) as file:
+            file.write(json.dumps({"of": self._owner, "moments": snapshots, **wal}).encode())
         self._snapshots, self._is_checkpointed = snapshots, is_checkpointed
 
     def follow(self, head: FileHead, *, quorum: bool = False) -> bool:

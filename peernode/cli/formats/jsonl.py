@@ -24,7 +24,6 @@ from __future__ import annotations
 
 import binascii
 import json
-import os
 import re
 import secrets
 import signal
@@ -46,6 +45,7 @@ from ...client.blob_format import (
     split_value,
 )
 from ...client.limits import CHUNK_BYTES_MAX
+from ...system.atomic_files import replace_file, sync_directory
 from ...text.json_bytes import as_json
 from ..output import to_safe_json
 from .text_decoding import NOT_UTF8, parse_document, to_json_text
@@ -445,24 +445,10 @@ def atomic_write(path: Path) -> Iterator[BinaryIO]:
         if handler is signal.SIG_DFL:  # ignored signals stay ignored (nohup)
             signal.signal(signum, signal.default_int_handler)
     try:
-        temporary.touch(0o600, exist_ok=False)
-        with temporary.open("wb") as file:
+        with replace_file(path, temporary, is_exclusive=True) as file:
             yield file
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(path)
         with suppress(OSError):  # the file system may not support this, or the directory may be unreadable
             sync_directory(path.parent)
     finally:
-        temporary.unlink(missing_ok=True)
         for signum, handler in previous_handlers.items():
             signal.signal(signum, handler)
-
-
-def sync_directory(path: Path) -> None:
-    """Fsync a directory, so that its entries survive a power failure."""
-    directory = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)

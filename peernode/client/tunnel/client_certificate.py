@@ -171,7 +171,7 @@ def _load_or_create_key(path: Path) -> NodeKey:
     """
     if not path.exists():
         with suppress(FileExistsError):
-            write_atomically(path, NodeKey.from_seed(os.urandom(32)).to_pem(), os.link)
+            write_atomically(path, NodeKey.from_seed(os.urandom(32)).to_pem(), may_overwrite=False)
     return NodeKey.from_pem(path.read_bytes())
 
 

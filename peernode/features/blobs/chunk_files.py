@@ -24,7 +24,7 @@ from peernode.protocol.core.blob_format import chunk_of
 from peernode.protocol.limits import CHUNK_BYTES_MAX
 
 from ...limits import CHUNK_RESERVE_BYTES
-from ...store.schema import sync_directory
+from ...system.atomic_files import sync_directory
 from ...system.disk_usage import disk_usage
 
 CHUNKS_DIRECTORY = "chunks"

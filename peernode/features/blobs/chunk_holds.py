@@ -12,7 +12,7 @@ from typing import NamedTuple
 from peernode.protocol.core.blob_format import BlobRef
 from peernode.protocol.types import NodeId
 
-from ...store.schema import sync_directory
+from ...system.atomic_files import sync_directory
 from .chunk_files import names_in
 
 HOLD_ALL = "all"

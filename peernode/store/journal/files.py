@@ -8,7 +8,8 @@ import time
 from pathlib import Path
 
 from ...limits import JOURNAL_PREALLOCATED_BYTES_MAX, JOURNAL_SMALL_RECORD_BYTES
-from ..schema import NO_SPACE_ERRNOS, sync_directory
+from ...system.atomic_files import sync_directory
+from ..schema import NO_SPACE_ERRNOS
 from ..wal import StorageFull
 
 JOURNAL_SUFFIXES = (".journal-0", ".journal-1")

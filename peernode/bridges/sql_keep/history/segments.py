@@ -13,11 +13,11 @@ from contextlib import suppress
 from pathlib import Path
 
 from ....limits import FILE_HISTORY_BYTES_MAX
+from ....system.atomic_files import sync_directory
 from ....system.disk_usage import disk_usage
 from ...age_clock import DOWNTIME_SHARE, AgeClock, Reading
 from ...database_lock import home_directory, name_in_home
 from ...history_space import available_bytes
-from ..raw_file_writer import sync_directory
 from ..wal import write_all
 from .records import Record, decode, encode
 

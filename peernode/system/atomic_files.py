@@ -1,0 +1,52 @@
+"""Replaces a file so that neither a reader nor a crash finds it half written."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import BinaryIO
+
+
+@contextmanager
+def replace_file(
+    path: Path,
+    temporary: Path,
+    *,
+    mode: int = 0o600,
+    is_synced: bool = True,
+    is_exclusive: bool = False,
+    may_overwrite: bool = True,
+) -> Iterator[BinaryIO]:
+    """Yield the file `temporary` for writing, and then rename it to `path`. After any error, remove it instead.
+
+    The umask applies to `mode`. If `is_synced`, the content is durable before the rename, which itself is durable
+    only after `sync_directory`. Raises `FileExistsError` if `is_exclusive` and `temporary` exists, or if `path`
+    exists without `may_overwrite`.
+    """
+    flags = os.O_WRONLY | os.O_CREAT | (os.O_EXCL if is_exclusive else os.O_TRUNC)
+    try:
+        with os.fdopen(os.open(temporary, flags, mode), "wb") as file:
+            yield file
+            if is_synced:
+                file.flush()
+                os.fsync(file.fileno())
+        if may_overwrite:
+            temporary.replace(path)
+        else:
+            os.link(temporary, path)
+            temporary.unlink()
+    except BaseException:
+        with suppress(OSError):  # a full disk can refuse even this
+            temporary.unlink()
+        raise
+
+
+def sync_directory(path: Path) -> None:
+    """Fsync a directory, so that the creation and renaming of its files is durable."""
+    directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(directory)
+    finally:
+        os.close(directory)
