@@ -18,7 +18,7 @@ from ...gc.orphan_entry_rewrite import is_closed
 from ...keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE, is_bridge_default
 from ...kv.conflicts import siblings
 from ...kv.conflicts.row_names import RowAuthors
-from ...kv.conflicts.row_repair import newest_rows
+from ...kv.conflicts.version_rows import newest_rows
 from ...kv.counters.layout import COUNTER_PREFIX_BYTES, increment_key
 from ...kv.write_validation import record_keyspace_name
 from ...limits import CONTEXT_ROWS_MAX

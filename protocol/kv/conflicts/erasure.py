@@ -19,8 +19,8 @@ from ...replica.replica import Replica
 from ...replica.store import CorruptRow, Store
 from ...types import FullKey
 from ...versions import PURGE_SINCE
-from .row_repair import newest_rows
 from .siblings import KeyVersion, KeyVersions, encode, version_prefix
+from .version_rows import newest_rows
 
 
 class ValueEraser:

@@ -34,8 +34,9 @@ from ...replica.store import CorruptRow, Origin, Store
 from ...versions import PURGE_SINCE, SUPERSEDED_VERSIONS_SINCE
 from .erasure import ValueEraser
 from .row_names import RowAuthors
-from .row_repair import SiblingRepair, delete_row, newest_rows
+from .row_repair import SiblingRepair
 from .siblings import ROW_PREFIX_BYTES, KeyVersions, user_entry_of_version, version_prefix
+from .version_rows import delete_row, newest_rows
 
 KEY_COST_ROWS = 2
 """A deleted key counts as this many rows of a GC step, because its version rows are read and written too."""

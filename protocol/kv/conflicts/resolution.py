@@ -43,7 +43,6 @@ from ..write_validation import (
 from .erasure import ValueEraser
 from .lww_log import ConflictLog
 from .row_names import RowNames
-from .row_repair import delete_row, newest_rows
 from .siblings import (
     ROW_PREFIX_BYTES,
     CausalContext,
@@ -53,6 +52,7 @@ from .siblings import (
     user_entry_of_version,
     version_prefix,
 )
+from .version_rows import delete_row, newest_rows
 
 WRITER_ID_BYTES = 10
 

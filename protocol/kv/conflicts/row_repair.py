@@ -11,7 +11,6 @@ Two rules are restored in the commit that would break them:
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from ...antientropy.write_readiness import Readiness
 from ...core.component import Component
@@ -23,11 +22,10 @@ from ...replica.observers import AdoptedKey, DataTypeRepair
 from ...replica.replica import Replica
 from ...replica.store import CorruptRow, Store
 from ...types import FullKey
+from .erasure import ValueEraser
 from .siblings import ROW_PREFIX_BYTES, KeyVersions, version_prefix
 from .superseded import SupersededVersions
-
-if TYPE_CHECKING:
-    from .erasure import ValueEraser
+from .version_rows import delete_row, newest_rows
 
 
 class SiblingRepair(Component, DataTypeRepair):
@@ -120,17 +118,3 @@ class SiblingRepair(Component, DataTypeRepair):
             if prefix + version.name in gone:  # this node has never had the delete
                 self._replica.commits.of(turn).displaced_entries.append(gone[prefix + version.name])
                 self._replica.force_watch_resync(turn, version.entry.keyspace)
-
-
-def newest_rows(
-    replica: Replica, store: Store, prefix: bytes, corrupt: list[bytes] | None = None
-) -> list[Entry]:
-    """Return the version rows of a key as they will be once all staged changes are durable. See `Store.scan`."""
-    dropped, stored = replica.staging.dropped, store.scan(SIBLINGS_KEYSPACE, prefix, None, corrupt)
-    rows = {row.key: row for row in stored if (SIBLINGS_KEYSPACE, row.key) not in dropped}
-    return list((rows | replica.staging.rows_with_prefix(SIBLINGS_KEYSPACE, prefix)).values())
-
-
-def delete_row(replica: Replica, turn: Turn, row: Entry) -> None:
-    """Stage a tombstone for a version row. It ranks as a refresh, so a later write to the row wins against it."""
-    replica.put(turn, (SIBLINGS_KEYSPACE, row.key), None, 0, row.value_hlc)

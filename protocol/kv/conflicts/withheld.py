@@ -33,8 +33,8 @@ from ...replica.seq_ranges import SeqRange
 from ...replica.store import CorruptRow, Origin, Store
 from ...replica.vector_checkpoints import is_checkpoint
 from ...types import CommitNumber
-from .row_repair import newest_rows
 from .siblings import ROW_PREFIX_BYTES, KeyVersion, KeyVersions
+from .version_rows import newest_rows
 
 WITHHELD_META_KEY = "withheld"
 UNLISTED_META_KEY = "withheld_ranges"
