@@ -15,7 +15,6 @@ import msgspec
 from peernode.protocol.errors import DECODE_ERRORS
 from peernode.protocol.features.leaves.link import SUMMARY_BYTES_MAX
 
-from ...api.access.needs import BRIDGES_KEYSPACE
 from ...api.api import Api, FeatureState
 from ...bridge_reports import COMMANDS, OUT_OF_SYNC_FIELDS, REPORTS_KEYSPACE, SENDS, Report, decode_report
 from ...limits import STOPPED_BRIDGE_KEPT_S
