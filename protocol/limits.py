@@ -326,7 +326,7 @@ TICKET_ADDRESSES_MAX = 8
 PATH_LENGTH_MAX = 16
 """Inviters in the chain between the cluster key and a member. A handshake takes 9 ms with the longest chain."""
 CREDENTIAL_CERTIFICATES_MAX = 18
-"""Certificates in one chain: those of 16 inviters, the leaf and the root."""
+"""Certificates in one chain: those of 16 inviters, the owner and the root."""
 CERTIFICATE_BYTES_MAX = 2048
 """The size of one certificate. A new certificate has about 450 bytes, and a renewed one has more."""
 REVOCATION_BYTES_MAX = 160 * 1024

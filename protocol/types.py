@@ -29,7 +29,7 @@ class Instant(msgspec.Struct, frozen=True, gc=False):
 
 
 class Grant(msgspec.Struct, frozen=True):
-    """The certificates that make a node a member, as two chains: leaf first, root last."""
+    """The certificates that make a node a member, as two chains: its own first, the root last."""
 
     chain: tuple[bytes, ...]  # presented to prove membership
     issuing: tuple[bytes, ...]  # used to admit further members

@@ -135,17 +135,17 @@ async def join(
 async def _request_grant(
     stream: TlsStream, ticket: Ticket, key: NodeKey, nonce: bytes, as_client: bool, any_member: bool
 ) -> JoinResult:
-    leaf = stream.tls.getpeercert(binary_form=True)
-    if leaf is None:
+    certificate = stream.tls.getpeercert(binary_form=True)
+    if certificate is None:
         raise ProtocolViolation(CloseReason.NOT_A_MEMBER, "the peer presented no certificate")
     messages = JoinStream(stream)
     challenge = decode_challenge(await messages.receive())
     request_type = ClientJoinRequest if as_client else JoinRequest
-    request = answer_challenge(ticket, key, challenge, leaf, nonce, request_type)
-    is_issuer = id_of(ticket.secret, NodeId(public_key_of(leaf))) == ticket.ticket_id
+    request = answer_challenge(ticket, key, challenge, certificate, nonce, request_type)
+    is_issuer = id_of(ticket.secret, NodeId(public_key_of(certificate))) == ticket.ticket_id
     if not (is_issuer or as_client or any_member):
         raise NotTheIssuer("this member did not create this ticket")
-    signature = ticket_signature(ticket.secret, request, challenge.nonce, leaf)
+    signature = ticket_signature(ticket.secret, request, challenge.nonce, certificate)
     await messages.send(encode(replace(request, protocol_max=PROTOCOL_MAX, ticket_signature=signature)))
     response = decode_response(await messages.receive())
     if isinstance(response, JoinDenied):
@@ -154,7 +154,7 @@ async def _request_grant(
         if is_issuer and response.code == "not_allowed":
             raise RefusedByIssuer(response.message)
         raise (RefusedByHolder if has_judged_ticket(response) else TicketRefused)(response.message)
-    proof = grant_proof(grant_key_of(ticket.secret), request, challenge.nonce, leaf)
+    proof = grant_proof(grant_key_of(ticket.secret), request, challenge.nonce, certificate)
     if not (is_issuer or as_client or hmac.compare_digest(proof, response.proof or b"")):
         raise ProtocolViolation(
             CloseReason.REFUSED_TICKET, "this member does not hold the ticket, and may have been revoked"

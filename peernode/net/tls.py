@@ -3,7 +3,7 @@
 There are three contexts: for dialling, for accepting members, and for accepting joiners. Only this node's
 certificates in them ever change. The first byte of an incoming connection selects the context before the handshake.
 (SNI cannot do that: a context that is swapped in for a server name keeps the verify mode of the first.) Identities
-are checked by `leaf_identity` and not by OpenSSL, because a node's id is its public key. There are no session
+are checked by `certificate_identity` and not by OpenSSL, because a node's id is its public key. There are no session
 tickets, and therefore no resumption.
 """
 
@@ -14,7 +14,7 @@ import ssl
 from pathlib import Path
 
 from peernode.protocol.errors import CloseReason, ProtocolViolation
-from peernode.protocol.identity.certificates import ClientIdentity, client_identity, leaf_identity
+from peernode.protocol.identity.certificates import ClientIdentity, certificate_identity, client_identity
 from peernode.protocol.types import ClusterId, NodeId
 
 from .tls_stream import TlsStream
@@ -68,10 +68,10 @@ def peer_of(stream: TlsStream, cluster: ClusterId, protocol: str = ALPN) -> Node
         raise ProtocolViolation(
             CloseReason.NOT_A_MEMBER, f"the peer does not support the protocol {protocol}"
         )
-    leaf = stream.tls.getpeercert(binary_form=True)
-    if leaf is None:
+    certificate = stream.tls.getpeercert(binary_form=True)
+    if certificate is None:
         raise ProtocolViolation(CloseReason.NOT_A_MEMBER, "the peer presented no certificate")
-    return leaf_identity(leaf, cluster)
+    return certificate_identity(certificate, cluster)
 
 
 def remote_client_of(stream: TlsStream, cluster: ClusterId) -> ClientIdentity | None:
@@ -79,12 +79,12 @@ def remote_client_of(stream: TlsStream, cluster: ClusterId) -> ClientIdentity | 
 
     The TLS handshake must be complete.
     """
-    leaf = stream.tls.getpeercert(binary_form=True)
-    return client_identity(leaf, cluster) if leaf is not None else None
+    certificate = stream.tls.getpeercert(binary_form=True)
+    return client_identity(certificate, cluster) if certificate is not None else None
 
 
 def credential_of(stream: TlsStream) -> tuple[bytes, ...]:
-    """Return the peer's verified certificate chain, from leaf to root, after the TLS handshake.
+    """Return the peer's verified certificate chain, from its own to the root, after the TLS handshake.
 
     CPython has had `get_verified_chain` since 3.10, but it is public only since 3.13.
     """

@@ -2,7 +2,7 @@
 
     node.key        the node's private key, which is its identity (PEM, mode 0600)
     cluster.key     only on the node that created the cluster; keep a copy elsewhere (0600)
-    chain.pem       the node's certificate chain, from leaf to root
+    chain.pem       the node's certificate chain, from its own to the root
     issuing.pem     the chain of its issuing certificate, which lets it invite nodes
     store.sqlite    all other state, with the latest commits in store.sqlite.journal-0 and -1
     seeds           the members' addresses when the node joined

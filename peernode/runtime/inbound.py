@@ -108,14 +108,14 @@ class InboundHandler:
         runtime.log.event("joiner.granted", id=node_text(joiner))
 
     async def _redeem(
-        self, own_leaf: bytes, request: JoinRequest, nonce: bytes
+        self, own_certificate: bytes, request: JoinRequest, nonce: bytes
     ) -> JoinGranted | RequestError:
         deadline_s = trio.current_time() + JOIN_CATCH_UP_S
 
         async def decide(*, is_recheck: bool) -> JoinGranted | RequestError:
             # Each new link starts a short sync, which should not send the joiner to another member.
             while True:
-                outcome = await self._ask_core(request, nonce, own_leaf, is_recheck=is_recheck)
+                outcome = await self._ask_core(request, nonce, own_certificate, is_recheck=is_recheck)
                 if outcome is not NOT_READY or trio.current_time() >= deadline_s:
                     return outcome
                 await trio.sleep(CATCH_UP_POLL_S)
@@ -124,7 +124,7 @@ class InboundHandler:
         return outcome if isinstance(outcome, RequestError) else await decide(is_recheck=True)
 
     async def _ask_core(
-        self, request: JoinRequest, nonce: bytes, own_leaf: bytes, *, is_recheck: bool
+        self, request: JoinRequest, nonce: bytes, own_certificate: bytes, *, is_recheck: bool
     ) -> JoinGranted | RequestError:
         outcomes: list[TicketRedeemed | RequestError] = []
         done = trio.Event()
@@ -133,7 +133,7 @@ class InboundHandler:
             outcomes.append(outcome)
             done.set()
 
-        self._runtime.dispatch(RedeemTicket(respond, request, nonce, own_leaf, is_recheck))
+        self._runtime.dispatch(RedeemTicket(respond, request, nonce, own_certificate, is_recheck))
         await done.wait()
         (outcome,) = outcomes
         return outcome.granted if isinstance(outcome, TicketRedeemed) else outcome

@@ -19,8 +19,7 @@ from ..core.durability_queue import AwaitedCommit
 from ..core.rows import Entry, MetaRow
 from ..core.turn import Turn
 from ..errors import CloseReason, RequestError
-from ..keyspaces.definitions import MEMBERS_KEYSPACE, SYSTEM_KEYSPACE
-from ..keyspaces.epochs import EPOCH_KEY_PREFIX
+from ..keyspaces.definitions import INTERNAL_KEY_PREFIX, MEMBERS_KEYSPACE, SYSTEM_KEYSPACE
 from ..membership.cluster_view import ClusterView
 from ..replica.replica import Replica
 from ..replica.store import Store
@@ -31,7 +30,7 @@ from .layout import is_header
 if TYPE_CHECKING:
     from ..links.peer import PeerLink
 
-SWITCH_FULL_KEY = (SYSTEM_KEYSPACE, EPOCH_KEY_PREFIX + b"collections")
+SWITCH_FULL_KEY = (SYSTEM_KEYSPACE, INTERNAL_KEY_PREFIX + b"collections")
 SWITCH_META_KEY = "collections"
 
 

@@ -1,16 +1,17 @@
 """X.509 certificate chains that prove membership. The cluster key admits the first member, and members admit
 others.
 
-A chain is a tuple of DER certificates, leaf first and root last. The root is the self-signed certificate of the
-cluster key. A member gets two certificates for its one key from its inviter (the member that admits it): a leaf,
-which it presents to peers, and an issuing (CA) certificate, with which it invites others. Each level lowers the
-path length constraint by one. When that reaches zero, a member closer to the root must invite instead.
+A chain is a tuple of DER certificates, its owner's first and the root last. The root is the self-signed certificate
+of the cluster key. A member gets two certificates for its one key from its inviter (the member that admits it): an
+end-entity certificate, which it presents to peers, and an issuing (CA) certificate, with which it invites others.
+Each level lowers the path length constraint by one. When that reaches zero, a member closer to the root must invite
+instead.
 
 Certificates depend on neither the clock nor randomness, so a repeated request yields identical bytes. Members are
 removed by revoking their key, so the validity period runs from 1970 to 9999.
 
-A remote client gets only a leaf. That leaf uses a different URI scheme, so no member mistakes the client for a
-node.
+A remote client gets only an end-entity certificate. It uses a different URI scheme, so no member mistakes the client
+for a node.
 
 Renewed certificates also list the earlier issuer edges: the (member, inviter) pairs of the old, longer chain.
 Otherwise a malicious member could create nodes and have other members renew them, which would erase their
@@ -56,7 +57,7 @@ ISSUER_CACHE_MAX = 64
 """The number of verified inviter chains that are cached. They take half a megabyte at the maximum chain length."""
 
 MEMBER_SCHEME, CLIENT_SCHEME = "peernode", "peernode-program"
-"""The URI schemes with which a leaf certificate identifies its owner as a member or as a remote client."""
+"""The URI schemes with which a certificate identifies its owner as a member or as a remote client."""
 USER_SCHEME = "peernode-user"
 """The URI scheme of a user's remote client. Versions without users reject it, instead of giving it all rights."""
 
@@ -109,7 +110,7 @@ def created_ms_of(der: bytes) -> int:
 def issue(
     issuer: Ed25519PrivateKey, issuing: Chain, joiner: NodeId, earlier: Iterable[IssuerEdge] = ()
 ) -> Grant:
-    """Issue a leaf and an issuing certificate for `joiner`, signed by `issuer`.
+    """Issue an end-entity certificate and an issuing certificate for `joiner`, signed by `issuer`.
 
     `earlier` holds the (member, inviter) pairs to embed in a renewal. Raises `PathTooLong` if the issuer is too far
     from the root, or if these pairs do not fit into a certificate.
@@ -122,14 +123,14 @@ def issue(
             "create the ticket on another member"
         )
     cluster = cluster_of(issuing)
-    leaf = _build_leaf(issuer, certificate.subject, joiner, cluster, earlier)
-    if len(leaf) > CERTIFICATE_BYTES_MAX:  # the leaf is larger than the issuing certificate
+    own = _build_end_entity(issuer, certificate.subject, joiner, cluster, earlier)
+    if len(own) > CERTIFICATE_BYTES_MAX:  # it is larger than the issuing certificate
         raise PathTooLong(
             "cannot renew the certificate: the list of this member's past inviters is too long to fit into it"
         )
     name = _name(f"{node_text(joiner)} issuer")
     own_issuing = _build_issuing(issuer, certificate.subject, name, joiner, path_length - 1, earlier)
-    return Grant((leaf, *issuing), (own_issuing, *issuing))
+    return Grant((own, *issuing), (own_issuing, *issuing))
 
 
 def issue_client(
@@ -142,7 +143,7 @@ def issue_client(
     scheme = CLIENT_SCHEME if ticket_id is None else USER_SCHEME
     certificate = x509.load_der_x509_certificate(issuing[0])
     return (
-        _build_leaf(
+        _build_end_entity(
             issuer, certificate.subject, client, cluster_of(issuing), scheme=scheme, ticket_id=ticket_id
         ),
         *issuing,
@@ -152,15 +153,15 @@ def issue_client(
 def verify_chain(
     chain: Chain, cluster: ClusterId, scheme: str = MEMBER_SCHEME, ticket_id: bytes | None = None
 ) -> NodeId:
-    """Verify a certificate chain, and return the id of the member or client that owns its leaf.
+    """Verify a certificate chain, and return the id of the member or client that owns its first certificate.
 
     Any invalid input raises `ProtocolViolation` (NOT_A_MEMBER).
     """
     try:
         _check_size(chain)
-        leaf = x509.load_der_x509_certificate(chain[0])
-        leaf.verify_directly_issued_by(_verified_issuer(chain[1:], cluster))
-        return _leaf_identity(leaf, cluster, scheme, ticket_id)
+        certificate = x509.load_der_x509_certificate(chain[0])
+        certificate.verify_directly_issued_by(_verified_issuer(chain[1:], cluster))
+        return _owner_of(certificate, cluster, scheme, ticket_id)
     except DECODE_ERRORS as error:
         raise ProtocolViolation(CloseReason.NOT_A_MEMBER, f"invalid certificate: {error}") from None
 
@@ -177,26 +178,26 @@ def verify_issuing(chain: Chain, cluster: ClusterId) -> NodeId:
         raise ProtocolViolation(CloseReason.NOT_A_MEMBER, f"invalid certificate: {error}") from None
 
 
-def leaf_identity(leaf: bytes, cluster: ClusterId, scheme: str = MEMBER_SCHEME) -> NodeId:
-    """Return the owner of a leaf certificate whose chain OpenSSL has already verified.
+def certificate_identity(der: bytes, cluster: ClusterId, scheme: str = MEMBER_SCHEME) -> NodeId:
+    """Return the owner of a certificate whose chain OpenSSL has already verified.
 
-    Raises `ProtocolViolation` (NOT_A_MEMBER) if the leaf is invalid for this cluster and URI scheme.
+    Raises `ProtocolViolation` (NOT_A_MEMBER) if the certificate is invalid for this cluster and URI scheme.
     """
     try:
-        return _leaf_identity(x509.load_der_x509_certificate(leaf), cluster, scheme)
+        return _owner_of(x509.load_der_x509_certificate(der), cluster, scheme)
     except DECODE_ERRORS as error:
         raise ProtocolViolation(CloseReason.NOT_A_MEMBER, f"invalid certificate: {error}") from None
 
 
-def client_identity(leaf: bytes, cluster: ClusterId) -> ClientIdentity | None:
-    """Return the remote client that a leaf names, or None if it names none. The chain is not verified."""
+def client_identity(der: bytes, cluster: ClusterId) -> ClientIdentity | None:
+    """Return the remote client that a certificate names, or None if it names none. The chain is not verified."""
     try:
-        certificate = x509.load_der_x509_certificate(leaf)
+        certificate = x509.load_der_x509_certificate(der)
         (uri,) = _uris(certificate)
         if not uri.startswith(f"{USER_SCHEME}:"):
-            return ClientIdentity(_leaf_identity(certificate, cluster, CLIENT_SCHEME))
+            return ClientIdentity(_owner_of(certificate, cluster, CLIENT_SCHEME))
         ticket_id = bytes.fromhex(uri.rpartition("/")[2])
-        return ClientIdentity(_leaf_identity(certificate, cluster, USER_SCHEME, ticket_id), ticket_id)
+        return ClientIdentity(_owner_of(certificate, cluster, USER_SCHEME, ticket_id), ticket_id)
     except (ProtocolViolation, *DECODE_ERRORS):
         return None
 
@@ -274,7 +275,7 @@ def _secret_name(secret: NodeId) -> x509.Name:
     return _name(f"{node_text(secret)} secret")
 
 
-def _build_leaf(
+def _build_end_entity(
     issuer: Ed25519PrivateKey,
     issuer_name: x509.Name,
     node: NodeId,
@@ -375,7 +376,7 @@ def _verified_issuer(chain: Chain, cluster: ClusterId) -> x509.Certificate:
 
 
 def _check_issuing(certificate: x509.Certificate, depth: int) -> None:
-    """Validate an issuing certificate that has `depth` other certificates between it and the leaf."""
+    """Validate an issuing certificate that has `depth` other certificates between it and the chain's first."""
     constraints = _constraints(certificate)
     if not constraints.ca or constraints.path_length is None or constraints.path_length < depth:
         raise ProtocolViolation(
@@ -390,20 +391,20 @@ def _check_issuing(certificate: x509.Certificate, depth: int) -> None:
     _decode_earlier_edges(certificate)
 
 
-def _leaf_identity(
-    leaf: x509.Certificate, cluster: ClusterId, scheme: str, ticket_id: bytes | None = None
+def _owner_of(
+    certificate: x509.Certificate, cluster: ClusterId, scheme: str, ticket_id: bytes | None = None
 ) -> NodeId:
-    node = NodeId(_strong_public_key(leaf))
-    if _uris(leaf) != [_uri(cluster, node, scheme, ticket_id)] or _constraints(leaf).ca:
+    node = NodeId(_strong_public_key(certificate))
+    if _uris(certificate) != [_uri(cluster, node, scheme, ticket_id)] or _constraints(certificate).ca:
         raise ProtocolViolation(
-            CloseReason.NOT_A_MEMBER, "the leaf certificate names another node or another cluster"
+            CloseReason.NOT_A_MEMBER, "the certificate names another node or another cluster"
         )
-    _decode_earlier_edges(leaf)
+    _decode_earlier_edges(certificate)
     return node
 
 
-def _uris(leaf: x509.Certificate) -> list[str]:
-    names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+def _uris(certificate: x509.Certificate) -> list[str]:
+    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     return names.get_values_for_type(x509.UniformResourceIdentifier)
 
 

@@ -62,8 +62,8 @@ class Ed25519Keys:
 
     def accepts(self, grant: Grant) -> bool:
         try:
-            leaf_owner = certificates.verify_chain(grant.chain, self.cluster_id)
-            return leaf_owner == certificates.verify_issuing(grant.issuing, self.cluster_id) == self.node_id
+            owner = certificates.verify_chain(grant.chain, self.cluster_id)
+            return owner == certificates.verify_issuing(grant.issuing, self.cluster_id) == self.node_id
         except ProtocolViolation:
             return False
 

@@ -235,14 +235,14 @@ def grant_key_of(secret: bytes) -> bytes:
     return sha256(GRANT_KEY_DOMAIN + secret).digest()
 
 
-def ticket_signature(secret: bytes, request: JoinRequest, nonce: bytes, leaf: bytes) -> bytes:
-    """Return the `ticket_signature` for a request to the member that has sent `nonce` and presented `leaf`."""
-    return signing_key_of(secret).sign(_transcript(nonce, request.nonce, leaf, request.node_id))
+def ticket_signature(secret: bytes, request: JoinRequest, nonce: bytes, certificate: bytes) -> bytes:
+    """Return the `ticket_signature` for a request to the member that has sent `nonce` and presented `certificate`."""
+    return signing_key_of(secret).sign(_transcript(nonce, request.nonce, certificate, request.node_id))
 
 
-def grant_proof(grant_key: bytes, request: JoinRequest, nonce: bytes, leaf: bytes) -> bytes:
-    """Return the `proof` for a grant by the member that has sent `nonce` and presented `leaf`."""
-    return _proof(grant_key, _transcript(nonce, request.nonce, leaf, request.node_id))
+def grant_proof(grant_key: bytes, request: JoinRequest, nonce: bytes, certificate: bytes) -> bytes:
+    """Return the `proof` for a grant by the member that has sent `nonce` and presented `certificate`."""
+    return _proof(grant_key, _transcript(nonce, request.nonce, certificate, request.node_id))
 
 
 def parse(text: str) -> Ticket | RequestError:
@@ -318,7 +318,7 @@ def answer_challenge(
     ticket: Ticket,
     key: NodeKey,
     challenge: JoinChallenge,
-    tls_leaf: bytes,
+    tls_certificate: bytes,
     nonce: bytes,
     request_type: type[JoinRequest] = JoinRequest,
 ) -> JoinRequest:
@@ -327,12 +327,12 @@ def answer_challenge(
     Raises `ProtocolViolation` unless the challenger belongs to the ticket's cluster and owns the TLS certificate.
     """
     certificates.verify_chain(challenge.chain, certificates.cluster_id_of(ticket.cluster_key))
-    if challenge.chain[0] != tls_leaf:
+    if challenge.chain[0] != tls_certificate:
         raise ProtocolViolation(
             CloseReason.NOT_A_MEMBER,
             "the TLS certificate does not match the certificate in the join challenge",
         )
-    transcript = _transcript(challenge.nonce, nonce, tls_leaf, key.node_id)
+    transcript = _transcript(challenge.nonce, nonce, tls_certificate, key.node_id)
     proof = _proof(sha256(ticket.secret).digest(), transcript)
     return request_type(
         ticket.ticket_id, key.node_id, nonce, proof, key.sign(SIGNATURE_DOMAIN + transcript + proof)
@@ -373,10 +373,10 @@ def accept_client_grant(ticket: Ticket, client: NodeId, granted: JoinGranted) ->
 
 
 def check_join_request(
-    row: TicketRow | None, request: JoinRequest, nonce: bytes, own_leaf: bytes, time_ms: int
+    row: TicketRow | None, request: JoinRequest, nonce: bytes, own_certificate: bytes, time_ms: int
 ) -> TicketRow | RequestError:
     """Validate a join request. Return the ticket's row with this use counted, or the rejection error."""
-    transcript = _transcript(nonce, request.nonce, own_leaf, request.node_id)
+    transcript = _transcript(nonce, request.nonce, own_certificate, request.node_id)
     if not _proves_secret(row, request, transcript) or row is None:
         return TICKET_UNKNOWN
     signed = SIGNATURE_DOMAIN + transcript + request.proof
@@ -407,8 +407,8 @@ def _not_allowed(message: str) -> RequestError:
     return RequestError("not_allowed", message, "on any member: peernode invite")
 
 
-def _transcript(issuer_nonce: bytes, joiner_nonce: bytes, leaf: bytes, node_id: bytes) -> bytes:
-    return PROOF_DOMAIN + issuer_nonce + joiner_nonce + sha256(leaf).digest() + node_id
+def _transcript(issuer_nonce: bytes, joiner_nonce: bytes, certificate: bytes, node_id: bytes) -> bytes:
+    return PROOF_DOMAIN + issuer_nonce + joiner_nonce + sha256(certificate).digest() + node_id
 
 
 def _proof(secret_hash: bytes, transcript: bytes) -> bytes:

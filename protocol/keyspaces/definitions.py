@@ -35,6 +35,12 @@ DEFAULT_KEYSPACE = "default"
 SYSTEM_KEYSPACE = 0
 """The id of the keyspace for internal metadata. Its entries replicate normally, but are not counted or listed."""
 
+INTERNAL_KEY_PREFIX = b"\0"
+"""The first byte of the system keyspace's keys that define no keyspace, such as those of epochs, tickets and users.
+
+It cannot clash with the key of a keyspace definition, which starts with a printable name.
+"""
+
 ID_BYTES = 8
 
 IMPLICIT_NAME_BIT = 1 << 63

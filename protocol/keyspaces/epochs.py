@@ -11,13 +11,8 @@ from __future__ import annotations
 import msgspec
 
 from ..errors import DECODE_ERRORS
+from .definitions import INTERNAL_KEY_PREFIX
 from .voter_identity import FIRST_EPOCH, VoterId, check_voters
-
-EPOCH_KEY_PREFIX = b"\0"
-"""The first byte of system keyspace keys about epochs.
-
-It cannot clash with the key of a keyspace definition, which starts with a printable name.
-"""
 
 INTEGER_BYTES = 8
 
@@ -55,10 +50,10 @@ class Epochs:
         """The keyspaces whose first voters were chosen automatically rather than by an operator."""
 
     def apply_entry(self, key: bytes, value: bytes | None) -> None:
-        """Update the index with the value of a system keyspace key that starts with `EPOCH_KEY_PREFIX`."""
+        """Update the index with the value of a system keyspace key that starts with `INTERNAL_KEY_PREFIX`."""
         voter_group, change = parse_epoch_key(key), decode(value)
         if len(key) == len(automatic_voters_key(0)) and value is not None:
-            self._initially_automatic.add(int.from_bytes(key[len(EPOCH_KEY_PREFIX) :], "big"))
+            self._initially_automatic.add(int.from_bytes(key[len(INTERNAL_KEY_PREFIX) :], "big"))
         elif voter_group is not None and change is not None:
             self._changes.setdefault(voter_group[0], {})[voter_group[1]] = change
 
@@ -102,12 +97,14 @@ class Epochs:
 
 def epoch_key(keyspace: int, epoch: int) -> bytes:
     """Return the system keyspace key under which the voters of an epoch are stored."""
-    return EPOCH_KEY_PREFIX + keyspace.to_bytes(INTEGER_BYTES, "big") + epoch.to_bytes(INTEGER_BYTES, "big")
+    return (
+        INTERNAL_KEY_PREFIX + keyspace.to_bytes(INTEGER_BYTES, "big") + epoch.to_bytes(INTEGER_BYTES, "big")
+    )
 
 
 def automatic_voters_key(keyspace: int) -> bytes:
     """Return the system keyspace key that marks a keyspace's first voters as automatically chosen."""
-    return EPOCH_KEY_PREFIX + keyspace.to_bytes(INTEGER_BYTES, "big")
+    return INTERNAL_KEY_PREFIX + keyspace.to_bytes(INTEGER_BYTES, "big")
 
 
 def parse_epoch_key(key: bytes) -> tuple[int, int] | None:
@@ -115,7 +112,7 @@ def parse_epoch_key(key: bytes) -> tuple[int, int] | None:
 
     Returns None for any other key, or if the epoch is out of range.
     """
-    if len(key) != len(EPOCH_KEY_PREFIX) + 2 * INTEGER_BYTES or not key.startswith(EPOCH_KEY_PREFIX):
+    if len(key) != len(INTERNAL_KEY_PREFIX) + 2 * INTEGER_BYTES or not key.startswith(INTERNAL_KEY_PREFIX):
         return None
     keyspace = int.from_bytes(key[1 : 1 + INTEGER_BYTES], "big")
     epoch = int.from_bytes(key[1 + INTEGER_BYTES :], "big")

@@ -24,6 +24,7 @@ from .definitions import (
     DEFAULT_KEYSPACE,
     ID_BYTES,
     IMPLICIT_NAME_BIT,
+    INTERNAL_KEY_PREFIX,
     MEMBERS_KEYSPACE,
     SIBLINGS_KEYSPACE,
     KeyspaceDefinition,
@@ -41,7 +42,7 @@ from .definitions import (
     purge_command,
     require_supported,
 )
-from .epochs import EPOCH_KEY_PREFIX, Epochs
+from .epochs import Epochs
 from .policies import LWW
 from .shard_directory import NAME_PREFIX, PLACEMENT_PREFIX, PURGED_PREFIX, ShardDirectory
 from .voter_identity import VoterId
@@ -109,7 +110,7 @@ class Keyspaces:
     def apply_entry(self, key: bytes, value: bytes | None, timestamp: int = 0) -> None:
         """Update the index with the current value of a system keyspace key. None means a deleted key."""
         self.version += 1
-        if key.startswith(EPOCH_KEY_PREFIX):
+        if key.startswith(INTERNAL_KEY_PREFIX):
             self.epochs.apply_entry(key, value)
             self.users.apply_entry(key, value)
             self.shard_directory.apply_entry(key, value)

@@ -17,14 +17,13 @@ from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import DECODE_ERRORS
 from ..identity.tickets import ClientTicketRow
-from ..keyspaces.definitions import SYSTEM_KEYSPACE
-from ..keyspaces.epochs import EPOCH_KEY_PREFIX
+from ..keyspaces.definitions import INTERNAL_KEY_PREFIX, SYSTEM_KEYSPACE
 from ..membership.admission.revocation import Revocations
 from ..replica.replica import Replica
 from ..replica.store import Store
 from ..types import NodeId
 
-KEY_PREFIX = EPOCH_KEY_PREFIX + b"ticket"
+KEY_PREFIX = INTERNAL_KEY_PREFIX + b"ticket"
 ID_BYTES = 8
 EXPIRY_BYTES = 6
 

@@ -28,15 +28,14 @@ from ..identity.tickets import (
     grant_key_of,
     signing_key_of,
 )
-from ..keyspaces.definitions import SYSTEM_KEYSPACE
-from ..keyspaces.epochs import EPOCH_KEY_PREFIX
+from ..keyspaces.definitions import INTERNAL_KEY_PREFIX, SYSTEM_KEYSPACE
 from ..limits import TICKET_TTL_MS_MAX
 from ..membership.admission.revocation import Revocations
 from ..replica.replica import Replica
 from ..replica.store import Store
 from ..types import Keys, NodeId
 
-TICKET_PREFIX, USE_PREFIX = EPOCH_KEY_PREFIX + b"invite", EPOCH_KEY_PREFIX + b"joined"
+TICKET_PREFIX, USE_PREFIX = INTERNAL_KEY_PREFIX + b"invite", INTERNAL_KEY_PREFIX + b"joined"
 """Earlier versions store and relay keys with these prefixes, but do not interpret them."""
 SECRET_HASH_RECORD = "ticket-hash"
 """The record kind under which only the issuer stores a secret's hash, for joiners before protocol 6."""

@@ -27,8 +27,7 @@ from ..core.rows import Entry, RecordRow
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..expiry_encoding import EARLIEST_HLC
-from ..keyspaces.definitions import COUNTERS_KEYSPACE, ID_BYTES, MEMBERS_KEYSPACE
-from ..keyspaces.epochs import EPOCH_KEY_PREFIX
+from ..keyspaces.definitions import COUNTERS_KEYSPACE, ID_BYTES, INTERNAL_KEY_PREFIX, MEMBERS_KEYSPACE
 from ..types import FullKey
 from .entry import dead_since_ms, is_zero_based_counter, outranks
 from .messages import Horizon
@@ -44,7 +43,7 @@ DEFAULT_SHARD = bytes(ID_BYTES)
 There is only one shard, and all members hold it.
 """
 
-GC_FLAG_PREFIX = EPOCH_KEY_PREFIX + b"ending"
+GC_FLAG_PREFIX = INTERNAL_KEY_PREFIX + b"ending"
 """The key prefix of the system entries that enable tombstone GC for a keyspace. Earlier versions ignore such keys."""
 
 

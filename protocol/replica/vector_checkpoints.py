@@ -19,7 +19,7 @@ from hashlib import blake2b
 import msgspec
 
 from ..errors import DECODE_ERRORS
-from ..keyspaces.epochs import EPOCH_KEY_PREFIX
+from ..keyspaces.definitions import INTERNAL_KEY_PREFIX
 from ..types import NodeId
 from ..wire.fields import Heads
 from .messages import as_heads, as_vector
@@ -30,7 +30,7 @@ Vector = Mapping[Origin, int]
 CHECKPOINT_LINEAGE = (1 << 62) - 1
 """The lineage value that marks an item of a version vector as a checkpoint. No real lineage is this high."""
 
-CHECKPOINT_KEY_PREFIX = EPOCH_KEY_PREFIX + b"fold"
+CHECKPOINT_KEY_PREFIX = INTERNAL_KEY_PREFIX + b"fold"
 """The key prefix of vector checkpoints in the system keyspace. Earlier versions ignore such keys."""
 
 EXPANSION_CACHE_MAX = 4

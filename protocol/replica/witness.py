@@ -21,8 +21,7 @@ from ..core.memory import NodeMemory
 from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import RequestError
-from ..keyspaces.definitions import SYSTEM_KEYSPACE
-from ..keyspaces.epochs import EPOCH_KEY_PREFIX
+from ..keyspaces.definitions import INTERNAL_KEY_PREFIX, SYSTEM_KEYSPACE
 from ..keyspaces.index import Keyspaces
 from ..limits import WITNESS_CLASSIFIED_MAX
 from ..types import CommitNumber
@@ -146,5 +145,5 @@ class WitnessReplica(Replica):
     def _is_decided(self, entry: Entry) -> bool:
         """Return whether `entry` was committed by voters, which includes changes of the voter set."""
         if entry.keyspace == SYSTEM_KEYSPACE:
-            return entry.key.startswith(EPOCH_KEY_PREFIX)
+            return entry.key.startswith(INTERNAL_KEY_PREFIX)
         return self.keyspaces.has_voters(entry.keyspace)

@@ -16,8 +16,7 @@ from ...core.completeness import Completeness
 from ...core.component import Component, InputHandler
 from ...core.turn import Turn
 from ...errors import DECODE_ERRORS, RequestError
-from ...keyspaces.definitions import SYSTEM_KEYSPACE
-from ...keyspaces.epochs import EPOCH_KEY_PREFIX
+from ...keyspaces.definitions import INTERNAL_KEY_PREFIX, SYSTEM_KEYSPACE
 from ...lifecycle.login_gate import LoginGate
 from ...replica.store import CorruptRow
 from ...store_wiring import StoreComponents
@@ -256,7 +255,7 @@ class Gateway(Component):
         for entry in entries:
             if (presence := decode_presence(entry)) is not None:
                 self._close_superseded(turn, client_of(entry), presence)
-        has_definitions = any(not it.key.startswith(EPOCH_KEY_PREFIX) for it in entries)
+        has_definitions = any(not it.key.startswith(INTERNAL_KEY_PREFIX) for it in entries)
         if has_definitions or any(is_access_key(it.key) for it in entries):
             for session in [it for it in self.sessions.values() if it.presence is not None]:
                 try:

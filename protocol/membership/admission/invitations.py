@@ -79,15 +79,16 @@ class RevokeTicket(Input, frozen=True):
 class RedeemTicket(Input, frozen=True):
     """A request to redeem a joiner's ticket. The response is `TicketRedeemed` or `RequestError`.
 
-    `nonce` is the challenge that this node sent, and that `request` answers. `own_leaf` is the certificate that this
-    node presented to the joiner, which a renewal may have replaced since. A request that succeeds must be repeated
-    with `is_recheck` before the grant is sent, because another member may have given the last use away meanwhile.
+    `nonce` is the challenge that this node sent, and that `request` answers. `own_certificate` is the certificate
+    that this node presented to the joiner, which a renewal may have replaced since. A request that succeeds must be
+    repeated with `is_recheck` before the grant is sent, because another member may have given the last use away
+    meanwhile.
     """
 
     ref: object
     request: JoinRequest
     nonce: bytes
-    own_leaf: bytes
+    own_certificate: bytes
     is_recheck: bool = False
 
 
@@ -265,7 +266,7 @@ class Invitations(Component):
         request, joiner = command.request, NodeId(command.request.node_id)
         row = self._find(request.ticket_id)
         outcome = check_join_request(
-            row, request, command.nonce, command.own_leaf, self._time.time_ms(turn.now)
+            row, request, command.nonce, command.own_certificate, self._time.time_ms(turn.now)
         )
         if not self._can_decide(turn, request, row):
             turn.reply_after_commit(command.ref, NOT_READY)
@@ -397,7 +398,7 @@ class Invitations(Component):
                 return RequestError("not_allowed", str(error))
         proof = None
         if isinstance(row, SharedTicketRow) and not row.secret_hash:
-            proof = grant_proof(row.grant_key, request, command.nonce, command.own_leaf)
+            proof = grant_proof(row.grant_key, request, command.nonce, command.own_certificate)
         return TicketRedeemed(JoinGranted(grant.chain, grant.issuing, self._addresses(row), proof))
 
     def _record_use(self, turn: Turn, row: TicketRow, joiner: NodeId, nonce: bytes) -> Entry | None:

@@ -13,7 +13,7 @@ import msgspec
 
 from peernode.daemon.serve import root_pem
 from peernode.net.tls import TlsContexts
-from peernode.protocol.identity.certificates import leaf_identity
+from peernode.protocol.identity.certificates import certificate_identity
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.membership.record import MemberRecord
 from peernode.protocol.types import NodeId, Payload
@@ -57,9 +57,9 @@ class HostilePeer:
         """Establish the TCP and TLS connection, and return the daemon's node id."""
         plain = dial(self._address, self._timeout_s)
         self.sock = secured = self.context.wrap_socket(plain)
-        leaf = secured.getpeercert(binary_form=True)
-        assert leaf is not None
-        return leaf_identity(leaf, self.keys.cluster_id)
+        certificate = secured.getpeercert(binary_form=True)
+        assert certificate is not None
+        return certificate_identity(certificate, self.keys.cluster_id)
 
     def hello(self, **changes: object) -> Hello:
         """Return a valid HELLO message with the fields in `changes` replaced."""

@@ -29,18 +29,18 @@ from peernode.protocol.identity.certificates import (
     NOT_BEFORE,
     Chain,
     PathTooLong,
+    _build_end_entity,
     _build_issuing,
-    _build_leaf,
     _builder,
     _key_usage,
     _name,
     _uri,
+    certificate_identity,
     cluster_id_of,
     cluster_of,
     from_pem,
     issue,
     issue_first_grant,
-    leaf_identity,
     to_pem,
     verify_chain,
     verify_issuing,
@@ -68,13 +68,13 @@ INVITATION_PATH = longest_invitation_path()
 
 
 def test_invitation_path_of_maximum_length_verifies() -> None:
-    """The leaf chain and the issuing chain identify their node at every allowed depth."""
+    """The presented chain and the issuing chain identify their node at every allowed depth."""
     assert len(INVITATION_PATH) == PATH_LENGTH_MAX
     assert len(INVITATION_PATH[-1].chain) <= CREDENTIAL_CERTIFICATES_MAX
     for number, grant in enumerate(INVITATION_PATH, start=1):
         assert verify_chain(grant.chain, CLUSTER) == key(number).node_id
         assert verify_issuing(grant.issuing, CLUSTER) == key(number).node_id
-        assert leaf_identity(grant.chain[0], CLUSTER) == key(number).node_id
+        assert certificate_identity(grant.chain[0], CLUSTER) == key(number).node_id
 
 
 def test_member_at_maximum_depth_cannot_invite() -> None:
@@ -106,16 +106,16 @@ ROOT_NAME = load_der_x509_certificate(ROOT).subject
 
 
 def exceeding_path_length() -> Chain:
-    """Return a chain in which an issuer with path length 0 has signed another issuer, which signed the leaf."""
+    """Return a chain in which an issuer with path length 0 has signed another issuer, which signed the first."""
     narrow = _build_issuing(CLUSTER_KEY.private, ROOT_NAME, _name("narrow"), key(9).node_id, 0)
     wide = _build_issuing(key(9).private, _name("narrow"), _name("wide"), key(10).node_id, 5)
     return issue(key(10).private, (wide, narrow, ROOT), key(11).node_id).chain
 
 
 def forged_root() -> Chain:
-    """Return a chain with an outsider's self-signed root and a leaf that names our cluster."""
+    """Return a chain with an outsider's self-signed root and a certificate that names our cluster."""
     root = _build_issuing(key(9).private, ROOT_NAME, ROOT_NAME, key(9).node_id, 16)
-    return (_build_leaf(key(9).private, ROOT_NAME, key(10).node_id, CLUSTER), root)
+    return (_build_end_entity(key(9).private, ROOT_NAME, key(10).node_id, CLUSTER), root)
 
 
 def issuer_without_cert_sign() -> Chain:
@@ -127,8 +127,8 @@ def issuer_without_cert_sign() -> Chain:
         .add_extension(_key_usage(signs_certificates=False), critical=True)
         .sign(CLUSTER_KEY.private, None)
     )
-    leaf = _build_leaf(key(9).private, name, key(10).node_id, CLUSTER)
-    return (leaf, weak.public_bytes(Encoding.DER), ROOT)
+    certificate = _build_end_entity(key(9).private, name, key(10).node_id, CLUSTER)
+    return (certificate, weak.public_bytes(Encoding.DER), ROOT)
 
 
 def with_extension(extension: ObjectIdentifier, value: bytes) -> Chain:
@@ -138,35 +138,35 @@ def with_extension(extension: ObjectIdentifier, value: bytes) -> Chain:
     """
     issuer = load_der_x509_certificate(BOB_GRANT.chain[1]).subject
     uri = UniformResourceIdentifier(_uri(CLUSTER, key(2).node_id))
-    leaf = (
+    certificate = (
         _builder(key(1).private, issuer, _name("odd"), key(2).node_id)
         .add_extension(BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(SubjectAlternativeName([uri]), critical=False)
         .add_extension(UnrecognizedExtension(extension, value), critical=False)
         .sign(key(1).private, None)
     )
-    return (leaf.public_bytes(Encoding.DER), *BOB_GRANT.chain[1:])
+    return (certificate.public_bytes(Encoding.DER), *BOB_GRANT.chain[1:])
 
 
-LEAF, *REST = BOB_GRANT.chain
+CERTIFICATE, *REST = BOB_GRANT.chain
 BAD_CHAINS: dict[str, Callable[[], Chain]] = {
     "no certificate": lambda: (),
-    "a leaf alone": lambda: (LEAF,),
+    "a certificate alone": lambda: (CERTIFICATE,),
     "a root alone": lambda: BOB_GRANT.chain[-1:],
     "no root": lambda: BOB_GRANT.chain[:-1],
-    "no inviter": lambda: (LEAF, BOB_GRANT.chain[-1]),
-    "swapped": lambda: (REST[0], LEAF, *REST[1:]),
+    "no inviter": lambda: (CERTIFICATE, BOB_GRANT.chain[-1]),
+    "swapped": lambda: (REST[0], CERTIFICATE, *REST[1:]),
     "backwards": lambda: BOB_GRANT.chain[::-1],
     "an issuing chain": lambda: BOB_GRANT.issuing,
-    "a leaf as issuer": lambda: forged_below(2, BOB_GRANT.chain),
-    "another member's leaf": lambda: (ALICE_GRANT.chain[0], *REST),
+    "an end entity as issuer": lambda: forged_below(2, BOB_GRANT.chain),
+    "another member's certificate": lambda: (ALICE_GRANT.chain[0], *REST),
     "another cluster": lambda: OUTSIDER.credential,
     "another cluster's root": lambda: (*BOB_GRANT.chain[:-1], OUTSIDER.credential[-1]),
     "more inviters than a certificate allows": exceeding_path_length,
     "a root of its own making": forged_root,
     "an issuer that may not sign": issuer_without_cert_sign,
-    "a leaf for another cluster": lambda: (
-        _build_leaf(CLUSTER_KEY.private, ROOT_NAME, key(9).node_id, OUTSIDER.cluster_id),
+    "a certificate for another cluster": lambda: (
+        _build_end_entity(CLUSTER_KEY.private, ROOT_NAME, key(9).node_id, OUTSIDER.cluster_id),
         ROOT,
     ),
     "a feature of TLS that there is not": lambda: with_extension(
@@ -200,7 +200,7 @@ def test_inviter_with_unsupported_key_has_empty_id() -> None:
         .not_valid_after(NOT_AFTER)
         .sign(key(2).private, None)
     )
-    chain = (LEAF, odd.public_bytes(Encoding.DER), b"junk", *BOB_GRANT.issuing)
+    chain = (CERTIFICATE, odd.public_bytes(Encoding.DER), b"junk", *BOB_GRANT.issuing)
     assert ALICE.inviters(chain) == (b"", b"", key(2).node_id, key(1).node_id)
 
 
@@ -217,8 +217,8 @@ def test_unreadable_earlier_issuer_edges_are_ignored() -> None:
 def test_oversized_or_foreign_issuing_chain_is_rejected() -> None:
     """Oversized certificates and chains are rejected unparsed. Another cluster's issuing chain is rejected too."""
     for chain, message in (
-        ((LEAF, bytes(CERTIFICATE_BYTES_MAX + 1)), "exceeds the size limit"),
-        ((LEAF,) * (CREDENTIAL_CERTIFICATES_MAX + 1), "chain: 19 certificates"),
+        ((CERTIFICATE, bytes(CERTIFICATE_BYTES_MAX + 1)), "exceeds the size limit"),
+        ((CERTIFICATE,) * (CREDENTIAL_CERTIFICATES_MAX + 1), "chain: 19 certificates"),
         (OUTSIDER_GRANT.issuing, "another cluster"),
     ):
         with pytest.raises(ProtocolViolation, match=message):
@@ -254,13 +254,16 @@ def test_client_certificate_does_not_prove_membership() -> None:
     """
     program = key(9).node_id
     chain = ALICE.issue_client(program)
-    assert (verify_chain(chain, CLUSTER, CLIENT_SCHEME), leaf_identity(chain[0], CLUSTER, CLIENT_SCHEME)) == (
+    assert (
+        verify_chain(chain, CLUSTER, CLIENT_SCHEME),
+        certificate_identity(chain[0], CLUSTER, CLIENT_SCHEME),
+    ) == (
         program,
         program,
     )
     for as_member in (
         lambda: verify_chain(chain, CLUSTER),
-        lambda: leaf_identity(chain[0], CLUSTER),
+        lambda: certificate_identity(chain[0], CLUSTER),
         lambda: verify_issuing(chain, CLUSTER),
         lambda: verify_chain(issue(key(9).private, chain, key(10).node_id).chain, CLUSTER),
         lambda: verify_chain(BOB_GRANT.chain, CLUSTER, CLIENT_SCHEME),

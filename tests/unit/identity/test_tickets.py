@@ -38,7 +38,7 @@ NOW_MS = 1_700_000_000_000
 NONCE = bytes(range(16))
 TICKET = Ticket(b"8 bytes.", b"sixteen  bytes..", CLUSTER_KEY.node_id, ("10.0.0.1:7000",))
 ROW = TicketRow(TICKET.ticket_id, sha256(TICKET.secret).digest(), NOW_MS + 1_000, 2)
-LEAF = ALICE.credential[0]
+CERTIFICATE = ALICE.credential[0]
 
 tickets = st.builds(
     Ticket,
@@ -58,9 +58,9 @@ def request_of(
 
 
 def check_request(
-    request: JoinRequest, row: TicketRow | None = ROW, nonce: bytes = NONCE, leaf: bytes = LEAF
+    request: JoinRequest, row: TicketRow | None = ROW, nonce: bytes = NONCE, certificate: bytes = CERTIFICATE
 ) -> TicketRow | RequestError:
-    return check_join_request(row, request, nonce, leaf, NOW_MS)
+    return check_join_request(row, request, nonce, certificate, NOW_MS)
 
 
 @pytest.mark.slow
@@ -123,9 +123,9 @@ REJECTIONS: dict[str, tuple[str, Callable[[], TicketRow | RequestError]]] = {
     "no such ticket": (BAD_PROOF_MESSAGE, lambda: check_request(VALID_REQUEST, None)),
     "the wrong secret": (BAD_PROOF_MESSAGE, lambda: check_request(request_of(key(5), WRONG_SECRET))),
     "another connection's nonce": (BAD_PROOF_MESSAGE, lambda: check_request(VALID_REQUEST, nonce=bytes(16))),
-    "another issuer's leaf": (
+    "another issuer's certificate": (
         BAD_PROOF_MESSAGE,
-        lambda: check_request(VALID_REQUEST, leaf=BOB_GRANT.chain[0]),
+        lambda: check_request(VALID_REQUEST, certificate=BOB_GRANT.chain[0]),
     ),
     "another node's id": (
         BAD_PROOF_MESSAGE,

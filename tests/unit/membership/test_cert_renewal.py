@@ -113,8 +113,8 @@ def test_unsolicited_or_invalid_certificates_are_rejected() -> None:
     ]
 
 
-@pytest.mark.parametrize("is_leaf", [True, False])
-def test_certificates_with_revoked_inviter_are_rejected(*, is_leaf: bool) -> None:
+@pytest.mark.parametrize("is_presented_chain", [True, False])
+def test_certificates_with_revoked_inviter_are_rejected(*, is_presented_chain: bool) -> None:
     """Installing otherwise valid certificates with a revoked inviter would cost the node its membership."""
     rig = rig_with(*MANY_INVITERS)
     revoked = Peer("expelled")
@@ -123,7 +123,7 @@ def test_certificates_with_revoked_inviter_are_rejected(*, is_leaf: bool) -> Non
     good = list(rig.keys.credential[:1])
     invalid = [*good, revoked.node_id]
     effects = rig.receive(
-        B, B.envelope(Certificates(invalid, good) if is_leaf else Certificates(good, invalid))
+        B, B.envelope(Certificates(invalid, good) if is_presented_chain else Certificates(good, invalid))
     )
     assert (effects_of(effects, InstallCertificates), close_reasons(effects)) == (
         [],
