@@ -128,8 +128,7 @@ class CompletenessTracker(Component):
         """Discard the evidence from before a suspend of the machine. All links have been closed."""
         self.restart(turn)
         self._has_slept = not self._cluster.is_only_holder()
-        self._sync.compared.clear()
-        self._sync.pulls.completed.clear()
+        self._sync.discard_comparisons()
 
     @property
     def deadline_s(self) -> float:
@@ -170,10 +169,12 @@ class CompletenessTracker(Component):
             turn.emit_after_commit(Synced(min(self._sync.compared), 0, is_source_complete=False))
 
     def _update(self, now_s: float) -> None:
-        if not self._sync.is_storing:
-            self._uncompared -= self._sync.compared.keys()
-            self._has_slept &= not self._sync.compared
-            self._has_started_alone &= not self._sync.compared
+        awaits_comparison = self._uncompared or self._has_slept or self._has_started_alone
+        if awaits_comparison and not self._sync.is_storing:
+            compared = self._sync.compared
+            self._uncompared -= compared.keys()
+            self._has_slept &= not compared
+            self._has_started_alone &= not compared
         if self._uncompared and now_s >= self._started_s + self._behind_s:
             # Gossip may have supplied everything before a failed session is retried.
             announced = self._uncompared & self._sync.peer_heads.keys()

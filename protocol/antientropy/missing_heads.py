@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from ..config import Config
 from ..limits import ORIGINS_MAX
+from ..links.peer import PeerLink
 from ..replica.store import Origin
 from ..replica.version_vector import VersionVector
 from ..types import LinkId, NodeId
@@ -43,7 +44,7 @@ class MissingHeads(dict[Origin, AnnouncedHead]):
         self,
         config: Config,
         versions: VersionVector,
-        links: Mapping[LinkId, NodeId],
+        links: Mapping[LinkId, PeerLink],
         peer_head: Callable[[NodeId, Origin], int],
     ) -> None:
         super().__init__()
@@ -94,8 +95,8 @@ class MissingHeads(dict[Origin, AnnouncedHead]):
     def _choose_link(self, origin: Origin, missing: AnnouncedHead, now_s: float) -> Iterator[LinkId]:
         """Yield the link to the peer with the highest head. On a tie, prefer one other than the one tried last."""
         heads = [
-            (self._peer_head(node, origin), link != missing.tried_link, link)
-            for link, node in self._links.items()
+            (self._peer_head(link.peer, origin), link.id != missing.tried_link, link.id)
+            for link in self._links.values()
         ]
         head, _, link = max(heads, default=(0, False, None))
         if link is None or head <= self._versions.checkpoints.head_of(origin):

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 from ..errors import CloseReason, ProtocolViolation
 from ..limits import ORIGINS_MAX, ORIGINS_SPARE
+from ..links.peer import PeerLink
 from ..replica.store import Origin
 from ..replica.vector_checkpoints import CHECKPOINT_LINEAGE
 from ..replica.version_vector import VersionVector
@@ -19,11 +20,9 @@ class PeerVectors(dict[NodeId, dict[Origin, int]]):
     A vector may refer to vector checkpoints, so read it with `head`. `links` are the store's present links.
     """
 
-    def __init__(
-        self, versions: VersionVector, links: Mapping[LinkId, NodeId], is_witness: Callable[[LinkId], bool]
-    ) -> None:
+    def __init__(self, versions: VersionVector, links: Mapping[LinkId, PeerLink]) -> None:
         super().__init__()
-        self._checkpoints, self._links, self._is_witness = versions.checkpoints, links, is_witness
+        self._checkpoints, self._links = versions.checkpoints, links
 
     def record(self, node: NodeId, heads: list[Head]) -> None:
         """Advance a peer's vector. Raises `ProtocolViolation` (QUOTA) if it then has too many origins."""
@@ -47,7 +46,7 @@ class PeerVectors(dict[NodeId, dict[Origin, int]]):
 
     def peers_lacking(self, origin: Origin, head: int) -> list[NodeId]:
         """Return the linked peers, except witnesses, that have not announced all entries of `origin` up to `head`."""
-        return [self._links[link] for link in self.links_lacking(origin, head)]
+        return [self._links[link].peer for link in self.links_lacking(origin, head)]
 
     def links_lacking(self, origin: Origin, head: int) -> list[LinkId]:
         """Return the links to peers that have not announced all entries of `origin` up to `head`.
@@ -55,7 +54,7 @@ class PeerVectors(dict[NodeId, dict[Origin, int]]):
         Witnesses are excluded.
         """
         return [
-            link
-            for link, node in self._links.items()
-            if not self._is_witness(link) and self.head(node, origin) < head
+            link.id
+            for link in self._links.values()
+            if not link.established.is_witness and self.head(link.peer, origin) < head
         ]

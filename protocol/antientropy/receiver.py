@@ -19,6 +19,7 @@ from the same store. A new replica of a large store first fetches a snapshot (sn
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
@@ -47,6 +48,7 @@ from .chunk_timeouts import ChunkTimeouts
 from .deferral_wait import DeferralWait
 from .half_syncs import HalfSyncs
 from .missing_heads import MissingHeads
+from .peer_records import LinkRecord, NodeRecord
 from .peer_vectors import PeerVectors
 from .pre_horizon import PreHorizonEntries
 from .pull_session import (
@@ -100,28 +102,22 @@ class SyncReceiver(Component):
             config, replica, store, first_sync, self._merge_entries, half_syncs, scrub_step
         )
         self.half_syncs = half_syncs
-        self.received_from_stale: dict[LinkId, dict[Origin, int]] = {}
-        """For each link to a peer behind our GC horizon, the version vector of all entries that the last session
-        brought from it, whether or not this node covers them.
-        """
+        self._links: dict[LinkId, PeerLink] = {}
+        """The links on which this node pulls, oldest first."""
+        self._by_link: defaultdict[LinkId, LinkRecord] = defaultdict(LinkRecord)
+        self._by_node: defaultdict[NodeId, NodeRecord] = defaultdict(NodeRecord)
         self._staged_from_stale: dict[LinkId, dict[Origin, int]] = {}
         """The cuts of finished sessions, by link, that move to `received_from_stale` once their rows are durable."""
         self.rejected_manifests = 0
         """The number of consecutive manifests that could not be applied. It determines the retry backoff."""
         self._unfit_sessions = 0
         """The number of sessions from stores that awaited their own first sync. It lengthens the retry delay."""
-        self._links: dict[LinkId, NodeId] = {}
-        self._peer_links: dict[LinkId, PeerLink] = {}
-        self._unfinished_since_s: dict[LinkId, float] = {}
-        """For each link, since when sessions have been running without one finishing. An abort does not reset it."""
-        self._peer_held: dict[LinkId, tuple[ManifestPart, ...]] = {}
-        """For each link, the `Pull.held` that last made this node pull in return."""
         self._running = RunningPulls(self._versions.checkpoints.head_of)
         self._start_at_s = float("inf")
         """When the next queued pull may start in parallel with the running sessions."""
         self._queue = PullQueue()
-        self._timeouts = ChunkTimeouts(config.sync_idle_s, lambda link: self._peer_links[link].transfer)
-        self.peer_heads = PeerVectors(self._versions, self._links, self._is_witness)
+        self._timeouts = ChunkTimeouts(config.sync_idle_s, lambda link: self._links[link].transfer)
+        self.peer_heads = PeerVectors(self._versions, self._links)
         self.missing_heads = MissingHeads(config, self._versions, self._links, self.peer_heads.head)
         self._awaited_commit = AwaitedCommit()
         """The commit with the final rows of the previous session.
@@ -133,16 +129,7 @@ class SyncReceiver(Component):
         self._disk = disk
         self._space = SpaceWait(config, disk, self.missing_heads)
         self._deferral = DeferralWait(config, replica.floors, write_gate)
-        self._refetched_peers: set[NodeId] = set()
-        """The peers that have completed a re-fetch session since the last call of `refetch`."""
         self._resume = ResumePoints(store)
-        self.last_sync_ms: dict[NodeId, int] = {}
-        self.compared: dict[NodeId, int] = {}
-        """For each peer, the id of the latest finished session, unless a commit has failed since."""
-        self._compared_links: set[LinkId] = set()
-        """The links on which a session from a complete store has finished."""
-        self._synced_runs: dict[NodeId, int] = {}
-        """For each peer, its run id at the time when this node last fetched all its entries."""
 
     @property
     def deadline_s(self) -> float:
@@ -165,12 +152,11 @@ class SyncReceiver(Component):
 
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
         """Pull from a new peer."""
-        self._links[link.id] = link.peer
-        self._peer_links[link.id] = link
+        self._links[link.id] = link
         if link.established.is_witness:
             self.peer_heads.pop(link.peer, None)
         self._enqueue(turn, QueuedPull(link.id, link.known_run))
-        if self._refetch_above and link.peer not in self._refetched_peers:
+        if self._refetch_above and not self._by_node[link.peer].is_refetched:
             self._enqueue(turn, QueuedPull(link.id, is_refetch=True))
 
     def refetch(self, turn: Turn) -> None:
@@ -179,7 +165,8 @@ class SyncReceiver(Component):
         This is needed after a retraction, because the entries that the retracted ones superseded are gone locally,
         and after sequence numbers were used twice. If neither has happened, nothing is pulled.
         """
-        self._refetched_peers.clear()
+        for record in self._by_node.values():
+            record.is_refetched = False
         if self._refetch_above:
             for link in self._links:
                 self._enqueue(turn, QueuedPull(link, is_refetch=True))
@@ -194,10 +181,7 @@ class SyncReceiver(Component):
 
     def on_link_down(self, turn: Turn, link: PeerLink) -> None:
         self._links.pop(link.id, None)
-        self._peer_links.pop(link.id, None)
-        self._peer_held.pop(link.id, None)
-        self.received_from_stale.pop(link.id, None)
-        self._compared_links.discard(link.id)
+        self._by_link.pop(link.id, None)
         self._queue.suspended.discard(link.id)
         self._cancel_pulls(turn, link)
 
@@ -218,7 +202,8 @@ class SyncReceiver(Component):
         self._timeouts.reset(link.id)
         self._running.pop(link.id, None)
         self._running.paused.pop(link.id, None)
-        self._unfinished_since_s.pop(link.id, None)
+        if link.id in self._by_link:
+            self._by_link[link.id].unfinished_since_s = None
         self._start_next(turn)
 
     def on_heartbeat(self, turn: Turn, link: PeerLink, heartbeat: Heartbeat) -> None:
@@ -264,16 +249,22 @@ class SyncReceiver(Component):
         self._running.clear()
         self._staged_from_stale.clear()
         self._awaited_commit.cancel()
-        self._synced_runs.clear()
-        self.compared.clear()
+        for record in self._by_node.values():
+            record.synced_run = 0
+        self.discard_comparisons()
+
+    def discard_comparisons(self) -> None:
+        """Stop counting the finished sessions as evidence that this store is up to date."""
+        for record in self._by_node.values():
+            record.compared_session = None
         self.pulls.completed.clear()
 
     def _on_pull(self, turn: Turn, link: LinkId, pull: Pull) -> None:
         if self._is_witness(link):
             return
         self.on_vector(turn, link, pull.vector)
-        if pull.held and pull.held != self._peer_held.get(link) and self._running.has_slow(turn.now.mono_s):
-            self._peer_held[link] = pull.held
+        if pull.held and self._running.has_slow(turn.now.mono_s) and pull.held != self._by_link[link].held:
+            self._by_link[link].held = pull.held
             self._enqueue(turn, QueuedPull(link))  # the peer may be further ahead in the same backlog
         if pull.resume_vector is not None and self._versions.is_behind_horizon(as_vector(pull.vector)):
             # The peer may have rejected our last manifest because it holds entries that its heads do not show.
@@ -285,7 +276,7 @@ class SyncReceiver(Component):
         The new vector may be lower than the old one if the peer's data directory was rolled back.
         """
         if link in self._links:
-            self.peer_heads[self._links[link]] = {}
+            self.peer_heads[self._links[link].peer] = {}
         self.on_heads_announced(turn, link, heads)
 
     def on_heads_announced(self, turn: Turn, link: LinkId, heads: list[Head]) -> None:
@@ -296,7 +287,7 @@ class SyncReceiver(Component):
         if link in self._links:
             for author, lineage, head in heads:
                 self._note_head(turn, link, (NodeId(author), lineage), head)
-            self.peer_heads.record(self._links[link], heads)
+            self.peer_heads.record(self._links[link].peer, heads)
 
     def on_head_relayed(self, turn: Turn, link: LinkId, origin: Origin, head: int) -> None:
         """Note a head that exists, but that the peer may not have reached: it also relays batches beyond a gap."""
@@ -306,18 +297,15 @@ class SyncReceiver(Component):
         self, turn: Turn, link: LinkId, origin: Origin, head: int, relay_link: LinkId | None = None
     ) -> None:
         if origin == self._replica.origin and head > self._versions.own_head and link in self._links:
-            self._write_gate.on_rollback_detected(turn, self._links[link])
+            self._write_gate.on_rollback_detected(turn, self._links[link].peer)
         if origin not in self._replica.future.deferred:
             self.missing_heads.add(origin, head, turn.now.mono_s, relay_link)
 
     def forget(self, node: NodeId) -> None:
         """Discard the sync state of a node that is no longer a member."""
         self.peer_heads.pop(node, None)
-        self.last_sync_ms.pop(node, None)
-        self.compared.pop(node, None)
-        self._synced_runs.pop(node, None)
+        self._by_node.pop(node, None)
         self.pulls.forget(node)
-        self._refetched_peers.discard(node)
 
     @property
     def is_catching_up(self) -> bool:
@@ -331,8 +319,8 @@ class SyncReceiver(Component):
         """
         if self.is_storing or self.reconciler.is_active:
             return True
-        since_s = (self._unfinished_since_s.get(link, now_s) for link in self._awaited_links())
-        return any(now_s < it + self._config.sync_idle_s for it in since_s)
+        since_s = (self._by_link[link].unfinished_since_s for link in self._awaited_links())
+        return any(now_s < (now_s if it is None else it) + self._config.sync_idle_s for it in since_s)
 
     def slow_peers(self, now_s: float) -> set[NodeId] | None:
         """Return the peers whose sync sessions take so long that this node goes on without them, as in a partition.
@@ -342,7 +330,7 @@ class SyncReceiver(Component):
         has_synced = self._first_sync.has_synced_this_run and not self._first_sync.is_pending
         if self._awaits_prompt_peer(now_s) if has_synced else self.is_catching_up:
             return None
-        return {self._links[link] for link in self._awaited_links() if link in self._links}
+        return {self._links[link].peer for link in self._awaited_links() if link in self._links}
 
     def _awaited_links(self) -> tuple[LinkId, ...]:
         return *self._running, *(queued.link for queued in self._queue)
@@ -368,10 +356,19 @@ class SyncReceiver(Component):
 
     def has_compared(self, link: LinkId) -> bool:
         """Return whether a session from a complete store has finished on `link`."""
-        return link in self._compared_links
+        return link in self._by_link and self._by_link[link].has_compared
+
+    @property
+    def compared(self) -> dict[NodeId, int]:
+        """The `NodeRecord.compared_session` of each peer that has one."""
+        return {node: it.compared_session for node, it in self._by_node.items() if it.compared_session}
+
+    def received_from_stale(self, link: LinkId) -> dict[Origin, int]:
+        """Return the `LinkRecord.received_from_stale` of a link."""
+        return self._by_link[link].received_from_stale if link in self._by_link else {}
 
     def is_linked(self, node: NodeId) -> bool:
-        return node in self._links.values()
+        return any(link.peer == node for link in self._links.values())
 
     def have_peers_nothing_of(self, heads: Mapping[Origin, int]) -> bool:
         """Return whether no linked peer has entries of the origins in `heads` beyond this store's own heads.
@@ -380,33 +377,34 @@ class SyncReceiver(Component):
         store must have finished on at least one link.
         """
         checkpoints = self._versions.checkpoints
-        for link, node in self._links.items():
+        for link, peer_link in self._links.items():
             cut = self._running[link].cut if link in self._running else {}
-            if not (cut or link in self._compared_links or self._is_witness(link)):
+            if not (cut or self.has_compared(link) or self._is_witness(link)):
                 return False
             for origin in heads:
-                head = max(checkpoints.head_in(cut, origin), self.peer_heads.head(node, origin))
+                head = max(checkpoints.head_in(cut, origin), self.peer_heads.head(peer_link.peer, origin))
                 if head > checkpoints.head_of(origin):
                     return False
-        return bool(self._compared_links)
+        return any(record.has_compared for record in self._by_link.values())
 
     def has_fetched_run(self, node: NodeId, run: int) -> bool:
         """Return whether the peer has restarted since `run`, and was fully synced from afterwards.
 
         If so, this node has every surviving write of that run, although some may not be durable yet.
         """
-        return self._synced_runs.get(node, 0) > run
+        return node in self._by_node and self._by_node[node].synced_run > run
 
     @property
     def replica_peer_count(self) -> int:
         """The number of connected peers that hold a full replica, which excludes witnesses."""
-        return sum(not link.established.is_witness for link in self._peer_links.values())
+        return sum(not link.established.is_witness for link in self._links.values())
 
     def lag(self, node: NodeId) -> ReplicationLag:
         """Return the replication lag between this node and a peer, in both directions."""
         theirs = self._versions.checkpoints.heads_to_compare(self.peer_heads.get(node, {}))
         session = next((it for it in self._running.values() if it.node == node), None)
-        return ReplicationLag.between(self._versions.vector, theirs, self.last_sync_ms.get(node), session)
+        last_sync_ms = self._by_node[node].last_sync_ms if node in self._by_node else None
+        return ReplicationLag.between(self._versions.vector, theirs, last_sync_ms, session)
 
     def on_chunk(self, turn: Turn, link: LinkId, chunk: Chunk) -> None:
         """Merge a chunk of a running sync session, then request more or finish the session.
@@ -533,8 +531,8 @@ class SyncReceiver(Component):
             return []  # each exchange would repeat the entries that a pull cannot list
         return [
             link.id
-            for link in self._peer_links.values()
-            if link.id in self._compared_links
+            for link in self._links.values()
+            if self.has_compared(link.id)
             and link.id != session.link
             and link.established.version >= HELD_SEQS_SINCE
             and any(self.peer_heads.head(link.peer, it) < head for it, head in backlog.items())
@@ -624,7 +622,7 @@ class SyncReceiver(Component):
         if not session.refetch_above:
             self._adopt_cut(turn, session)
         elif not session.has_deferred:
-            self._refetched_peers.add(session.node)
+            self._by_node[session.node].is_refetched = True
             if self._write_gate.seq_reuse.on_refetched(turn, session.node):
                 self._enqueue(turn, QueuedPull(session.link))
         if self._counts_as_full_sync(session):
@@ -637,7 +635,8 @@ class SyncReceiver(Component):
 
     def _close_session(self, turn: Turn, session: PullSession) -> None:
         self._running.pop(session.link, None)
-        self._unfinished_since_s.pop(session.link, None)
+        if session.link in self._by_link:
+            self._by_link[session.link].unfinished_since_s = None
         if turn.rows:
             self._awaited_commit.wait_for(turn.commit_number)
         self._start_next(turn)
@@ -645,6 +644,7 @@ class SyncReceiver(Component):
     def _adopt_cut(self, turn: Turn, session: PullSession) -> None:
         self.on_heads_announced(turn, session.link, as_heads(session.cut))
         self.pulls.on_finished(turn, session)
+        record = self._by_node[session.node]
         if session.has_skipped:
             self._schedule_retry(turn, self._config.sync_deferred_s)
         if session.lost_keys:
@@ -656,19 +656,19 @@ class SyncReceiver(Component):
             self.missing_heads.postpone(turn.now.mono_s + self._config.sync_deferred_s)
         else:
             self._versions.adopt(turn, session.cut)
-            self._synced_runs[session.node] = session.peer_run
+            record.synced_run = session.peer_run
             self._write_gate.seq_reuse.on_resynced(turn, session.node, session.link)
         self._resume.discard(turn, session.node)
-        self.last_sync_ms[session.node] = turn.now.wall_ms
-        self.compared[session.node] = session.id
+        record.last_sync_ms = turn.now.wall_ms
+        record.compared_session = session.id
         if not (self._is_witness(session.link) or session.source.awaits_first_sync):
-            self._compared_links.add(session.link)
+            self._by_link[session.link].has_compared = True
         if self._counts_as_full_sync(session):
             self._first_sync.complete(turn, has_deferred=session.has_deferred or session.has_skipped)
 
     def _is_witness(self, link: LinkId) -> bool:
         """Return whether the peer is a witness: a voter without a full replica (replica/witness.py)."""
-        return link in self._peer_links and self._peer_links[link].established.is_witness
+        return link in self._links and self._links[link].established.is_witness
 
     def _counts_as_full_sync(self, session: PullSession) -> bool:
         """Return whether completing this session brings the node up to date.
@@ -707,7 +707,7 @@ class SyncReceiver(Component):
         while self._staged_from_stale:
             link, vector = self._staged_from_stale.popitem()
             if link in self._links:
-                self.received_from_stale[link] = vector
+                self._by_link[link].received_from_stale = vector
         if not self._queue or (queued := next(self._running.startable(self._queue), None)) is None:
             return
         start_s = self._running.next_start_s(is_filling=self._replica.completeness.filling_error is not None)
@@ -720,7 +720,7 @@ class SyncReceiver(Component):
 
     def _start_session(self, turn: Turn, queued: QueuedPull) -> None:
         """Make a queued pull a running session, and send its first request."""
-        node = self._links[queued.link]
+        node = self._links[queued.link].peer
         now_s = turn.now.mono_s
         self.pulls.last_id += 1
         refetch_above = 0
@@ -730,9 +730,10 @@ class SyncReceiver(Component):
             refetch_above = REFETCH_ALL
         session = PullSession(queued, queued.link, node, self.pulls.last_id, now_s, now_s, refetch_above)
         self._running[queued.link] = session
-        self._unfinished_since_s.setdefault(queued.link, now_s)
+        if (record := self._by_link[queued.link]).unfinished_since_s is None:
+            record.unfinished_since_s = now_s
         self._timeouts.restart(session, now_s)
-        established = self._peer_links[queued.link].established
+        established = self._links[queued.link].established
         session.peer_run = established.run
         session.started_s = session.waiting_since_s = now_s
         session.requested_s = session.received_s = turn.now.mono_s

@@ -50,7 +50,11 @@ def copy_asks_one_member(patch):
         patch,
         CompletenessTracker,
         "awaited_members",
-        lambda original, self: set() if self._sync.last_sync_ms else original(self),
+        lambda original, self: (
+            set()
+            if any(it.last_sync_ms is not None for it in self._sync._by_node.values())
+            else original(self)
+        ),
     )
 
 

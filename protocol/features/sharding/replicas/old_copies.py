@@ -44,7 +44,8 @@ class OldCopies:
     def awaits_directory(self) -> bool:
         """Return whether the shard directory may be as old as the copy, and a connected peer is about to renew it."""
         root, sync = self._root, self._root.sync_receiver
-        self._has_compared |= root.first_sync.is_informed or (bool(sync.compared) and not sync.is_storing)
+        if not self._has_compared:
+            self._has_compared = root.first_sync.is_informed or (bool(sync.compared) and not sync.is_storing)
         return bool(root.links) and not self._has_compared
 
     def note_rollback(self, turn: Turn, rows: Mapping[ShardId, ReplicaRow]) -> bool:
