@@ -1,5 +1,7 @@
 """The limits of the runtime, each with its reason. The protocol's limits are in protocol/limits.py.
 
+Those that only one feature uses are in the limits.py of that feature.
+
 A limit that users can meet also has a row in tests/reference/limits.toml, from which `python -m tests.reference`
 generates docs/reference/limits.md.
 """
@@ -64,8 +66,6 @@ CLIENT_NOTIFICATION_BYTES_MAX = 1 << 20
 `lagged`."""
 CLIENT_SUBSCRIPTIONS_MAX = 256
 """Simultaneous subscriptions of one client. A further one fails with `overloaded`."""
-EVENTS_AT_ONCE_MAX = 500
-"""Events that are sent to one subscriber at a time, which takes about 2 ms. More follow when it has read them."""
 TRACKED_MAX = 100_000
 """Reads that are tracked for client-side caching, one for each key and client. Beyond this, the oldest is
 invalidated."""
@@ -78,10 +78,6 @@ SMALL_MESSAGE_BYTES = 16 * 1024
 LARGE_REQUESTS_MAX = 128
 """Clients of the local socket that are in the middle of sending a large request. Others wait with theirs. A
 quarter as many again are kept for users that send few."""
-CLIENT_BLOB_HANDLES_MAX = 1024
-"""Uploads and pins of blobs that one connection holds open."""
-BLOB_WAIT_MS_MAX = 10_000
-"""How long one request waits for a blob to arrive or to be copied. A client repeats the request to wait longer."""
 CLIENTS_TURN_S = 0.0001
 """How long the daemon serves clients before it turns to links and timers. This is enough for about five requests."""
 READ_STREAK_S = 0.001
@@ -278,66 +274,8 @@ REMOTE_REFUSALS_MAX = 8
 """Refused remote clients whose connections stay open for CLOSE_S, so that the reason is certain to arrive."""
 LEAVES_MAX = 2048
 """Leaf links of one member. A further one replaces a link of the user that has the most, or is refused."""
-LEAF_LINKS_MAX = 4
-"""Simultaneous links with one leaf's identity. Beyond this number, the oldest is closed.
-
-There can be several because of clones, and because of links that the leaf has abandoned.
-"""
-LEAF_HANDSHAKES_MAX = 1024
-"""Leaves that wait for their handshake, up to an eighth of the file descriptors."""
-LEAF_HANDSHAKES_PER_S = 100
-"""The rate at which a member begins the handshakes of leaves. Each takes a few milliseconds of CPU time."""
-LEAF_HANDSHAKE_S = 30.0
-"""The time for a leaf's handshake, which includes the wait behind all others."""
-LEAF_HANDSHAKE_WAIT_S = 15.0
-"""How long a leaf may wait in the queue for its handshake before it is turned away.
-
-Otherwise each leaf of a long queue would get its turn just before its handshake times out.
-"""
-LEAF_TURNS_MAX = 32
-"""The payloads of leaf links that one pass of the event loop handles. With one, a busy client starves the leaves."""
-LEAF_WORK_S, LEAF_WORK_SHARE = 0.01, 0.8
-"""After `LEAF_WORK_S` of work for leaf links, a daemon pauses that work.
-
-The pause is long enough that such work takes at most `LEAF_WORK_SHARE` of the time.
-"""
-LEAF_PART_BYTES = 16_000
-"""The part of a payload in one frame of a leaf link. The frame fits into one TLS record."""
-LEAF_WINDOW_BITS = 12
-"""The base-2 logarithm of a leaf link's compression window. These 4 KiB take 44 kB of memory at each end."""
-LEAF_QUEUE_BYTES_MAX = 32 << 20
-"""Unsent payloads of one leaf link. Each channel limits its own, so only a faulty peer is disconnected by this."""
-LEAF_BUFFERS_BYTES_MAX = 256 << 20
-"""Unsent and partly received payloads of all leaf links together. Beyond it, the links with the most are closed."""
-LEAF_ANSWER_BYTES_PER_S, LEAF_ANSWER_BURST_BYTES = 64 << 10, 1 << 20
-"""The rate and the burst size of the messages that a member forwards from one leaf link to requesters.
-
-The member also allows for one answer to each request that it has offered to the leaf.
-"""
-LEAF_TRANSFERS_MAX = 128
-"""A member's simultaneous blob transfers with leaves, in each direction. Each user has at most one."""
-LEAF_BLOB_BYTES_PER_S = 20 << 20
-"""The rate at which a member exchanges the content of blobs with the leaves of one user, in each direction."""
-LEAF_CHUNK_COST_BYTES = 256 << 10
-"""The least size that a chunk counts as in `LEAF_BLOB_BYTES_PER_S`, because each needs a file and a sync."""
-LEAF_CHUNK_WAIT_S = 2.0
-"""How long a request on a leaf link waits for a chunk that the daemon has yet to fetch or repair."""
-LEAF_BLOB_RESUME_S = 3600.0
-"""How long a member keeps the chunks of the last blob that a leaf has sent to a keyspace, so that it can resume."""
-LEAF_BLOB_RETRY_MAX_S = 300.0
-"""The longest delay before a leaf asks again for chunks that its member lacks. Each attempt costs traffic."""
-LEAF_BASE_CANDIDATES_MAX = 64
-"""How many recent keys with blobs a member examines to find a similar blob for a leaf's new key."""
 LEAF_STANDING_S = 3.0
 """How long a leaf waits for its member's answer about a claim such as health, beyond the member's own survey."""
-LEAF_REDIAL_S = 1.0
-"""A leaf's first pause between dials, which doubles."""
-LEAF_STABLE_S = 60.0
-"""How long a leaf's link must have lasted for the pause between dials to return to `LEAF_REDIAL_S`."""
-LEAF_REFUSED_PAUSE_MAX_S = 3600.0
-"""The longest pause before a leaf dials a member again that has refused it, or whose version has no leaves."""
-LEAF_MOVE_S = 86_400.0
-"""How long a leaf stays with one member before it dials again, and prefers another."""
 REMOTE_CLIENT_PROBE_MAX_S = 50
 """The longest interval between the TCP keepalive probes of an idle remote client. It keeps a NAT mapping alive."""
 REMOTE_CLIENT_SILENCE_S = 4.0
@@ -348,16 +286,12 @@ tolerates one or two lost packets."""
 
 AUDIT_INTERVAL_S = 1.0
 """The interval within which repetitions of an audit event are counted instead of logged."""
-AUDIT_READS_INTERVAL_S = 600.0
-"""The same interval for administrative calls that only read, which `logs --follow` and others repeat all the time."""
 AUDIT_LINES_MAX = 50
 """Different lines of one audit event for one user or address in each interval. Further ones are only counted."""
 AUDIT_ADDRESSES_MAX = 8
 """The addresses without a login that have their own lines of an event in one interval. Further ones share theirs."""
 USER_CHANGE_WAIT_MS = 4000
 """How long a change of a user waits for the other members, unless the request sets `wait_ms`."""
-PASSWORD_CHARS_MIN = 32
-"""The shortest password that an operator may supply. Its hash is fast, so it must be too long to guess."""
 PASSWORD_CHARS_MAX = 512
 """The longest password. It must fit into the first request of a client that has not logged in."""
 PASSWORD_EXPIRY_CHECK_S = 0.25
@@ -365,12 +299,8 @@ PASSWORD_EXPIRY_CHECK_S = 0.25
 
 # Locks
 
-FIRST_LOCK_WAIT_S = 3.0
-"""How long the first lock of a cluster waits until half of the members know the new keyspace `locks`."""
 LOCK_TTL_MS_MIN = 100
 """The shortest lease. A shorter one could expire before the response that grants it arrives."""
-LOCK_TTL_MS_DEFAULT = 10_000
-"""The default lease of a lock on a LAN."""
 KEEP_TTL_MS_DEFAULT = 5000
 """The default lease of the writer of `sql keep` on a LAN. It survives a stall of 3 s."""
 LEASE_PER_OUTAGE = 2
@@ -378,11 +308,6 @@ LEASE_PER_OUTAGE = 2
 of the lease has passed, and reconnecting takes time too."""
 LOCK_TTL_MS_MAX = 24 * 3600 * 1000
 """The longest lease, and therefore the longest wait for a lock whose holder has died."""
-LOCK_GRACE_FRACTION = 0.02
-"""The fraction of its lease by which a lock must be overdue before it is taken over. Clocks can run at different
-rates."""
-LOCKS_WATCHED_MAX = 10_000
-"""Held locks whose leases a node times. Any other lease is counted from the next request that reads it."""
 
 # The TTL cache
 
@@ -807,8 +732,6 @@ LOSSES_MAX = 10
 IN_DOUBT_LONG_MS = 10_000
 """A transaction that is in doubt for longer is reported as stuck. Voters that can reach each other finish one in a
 few seconds."""
-SHARD_MOVE_STUCK_S = 600.0
-"""A move of a shard replica that makes no progress for this long is reported as stuck."""
 RESTART_LOOP_MIN = 3
 """The number of starts in quick succession at which `doctor` reports that a member keeps restarting."""
 RESTARTS_APART_S = 600.0
@@ -873,68 +796,6 @@ BULK_PIECE_BYTES = 256 * 1024
 """How much is encrypted or decrypted for a bulk connection before the event loop serves links and clients again."""
 BULK_IDLE_S = 60.0
 """A bulk connection that carries no data for this long is closed, and its unanswered requests fail."""
-BLOB_THREADS_MAX = 4
-"""Threads that hash, read, write and sync chunks at the same time."""
-BLOB_PACED_COMMITS_PER_S = 8
-"""From this rate of small writes on, a node slows its transfers. The status reports of bridges stay below it."""
-BLOB_PACED_REST = 3
-"""The pause after each chunk of a slowed transfer, as a multiple of the time that the disk took for it."""
-BLOB_PACED_REST_MAX_S = 0.05
-"""The longest pause after a chunk of a slowed transfer, and the pause of a client that reads chunk files."""
 
-BLOB_PACED_SYNC_BYTES = 256 * 1024
-"""How much of a chunk a slowed transfer writes between two syncs. A commit may wait for the disk behind that much."""
-BLOB_FETCHES_MAX = 4
-"""Blobs that a node fetches at the same time in the background."""
-BLOB_URGENT_FETCHES_MAX = 16
-"""Blobs that a node fetches at the same time, including those for which a read or a write waits."""
-BLOB_RETRY_MIN_S = 0.05
-"""The first delay before the members are asked again for missing chunks."""
-BLOB_RETRY_MAX_S = 5.0
-"""The longest such delay, plus `BLOB_RETRY_MIN_S` for each other blob that waits, which bounds the total rate."""
-BLOB_STALLED_S = 3.0
-"""A blob whose chunks no member has supplied for this long is reported as stuck."""
-BLOB_HUB_WAIT_S = 120.0
-"""How long a node leaves it to another member to fetch a blob from a metered one, without any progress."""
-BLOB_WAITS_MAX = 4096
-"""Requests that wait for blobs at a time. A further one is answered without waiting, and its client repeats it."""
-BLOB_RESUMABLE_CHUNKS_MAX = 100_000
-"""Chunks of a keyspace's interrupted uploads that stay, so that the uploads can be resumed."""
-BLOB_UPLOADS_MAX = 1024
-"""Open uploads on one node."""
-BLOB_PROMISES_MAX = 16_384
-"""Blobs that a node keeps for the unfinished writes of other members."""
-BLOB_SPARE_HOLDERS = 2
-"""Members that a writer asks to hold a blob beyond those that it needs, so that a slow one delays nothing."""
-BLOB_PREFETCH_CHUNKS = 16
-"""Chunks of an unfinished upload that a member is asked to fetch in one request."""
-BLOB_SLOW_REQUESTS_MAX = 8
-"""Requests to one member that wait for its transfers. They must leave room for the requests that fetch chunks."""
-BLOB_KEEP_WAIT_S = 0.25
-"""How long a member waits for a promised blob to arrive before it reports its progress to the writer."""
-BLOB_LINK_WAIT_S = 2.0
-"""How long a request about a blob waits for a link to a particular member."""
-BLOB_HANDOFF_S = 2.0
-"""How long `leave` or a change of voters waits for other members to hold all blobs before it is refused."""
-BLOB_POLL_S = 1.0
-"""How often a node with blobs checks for promises to release and chunks to collect."""
-BLOB_FILES_PER_JOB = 64
-"""Chunk lists that a collection reads, or chunks that it deletes, in one step."""
-BLOB_COLLECT_REST = 4
-"""The pause after a collection of chunks, as a multiple of its duration."""
-BLOB_AUDIT_S = 30.0
-"""How often a node checks that the files of its blobs still exist."""
-BLOB_AUDIT_REST = 500
-"""The least interval between such checks, as a multiple of their duration."""
-BLOB_AUDIT_CHUNKS = 4096
-"""Files that such a check examines in one step."""
-BLOB_SCRUB_S = 86_400.0
-"""How often a node reads all chunks to verify their hashes."""
-BLOB_SCRUB_REST = 20
-"""The pause after verifying a chunk in the background, as a multiple of the time that it took."""
-CHUNK_WINDOW = 4
-"""Chunks of one blob that are requested or being stored at the same time."""
 CHUNK_DOWNLOADS_MAX = 8
 """Chunks of all blobs that are requested or being stored at the same time."""
-CHUNK_RESERVE_BYTES = 256 << 20
-"""Free disk space that chunks leave for the database, at most a quarter of the disk."""

@@ -10,6 +10,7 @@ import ast
 import re
 import subprocess
 import sys
+from collections import defaultdict
 
 from .test_style import ROOT, assert_none, code_lines, imported, matching_nodes, python_files, violation
 
@@ -61,6 +62,17 @@ def test_the_base_has_no_directory_for_a_feature() -> None:
 def test_the_api_is_short() -> None:
     """`api/` has fewer than `API_LINES_MAX` lines of code."""
     assert sum(map(code_lines, python_files("peernode/api"))) < API_LINES_MAX
+
+
+def test_a_feature_keeps_its_own_limits() -> None:
+    """No constant of `peernode/limits.py` is used by only one feature."""
+    users = defaultdict(set)
+    for path in python_files("peernode"):
+        for name, _ in imported(path, with_types=True):
+            if name.startswith("peernode.limits."):
+                users[name].add(path.relative_to(ROOT).parts[1:3])
+    own = [name for name, places in users.items() if len(places) == 1 and min(places)[0] == "features"]
+    assert users and own == []
 
 
 def test_the_tunnel_does_not_load_the_daemon() -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from peernode import limits as runtime_limits
 from peernode.bridges.files.path_versions import PATH_BYTES_MAX
+from peernode.features.leaves import limits as leaf_limits
 from peernode.frontends.redis.shared_services import DATABASE_COUNT
 from peernode.protocol import limits as protocol_limits
 from peernode.protocol.config import Config
@@ -24,6 +25,7 @@ they are defined, mostly in [protocol/limits.py](../../protocol/limits.py) and
 VALUES = {
     **vars(protocol_limits),
     **vars(runtime_limits),
+    **vars(leaf_limits),
     "BLOB_CHUNKS_MAX": BLOB_CHUNKS_MAX,
     "DATABASE_COUNT": DATABASE_COUNT,
     "MESH_MEMBERS_MAX": Config(name="", address="").mesh_max,

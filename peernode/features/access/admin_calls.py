@@ -22,9 +22,9 @@ from ...api.api import Api, FeatureState
 from ...api.report_requests import decode_request
 from ...api.rpc_types import Needs, Params, Responder
 from ...api.subscriptions import NotificationSink
-from ...limits import AUDIT_READS_INTERVAL_S
 from ...method_table import METHOD_TABLE
 from ..events.methods import EventRequest
+from .limits import AUDIT_READS_INTERVAL_S
 
 LOGGED_TEXTS = frozenset("name id user node level scope keyspace policy voters seeds set remove".split())  # noqa: SIM905
 """The text parameters that are known to hold no secret, key or value. Numbers and flags are always logged."""

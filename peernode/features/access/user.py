@@ -28,7 +28,8 @@ from ...api.access.control import credential_text
 from ...api.api import Api
 from ...api.rpc_types import Params, Responder
 from ...api.subscriptions import NotificationSink
-from ...limits import PASSWORD_CHARS_MAX, PASSWORD_CHARS_MIN, USER_CHANGE_WAIT_MS
+from ...limits import PASSWORD_CHARS_MAX, USER_CHANGE_WAIT_MS
+from .limits import PASSWORD_CHARS_MIN
 from .replication import caller_uid, store_change
 from .user_views import GrantView, UserChangeView, UserView, change_view, grant_view, user_view
 

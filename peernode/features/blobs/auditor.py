@@ -14,7 +14,12 @@ import trio
 
 from peernode.protocol.features.blobs.catalog import Blob, KeyspaceBlobs
 
-from ...limits import (
+from ...runtime.time_and_random import sleep_aligned
+from .chunk_files import CorruptChunk
+from .context import BlobContext
+from .disk import parse_list
+from .fetcher import Fetcher
+from .limits import (
     BLOB_AUDIT_CHUNKS,
     BLOB_AUDIT_REST,
     BLOB_AUDIT_S,
@@ -22,11 +27,6 @@ from ...limits import (
     BLOB_SCRUB_REST,
     BLOB_SCRUB_S,
 )
-from ...runtime.time_and_random import sleep_aligned
-from .chunk_files import CorruptChunk
-from .context import BlobContext
-from .disk import parse_list
-from .fetcher import Fetcher
 from .types import BlobError
 
 

@@ -23,9 +23,9 @@ from pathlib import Path
 from peernode.protocol.core.blob_format import chunk_of
 from peernode.protocol.limits import CHUNK_BYTES_MAX
 
-from ...limits import CHUNK_RESERVE_BYTES
 from ...system.atomic_files import sync_directory
 from ...system.disk_usage import disk_usage
+from .limits import CHUNK_RESERVE_BYTES
 
 CHUNKS_DIRECTORY = "chunks"
 NO_SPACE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)

@@ -22,13 +22,13 @@ import trio
 from peernode.protocol.features.blobs.catalog import Blob, KeyspaceBlobs
 from peernode.protocol.limits import BLOB_RESUME_S, CHUNK_BYTES_MAX
 
-from ...limits import BLOB_COLLECT_REST, BLOB_FILES_PER_JOB, BLOB_POLL_S
 from ...runtime.time_and_random import sleep_aligned
 from .chunk_files import CorruptChunk
 from .chunk_holds import HOLD_ALL
 from .context import BlobContext, batches
 from .disk import parse_list
 from .fetcher import Fetcher
+from .limits import BLOB_COLLECT_REST, BLOB_FILES_PER_JOB, BLOB_POLL_S
 from .types import BlobError, unavailable
 
 RECOVERING = (

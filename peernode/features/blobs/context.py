@@ -19,7 +19,6 @@ from peernode.protocol.membership.table import MemberState
 from peernode.protocol.queries import NodeQueries
 from peernode.protocol.types import NodeId
 
-from ...limits import BLOB_LINK_WAIT_S, BLOB_POLL_S
 from ...log import Log
 from ...net.bulk_connection import BulkError
 from ...runtime.bulk import BulkTransport
@@ -29,6 +28,7 @@ from ...runtime.time_and_random import Environment
 from .chunk_files import ChunkFiles
 from .chunk_holds import ChunkHolds
 from .disk import ChunkDisk
+from .limits import BLOB_LINK_WAIT_S, BLOB_POLL_S
 from .types import BlobError
 
 T = TypeVar("T")

@@ -16,11 +16,11 @@ import trio
 from peernode.protocol.core.blob_format import BlobRef, Chunk, unpack_chunk_list
 from peernode.protocol.errors import RequestError
 
-from ...limits import BLOB_PACED_SYNC_BYTES, BLOB_THREADS_MAX
 from ...log import Log
 from ...runtime.time_and_random import Environment
 from ...text.progress import size_text
 from .chunk_files import NO_SPACE_ERRNOS, ChunkFiles, CorruptChunk, NoSpace
+from .limits import BLOB_PACED_SYNC_BYTES, BLOB_THREADS_MAX
 from .pacer import Pacer
 from .types import BlobCounters, BlobError, no_space, unavailable
 

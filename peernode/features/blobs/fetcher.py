@@ -28,7 +28,11 @@ from peernode.protocol.limits import BLOB_BATCH_MAX
 from peernode.protocol.types import NodeId
 from peernode.protocol.versions import DELTAS_SINCE
 
-from ...limits import (
+from ...limits import CHUNK_DOWNLOADS_MAX
+from ...net.bulk_connection import BulkError
+from .context import BlobContext, Source, batches
+from .exchange import ChunkExchange
+from .limits import (
     BLOB_FETCHES_MAX,
     BLOB_HUB_WAIT_S,
     BLOB_POLL_S,
@@ -36,13 +40,9 @@ from ...limits import (
     BLOB_RETRY_MIN_S,
     BLOB_STALLED_S,
     BLOB_URGENT_FETCHES_MAX,
-    CHUNK_DOWNLOADS_MAX,
     CHUNK_WINDOW,
     LEAF_BLOB_RETRY_MAX_S,
 )
-from ...net.bulk_connection import BulkError
-from .context import BlobContext, Source, batches
-from .exchange import ChunkExchange
 from .types import BlobError
 
 NO_SOURCE = "no reachable member has the missing chunks"

@@ -11,7 +11,8 @@ from peernode.protocol.errors import RequestError
 
 from ...api.api import Api, FeatureState
 from ...api.subscriptions import NotificationSink
-from ...limits import CLIENT_BLOB_HANDLES_MAX, CLIENT_ITEM_BYTES
+from ...limits import CLIENT_ITEM_BYTES
+from .limits import CLIENT_BLOB_HANDLES_MAX
 from .types import BlobError
 from .uploads import Upload
 

@@ -19,10 +19,10 @@ from peernode.protocol.features.blobs.messages import FindBlobs
 from peernode.protocol.limits import BLOB_BATCH_MAX
 from peernode.protocol.types import NodeId
 
-from ...limits import BLOB_HANDOFF_S, BLOB_KEEP_WAIT_S, BLOB_LINK_WAIT_S
 from ...net.bulk_connection import BulkError
 from ...text.progress import size_text
 from .context import BlobContext, batches
+from .limits import BLOB_HANDOFF_S, BLOB_KEEP_WAIT_S, BLOB_LINK_WAIT_S
 from .promises import Promises
 from .uploads import Uploads
 

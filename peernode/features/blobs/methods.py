@@ -29,9 +29,10 @@ from ...api.api import Api
 from ...api.data.kv import Acks
 from ...api.rpc_types import EmptyResponse, Params, Responder
 from ...api.subscriptions import NotificationSink
-from ...limits import BLOB_PACED_REST_MAX_S, BLOB_WAIT_MS_MAX, SMALL_MESSAGE_BYTES
+from ...limits import SMALL_MESSAGE_BYTES
 from .handles import HANDLES, Handle
 from .keyspaces import keyspace_id
+from .limits import BLOB_PACED_REST_MAX_S, BLOB_WAIT_MS_MAX
 from .service import blob_service
 from .types import BlobError
 from .uploads import Upload

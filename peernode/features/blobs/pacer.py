@@ -12,7 +12,7 @@ from math import inf
 
 import trio
 
-from ...limits import BLOB_PACED_COMMITS_PER_S, BLOB_PACED_REST, BLOB_PACED_REST_MAX_S
+from .limits import BLOB_PACED_COMMITS_PER_S, BLOB_PACED_REST, BLOB_PACED_REST_MAX_S
 
 
 class Pacer:

@@ -24,12 +24,12 @@ from peernode.protocol.features.blobs.messages import KeepBlob, KeepResponse, Pr
 from peernode.protocol.limits import BLOB_BATCH_MAX, BLOB_RESUME_S
 from peernode.protocol.types import NodeId
 
-from ...limits import BLOB_KEEP_WAIT_S, BLOB_POLL_S, BLOB_PROMISES_MAX, BLOB_UPLOADS_MAX
 from ...net.bulk_connection import BulkError
 from ...runtime.time_and_random import sleep_aligned
 from .chunk_holds import Promise
 from .context import BlobContext, batches, decode
 from .fetcher import Fetcher
+from .limits import BLOB_KEEP_WAIT_S, BLOB_POLL_S, BLOB_PROMISES_MAX, BLOB_UPLOADS_MAX
 from .types import BlobError
 
 

@@ -11,9 +11,9 @@ from peernode.protocol.core.blob_format import BlobRef, Chunk
 from peernode.protocol.features.blobs.messages import BlobRequest, KeepBlob, KeepResponse, Prefetch
 from peernode.protocol.types import NodeId
 
-from ...limits import BLOB_PREFETCH_CHUNKS, BLOB_SPARE_HOLDERS
 from ...net.bulk_connection import BulkError
 from .context import BlobContext, decode
+from .limits import BLOB_PREFETCH_CHUNKS, BLOB_SPARE_HOLDERS
 from .types import BlobError, Replication, unavailable
 
 

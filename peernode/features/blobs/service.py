@@ -17,7 +17,6 @@ from peernode.protocol.kv.blob_references import references_of, referrer_of
 from peernode.protocol.limits import BLOB_RESUME_S
 from peernode.protocol.types import FullKey
 
-from ...limits import BLOB_WAITS_MAX
 from ...runtime.bulk import BulkTransport
 from ...runtime.runtime import Runtime
 from ...store.blob_references import read_referrer, read_referrers
@@ -29,6 +28,7 @@ from .context import BlobContext, BlobOwner, LinkSource
 from .disk import parse_list
 from .fetcher import Fetcher
 from .handoff import Handoff
+from .limits import BLOB_WAITS_MAX
 from .promises import Promises
 from .types import BlobError, BlobProgress, BlobState, unavailable
 from .uploads import Uploads

@@ -26,10 +26,10 @@ from peernode.protocol.features.blobs.messages import Settle, SettleResponse
 from peernode.protocol.limits import BLOB_RESUME_S, CHUNK_BYTES_MAX
 from peernode.protocol.types import NodeId
 
-from ...limits import BLOB_RESUMABLE_CHUNKS_MAX, BLOB_SLOW_REQUESTS_MAX, BLOB_UPLOADS_MAX
 from ...net.bulk_connection import BulkError
 from .collector import Collector
 from .context import BlobContext
+from .limits import BLOB_RESUMABLE_CHUNKS_MAX, BLOB_SLOW_REQUESTS_MAX, BLOB_UPLOADS_MAX
 from .replication import Replicator
 from .types import BlobError, Replication, unavailable
 

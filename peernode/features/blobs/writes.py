@@ -17,8 +17,8 @@ from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.inputs import ACKS_WAIT_MS, Barrier, Put, PutMany, Transact
 
 from ...api.api import Api, Write
-from ...limits import BLOB_WAIT_MS_MAX
 from .keyspaces import keyspace_id
+from .limits import BLOB_WAIT_MS_MAX
 from .service import blob_service
 from .types import BlobError
 

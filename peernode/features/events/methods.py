@@ -31,7 +31,7 @@ from ...api.api import Api, FeatureState
 from ...api.display_names import name_of
 from ...api.rpc_types import EmptyResponse, Params, Responder, SubscribeResponse
 from ...api.subscriptions import PARSED_BYTES_PER_BYTE, NotificationSink, Subscription
-from ...limits import EVENTS_AT_ONCE_MAX
+from .limits import EVENTS_AT_ONCE_MAX
 
 INTERNAL_TOPIC_PREFIX = "peernode-"
 """The prefix of the topics that nodes use among themselves.

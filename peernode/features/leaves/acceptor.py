@@ -18,15 +18,7 @@ from peernode.protocol.types import NodeId, node_text
 
 from ...api.access.control import ACCESS, ClientOrigin, Login
 from ...api.api import Api
-from ...limits import (
-    LEAF_BUFFERS_BYTES_MAX,
-    LEAF_HANDSHAKE_S,
-    LEAF_HANDSHAKE_WAIT_S,
-    LEAF_HANDSHAKES_MAX,
-    LEAF_HANDSHAKES_PER_S,
-    LEAF_LINKS_MAX,
-    LEAVES_MAX,
-)
+from ...limits import LEAVES_MAX
 from ...net.address import join_address
 from ...net.lingering_close import reject_plain_connection
 from ...net.listener import TLS_HANDSHAKE, PeerListener, ServeConnection
@@ -37,6 +29,14 @@ from ...runtime.inbound import InboundHandler
 from ...runtime.time_and_random import sleep_aligned
 from ...system.resource_limits import files_max
 from ..access.client_login import log_in_client
+from .limits import (
+    LEAF_BUFFERS_BYTES_MAX,
+    LEAF_HANDSHAKE_S,
+    LEAF_HANDSHAKE_WAIT_S,
+    LEAF_HANDSHAKES_MAX,
+    LEAF_HANDSHAKES_PER_S,
+    LEAF_LINKS_MAX,
+)
 from .link import LeafLink
 from .switchboard import SWITCHBOARD
 

@@ -25,11 +25,12 @@ from peernode.protocol.network_profile import LEAF_PING_S, Network
 from peernode.protocol.types import LinkId
 
 from ...api.api import Api
-from ...limits import CHUNK_DOWNLOADS_MAX, LEAF_CHUNK_WAIT_S, LEAF_TRANSFERS_MAX
+from ...limits import CHUNK_DOWNLOADS_MAX
 from ...net.bulk_connection import BulkError
 from ..blobs.service import blob_service
 from ..blobs.types import BlobError, unavailable
 from .blob_transfers import LeafTransfers, rest_after
+from .limits import LEAF_CHUNK_WAIT_S, LEAF_TRANSFERS_MAX
 from .link import DETAIL_CHARS_MAX, LeafLink, decode
 from .switchboard import SWITCHBOARD, ChannelHandler
 

@@ -19,16 +19,11 @@ from peernode.protocol.features.blobs.catalog import ChunkLease, KeyspaceBlobs
 from peernode.protocol.features.blobs.delta import SimilarChunks
 from peernode.protocol.limits import BLOB_COLLECT_DELAY_S
 
-from ...limits import (
-    LEAF_BASE_CANDIDATES_MAX,
-    LEAF_BLOB_BYTES_PER_S,
-    LEAF_BLOB_RESUME_S,
-    LEAF_CHUNK_COST_BYTES,
-)
 from ..blobs.context import BlobContext, LinkSource
 from ..blobs.disk import parse_list
 from ..blobs.exchange import ChunkExchange
 from ..blobs.types import unavailable
+from .limits import LEAF_BASE_CANDIDATES_MAX, LEAF_BLOB_BYTES_PER_S, LEAF_BLOB_RESUME_S, LEAF_CHUNK_COST_BYTES
 
 MayRead = Callable[[bytes], bool]
 """Returns whether a leaf may read the key of a referrer."""

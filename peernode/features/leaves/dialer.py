@@ -19,18 +19,12 @@ from peernode.protocol.types import node_text
 
 from ...api.api import Api, FeatureState
 from ...client.tunnel.client_certificate import Credential
-from ...limits import (
-    LEAF_HANDSHAKE_S,
-    LEAF_MOVE_S,
-    LEAF_REDIAL_S,
-    LEAF_REFUSED_PAUSE_MAX_S,
-    LEAF_STABLE_S,
-    REMOTE_CLIENT_MEMBERS_MAX,
-)
+from ...limits import REMOTE_CLIENT_MEMBERS_MAX
 from ...net.address import STREAM_ERRORS, DialError, connect, expand_address
 from ...net.listener import PEER_GONE_ERRORS
 from ...net.tls import LEAF_ALPN, peer_of
 from ...net.tls_stream import TlsStream
+from .limits import LEAF_HANDSHAKE_S, LEAF_MOVE_S, LEAF_REDIAL_S, LEAF_REFUSED_PAUSE_MAX_S, LEAF_STABLE_S
 from .link import LEAF_PREFIX, LeafLink, LinkEnd
 from .switchboard import SWITCHBOARD
 

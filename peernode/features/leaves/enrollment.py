@@ -17,11 +17,11 @@ from peernode.protocol.network_profile import HUB_REDIAL_S
 
 from ...client.errors import NoDaemon, NotAllowed
 from ...client.tunnel.client_certificate import Credential, redeem_once
-from ...limits import LEAF_REDIAL_S
 from ...log import Log
 from ...runtime.data_dir import DataDir, DataDirError
 from ...runtime.time_and_random import Environment
 from ...text.legacy import is_ticket_for_node
+from .limits import LEAF_REDIAL_S
 
 
 class TicketWithoutUser(Exception):

@@ -24,11 +24,11 @@ from peernode.protocol.network_profile import LEAF_PING_S, LEAF_SILENT_PINGS, Ne
 from peernode.protocol.types import LinkId, NodeId
 from peernode.protocol.wire.frames import FrameDecoder, FrameKind, frame
 
-from ...limits import LEAF_PART_BYTES, LEAF_QUEUE_BYTES_MAX, LEAF_WINDOW_BITS
 from ...net.address import STREAM_ERRORS
 from ...net.compression import FrameCompression
 from ...net.lingering_close import lingering_close
 from ...net.tls_stream import RECORD_BYTES_MAX, TlsStream
+from .limits import LEAF_PART_BYTES, LEAF_QUEUE_BYTES_MAX, LEAF_WINDOW_BITS
 
 T = TypeVar("T")
 

@@ -20,7 +20,7 @@ from peernode.protocol.limits import REQUESTS_INCOMING_MAX
 from peernode.protocol.types import NodeId
 
 from ...api.api import Api
-from ...limits import LEAF_ANSWER_BURST_BYTES, LEAF_ANSWER_BYTES_PER_S
+from .limits import LEAF_ANSWER_BURST_BYTES, LEAF_ANSWER_BYTES_PER_S
 from .link import LeafLink, decode
 from .selection import may_receive
 from .switchboard import SWITCHBOARD, ChannelHandler

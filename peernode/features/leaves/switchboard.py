@@ -11,8 +11,8 @@ import trio
 from peernode.protocol.types import LinkId, NodeId
 
 from ...api.api import Api, FeatureState
-from ...limits import LEAF_TURNS_MAX, LEAF_WORK_S, LEAF_WORK_SHARE
 from ...net.tls_stream import TlsStream
+from .limits import LEAF_TURNS_MAX, LEAF_WORK_S, LEAF_WORK_SHARE
 from .link import Hello, LeafLink
 
 

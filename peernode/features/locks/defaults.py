@@ -8,7 +8,8 @@ from peernode.protocol.keyspaces.voter_selection import pick_voters
 from peernode.protocol.membership.table import GONE_STATES, Member
 
 from ...api.api import Api
-from ...limits import LEASE_PER_OUTAGE, LOCK_TTL_MS_DEFAULT, LOCK_TTL_MS_MAX
+from ...limits import LEASE_PER_OUTAGE, LOCK_TTL_MS_MAX
+from .limits import LOCK_TTL_MS_DEFAULT
 
 
 def default_ttl_ms(api: Api) -> int:

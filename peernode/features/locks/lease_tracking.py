@@ -25,8 +25,8 @@ from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE, SYSTEM_KEYSPACE
 
 from ...api.api import Api, FeatureState
-from ...limits import LOCK_GRACE_FRACTION, LOCKS_WATCHED_MAX
 from .lease_file import LeaseFile, LockObservation
+from .limits import LOCK_GRACE_FRACTION, LOCKS_WATCHED_MAX
 
 K = TypeVar("K")
 T = TypeVar("T")

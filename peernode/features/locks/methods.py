@@ -56,9 +56,10 @@ from ...api.api import Api, FeatureState
 from ...api.data.txn import to_client_error
 from ...api.rpc_types import Params, Responder, T
 from ...api.subscriptions import NotificationSink
-from ...limits import FIRST_LOCK_WAIT_S, LOCK_TTL_MS_DEFAULT, LOCK_TTL_MS_MAX, LOCK_TTL_MS_MIN
+from ...limits import LOCK_TTL_MS_MAX, LOCK_TTL_MS_MIN
 from .defaults import default_ttl_ms
 from .lease_tracking import CURRENT_KEYSPACE, LEASES
+from .limits import FIRST_LOCK_WAIT_S, LOCK_TTL_MS_DEFAULT
 
 LockCallback = Callable[[VersionedValue, LockValue], None]
 

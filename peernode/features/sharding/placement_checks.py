@@ -16,10 +16,10 @@ from peernode.protocol.types import node_text
 
 from ...api.api import Api
 from ...api.findings import problem, warning
-from ...limits import SHARD_MOVE_STUCK_S
 from ...responses import NodeFinding, PlacementMember
 from ...system.disk_usage import disk_usage
 from ...text.placement import member_label, shards_text, short_list
+from .limits import SHARD_MOVE_STUCK_S
 from .local_shards import complete_replicas
 from .placement_view import member_views
 

@@ -22,7 +22,7 @@ from tests.waiting import DEADLINE_S, wait_until
 from .content import chunks_named_by, files_of, load, store
 
 PROMPT_COLLECTION = patched("""
-from peernode import limits
+from peernode.features.blobs import limits
 from peernode.protocol import limits as protocol_limits
 limits.BLOB_POLL_S, protocol_limits.BLOB_COLLECT_DELAY_S = 0.05, 0.0
 """)

@@ -12,7 +12,7 @@ import pytest
 import peernode
 from peernode.client import Client, NotAllowed, PeernodeError
 from peernode.client.blobs import CHUNK_BYTES_MAX, Blobs, MissingChunks, chunk_of, reference_of, split_value
-from peernode.limits import CLIENT_BLOB_HANDLES_MAX
+from peernode.features.blobs.limits import CLIENT_BLOB_HANDLES_MAX
 from tests.e2e.access.users import add_user
 from tests.e2e.harness.daemons import Daemons, daemons_in
 from tests.e2e.harness.ordering import await_first_syncs

@@ -9,7 +9,7 @@ import pytest
 
 from peernode import Conflict
 from peernode.features.locks.lease_tracking import CURRENT_KEYSPACE, digest_of
-from peernode.limits import LOCK_GRACE_FRACTION
+from peernode.features.locks.limits import LOCK_GRACE_FRACTION
 from peernode.system.boot_clock import boot_time_s
 
 from ...waiting import wait_until

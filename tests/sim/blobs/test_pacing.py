@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from peernode.limits import BLOB_PACED_COMMITS_PER_S
+from peernode.features.blobs.limits import BLOB_PACED_COMMITS_PER_S
 
 from ..daemon.simulation import simulate
 from .cluster import BlobCluster

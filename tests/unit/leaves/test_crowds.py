@@ -9,8 +9,8 @@ import trio
 import trio.testing
 
 from peernode.features.leaves.acceptor import BUSY_ALERT, LeafAcceptor
+from peernode.features.leaves.limits import LEAF_HANDSHAKE_WAIT_S, LEAF_TURNS_MAX, LEAF_WORK_S
 from peernode.features.leaves.switchboard import Switchboard
-from peernode.limits import LEAF_HANDSHAKE_WAIT_S, LEAF_TURNS_MAX, LEAF_WORK_S
 from peernode.protocol.config import Config
 from peernode.protocol.errors import ProtocolViolation
 
