@@ -12,7 +12,7 @@ from peernode.protocol.invalidation import Glob
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, LOCKS_KEYSPACE, normal_form
 from peernode.protocol.limits import KEY_BYTES_MAX
 
-from ..api.access.needs import ADMIN_STATUS, BRIDGES_KEYSPACE, READ_ALL_KEYS, READ_STATUS, key_need
+from ..api.access.needs import ADMIN_STATUS, READ_ALL_KEYS, READ_STATUS, key_need
 from ..api.access.reserved_topics import BRIDGE_TOPICS, publish_needs
 from ..api.api import Api
 from ..api.data.conflicts import KvConflicts, KvResolve
@@ -22,6 +22,7 @@ from ..api.data.ttl_cache_methods import CacheInvalidate
 from ..api.data.txn import TxnCommit, WriteParams
 from ..api.report_requests import decode_request
 from ..api.rpc_types import KeyParams, Needs
+from ..bridge_reports import REPORTS_KEYSPACE
 from ..features.blobs.methods import BlobCheck, BlobPin
 from ..features.catalog import CatalogList
 from ..features.events.methods import ClaimParams, EventRequest, EventSubscribe, parse_claim
@@ -110,7 +111,7 @@ def _subscription(api: Api, params: EventSubscribe) -> Needs:
     """Require the literal beginning of the pattern. A wildcard never matches the beginning of a reserved topic."""
     level, prefix = WRITE if params.answers else READ, _literal_prefix(params.pattern)
     if params.answers and prefix.startswith(BRIDGE_TOPICS):
-        return [Permission(WRITE, Scope.KEYS, BRIDGES_KEYSPACE)]
+        return [Permission(WRITE, Scope.KEYS, REPORTS_KEYSPACE)]
     return [Permission(level, Scope.TOPICS, prefix=prefix)]
 
 
@@ -120,7 +121,7 @@ def _literal_prefix(pattern: bytes | None) -> bytes:
 
 def _request(api: Api, params: EventRequest) -> Needs:
     if params.topic.startswith(BRIDGE_TOPICS):
-        return [Permission(READ, Scope.KEYS, BRIDGES_KEYSPACE)]
+        return [Permission(READ, Scope.KEYS, REPORTS_KEYSPACE)]
     if params.topic != REPORT_TOPIC.encode():
         return publish_needs(params.topic) + [READ_STATUS] * (params.tags is not None)  # it reveals the tags
     request = decode_request(params.data)
@@ -223,5 +224,5 @@ METHOD_NEEDS: dict[str, NeedsRule] = {
     "cache.clear": _always(Permission(WRITE, Scope.CACHE)),
     "cache.stats": _always(READ_STATUS),
     "cache.subscribe": lambda api, params: _cached(READ, _literal_prefix(params.pattern)),
-    "bridge.heartbeat": _always(Permission(WRITE, Scope.KEYS, BRIDGES_KEYSPACE)),
+    "bridge.heartbeat": _always(Permission(WRITE, Scope.KEYS, REPORTS_KEYSPACE)),
 }

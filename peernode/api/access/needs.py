@@ -12,7 +12,6 @@ from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, LOCKS_KEYS
 from ...service_keys import SERVICES_PREFIX
 from ..api import Api
 
-BRIDGES_KEYSPACE = "bridges"
 READ_STATUS = Permission(Level.READ, Scope.STATUS)
 ADMIN_STATUS = Permission(Level.ADMIN, Scope.STATUS)
 READ_ALL_KEYS = Permission(Level.READ, Scope.ALL_KEYS)

@@ -14,9 +14,8 @@ import trio
 from peernode.protocol.errors import DECODE_ERRORS
 from peernode.protocol.kv.reads import ScanPage
 
-from ....api.access.needs import BRIDGES_KEYSPACE
 from ....api.api import Api, FeatureState
-from ....bridge_reports import COMMANDS, Report, decode_report
+from ....bridge_reports import COMMANDS, REPORTS_KEYSPACE, Report, decode_report
 from ....limits import DASHBOARD_BRIDGES_MAX, DASHBOARD_SCAN_BYTES_MAX, STOPPED_BRIDGE_KEPT_S
 
 OBSERVE_S = 10.0
@@ -68,7 +67,7 @@ class BridgeMemory:
     def _observe(self) -> None:
         api, now_ms = self._api, self._api.node.time_ms(self._api.now())
         page = api.store.queries.scan(
-            BRIDGES_KEYSPACE, b"", None, DASHBOARD_BRIDGES_MAX, api.now(), bytes_max=DASHBOARD_SCAN_BYTES_MAX
+            REPORTS_KEYSPACE, b"", None, DASHBOARD_BRIDGES_MAX, api.now(), bytes_max=DASHBOARD_SCAN_BYTES_MAX
         )
         if not isinstance(page, ScanPage) or page.next is not None:
             self._running = {*self._sightings}  # no bridge is known to be gone

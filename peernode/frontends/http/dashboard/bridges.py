@@ -14,13 +14,13 @@ import trio
 
 from peernode.protocol.membership.table import MemberState
 
-from ....api.access.needs import BRIDGES_KEYSPACE
 from ....api.api import Api
 from ....bridge_reports import (
     KEEP_TOPIC,
     NO_MAJORITY_MESSAGE,
     OUT_OF_SYNC_FIELDS,
     RECEIVES,
+    REPORTS_KEYSPACE,
     SENDS,
     WRITER_ROLES,
     Report,
@@ -86,7 +86,7 @@ async def bridge_rows(
     doubts = [doubt for it in stored for doubt in it["doubts"]][:1]
     doubts += [INCOMPLETE_MESSAGE] * (not is_complete) + [NO_MAJORITY_MESSAGE] * (not _reaches_majority(api))
     memory = BRIDGE_MEMORY.get(api)
-    gone = [it for it in memory.gone() if may_read(request.login, BRIDGES_KEYSPACE, it["key"].encode())]
+    gone = [it for it in memory.gone() if may_read(request.login, REPORTS_KEYSPACE, it["key"].encode())]
     groups: dict[tuple[str, str], list[Report]] = {}
     for report in (reports := reports + gone):
         groups.setdefault((report["command"], report["keyspace"]), []).append(report)

@@ -16,9 +16,10 @@ from peernode.protocol.commit.lock_record import decode_lock
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, LOCKS_KEYSPACE
 
 from ....api.access.control import ACCESS, Login
-from ....api.access.needs import ADMIN_STATUS, BRIDGES_KEYSPACE
+from ....api.access.needs import ADMIN_STATUS
 from ....api.api import Api
 from ....api.display_names import name_of
+from ....bridge_reports import REPORTS_KEYSPACE
 from ....features.catalog import instance_view
 from ....limits import (
     DASHBOARD_BRIDGES_MAX,
@@ -108,9 +109,9 @@ def _lock_row(api: Api, name: bytes, value: bytes) -> Row | None:
 
 async def _bridges(api: Api, request: HttpRequest) -> Listing | None:
     if (
-        listing := await _scan(api, request, BRIDGES_KEYSPACE, stored_row, DASHBOARD_BRIDGES_MAX)
+        listing := await _scan(api, request, REPORTS_KEYSPACE, stored_row, DASHBOARD_BRIDGES_MAX)
     ) is not None:
-        is_complete = not listing["more"] and may_read(request.login, BRIDGES_KEYSPACE)
+        is_complete = not listing["more"] and may_read(request.login, REPORTS_KEYSPACE)
         stored = listing["items"]
         listing["items"] = await bridge_rows(api, request, stored, is_complete=is_complete)
         if stored and not listing["items"]:
@@ -128,7 +129,7 @@ def _services(api: Api, login: Login | None) -> Listing:
         if more := count == DASHBOARD_EPHEMERAL_KEYS_MAX or size >= DASHBOARD_SCAN_BYTES_MAX:
             break
         size += len(value := entry.value or b"")
-        if keyspace and keyspace != BRIDGES_KEYSPACE and may_read(login, keyspace, entry.key):
+        if keyspace and keyspace != REPORTS_KEYSPACE and may_read(login, keyspace, entry.key):
             rows[keyspace, entry.key] = {
                 "keyspace": keyspace,
                 "key": entry.key,
