@@ -291,7 +291,7 @@ def empty_directory_believed() -> None:
 
 def pause_not_stored() -> None:
     """Keep a pause out of the stored report, as if that were still on its way."""
-    wrap_attribute(Bridge, "_publish", lambda publish, it: it._report.get("paused") or publish(it))
+    wrap_attribute(Bridge, "publish", lambda publish, it: it._report.get("paused") or publish(it))
 
 
 def clock_behind() -> None:
