@@ -131,7 +131,7 @@ class SqliteBackend(Backend):
         with super().transaction(writes=writes):
             yield
             if writes:  # a file that has just replaced this one shares its WAL
-                self._check_file()
+                self._check_name()
 
     def claim(self) -> AbstractContextManager[None]:
         with suppress(sqlite3.OperationalError):
@@ -168,12 +168,16 @@ class SqliteBackend(Backend):
             return not os.path.samestat(self._path.stat(), os.fstat(self._file))
         return True
 
-    def _check_file(self) -> None:
-        """Raise an error if the file was replaced. SQLite would not notice, and keep using cached pages."""
+    def _check_name(self) -> None:
+        """Raise an error if the path names another file now, or the file is in use under another name."""
         if self.guard is not None:
             self.guard.check()
         if self._is_replaced:
             raise sqlite3.OperationalError(f"{self._path} was removed or replaced")
+
+    def _check_file(self) -> None:
+        """Raise an error if the file was replaced. SQLite would not notice, and keep using cached pages."""
+        self._check_name()
         status = os.fstat(self._file)
         before, self._idle_signature = self._idle_signature, (status.st_size, status.st_ctime_ns)
         with suppress(FileNotFoundError):
