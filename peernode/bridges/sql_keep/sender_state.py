@@ -114,7 +114,8 @@ class SenderFiles:
 
     def forget(self) -> None:
         """Delete the state in the home, because the database now has another role or another history."""
-        self._state_path.unlink(missing_ok=True)
+        if os.access(self._state_path, os.F_OK):  # a copy's user may have no usable home
+            self._state_path.unlink()
 
     def save(self, state: SenderState) -> None:
         """Store the state durably. Raises OSError."""
