@@ -149,12 +149,9 @@ class PassiveFile:
 
     def sync(self) -> None:
         """Make the snapshot survive a power cut, whatever the application's setting of `synchronous`."""
-        with (
-            opened(self.path, "-wal") as wal,
-            suppress(PermissionError),
-            opened(self.path, "-journal") as journal,
-        ):
-            for log in (wal, journal):
+        for suffix in ("-wal", "-journal"):
+            # A journal that may not be read has appeared after the snapshot.
+            with suppress(PermissionError), opened(self.path, suffix) as log:
                 if log is not None:
                     sync(log)
         if self._open is not None:
