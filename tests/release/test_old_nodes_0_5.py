@@ -39,6 +39,13 @@ def running(version: str, code: str) -> AbstractContextManager[None]:
     return released(code) if version == OLD else nullcontext()
 
 
+def add_shop(daemons: Daemons, hub: Daemon) -> Daemon:
+    """Enroll a leaf, and wait until it has the keys of all its grants. Until then, it refuses writes."""
+    leaf = add_leaf(daemons, hub, "shop", *GRANTS)
+    await_in_sync(leaf)
+    return leaf
+
+
 def put(daemon: Daemon, key: str) -> None:
     with daemon.connect() as node:
         node.put(key, "v")
@@ -87,7 +94,7 @@ def test_leaf_is_served_by_a_member_of_the_other_version(
     with running(hub_version, code):
         hub = daemons("hub").start()
     with running(leaf_version, code):
-        leaf = add_leaf(daemons, hub, "shop", *GRANTS)
+        leaf = add_shop(daemons, hub)
         office = daemons("office").start("--seed", hub.address)
     with hub.connect() as owner:
         owner.call("user.grant", name="shop", level="read", scope="topics", prefix="shop.")
@@ -105,7 +112,7 @@ def test_leaf_and_hub_are_upgraded_and_downgraded(daemons: Daemons, code: str) -
     """Each version keeps the leaf's identity and keys, and uploads what the other one has written offline."""
     with released(code):
         hub = daemons("hub").start()
-        leaf = add_leaf(daemons, hub, "shop", *GRANTS)
+        leaf = add_shop(daemons, hub)
     check_both_directions(hub, leaf, "first")
     identities = wait_until(lambda: listed_leaves(hub, "user", "id", "cloned"))
 
@@ -131,7 +138,7 @@ def test_identity_backup_is_restored_with_its_leaf_and_its_roster(daemons: Daemo
     archive = daemons.home / "hub.tar.gz"
     with released(code):
         hub, site = daemons.start(("hub", "site"))
-        leaf = add_leaf(daemons, hub, "shop", *GRANTS)
+        leaf = add_shop(daemons, hub)
         check_both_directions(hub, leaf, "saved")
         await_in_sync(hub)
         assert site.terminate() == 0
