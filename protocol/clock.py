@@ -384,6 +384,8 @@ class HybridClock:
     def __init__(self, time: ClusterTime, high_water: int = 0) -> None:
         self.time = time
         self.last = high_water
+        self.member_last_ms = 0
+        """On a leaf, a time just after its member's highest timestamp. Timestamps up to it are not ahead."""
 
     def tick(self, now: Instant) -> int:
         """Return a new timestamp for a local write."""
@@ -416,7 +418,7 @@ class HybridClock:
 
     def max_acceptable(self, now: Instant) -> int:
         """Return the highest timestamp that may be merged now."""
-        return (self.time.time_ms(now) + AHEAD_MAX_MS + 1 << COUNTER_BITS) - 1
+        return (max(self.time.time_ms(now), self.member_last_ms) + AHEAD_MAX_MS + 1 << COUNTER_BITS) - 1
 
     def is_ahead(self, timestamp: int, now: Instant) -> bool:
         """Return whether a timestamp is so far in the future that it must not be merged yet."""

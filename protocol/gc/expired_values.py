@@ -49,6 +49,8 @@ class ExpiredValuePurger(Component):
         self._rows_max = VALUE_PURGE_ROWS_MAX
         self._next_expiry_ms = 0
         """No value expires before this time, so the store need not be queried until then."""
+        self.is_member_unconfirmed = False
+        """Whether this leaf follows a time by which its member purges nothing yet. Its own clock must then agree."""
 
     def tick(self, turn: Turn) -> None:
         """Purge a batch of expired values, unless the previous batch is not durable yet."""
@@ -93,7 +95,8 @@ class ExpiredValuePurger(Component):
     def confirmed_ms(self, now: Instant) -> int:
         """Return the time that the clocks of a majority of members have reached, or 0 if unknown."""
         if self._time.is_following:
-            return self._time.time_ms(now)
+            time_ms = self._time.time_ms(now)
+            return min(time_ms, self._time.steady_ms(now)) if self.is_member_unconfirmed else time_ms
         peer_count = self._cluster.expected_count()
         is_clock_unproven = now.mono_s < self._started_s + JUMP_HOLD_S or self._time.jump_ms != 0
         return 0 if peer_count == 0 and is_clock_unproven else self._time.confirmed_ms(now, peer_count + 1)
