@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping
+from itertools import chain
 from math import inf
 from typing import NamedTuple, assert_never
 
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 
 from ...access.directory import User
 from ...access.rows import is_access_key
+from ...clock import AHEAD_MAX_MS, SUSPECT_MS, timestamp_ms
 from ...core.blob_format import BlobRef
 from ...core.completeness import Completeness
 from ...core.component import Component, InputHandler
@@ -20,7 +22,7 @@ from ...keyspaces.definitions import INTERNAL_KEY_PREFIX, SYSTEM_KEYSPACE
 from ...lifecycle.login_gate import LoginGate
 from ...replica.store import CorruptRow
 from ...store_wiring import StoreComponents
-from ...types import CommitNumber, FullKey, LinkId, NodeId
+from ...types import CommitNumber, FullKey, Instant, LinkId, NodeId
 from ...versions import LEAVES_SINCE
 from . import link as links
 from .blobs import blobs_named, referrer_for
@@ -30,6 +32,7 @@ from .messages import (
     KEY_ROWS_MAX,
     PUSH_ROWS,
     Ask,
+    ClockState,
     Compared,
     HeldOrigins,
     Open,
@@ -103,6 +106,8 @@ class Gateway(Component):
         self._half_synced: set[int] = set()
         self._unwritten: dict[NodeId, Presence] = {}
         self._write_presences_s = 0.0
+        self._told_time = 0.0, False
+        """The lead of cluster time over the monotonic clock, and whether it was stale, as last announced."""
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
         return {
@@ -120,6 +125,7 @@ class Gateway(Component):
         return min(self._shares.deadline_s, self._write_presences_s if self._unwritten else inf)
 
     def tick(self, turn: Turn) -> None:
+        self._announce_time(turn)
         self._serve_due(turn)
         if self.sessions:
             self._presences.note_running(turn)
@@ -215,9 +221,32 @@ class Gateway(Component):
         is_due = session.has_rows or session.has_response or session.standing is not None
         if is_due or set(session.half_synced).difference(half_synced):
             session.half_synced = half_synced
-            clock, vector = self._root.clock, self._replica.versions.vector
-            is_stale = clock.is_ahead(clock.last, turn.now)
-            session.send(turn, vector, self._root.time.time_ms(turn.now), is_time_stale=is_stale)
+            time_ms, vector = self._root.time.time_ms(turn.now), self._replica.versions.vector
+            clock = self._clock_state(time_ms, turn.now) if session.has_response else None
+            session.send(turn, vector, time_ms, clock, is_time_stale=self._is_time_stale(turn.now))
+
+    def _announce_time(self, turn: Turn) -> None:
+        """Make all leaves compare their ranges if cluster time has jumped.
+
+        The responses tell them the new time, and restore the values that they have purged by the old one.
+        """
+        lead_ms = self._root.time.time_ms(turn.now) - 1000 * turn.now.mono_s
+        is_stale = self._is_time_stale(turn.now)
+        if abs(lead_ms - self._told_time[0]) > SUSPECT_MS or is_stale != self._told_time[1]:
+            self._told_time = lead_ms, is_stale
+            for session in chain.from_iterable(self._by_client.values()):
+                session.queue(None)
+                self._update(turn, session)
+
+    def _is_time_stale(self, now: Instant) -> bool:
+        return self._root.clock.is_ahead(self._root.clock.last, now)
+
+    def _clock_state(self, time_ms: int, now: Instant) -> ClockState:
+        last_ms, confirmed_ms = timestamp_ms(self._root.clock.last), self._root.value_purger.confirmed_ms(now)
+        is_confirmed = confirmed_ms >= time_ms - AHEAD_MAX_MS
+        return ClockState(
+            last_ms if last_ms > time_ms else 0, self._root.time.is_synchronized(), is_confirmed
+        )
 
     def _half_synced_keyspaces(self) -> set[int]:
         return {it for mark in self._root.sync_receiver.half_syncs.marks.values() for it in mark.keyspaces}

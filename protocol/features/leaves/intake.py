@@ -10,7 +10,7 @@ from itertools import chain, islice, takewhile
 
 from msgspec.structs import replace
 
-from ...clock import AHEAD_MAX_MS, COUNTER_BITS
+from ...clock import AHEAD_MAX_MS, COUNTER_BITS, timestamp_ms
 from ...collections.layout import is_converted, is_header, row_kind
 from ...core.rows import Entry
 from ...core.turn import Turn
@@ -56,13 +56,25 @@ class Intake:
         self._authors = RowAuthors()
         self.read_cost = 0
         """The work of reading stored rows for the present push, in the unit of shares.py."""
+        self._stale_lead_ms: int | None = None
+        """While this member's timestamps are ahead, their lead over the monotonic clock at the first push."""
 
     def timestamp_limit(self, turn: Turn) -> int:
         """Return the latest timestamp that the rows of a push may have.
 
         With this limit, a push advances this member's clock no further than the same number of local writes would.
+        If its timestamps are ahead of its time, a leaf's may be a little further ahead still. The limit then rises
+        with the monotonic clock, so that those need not wait until the time has caught up.
         """
-        return max(self._root.clock.last, self._root.time.time_ms(turn.now) << COUNTER_BITS) + PUSH_ROWS
+        clock, mono_ms = self._root.clock, int(1000 * turn.now.mono_s)
+        if not clock.is_ahead(clock.last, turn.now):
+            self._stale_lead_ms = None
+        elif self._stale_lead_ms is None:
+            self._stale_lead_ms = timestamp_ms(clock.last) - mono_ms
+        time_ms = (
+            clock.time.time_ms(turn.now) if self._stale_lead_ms is None else self._stale_lead_ms + mono_ms
+        )
+        return max(clock.last, time_ms << COUNTER_BITS) + PUSH_ROWS
 
     def objection(self, rows: list[Row], ranges: Ranges, limit: int) -> Objection | None:
         """Return why the rows of one key cannot be stored now, or None if they can."""

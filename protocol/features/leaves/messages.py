@@ -210,12 +210,24 @@ class Pushed(Message, frozen=True):
     problem: str = ""
 
 
+class ClockState(Message, frozen=True):
+    """What a member knows about its time. `last_ms` is the time of its highest timestamp, if that is in the future.
+
+    The time `is_confirmed` if the member purges expired values by it.
+    """
+
+    last_ms: Counter
+    is_synchronized: bool
+    is_confirmed: bool
+
+
 class Update(Message, frozen=True):
     """The rows and heads that have changed since the last update, and the responses that are due.
 
     `has_missed` means that changed rows were left out, so that the leaf must compare its ranges again. `ended` has
     the heads up to which the writes of lost origins count as seen. `time_ms` is the member's cluster time, or 0 if
     the update has no response. `is_time_stale` means that this time is behind the member's own timestamps.
+    `clock` accompanies the time, unless the member runs 0.5.
     """
 
     rows: list[Row]
@@ -229,6 +241,7 @@ class Update(Message, frozen=True):
     ended: list[Head] = []
     is_time_stale: bool = False
     standing: Standing | None = None
+    clock: ClockState | None = None
 
 
 Request = Open | Pull | Push | Compared | Ask

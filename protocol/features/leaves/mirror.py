@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from hashlib import blake2b
@@ -156,6 +157,22 @@ class Mirror:
             self.differs = True
         else:
             self._drop(turn, row.keyspace, [local, *hidden])
+
+    def drop_uploaded_after(self, turn: Turn, timestamp: int) -> list[FullKey]:
+        """Drop the uploaded rows that are later than `timestamp`, and return their user keys.
+
+        The members rewrite such rows. If this leaf did too, they would replace what others have written since.
+        The rows of a key that has waiting rows are kept, because those may refer to them.
+        """
+        by_owner = defaultdict[FullKey | None, list[Entry]](list)
+        for entry in self.outbox.uploaded_after(timestamp):
+            by_owner[owner_of(entry)].append(entry)
+        for tombstone in by_owner.pop(None, ()):
+            self._drop(turn, int.from_bytes(tombstone.key[:8]), [tombstone])
+        owners = [owner for owner in by_owner if owner and not self.has_waiting_rows(owner)]
+        for owner in owners:
+            self._drop(turn, owner[0], by_owner[owner])
+        return owners
 
     def local_page(
         self, span: FullKey, after: Position, until: Position | None

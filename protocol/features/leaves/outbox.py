@@ -8,7 +8,7 @@ one lineage also stands for the earlier ones on this disk.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -118,8 +118,15 @@ class Outbox:
         # A staged refresh may have replaced a write that is therefore never sent.
         return Push(uploads, *last, is_last=not (has_more or self._replica.has_staged)), {}, has_more
 
+    def uploaded_after(self, timestamp: int) -> list[Entry]:
+        """Return this leaf's stored rows that the member has had, and that are later than `timestamp`."""
+        seen = takewhile(self.is_seen, self._written_after(0, 0))
+        return [entry for entry in seen if entry.hlc > timestamp and self._is_mirrored(entry)]
+
     def _unsent(self) -> Iterator[Entry]:
-        first, seq = self._skipped
+        return self._written_after(*self._skipped)
+
+    def _written_after(self, first: int, seq: int) -> Iterator[Entry]:
         lineages = [
             it for node, it in self._replica.versions.staged_coverage if node == self._me and it >= first
         ]

@@ -13,7 +13,7 @@ from ...replica.store import Origin
 from ...types import FullKey, NodeId
 from ...wire.fields import Head
 from .link import LeafConnected, SendLeafPayload
-from .messages import Opened, Page, Progress, Pushed, Row, Standing, Update, encode
+from .messages import ClockState, Opened, Page, Progress, Pushed, Row, Standing, Update, encode
 from .presence import Presence
 from .ranges import Ranges
 
@@ -92,7 +92,15 @@ class Session:
             self.missed += not self.has_missed
             self.has_missed, self.is_compared = True, False
 
-    def send(self, turn: Turn, vector: Mapping[Origin, int], time_ms: int, *, is_time_stale: bool) -> None:
+    def send(
+        self,
+        turn: Turn,
+        vector: Mapping[Origin, int],
+        time_ms: int,
+        clock: ClockState | None,
+        *,
+        is_time_stale: bool,
+    ) -> None:
         """Send all that waits as one update."""
         rows = list(self._rows.values())
         for row in (*rows, *(self.page.rows if self.page else ())):
@@ -112,6 +120,7 @@ class Session:
             self.ended,
             is_time_stale,
             self.standing,
+            clock,
         )
         payload = encode(update)
         self._unreported_bytes += len(payload)

@@ -12,7 +12,7 @@ from math import inf
 
 import msgspec
 
-from ...clock import timestamp_ms
+from ...clock import COUNTER_BITS, timestamp_ms
 from ...core.component import Component, InputHandler
 from ...core.durability_queue import AwaitedCommit
 from ...core.turn import Turn
@@ -28,6 +28,7 @@ from .link import CloseLeafLink, LeafCloseReason, LeafRange, SendLeafPayload, Up
 from .messages import (
     START,
     Ask,
+    ClockState,
     Compared,
     HeldOrigins,
     Open,
@@ -219,6 +220,8 @@ class Uplink(Component):
         The link stays up, so that a leaf with a full disk still uploads.
         """
         self.mirror.stored.on_commit_failed()
+        if self._root.clock.is_ahead(self._root.clock.last, turn.now):
+            self._root.time.follow(None, turn.now)  # only `_repair_timestamps` may repeat a failed repair
         if self._awaited.is_pending:
             self._awaited.cancel()
             self._erase_at_s, self.mirror.erased_until = turn.now.mono_s + PUSH_RETRY_S[1], (0, b"")
@@ -350,7 +353,6 @@ class Uplink(Component):
         except DECODE_ERRORS as error:
             self._close(turn, connection, LeafCloseReason.PROTOCOL, f"an update is malformed: {error}")
             return
-        self._follow_clock(turn, connection, update)
         heads, seen = as_vector(update.heads), self._outbox.member_heads
         connection.heads |= heads
         connection.half_synced = update.half_synced
@@ -365,6 +367,8 @@ class Uplink(Component):
             self._set_progress(turn, update.opened.progress)
         if update.pushed is not None and connection.push is not None:
             self._on_pushed(turn, connection, connection.push, update.pushed, has_missed=update.has_missed)
+        if update.time_ms:
+            self._follow_clock(turn, connection, update)
         self.mirror.apply(turn, update.rows)
         if update.standing is not None:
             connection.standing, connection.answered = update.standing, connection.asked
@@ -375,15 +379,36 @@ class Uplink(Component):
 
     def _follow_clock(self, turn: Turn, connection: Connection, update: Update) -> None:
         """Adopt the member's time, unless the delay of the response can explain the difference."""
-        if not update.time_ms:
+        root, now, self._is_clock_unset = self._root, turn.now, False
+        last_ms = timestamp_ms(root.clock.last) if update.is_time_stale else 0
+        state = update.clock or ClockState(last_ms, is_synchronized=False, is_confirmed=True)
+        if update.is_time_stale and _is_clock_behind(update.time_ms, state, root.time.steady_ms(now)):
+            root.time.follow(None, now)
             return
         kind = Open if update.opened else Push if update.pushed else Pull
-        delay_ms = 1000 * (turn.now.mono_s - connection.asked_s.get(kind, turn.now.mono_s))
-        own_ms, self._is_clock_unset = self._root.time.time_ms(turn.now), False
+        delay_ms = 1000 * (now.mono_s - connection.asked_s.get(kind, now.mono_s))
+        own_ms = root.time.time_ms(now)
         is_plausible = update.time_ms <= own_ms <= update.time_ms + delay_ms
-        time_ms = own_ms if is_plausible else update.time_ms
-        self._root.time.follow(None if update.is_time_stale else time_ms, turn.now)
+        root.time.follow(own_ms if is_plausible else update.time_ms, now)
+        root.clock.member_last_ms = state.last_ms + 1
+        root.value_purger.is_member_unconfirmed = not state.is_confirmed
+        self._repair_timestamps(turn, connection)
+
+    def _repair_timestamps(self, turn: Turn, connection: Connection) -> None:
+        """Rewrite the waiting rows whose timestamps the member would not take.
+
+        `ClockRepair` gives them the present time. That is set to the member's highest timestamp meanwhile, if that is
+        later, so that each write still wins against the values that it has replaced.
+        """
+        clock, time, now = self._root.clock, self._root.time, turn.now
+        if not clock.is_ahead(clock.last, now):
+            return
+        cutoff_ms = max(time_ms := time.time_ms(now), clock.member_last_ms)
+        for owner in self.mirror.drop_uploaded_after(turn, cutoff_ms << COUNTER_BITS):
+            self._refill(connection, owner)
+        time.follow(cutoff_ms, now)
         self._root.clock_repair.tick(turn)
+        time.follow(time_ms, now)
 
     def _set_progress(self, turn: Turn, progress: Progress) -> None:
         self._outbox.set_progress(progress)
@@ -478,3 +503,12 @@ class Uplink(Component):
             self._send(turn, connection, Compared(connection.missed))
         else:
             connection.round_retry_s = min(2 * connection.round_retry_s, ROUND_RETRY_S[1])
+
+
+def _is_clock_behind(time_ms: int, state: ClockState, own_ms: int) -> bool:
+    """Return whether a member whose time is behind its timestamps is wrong now, and was right when it issued them.
+
+    It may as well have been ahead then. Without a time service, the leaf's own clock decides which is more likely.
+    """
+    is_outvoted = state.last_ms - own_ms < own_ms - time_ms
+    return not state.is_synchronized and (is_outvoted or time_ms < PLAUSIBLE_CLOCK_MIN_MS)

@@ -20,7 +20,7 @@ from peernode.protocol.features.leaves.uplink import Uplink
 from peernode.protocol.recovery.clock_repair import ClockRepair
 
 from ..mutation import caught_by, during, mutants_of, noop, wrap
-from . import scripts
+from . import clock_scripts, scripts
 from .runs import play
 
 
@@ -223,6 +223,48 @@ def silent_refusal(patch):
 def no_clock_repair(patch):
     "A leaf does not rewrite its future timestamps."
     patch.setattr(ClockRepair, "tick", noop)
+
+
+@caught_by(clock_scripts.hub_was_ahead, "one time|last write")
+def stale_time_ignored(patch):
+    "A leaf never follows a time that is behind its member's timestamps."
+    patch.setattr(uplink, "_is_clock_behind", lambda *_: True)
+
+
+@caught_by(clock_scripts.hub_boots_behind, "last write|no rollback")
+def stale_time_followed(patch):
+    "A leaf follows a member that its own clock shows to be behind."
+    patch.setattr(uplink, "_is_clock_behind", lambda *_: False)
+
+
+@caught_by(clock_scripts.hub_is_set_while_connected, "one time")
+def jump_not_announced(patch):
+    "A member tells its time only when it is asked."
+    patch.setattr(Gateway, "_announce_time", noop)
+
+
+@caught_by(clock_scripts.hub_was_ahead_and_long_away, "last write|no rollback")
+def repaired_below_the_member(patch):
+    "A leaf rewrites its timestamps to the time, although the member's are later."
+    wrap(patch, Gateway, "_clock_state", lambda state, *arguments: replace(state(*arguments), last_ms=0))
+    patch.setattr(uplink, "_is_clock_behind", lambda *_: False)
+
+
+@caught_by(clock_scripts.hub_is_ahead_of_a_ttl, "last write")
+def purges_by_unconfirmed_time(patch):
+    "A leaf purges values by a time that its member does not trust yet."
+    wrap(
+        patch,
+        Gateway,
+        "_clock_state",
+        lambda state, *arguments: replace(state(*arguments), is_confirmed=True),
+    )
+
+
+@caught_by(clock_scripts.members_retract_an_upload, "last write|no rollback")
+def uploads_rewritten(patch):
+    "A leaf also rewrites the timestamps of the rows that it has uploaded."
+    patch.setattr(Outbox, "uploaded_after", lambda *_: [])
 
 
 @caught_by(scripts.addition_to_an_emptied_set, "last write")

@@ -6,6 +6,7 @@
 - last write:  the latest acknowledged write of a key wins, and each increment and addition counts once.
 - once:        a value does not return after a write or delete that had seen it.
 - no rollback: a leaf never replaces a value with an older one, or drops it without a delete.
+- one time:    after the faults, each leaf has the time of its member.
 - quiet:       after convergence, a new link transfers no rows.
 """
 
@@ -70,6 +71,8 @@ class World(Fleet):
         self.unordered: set[Key] = set()
         """The keys to which a stated limit applies: their writes may be reordered, or take effect again."""
         self.rows_down = 0
+        self.lead_ms = 0
+        """The most that the clock of a member has been ahead."""
         self._shown: dict[tuple[Host, Key], Write] = {}
         self._serial = count(1)
         self.enroll()
@@ -162,8 +165,10 @@ class World(Fleet):
         if host.name in self.hosts:
             for entry in entries:
                 require(FORBIDDEN not in (entry.value or b""), f"writes: {host.name} stores {entry}")
-                is_ahead = timestamp_ms(max(entry.hlc, entry.refreshed_hlc)) > self._true_ms + CLOCK_SLACK_MS
-                require(not is_ahead, f"writes: {host.name} stores the future {entry}")
+                lead_ms = timestamp_ms(max(entry.hlc, entry.refreshed_hlc)) - self._true_ms
+                require(
+                    lead_ms <= self.lead_ms + CLOCK_SLACK_MS, f"writes: {host.name} stores the future {entry}"
+                )
         else:
             for entry in (it for it in entries if it.keyspace == define(REFUSED_KEYSPACE).id):
                 keyspace, _, key = entry.key.partition(b"/")
@@ -219,6 +224,7 @@ class World(Fleet):
         while (difference := self._difference()) or (self.advance(1), difference := self._difference())[1]:
             require(self.now < deadline_s, f"converges: {difference}")
             self.advance(0.5)
+        self.check_times()
         for key in sorted(self.history):
             self._check_key(key, self.read(self.members[0], key))
         for leaf in self.leaves:
@@ -226,6 +232,15 @@ class World(Fleet):
             for key in ((NAMES[keyspace], key) for keyspace, key in owners if keyspace in NAMES):
                 require(self._is_granted(leaf, key), f"reads: {leaf.name} keeps {key}")
         require(any(self._reconnects_quietly() for _ in range(4)), "quiet: every new link transfers rows")
+
+    def check_times(self) -> None:
+        for leaf in self.leaves:
+            own_ms, member_ms = (
+                host.node.components.time.time_ms(self.instant(host))
+                for host in (leaf, self.uplinks[leaf].member)
+            )
+            # A response that a script has held back has a time that is as old as the delay.
+            require(abs(own_ms - member_ms) < 5000, f"one time: {leaf.name} is {own_ms - member_ms} ms ahead")
 
     def _is_granted(self, leaf: Host, key: Key) -> bool:
         return key[1].startswith(tuple(self.grants[leaf.name[0]]))

@@ -1,0 +1,172 @@
+"""Scripted schedules in which the members' clocks are wrong for a while."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from peernode.protocol.clock import JUMP_HOLD_S
+from peernode.protocol.inputs import Put
+
+from ..cluster.checks import require
+from ..cluster.hosts import Host
+from .scripts import OTHER, PRICE, SALE, SHARED, THIRD, script
+from .world import Key, World
+
+HOUR_MS = 3_600_000
+DAY_MS = 24 * HOUR_MS
+
+
+def set_clocks(world: World, hosts: Iterable[Host], skew_ms: int) -> None:
+    world.lead_ms = max(world.lead_ms, skew_ms)
+    for host in hosts:
+        host.skew_ms = skew_ms
+
+
+def reboot(world: World, skew_ms: int, down_s: float = 0.0) -> None:
+    """Restart all members with another time, and connect the leaves that were connected."""
+    connected = list(world.uplinks)
+    for member in world.members:
+        world.crash(member)
+    world.advance(down_s)
+    set_clocks(world, world.members, skew_ms)
+    for member in world.members:
+        world.boot(member)
+    world.advance(3)
+    for leaf in connected:
+        world.connect(leaf, world.members[0])
+    world.advance(1)
+
+
+def require_everywhere(world: World, values: dict[Key, bytes]) -> None:
+    """Require that the leaf `a` and the first member soon read these values."""
+    hosts = world.a, world.members[0]
+    world.until(
+        lambda: all(world.read(host, key) == {value} for host in hosts for key, value in values.items()),
+        15,
+        "last write: a value is missing after the members' time has changed",
+    )
+
+
+def require_exchange(world: World, hub: Host) -> None:
+    """Require that the leaves have the hub's time, and that new keys with a TTL travel both ways."""
+    world.check_times()
+    require_everywhere(
+        world, {PRICE: world.put(hub, PRICE, HOUR_MS), THIRD: world.put(world.a, THIRD, HOUR_MS)}
+    )
+
+
+def overwrite_in_outage(world: World, hub: Host, down_s: float, *, is_full: bool = False) -> None:
+    """Let a leaf replace a value from the future while the hub is stopped to have its clock set."""
+    reboot(world, DAY_MS)
+    world.put(hub, SHARED)
+    world.increment(world.a, counter := ("data", b"a/c"))
+    world.advance(0.3)
+    world.crash(hub)
+    world.advance(down_s)
+    values = {SHARED: world.put(world.a, SHARED), SALE: world.put(world.a, SALE, HOUR_MS), counter: b"2"}
+    world.increment(world.a, counter)
+    world.advance(0.1)
+    world.a.full = is_full
+    world.at(5, lambda: setattr(world.a, "full", False))
+    hub.skew_ms = 0
+    world.boot(hub)
+    for leaf in world.leaves:
+        world.connect(leaf, hub)
+    require_everywhere(world, values)
+    require_exchange(world, hub)
+
+
+@script()
+def hub_was_ahead(world: World, hub: Host) -> None:
+    overwrite_in_outage(world, hub, 4)
+
+
+@script()
+def hub_was_ahead_and_long_away(world: World, hub: Host) -> None:
+    overwrite_in_outage(world, hub, 40)
+
+
+@script()
+def leaf_is_full_after_a_hub_was_ahead(world: World, hub: Host) -> None:
+    overwrite_in_outage(world, hub, 40, is_full=True)
+
+
+@script()
+def leaf_restarts_after_a_hub_was_ahead(world: World, hub: Host) -> None:
+    reboot(world, DAY_MS)
+    world.crash(hub)
+    world.advance(20)
+    world.put(world.a, SALE)
+    world.advance(0.1)
+    world.restart(world.a)
+    value = world.put(world.a, SALE)
+    hub.skew_ms = 0
+    world.boot(hub)
+    for leaf in world.leaves:
+        world.connect(leaf, hub)
+    require_everywhere(world, {SALE: value})
+    require_exchange(world, hub)
+
+
+@script()
+def hub_is_set_while_connected(world: World, hub: Host) -> None:
+    """No request is under way, so only the hub can tell."""
+    for skew_ms in (DAY_MS, 0):
+        set_clocks(world, [hub], skew_ms)
+        world.advance(JUMP_HOLD_S + 3)
+        require_exchange(world, hub)
+        world.advance(1)
+
+
+@script()
+def hub_and_leaf_were_ahead(world: World, hub: Host) -> None:
+    """The leaf's clock agrees with the hub's timestamps, but the hub's clock is synchronized now."""
+    set_clocks(world, [world.a], DAY_MS)
+    world.restart(world.a)
+    world.connect(world.a, hub)
+    reboot(world, DAY_MS)
+    hub.is_synchronized = True
+    reboot(world, 0)
+    require_exchange(world, hub)
+
+
+@script()
+def hub_boots_behind(world: World, hub: Host) -> None:
+    """The leaf's clock agrees with the hub's timestamps, so the leaf keeps its time."""
+    reboot(world, -DAY_MS)
+    value = world.put(world.a, SALE, HOUR_MS)
+    world.advance(1)
+    reboot(world, 0)
+    require_everywhere(world, {SALE: value})
+
+
+@script()
+def hub_is_ahead_of_a_ttl(world: World, hub: Host) -> None:
+    """A leaf has the only copy of a local key."""
+    world.handle(world.a, Put(lambda _: None, "local/notes", b"k", b"v", HOUR_MS))
+    value = world.put(hub, key := ("data", b"a/w"), HOUR_MS)
+    world.advance(0.3)
+    reboot(world, DAY_MS)
+    world.advance(3)
+    reboot(world, 0)
+    require_everywhere(world, {key: value})
+    require(world.read(world.a, ("local/notes", b"k")) == {b"v"}, "last write: a local key is erased early")
+
+
+@script(members=2)
+def members_retract_an_upload(world: World, first: Host, second: Host) -> None:
+    """The members rewrite what the leaf has uploaded, so the leaf must not write it once more."""
+    reboot(world, DAY_MS)
+    kept, _ = world.put(world.a, SALE), world.put(world.a, SHARED)
+    world.increment(world.a, counter := ("data", b"a/c"))
+    world.advance(0.5)
+    world.disconnect(world.a)
+    unsent = world.put(world.a, OTHER)
+    first.is_synchronized = second.is_synchronized = True
+    reboot(world, 0)
+    later = world.put(second, SHARED)
+    world.advance(1)
+    world.connect(world.a, first)
+    world.advance(2)
+    require_everywhere(world, {SALE: kept, SHARED: later, OTHER: unsent, counter: b"1"})
+    require_exchange(world, first)
