@@ -19,6 +19,11 @@ UNSYNCHRONIZED_ERROR_US = 16_000_000
 
 `timedatectl` uses the same test. The flag STA_UNSYNC would not do, because chrony may leave it set.
 """
+ERROR_GROWTH_US = 500
+"""What the kernel adds to the maximum error each second."""
+NTPD_START_ERROR_US = 16
+"""Both errors as NTPsec before 1.2.5 and older versions of ntp set them at their start. They mean 16 seconds."""
+STA_PLL, STA_UNSYNC, STA_NANO = 0x1, 0x40, 0x2000
 
 PROBE = """
 import ctypes
@@ -57,7 +62,20 @@ def is_synchronized() -> bool:
     if (adjtimex := _find_adjtimex()) is not None:
         adjtimex(ctypes.byref(state))  # a call that fails leaves the state as it is
     is_same_clock = before_s <= state.time_s <= time.time_ns() // 10**9
-    return bool(is_same_clock and state.maxerror < UNSYNCHRONIZED_ERROR_US)
+    return is_same_clock and _has_server(state)
+
+
+def _has_server(state: Timex) -> bool:
+    """Return whether the kernel's state shows that a time service has heard from a server in the last hours."""
+    if state.maxerror >= UNSYNCHRONIZED_ERROR_US:
+        # The ntpd of BusyBox reports no errors, but only offsets in microseconds, which the kernel works off.
+        return bool(state.offset and state.status & (STA_PLL | STA_NANO) == STA_PLL)
+    if state.esterror >= UNSYNCHRONIZED_ERROR_US:
+        # OpenNTPD and phc2sys give no estimate, but clear the flag. A starting chrony briefly sets `maxerror` to 0.
+        return not state.status & STA_UNSYNC
+    return bool(
+        (state.esterror, state.maxerror % ERROR_GROWTH_US) != (NTPD_START_ERROR_US, NTPD_START_ERROR_US)
+    )
 
 
 @cache
