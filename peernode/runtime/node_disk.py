@@ -144,7 +144,7 @@ class NodeDisk:
         state = self.measure(free_page_bytes)
         if state.needs_reserve and self.committer is not None:
             self.committer.check_space()
-        if state != reported:
+        if state != reported or state.needs_probe:
             self._owner.dispatch(DiskChecked(state))
 
     @property

@@ -68,6 +68,11 @@ class DiskState(msgspec.Struct, frozen=True, dict=True):
         return bool(self.recent_error) and self._has_only_reserve
 
     @property
+    def needs_probe(self) -> bool:
+        """Whether the last commit has failed, and only another commit can show that the disk works again."""
+        return bool(self.commit_error) and not self.unwritable_reason
+
+    @property
     def _has_only_reserve(self) -> bool:
         return self.lacks_space and self.needs_reserve
 

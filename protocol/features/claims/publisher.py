@@ -10,10 +10,13 @@ from collections.abc import Mapping
 
 from ...core.completeness import Completeness
 from ...core.component import Component, InputHandler
+from ...core.rows import MetaRow
 from ...core.turn import Turn
 from ...inputs import DiskChecked
 from ...membership.membership import Membership
 from ...store_wiring import StoreComponents
+
+PROBE_META_KEY = "probe"
 
 
 class StatePublisher(Component):
@@ -39,4 +42,6 @@ class StatePublisher(Component):
 
     def _on_disk_checked(self, turn: Turn, checked: DiskChecked) -> None:
         self._root.disk.state = checked.state
+        if checked.state.needs_probe:  # a load balancer sends no writes to a node that is not ready
+            turn.stage(MetaRow(PROBE_META_KEY, b""))
         self.tick(turn)

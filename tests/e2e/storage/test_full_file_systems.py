@@ -61,6 +61,7 @@ def test_running_node(daemons: Daemons, ballast: Ballast) -> None:
     write_until_refused(a)
     assert [web.get(it).status for it in ("/readyz", "/readyz?reads", "/readyz?reads&x=1")] == [503, 200, 200]
     ballast.release()
+    wait_until(lambda: web.get("/readyz").status == 200)
     with a.connect() as node:
         wait_until(lambda: try_put(node, "after", "v"))
 
