@@ -18,6 +18,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from msgspec.msgpack import decode
 from msgspec.structs import replace
 
+from peernode.protocol.core.effects import Shutdown
 from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.features.sharding.placement.departure import CancelHandoff, HandOffShards
 from peernode.protocol.identity.certificates import cluster_id_of
@@ -45,12 +46,18 @@ from ..runtime.data_dir import DataDirError, read_key
 from ..runtime.outbound import ForeignListener, identify_foreign_listener
 from .keyspace import replace_voters
 
+ONLY_STOPPED = RequestError(
+    "unavailable",
+    "the daemon has stopped before it could tell the other members that it leaves",
+    "start it and run `peernode leave` again, or run on another member: peernode forget NAME",
+)
+
 
 class ClusterLeave(Params, frozen=True):
     """Parameters of `cluster.leave`.
 
     `force` accepts that shards are left with too few replicas, and writes or blobs with no other copy. `wait`
-    delays the response until this node's shard replicas have been handed off. `cancel` ends a handoff instead.
+    delays the response until this node has left and has told the members. `cancel` ends a handoff instead.
     """
 
     force: bool = False
@@ -224,18 +231,23 @@ def hand_off_shards(api: Api, params: ClusterLeave, respond: Responder[EmptyResp
             respond({})
 
     def on_finished(outcome: Outcome) -> None:
-        if params.wait:
-            respond({} if isinstance(outcome, Done) else outcome)
         if isinstance(outcome, Done):
+            if params.wait:
+                api.runtime.subscribe(Shutdown, on_shutdown)
             transfer_votes_and_leave(api)
         else:
             blob_service(api.runtime).handoff.cancel_leave()
+            if params.wait:
+                respond(outcome)
+
+    def on_shutdown(_: Shutdown) -> None:
+        respond({} if api.node.record.departed or not api.node.members else ONLY_STOPPED)
 
     if api.node.shards.placed:
         api.dispatch(HandOffShards(on_decided, on_finished, params.force))
     else:
-        respond({})
-        transfer_votes_and_leave(api)
+        on_decided(Done())
+        on_finished(Done())
 
 
 def transfer_votes_and_leave(api: Api) -> None:

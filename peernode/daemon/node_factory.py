@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from peernode.protocol.config import Config
 from peernode.protocol.core.disk import DiskState
-from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.effects import Shutdown, Stage
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.inputs import Input
 from peernode.protocol.kv.write_validation import storage_full
@@ -75,7 +75,7 @@ class ReadOnlyRuntime(Runtime):
 
     def dispatch(self, input_: Input) -> None:
         if isinstance(input_, Leave):
-            self.stopped.set()
+            self._shut_down(Shutdown())
         elif callable(answer := getattr(input_, "ref", None)):
             answer(replace(storage_full(self.disk.health.commit_error), hint=READ_ONLY_HINT))
 

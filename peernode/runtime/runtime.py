@@ -361,7 +361,7 @@ class Runtime:
             StoreAltered: self.disk.on_altered,
             EmitLog: lambda line: log.event(line.event, **dict(line.fields)),
             InstallCertificates: lambda effect: nursery.start_soon(self._install_certificates, effect),
-            Shutdown: lambda _: self.stopped.set(),
+            Shutdown: self._shut_down,
             Restart: lambda _: self.restart(),
             Halt: lambda halt: self.fail(Halted(halt.message, halt.reason)),
         }
@@ -369,6 +369,11 @@ class Runtime:
     def _reply(self, reply: Reply) -> None:
         assert callable(reply.ref)
         reply.ref(reply.outcome)
+
+    def _shut_down(self, shutdown: Shutdown) -> None:
+        if not self.stopped.is_set():  # the core repeats the effect
+            self._notify(shutdown)
+        self.stopped.set()
 
     def _stage(self, stage: Stage) -> None:
         self._stages.append(stage)

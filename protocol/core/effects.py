@@ -168,7 +168,7 @@ class EmitLog(Effect, frozen=True):
     fields: tuple[tuple[str, str], ...]
 
 
-class Shutdown(Effect, frozen=True):
+class Shutdown(Notification, frozen=True):
     """The process may exit: peers have acknowledged its graceful leave, or the wait has timed out."""
 
 

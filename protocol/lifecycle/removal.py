@@ -310,8 +310,8 @@ class MemberRemoval(Component):
     def on_forgotten(self, turn: Turn, link: LinkId, forgotten: Forgotten) -> None:
         """Forget the members that another node has forgotten, and tell the other peers unless gossip does.
 
-        A member that this node can reach is kept. It is told that it was forgotten, so that it publishes a newer
-        record.
+        A member that this node can reach is kept, unless it is leaving. It is told that it was forgotten, so that it
+        publishes a newer record.
         """
         membership, dialer = self._membership, self._membership.dialer
         news: defaultdict[LinkId, list[Head]] = defaultdict(list)
@@ -322,7 +322,9 @@ class MemberRemoval(Component):
                 self._refute_if_due(turn)
             elif member is None or member.record_version > (run, incarnation):
                 continue
-            elif next_hop := dialer.active_link(dialer.overlay.routes.get(member.node, member.node)):
+            elif not member.record.left and (
+                next_hop := dialer.active_link(dialer.overlay.routes.get(member.node, member.node))
+            ):
                 news[next_hop.link].append((node, run, incarnation))
             else:
                 self._forget(turn, member)

@@ -104,8 +104,8 @@ def wait_until_joined(context: Context, cluster_id: str, daemon: daemon_registry
 def leave(context: Context, force: bool, cancel: bool) -> None:
     """Leave the cluster gracefully and stop the daemon.
 
-    The node first hands over any writes that only it has, and notifies the other members. It rejoins the cluster on
-    the next `peernode run`.
+    The command returns once the node has handed over any writes that only it has, and notified the other members.
+    The node rejoins the cluster on the next `peernode run`.
 
     If the node holds replicas of sharded keyspaces, the command waits until other members have taken them over. It
     is refused if too few eligible members would remain. Interrupting the command does not stop the handoff, but
@@ -119,13 +119,13 @@ def leave(context: Context, force: bool, cancel: bool) -> None:
         is_only_hub = not cancel and is_needed_by_sites(node.members())
         if cancel:
             node.call("cluster.leave", cancel=True)
-        elif replicas := node.status().get("shard_replicas"):
-            if not context.output.is_json:
+        elif (replicas := node.status().get("shard_replicas")) is not None:
+            if replicas and not context.output.is_json:
                 context.output.notice(f"shard replicas to hand off first: {replicas}")
             if not context.has_timeout:
                 node.timeout_s = HANDOFF_TIMEOUT_S
             node.call("cluster.leave", force=force or None, wait=True)
-        else:
+        else:  # a daemon from before version 0.4 cannot wait
             node.call("cluster.leave", force=force or None)
     if context.output.is_json:
         context.output.document({"leaving": not cancel})

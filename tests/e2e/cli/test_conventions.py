@@ -227,8 +227,8 @@ def test_leave_stops_the_daemon_gracefully(cli: Shell) -> None:
         client.put("legacy", "v")
     assert cli("leave", "--node", "b", "--json") == CommandResult(0, b'{"leaving": true}\n', "")
 
-    assert cli.b.wait() == 0
     assert cli.a.state_of("b") == "left"
+    assert cli.b.wait() == 0
     assert cli("get", "legacy", "--node", "a").out == b"v"
     assert cli("health", "--node", "a").code == 0
     cli.b.start()

@@ -107,6 +107,16 @@ def test_forgetting_spreads_unless_member_is_linked() -> None:
     assert names(rig) == ["b", "c"]
 
 
+def test_member_that_has_left_is_forgotten_before_its_link_closes() -> None:
+    """A `forget` that follows `leave` at once can overtake the end of the link."""
+    rig = Rig().start()
+    for peer in (B, C):
+        rig.join(peer)
+    rig.receive(C, C.signed_record(1, left=True, departed=True))
+    rig.receive(B, B.envelope(Forgotten([(C.node_id, C.run, 1)])))
+    assert names(rig) == ["b"]
+
+
 def test_member_is_forgotten_a_day_after_departure() -> None:
     """After a day, a departed member is forgotten cluster-wide. A voter stays listed until it is replaced."""
     rig = Rig().start()
