@@ -74,7 +74,7 @@ class Readiness:
         """
         if self.is_away(sender) and not self._cluster.is_gone(sender):
             return True
-        return bool(self._cluster.data_peers()) and not self._sync.have_peers_nothing_of(heads)
+        return bool(self._cluster.lasting_data_peers()) and not self._sync.have_peers_nothing_of(heads)
 
     def is_away(self, node: NodeId) -> bool:
         """Return whether a node is a member with a copy of this store, in any state, but is not linked."""
@@ -95,7 +95,7 @@ class Readiness:
         """
         if not self._cluster.has_held_store_since(node, run) or self._sync.is_catching_up:
             return False
-        if not all(map(self._cluster.is_alive, self._cluster.data_peers())):
+        if not all(map(self._cluster.is_alive, self._cluster.lasting_data_peers())):
             return False
         if node != self._node:
             return self._sync.has_fetched_run(node, run)

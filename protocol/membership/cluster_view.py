@@ -62,9 +62,13 @@ class ClusterView:
         """Return the other members, in any state, that are not witnesses."""
         return [node for node, member in self._table.members.items() if not member.record.witness]
 
+    def lasting_data_peers(self) -> list[NodeId]:
+        """Return the `data_peers` that are running or expected back, which are those that a node may wait for."""
+        return [node for node in self.data_peers() if not self.has_departed(node)]
+
     def possible_holders(self) -> set[NodeId] | None:
         """Return the other members that may hold more of this store than a copy does, or None if none is known."""
-        peers = [self._table.members[node] for node in self.data_peers()]
+        peers = [self._table.members[node] for node in self.lasting_data_peers()]
         return (
             {it.node for it in peers if not (it.state is MemberState.ALIVE and it.record.is_filling)}
             if peers
@@ -78,6 +82,13 @@ class ClusterView:
     def has_left(self, node: NodeId) -> bool:
         member = self._table.find(node)
         return member is not None and member.state is MemberState.LEFT
+
+    def has_departed(self, node: NodeId) -> bool:
+        """Return whether a member has left on purpose or was revoked. One that was only stopped is expected back."""
+        member = self._table.find(node)
+        if member is None or member.state is not MemberState.LEFT:
+            return False
+        return member.record.departed or node in self._membership.dialer.banned
 
     def is_alive(self, node: NodeId) -> bool:
         member = self._table.members.get(node)

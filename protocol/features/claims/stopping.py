@@ -55,7 +55,7 @@ class StopCheck:
 
     def verdict(self, own: OwnReports, survey: Survey) -> StopVerdict:
         """Judge whether every keyspace, shard and majority stays available, with all writes in `own`."""
-        verdict, peers = StopVerdict([], []), self._root.cluster.data_peers()
+        verdict, peers = StopVerdict([], []), self._root.cluster.lasting_data_peers()
         if self._root.completeness.state.awaits_first_sync and not peers:
             verdict.reasons.append(
                 "this node has not yet reached its cluster, and knows nothing about the members"

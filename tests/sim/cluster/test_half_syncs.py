@@ -16,6 +16,7 @@ from peernode.protocol.inputs import Put, SkipFirstSync
 from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE
 from peernode.protocol.kv.conflicts import withheld
 from peernode.protocol.kv.conflicts.withheld import WithheldVersions
+from peernode.protocol.lifecycle.drain import Leave
 from peernode.protocol.replica.entry import to_rows
 from peernode.protocol.replica.messages import Batch
 from peernode.protocol.replica.replica import Replica
@@ -272,6 +273,20 @@ def sender_loses_the_rest() -> None:
 
 def operator_skips() -> None:
     real_conflict("skip")
+
+
+def test_mark_ends_when_all_other_members_have_left():
+    """A node without links waits only for members that are expected back. Withheld versions stay hidden."""
+    cluster = Catchup()
+    cluster.break_off()
+    cluster.hold_pulls(cluster.away, 60)
+    cluster.heal()
+    assert cluster.is_half_synced(cluster.away)
+    for host in (cluster.other, cluster.source):
+        cluster.handle(host, Leave(0.0, 1.0, departs=True))
+    cluster.advance(GIVE_UP_S)
+    assert not cluster.is_half_synced(cluster.away)
+    cluster.require_old()
 
 
 @pytest.mark.parametrize("is_delete", [False, True])

@@ -10,7 +10,7 @@ from peernode.protocol.replica.entry import WireEntry
 from peernode.protocol.replica.messages import Batch, Chunk
 from peernode.protocol.wire.fields import Head
 
-from ..fixtures.node import EPOCH_MS, Peer, Rig, outcomes
+from ..fixtures.node import EPOCH_MS, Peer, Rig, outcomes, revocation
 
 TIMESTAMP = EPOCH_MS << 16
 
@@ -104,6 +104,20 @@ def test_read_does_not_wait_for_writes_lost_in_a_crash() -> None:
     assert outcomes(rig.handle(Tick())) == []
     rig.receive(after, after.envelope(Chunk(2, 0, 1, [], [(after.node_id, 1, 1)], None, True)))
     assert outcomes(rig.commit() + rig.handle(Tick())) == [Done()]
+    assert outcomes(rig.handle(WaitForHeads(None, token(author)))) == [Done()]
+
+
+def test_read_does_not_wait_for_a_revoked_member() -> None:
+    """A revoked member can never supply the writes that their author has lost."""
+    rig, restarted, revoked = Rig("b").start(), Peer("a", run=2), Peer("c")
+    author = writer()
+    put(author, in_memory=True)
+    for peer in (restarted, revoked):
+        rig.join(peer)
+    rig.receive(restarted, restarted.envelope(revocation(revoked)))
+    rig.drop_link(revoked)
+    rig.receive(restarted, restarted.envelope(Chunk(1, 0, 1, [], [(restarted.node_id, 1, 1)], None, True)))
+    rig.commit()
     assert outcomes(rig.handle(WaitForHeads(None, token(author)))) == [Done()]
 
 
