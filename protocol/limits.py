@@ -193,6 +193,11 @@ LEAF_RESPONDERS_MAX = 16
 """The responders of one leaf that match a request. A leaf that claims more gets no permit, and cannot answer."""
 ERROR_OUTPUT_CHARS_MAX = 1000
 """How much of the end of a failed command's error output is sent to the requester. It fills a dozen lines."""
+CLOCK_SLEW_MAX = 0.101
+"""The fraction by which a monotonic clock may be fast or slow. Linux lets a time service change the tick by 10%, and
+the frequency by 0.05% in each of two ways. By default, chrony uses 8.3%."""
+CLOCK_RATE_RATIO_MAX = (1 + CLOCK_SLEW_MAX) / (1 - CLOCK_SLEW_MAX)
+"""How much longer a span of time can be on one machine's monotonic clock than on another's."""
 PERMIT_MS_MAX = 5000
 """How long a permit is valid, and so how long after an interrupt a request can still start. A link with a longer
 round trip would fail its handshake."""

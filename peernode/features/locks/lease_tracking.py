@@ -5,6 +5,7 @@ has seen that version is later, so the node may count the lease from it. The ear
 the local replica. A version that was not observed then is counted from the first request that reads it.
 
 The count uses the monotonic clock. If that stops during a suspend or returns to a snapshot, the wait gets longer.
+It exceeds the lease by as much as time services can make this clock faster than the holder's.
 """
 
 from __future__ import annotations
@@ -23,10 +24,11 @@ from peernode.protocol.core.effects import Stage
 from peernode.protocol.core.rows import DroppedRow, Entry, RowBlock
 from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE, SYSTEM_KEYSPACE
+from peernode.protocol.limits import CLOCK_RATE_RATIO_MAX
 
 from ...api.api import Api, FeatureState
 from .lease_file import LeaseFile, LockObservation
-from .limits import LOCK_GRACE_FRACTION, LOCKS_WATCHED_MAX
+from .limits import LOCKS_WATCHED_MAX
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -59,7 +61,7 @@ class LockTracker:
 
     def remaining_s(self, full_key: LockFullKey, timestamp: int, ttl_s: float, now_s: float) -> float:
         """Return the seconds until a lock may be taken over, if its version stays at `timestamp`."""
-        return ttl_s * (1 + LOCK_GRACE_FRACTION) - self.age_s(full_key, timestamp, now_s)
+        return ttl_s * CLOCK_RATE_RATIO_MAX - self.age_s(full_key, timestamp, now_s)
 
     def age_s(self, full_key: LockFullKey, timestamp: int, now_s: float) -> float:
         """Return how long this node has known a version of a held lock. For a new version, start counting now."""

@@ -18,7 +18,7 @@ from collections.abc import Callable
 import msgspec
 
 from ...core.turn import Turn
-from ...limits import PERMIT_MS_MAX
+from ...limits import CLOCK_RATE_RATIO_MAX, PERMIT_MS_MAX
 from ...types import NodeId
 from .courier import Courier
 from .messages import Answer, Claim, Permit, PermitRequest
@@ -79,7 +79,10 @@ class PermitIssuer:
         return Permit(asked.claim, asked.attempt, valid_ms, 0 if asked.claim.is_selected else open_from)
 
     def _valid_ms(self, turn: Turn, request: OpenRequest) -> int:
-        return max(0, min(PERMIT_MS_MAX, int(1000 * (request.ends_s - turn.now.mono_s))))
+        left_s = (
+            request.ends_s - turn.now.mono_s
+        ) / CLOCK_RATE_RATIO_MAX  # the responder's clock may be slower
+        return max(0, min(PERMIT_MS_MAX, int(1000 * left_s)))
 
     def _on_answer(self, turn: Turn, node: NodeId, answer: Answer) -> Permit:
         if (request := self._find(node, answer.claim)) is not None:

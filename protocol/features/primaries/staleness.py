@@ -3,7 +3,7 @@
 The node sends the primary a read index request. The primary then confirms its lease with a majority of the voters,
 and responds with its version vector. A replica that covers this vector has every write that was acknowledged to a
 client before the request was sent. The lag is therefore at most the time since the request. It is measured on a
-single node's clock, and holds whatever the message delays were.
+single node's clock, which may be slow, and holds whatever the message delays were.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections import deque
 from math import ceil
 
 from ...commit.interfaces import CommittedStore
+from ...limits import CLOCK_SLEW_MAX
 from ...types import Instant
 from ...wire.fields import Heads
 
@@ -36,7 +37,7 @@ class Staleness:
     def lag_ms(self, keyspace: int, now: Instant) -> int | None:
         """Return an upper bound on the local replica's lag for a keyspace, or None if there is none yet."""
         as_of_s = self._current_as_of_s.get(keyspace)
-        return None if as_of_s is None else max(0, ceil((now.mono_s - as_of_s) * 1000))
+        return None if as_of_s is None else max(0, ceil((now.mono_s - as_of_s) * 1000 / (1 - CLOCK_SLEW_MAX)))
 
     def silence_s(self, keyspace: int, now: Instant) -> float:
         """Return the seconds since the primary of a keyspace was last known to be working.

@@ -9,7 +9,7 @@ import pytest
 
 from peernode import Conflict
 from peernode.features.locks.lease_tracking import CURRENT_KEYSPACE, digest_of
-from peernode.features.locks.limits import LOCK_GRACE_FRACTION
+from peernode.protocol.limits import CLOCK_RATE_RATIO_MAX
 from peernode.system.boot_clock import boot_time_s
 
 from ...waiting import wait_until
@@ -23,7 +23,7 @@ TTL_MS = 1000
 
 def outlast_lease() -> None:
     """Wait until a lease that began before this call has ended. Any request would begin the count."""
-    end_s = boot_time_s() + TTL_MS / 1000 * (1 + 2 * LOCK_GRACE_FRACTION)
+    end_s = boot_time_s() + TTL_MS / 1000 * (CLOCK_RATE_RATIO_MAX + 0.02)
     wait_until(lambda: boot_time_s() > end_s, what="the end of the lease")
 
 

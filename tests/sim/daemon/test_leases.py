@@ -40,7 +40,10 @@ from .network import HOST
 from .simulation import EPOCH_MS, PORT, Host, SimEnvironment, Simulation, simulate
 
 TTL_S = 10.0
+WAIT_S = 12.25
+"""For how long a lease of `TTL_S` keeps others out."""
 HOUR_MS = 3_600_000
+SLEW = 0.1
 
 
 class Cluster:
@@ -52,6 +55,8 @@ class Cluster:
         self._leases: dict[bytes, tuple[int, float]] = {}
         """For each lock, the last fencing token, and the time until which its holder relies on it."""
         self.refusal: RequestError | None = None
+        self.holder_rate = 1.0
+        """The rate of the clock on which holders count their leases."""
         self.boot_id = directory / "boot_id"
         self.boot_id.write_text("first")
         patch.setattr(lock_lease_file, "BOOT_ID", self.boot_id)
@@ -91,7 +96,8 @@ class Cluster:
         fence, until_s = self._leases.get(name, (0, 0.0))
         assert trio.current_time() >= until_s, f"L1: two holders for {until_s - trio.current_time():.1f} s"
         assert response["fence"] > fence, f"L3: the token {response['fence']} follows {fence}"
-        self._leases[name] = response["fence"], sent_s + (ttl_s or response.get("ttl_ms", 10_000) / 1000)
+        lease_s = ttl_s or response.get("ttl_ms", 10_000) / 1000
+        self._leases[name] = response["fence"], sent_s + lease_s / self.holder_rate
         return True
 
     async def must_acquire(self, host: Host, name: bytes = b"job", ttl_s: float | None = TTL_S) -> None:
@@ -101,7 +107,7 @@ class Cluster:
         sent_s, fence = trio.current_time(), self.fence()
         response = await self._call(host, lock.renew, lock.LockRenew(b"job", int(TTL_S * 1000), fence))
         assert response == {"fence": fence}
-        self._leases[b"job"] = fence, sent_s + TTL_S
+        self._leases[b"job"] = fence, sent_s + TTL_S / self.holder_rate
 
     async def release(self, host: Host, name: bytes = b"job") -> None:
         self._leases[name] = (fence := self.fence(name)), 0.0
@@ -157,7 +163,7 @@ async def holder_loses_power(cluster: Cluster) -> None:
     await cluster.renew(holder)
     await trio.sleep(0.1)
     await holder.kill()
-    await trio.sleep(TTL_S + 0.5)
+    await trio.sleep(WAIT_S + 0.3)
     await cluster.must_acquire(voter)
     await cluster.must_acquire(late, b"other")
 
@@ -169,11 +175,11 @@ async def daemon_restarts(cluster: Cluster) -> None:
     await cluster.must_acquire(host)
     await trio.sleep(0.1)
     for _ in range(2):
-        await cluster.restart(hosts, down_s=4.5)
+        await cluster.restart(hosts, down_s=5.5)
     await cluster.must_acquire(host)
     await cluster.restart(hosts, HOUR_MS)
     await cluster.contend(host)
-    await trio.sleep(TTL_S)
+    await trio.sleep(WAIT_S)
     await cluster.restart(hosts, -HOUR_MS)
     await cluster.must_acquire(host)
 
@@ -233,6 +239,29 @@ async def directory_is_restored(cluster: Cluster) -> None:
     await host.start()
     await host.ask(Vouch)
     await cluster.contend(host)
+
+
+@script
+async def clocks_are_slewed(cluster: Cluster) -> None:
+    """The holder's clock is as slow, and the contender's as fast, as Linux allows."""
+    (host,) = await cluster.start("lan")
+
+    def fast_now(api: Api) -> Instant:
+        now = SimEnvironment.now(api.runtime.environment)
+        return shifted(now, SLEW * now.mono_s)
+
+    cluster.patch.setattr(Api, "now", fast_now)
+    cluster.holder_rate = 1 - SLEW
+    await cluster.must_acquire(host)
+    await cluster.contend(host)
+    await cluster.renew(host)
+    await cluster.contend(host)
+
+
+@caught_by(clocks_are_slewed, "L1")
+def allows_for_one_slewed_clock(patch):
+    """The grace covers a fast contender or a slow holder, but not both."""
+    patch.setattr(lock_lease_tracking, "CLOCK_RATE_RATIO_MAX", 1 / (1 - SLEW))
 
 
 @caught_by(holder_loses_power, "L2")
@@ -375,7 +404,7 @@ def test_locks_beyond_the_limit_do_not_starve_a_contender(monkeypatch):
         (host,) = await cluster.start("lan")
         await cluster.must_acquire(host)
         for number in range(4):
-            await trio.sleep(3)
+            await trio.sleep(3.5)
             await cluster.must_acquire(host, b"%d" % number)
         assert len(lock.LEASES.get(cluster.apis[host.runtime]).observations) == 2
         await cluster.must_acquire(host)

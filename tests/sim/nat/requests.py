@@ -66,6 +66,7 @@ class Responder:
         self._asked_s = {}
         self.cursor = self._node = None
         self.is_busy = self.is_paused = self.has_exited = False
+        self.clock_rate = 1.0
         self.work_s = lambda: run.rng.choice((0.0, 0.0, 0.3, 4.0))
 
     @property
@@ -112,12 +113,12 @@ class Responder:
     def _step(self):
         """Do what `Events.hear` does, until nothing is left or a command runs."""
         while not (self.is_busy or self.is_paused or self.has_exited):
-            if (event := self._state.take(self._run.now)) is not None:
+            if (event := self._state.take(self.clock_rate * self._run.now)) is not None:
                 self._run.on_start(self._host, event.data, self._asked_s[event.request])
                 self.is_busy = True
                 self._run.at(self.work_s(), partial(self._finish, event))
                 return
-            with self._state.calling(self._run.now) as calls:
+            with self._state.calling(self.clock_rate * self._run.now) as calls:
                 for call in calls:
                     self._call(call)
             if not self._notices:

@@ -3,6 +3,7 @@
 import pytest
 
 from peernode.client.permits import Question, ResponderState
+from peernode.protocol.features.events import permits
 from peernode.protocol.features.events.courier import Courier
 from peernode.protocol.features.events.deliveries import Deliveries
 from peernode.protocol.features.events.messages import Answer, Permit, RequestOffer
@@ -188,6 +189,24 @@ def drops_answers_with_the_connection(patch):
         "_due_calls",
         lambda due, self, now_s: self._answers.clear() or due(self, now_s),
     )
+
+
+def slow_responder_is_paused():
+    """The requester's clock is 10% fast, and the responder's 10% slow. The permit waits until after the timeout."""
+    run = formed()
+    responder = run.responders["n3"]
+    responder.clock_rate = 0.9 / 1.1
+    request, _ = run.request(run.hosts["n1"], ["n3"], 4.0)
+    while not responder._asked_s:
+        run.advance(0.0005)
+    responder.pause(request.timeout_at_s + 0.05 - run.now)
+    run.advance(6.0)
+
+
+@caught_by(slow_responder_is_paused, "Q1")
+def assumes_equal_clock_rates(patch):
+    """A permit lasts for all the time that the request has left."""
+    patch.setattr(permits, "CLOCK_RATE_RATIO_MAX", 1)
 
 
 def old_requester_and_absent_sites():
