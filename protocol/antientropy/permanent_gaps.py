@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 from ..config import Config
 from ..core.component import Component, MessageHandler, by_link
 from ..core.turn import Turn
-from ..limits import ORIGINS_MAX, SYNC_SHARE_S
+from ..limits import SYNC_SHARE_S
 from ..replica.messages import Pull
 from ..replica.replica import Replica
 from ..replica.store import Origin
@@ -82,7 +82,7 @@ class GapMonitor(Component):
         links = [link.id for link in self._links.values() if link.established.version >= STRANDED_SINCE]
         # A node without links cannot tell whether the gap is permanent, and each stand-in lengthens every vector.
         if links or stand_ins.is_awaited:
-            self._announce(turn, stranded)
+            stand_ins.announce(turn, stranded)
         if gained := [origin for origin in stranded if origin in history.uncovered_seqs]:
             history.accept_gaps(gained, self._replica.digests.durable.row_digest)
             for link in links:
@@ -94,14 +94,8 @@ class GapMonitor(Component):
         # An older peer would fetch all entries beyond the gap again after each announcement.
         if min((it.established.version for it in self._links.values()), default=0) >= HELD_SEQS_SINCE:
             stuck = [it for it, head in self._polled_heads.items() if head == head_of(it)]
-            self._announce(turn, [it for it in stuck if it in stand_ins.promised])
+            stand_ins.announce(turn, [it for it in stuck if it in stand_ins.promised])
         self._polled_heads = {origin: head_of(origin) for origin in self._due_s}
-
-    def _announce(self, turn: Turn, origins: list[Origin]) -> None:
-        stand_ins = self._replica.stand_ins
-        room = max(0, ORIGINS_MAX // 2 - len(self._replica.versions.checkpoints.heads))
-        for origin in [it for it in origins if it in stand_ins.unannounced][:room]:
-            stand_ins.announce(turn, origin)
 
     def _track_gaps(self, turn: Turn) -> None:
         origins = [*self._replica.digest_history.uncovered_seqs, *self._replica.stand_ins.unannounced]

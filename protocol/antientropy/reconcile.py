@@ -6,7 +6,8 @@ local entries that the peer's version vector covers and the manifest omits.
 The peer must pull from this node first. A manifest is applied only if its sender has seen every local entry from
 before the sender's GC horizons. Otherwise this node would cover a delete and yet keep the deleted entry, and no
 node would recognize that entry as pre-horizon any more. This holds for versions with siblings too, because a resumed
-session does not send them again.
+session does not send them again. No head covers a stranded entry, so the sender shows that it has seen one by the
+head of this node's stand-in origin (replica/stand_ins.py).
 
 Nothing is removed until the whole manifest has arrived, and the sender's version vector is adopted only after all
 removals. They take one commit per few thousand entries. A node that is killed in between is still behind the
@@ -158,10 +159,11 @@ class Reconciler(Component, MergeObserver):
         horizons = {horizon.keyspace: horizon for horizon in end.horizons}
         floors = {it.keyspace: self._replica.floors.capped(it) for it in session.floors}
         cut = expand(session.cut)
-        cut |= {
-            it: seq for it, seq in expand(as_vector(end.received_from_stale)).items() if seq > cut.get(it, 0)
-        }
-        if self._holds_unseen(manifest, cut, horizons, floors):
+        received = expand(as_vector(end.received_from_stale))
+        cut |= {it: seq for it, seq in received.items() if seq > cut.get(it, 0)}
+        cut |= self._stranded_seen(manifest, cut, received)
+        if (unseen := self._first_unseen(manifest, cut, horizons, floors)) is not None:
+            self._announce(turn, unseen)
             return False
         for floor in session.floors:
             self._replica.floors.raise_to(
@@ -321,22 +323,41 @@ class Reconciler(Component, MergeObserver):
             ):
                 yield entry
 
-    def _holds_unseen(
-        self, manifest: Manifest, seen: Vector, horizons: Mapping[int, Horizon], floors: Mapping[int, int]
-    ) -> bool:
-        """Return whether this node holds an entry from before the sender's GC horizon or floor that it has not seen.
+    def _stranded_seen(self, manifest: Manifest, cut: Vector, received: Vector) -> dict[Origin, int]:
+        """Return the highest sequence number of each origin whose stranded entries the sender has all pulled.
 
-        `seen` is the sender's version vector. Also return True if there are too many entries to check.
+        `received` is this node's version vector at that pull.
+        """
+        versions, stand_ins = self._replica.versions, self._replica.stand_ins
+        in_flight = {origin for pending in self._replica.in_flight for origin in pending.max_seqs}
+        return {
+            origin: versions.max_seq_of(origin)
+            for origin in (versions.origins_ahead.keys() - in_flight).intersection(manifest.origins)
+            if versions.staged_head(origin) <= cut.get(origin, 0) < versions.max_seq_of(origin)
+            and 0 < stand_ins.durable_head(origin) <= received.get(stand_ins.stand_in_of(origin), 0)
+        }
+
+    def _announce(self, turn: Turn, unseen: Entry) -> None:
+        """Announce an entry beyond a gap that holds up a manifest. No peer can close that gap before the manifest."""
+        if unseen.seq > self._replica.versions.staged_head(unseen.origin):
+            self._replica.stand_ins.announce(turn, [unseen.origin])
+
+    def _first_unseen(
+        self, manifest: Manifest, seen: Vector, horizons: Mapping[int, Horizon], floors: Mapping[int, int]
+    ) -> Entry | None:
+        """Return a local entry from before the sender's GC horizon or floor that the sender has not seen, if any.
+
+        `seen` is the sender's version vector. If there are too many entries to check, return the first unchecked one.
         """
         for scanned, entry in enumerate(self._entries_beyond(seen, manifest)):
             if scanned > SYNC_SCANNED_MAX:
-                return True
+                return entry
             is_below_floor = entry.value is not None and entry.hlc <= floors.get(entry.keyspace, 0)
             if is_below_floor or self._may_be_deleted(entry, horizons):
                 dots = self._refresh_dots.get(_write_id(entry), {(entry.origin, entry.seq): True})
                 if not (_covers_held_version(seen, dots) or any(manifest.lists(*dot) for dot in dots)):
-                    return True
-        return False
+                    return entry
+        return None
 
     def _entries_beyond(self, seen: Vector, manifest: Manifest) -> Iterator[Entry]:
         yield from (it for it in self._replica.staged_entries() if it.seq > seen.get(it.origin, 0))

@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from hashlib import blake2b
 
 from ..core.turn import Turn
+from ..limits import ORIGINS_MAX
 from ..types import NodeId
 from .pending_writes import PendingCommit
 from .store import Origin
@@ -60,13 +61,15 @@ class StandIns:
         if origin in self.unannounced:
             self.promised.add(origin)
 
-    def announce(self, turn: Turn, origin: Origin) -> None:
-        """Stage the head that stands for the entries of an unannounced origin."""
-        head = self._announced_heads[origin] = self.head_for(origin)
-        self._versions.advance(turn, self.stand_in_of(origin), head)
-        del self.unannounced[origin]
-        self.promised.discard(origin)
-        self.is_awaited = False
+    def announce(self, turn: Turn, origins: list[Origin]) -> None:
+        """Stage the heads that stand for the unannounced entries of `origins`, while the version vector has room."""
+        room = max(0, ORIGINS_MAX // 2 - len(self._versions.checkpoints.heads))
+        for origin in [it for it in origins if it in self.unannounced][:room]:
+            head = self._announced_heads[origin] = self.head_for(origin)
+            self._versions.advance(turn, self.stand_in_of(origin), head)
+            del self.unannounced[origin]
+            self.promised.discard(origin)
+            self.is_awaited = False
 
     def durable_head(self, origin: Origin) -> int:
         """Return the stand-in's head if it durably accounts for all entries of `origin` in this store, or else 0."""

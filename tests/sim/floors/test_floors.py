@@ -81,7 +81,7 @@ def merges_below_the_floor(patch):
 @caught_by(SCENARIOS["unseen copy"], "Q1|Q5|C1")
 def keeps_unseen_copies(patch):
     """A manifest is applied although its sender has not seen an old value."""
-    patch.setattr(Reconciler, "_holds_unseen", lambda *_: False)
+    patch.setattr(Reconciler, "_first_unseen", noop)
 
 
 @caught_by(SCENARIOS["copy before the removals"], "Q1|Q5|C1")

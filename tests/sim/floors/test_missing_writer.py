@@ -6,12 +6,15 @@ from itertools import pairwise
 import pytest
 from msgspec.structs import replace
 
+from peernode.protocol.antientropy import reconcile
+from peernode.protocol.antientropy.reconcile import Reconciler
 from peernode.protocol.antientropy.write_readiness import Readiness
 from peernode.protocol.commit import replica_adapter
 from peernode.protocol.commit.voter import LocalVoter
+from peernode.protocol.core.completeness import Completeness
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.gc.voted_tombstones import VotedTombstones
-from peernode.protocol.inputs import Put, SetVoters, WaitForHeads
+from peernode.protocol.inputs import Delete, Put, SetVoters, WaitForHeads
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, define
 from peernode.protocol.outcomes import Done
 from peernode.protocol.replica.stand_ins import StandIns
@@ -41,6 +44,7 @@ class Survivors(FloorSwarm):
     """A cluster whose first node is the writer that goes missing."""
 
     isolate, link, step_until = ScriptedCluster.isolate, ScriptedCluster.link, ScriptedCluster.step_until
+    hold_pulls, keep_tombstones = ScriptedCluster.hold_pulls, ScriptedCluster.keep_tombstones
     deliver_entry, turn, timestamp = (
         ScriptedCluster.deliver_entry,
         ScriptedCluster.turn,
@@ -249,6 +253,76 @@ def stranded_tombstones_are_purged(holders=1):
 def tombstones_are_stranded_on_both_voters():
     """Neither voter makes copies of the tombstones, whose purge would put the absent member behind the horizon."""
     stranded_tombstones_are_purged(holders=2)
+
+
+def stranded_commit_is_purged(keys=1, *, restarts=False, is_head_behind=False, is_plain=False):
+    """A member holds the writer's copy of a commit beyond a gap, and is away while its delete is purged.
+
+    With `is_head_behind`, the member has also missed writes before that gap. With `is_plain`, it alone holds many
+    stranded tombstones of a keyspace without voters too.
+    """
+    swarm = Survivors("v v v n")
+    *voters, away = swarm.nodes
+    *survivors, writer = sorted(voters, key=lambda host: host.keys.node_id)  # its copies win the tie
+    names = [b"key %d" % number for number in range(keys)]
+    for host in (*survivors, away):
+        swarm.hold_pulls(host, 3.0)
+    for deaf in ([away] * is_head_behind, [*survivors, away]):
+        with pytest.MonkeyPatch.context() as patch:
+            for host in deaf:
+                patch.setattr(host.node.components.replica, "merge_batch", noop)
+            swarm.handle(writer, Put(noop, DEFAULT_KEYSPACE, b"backlog %d" % len(deaf), b"v", None))
+            swarm.advance(0.2)
+    for name in names:
+        write(swarm, writer, name, b"old")
+    swarm.advance(0.3)
+    swarm.crash(writer)
+    swarm.isolate(away)
+    stranded = away.disk.get(swarm.data, names[-1])
+    assert stranded.node == writer.keys.node_id and not away.node.components.replica.is_durable(stranded)
+    for seq in range(1000, 1020 if is_plain else 0):
+        swarm.deliver_entry(away, Entry(PLAIN, b"%d" % seq, swarm.timestamp(0), *stranded.origin, seq, None))
+    swarm.keep_tombstones(away)
+    swarm.advance(SPREAD_S)
+    for name in names:
+        write(swarm, survivors[0], name, None)
+    for number in range(8):
+        swarm.handle(survivors[0], Delete(noop, DEFAULT_KEYSPACE, b"filler %d" % number))
+        swarm.advance(0.01)
+    delete_others(swarm, survivors[0])
+    require(not any(it.disk.get(swarm.data, names[-1]) for it in survivors), "liveness: no purge")
+    if restarts:
+        restart(swarm, away)
+    ScriptedCluster.lose_batches(swarm, away)  # a real absence outlasts the replay of gossip
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(reconcile, "SYNC_SCANNED_MAX", 3)
+        patch.setattr(StandIns, "promise", noop)  # no client asks for a token, which would announce the rows
+        swarm.blocked.clear()
+        swarm.advance(SPREAD_S)
+    require(not swarm.values_on(away).keys() & names, "revival: a deleted key remains")
+    require(away.node.queries.root_store.completeness is Completeness.CURRENT, "liveness: it stays behind")
+    for keyspace in (PLAIN, swarm.data):
+        assert swarm.values_on(away, keyspace) == swarm.values_on(survivors[0], keyspace)
+
+
+@pytest.mark.parametrize(
+    "case", [{"keys": 6}, {"restarts": True}, {"is_plain": True}], ids=["many", "restart", "plain"]
+)
+def test_returning_member_removes_stranded_commits(case):
+    """It catches up and loses the deleted keys, although no head of the writer will ever cover them."""
+    stranded_commit_is_purged(**case)
+
+
+@caught_by(stranded_commit_is_purged, "revival")
+def only_a_head_shows_that_a_row_was_seen(patch):
+    """A manifest is refused until its sender covers each old row, which it cannot do beyond a permanent gap."""
+    patch.setattr(Reconciler, "_stranded_seen", lambda *_: {})
+
+
+@caught_by(partial(stranded_commit_is_purged, is_head_behind=True), "revival")
+def waits_for_the_gap_to_close(patch):
+    """A member announces no row while a peer has a higher head, which it cannot adopt without the manifest."""
+    patch.setattr(Reconciler, "_announce", noop)
 
 
 @caught_by(stranded_tombstones_are_purged, "liveness")

@@ -117,7 +117,7 @@ def lifts_to_the_present(patch):
 @caught_by(tombstones.manifest_arrives_before_pull, "outcome")
 def manifest_precedes_pull(patch):
     """A manifest is applied although its sender has not seen all of this node's old entries."""
-    patch.setattr(Reconciler, "_holds_unseen", noop)
+    patch.setattr(Reconciler, "_first_unseen", noop)
 
 
 @caught_by(tombstones.refreshed_after_lost_row, "E2")
