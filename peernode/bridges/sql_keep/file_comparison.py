@@ -5,7 +5,9 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from itertools import chain
 from pathlib import Path
+from typing import NamedTuple
 
 from ..sqlite_sharing import passes_integrity_check
 from .page_checksums import (
@@ -16,13 +18,27 @@ from .page_checksums import (
     PageReader,
     header_word,
 )
+from .page_collections import PageSet
 from .page_patch import PagePatch
 from .passive.reader import PassiveFile
+from .passive.spool import Spool
 
-TABLE_INTERIOR, INDEX_LEAF, TABLE_LEAF = 0x05, 0x0A, 0x0D
+INDEX_INTERIOR, TABLE_INTERIOR, INDEX_LEAF, TABLE_LEAF = 0x02, 0x05, 0x0A, 0x0D
 """The first byte of a b-tree page (sqlite.org/fileformat2.html, 1.6)."""
 TREE_DEPTH_MAX = 20
 """SQLite's own limit, which ends a search in a damaged file."""
+COMPARED_CHANGE_BYTES_MAX = 4 << 20
+"""A larger change is not used as evidence, because its rows are compared in memory."""
+
+Cell = tuple[int | None, bytes]
+"""A row id and a record. Entries of indexes and of tables WITHOUT ROWID have no row id."""
+
+
+class Version(NamedTuple):
+    """A version in the cluster, with the pages in which it differs from the file."""
+
+    head: FileHead
+    patch: PagePatch
 
 
 def is_older(file: PassiveFile, head: FileHead) -> bool:
@@ -81,6 +97,66 @@ def lacks_last_rows(file: PassiveFile, patch: PagePatch, head: FileHead) -> bool
     return bool(lost_ids & predecessors)
 
 
+def has_change(file: PassiveFile, spool: Spool, before: Version, after: Version) -> bool | None:
+    """Return whether the file has the change between two versions, which a backup from before it would lack.
+
+    Returns None if later writes may have overwritten all of it. The file has at least the pages of `after`.
+    Raises NoSnapshot and OSError.
+    """
+    new_pages = range(before.head.pages + 1, file.page_count + 1)
+    numbers = PageSet(chain(before.patch.checksums, after.patch.checksums, new_pages))
+    numbers.truncate(file.page_count)
+    old_sums, new_sums = before.patch.checksums, after.patch.checksums
+    changed = PageSet(
+        it
+        for it in numbers
+        if it <= after.head.pages and (it in new_pages or old_sums.get(it) != new_sums.get(it))
+    )
+    if len(changed) * file.page_bytes > COMPARED_CHANGE_BYTES_MAX:
+        return None
+    read = spool.hold(numbers)
+
+    def cells_in(version: Version) -> set[Cell]:
+        pages = (it for it in changed if it <= version.head.pages)
+        return {
+            cell
+            for it in pages
+            for cell in _cells(version.patch.read(it) if it in version.patch.checksums else read(it))
+        }
+
+    old, new = cells_in(before), cells_in(after)
+    is_migrated = header_word(file.first_page, SCHEMA_COOKIE_OFFSET) != after.head.schema
+    return _has_cells(
+        (cell for it in numbers for cell in _cells(read(it))), new - old, old - new, is_migrated
+    )
+
+
+def _has_cells(
+    found: Iterator[Cell], written: set[Cell], removed: set[Cell], is_migrated: bool
+) -> bool | None:
+    """Return whether `found` shows a change that has replaced the cells `removed` by `written`, or None if in doubt.
+
+    Every new row must be there, because the change may consist of many commits. An updated row may have been updated
+    again, and a migration may have added columns.
+    """
+    updated = {row_id for row_id, _ in removed} | {None}
+    inserted = {row_id: record for row_id, record in written if row_id not in updated}
+    missing, lost = set(inserted), set(written)
+    for cell in found:
+        if cell in removed:
+            return False
+        lost.discard(cell)
+        row_id, record = cell
+        if row_id in missing and (
+            cell in written or (is_migrated and _values(record).startswith(_values(inserted[row_id])))
+        ):
+            missing.remove(row_id)
+    if inserted:
+        return not missing or None
+    lost_keys, replaced_keys = (sum(row_id is None for row_id, _ in it) for it in (lost, removed))
+    return (lost != written and lost_keys <= replaced_keys) or None
+
+
 def is_intact(database: Path) -> bool:
     """Return whether SQLite finds no damage in a database that no program is using."""
     with closing(_connect(database)) as connection:
@@ -121,6 +197,30 @@ def _entries(page: bytes) -> int:
     return int.from_bytes(page[3:5]) if page[0] in (INDEX_LEAF, TABLE_LEAF) else 0
 
 
+def _cells(page: bytes) -> list[Cell]:
+    """Return the records in a page of a b-tree, without what overflows. Other pages have none."""
+    with suppress(IndexError):
+        if page[0] == TABLE_LEAF:
+            return [_row_at(page, it) for it in _cell_offsets(page, 8)]
+        if page[0] in (INDEX_LEAF, INDEX_INTERIOR):
+            child_bytes, cells = 4 * (page[0] == INDEX_INTERIOR), list[Cell]()
+            for offset in _cell_offsets(page, 8 + child_bytes):
+                size, begin = _varint(page, offset + child_bytes)
+                is_local = size <= (len(page) - 12) * 64 // 255 - 23
+                cells.append((None, page[begin : begin + (size if is_local else _local_bytes_min(page))]))
+            return cells
+    return []
+
+
+def _values(record: bytes) -> bytes:
+    """Return a record without its header, which lists the types of its columns."""
+    return record[_varint(record.ljust(9, b"\0"), 0)[0] :]
+
+
+def _local_bytes_min(page: bytes) -> int:
+    return (len(page) - 12) * 32 // 255 - 23
+
+
 def _rows_near(read: PageReader, pages: int, number: int, row_id: int | None) -> dict[int, bytes]:
     """Descend from a page of a table to the leaf for `row_id`, or to the last one, and return its rows by id.
 
@@ -147,7 +247,7 @@ def _cell_offsets(page: bytes, header_bytes: int) -> Iterator[int]:
 def _row_at(page: bytes, offset: int) -> tuple[int, bytes]:
     size, offset = _varint(page, offset)
     row_id, offset = _varint(page, offset)
-    local_bytes = size if size <= len(page) - 35 else (len(page) - 12) * 32 // 255 - 23
+    local_bytes = size if size <= len(page) - 35 else _local_bytes_min(page)
     return row_id, page[offset : offset + local_bytes]
 
 

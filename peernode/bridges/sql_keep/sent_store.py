@@ -58,6 +58,8 @@ class Epoch:
         self.last_value: bytes | None = None
         self.totals = array("Q", [head.total])
         """The file checksum of each version."""
+        self.previous: FileHead | None = None
+        """The version before `head`, unless that is the image."""
 
     def key(self, index: int) -> bytes:
         """Return the key of a record of the log."""
@@ -80,7 +82,7 @@ class Epoch:
         self.records, self.last_value = self.records + 1, value
         self.log_bytes += len(value) + ROW_OVERHEAD_BYTES
         if record.commit is not None:
-            self.head = with_commit(self.head, record.commit, self.records)
+            self.previous, self.head = self.head, with_commit(self.head, record.commit, self.records)
             self.totals.append(self.head.total)
         return True
 

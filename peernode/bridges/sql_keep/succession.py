@@ -12,7 +12,15 @@ from ...system.disk_usage import disk_usage
 from ..history_space import NO_SPACE
 from ..main_loop import Bridge
 from ..replica_freshness import is_behind
-from .file_comparison import has_all_rows, holds_less, is_intact, is_older, lacks_last_rows
+from .file_comparison import (
+    Version,
+    has_all_rows,
+    has_change,
+    holds_less,
+    is_intact,
+    is_older,
+    lacks_last_rows,
+)
 from .page_checksums import SCHEMA_COOKIE_OFFSET, FileHead, PageChecksums, header_word
 from .page_collections import PageSet
 from .page_fetcher import PageFetcher
@@ -21,7 +29,7 @@ from .passive.reader import PassiveFile
 from .passive.spool import Spool
 from .recovery import ordinary_header
 from .sender_state import SenderFiles, SenderState
-from .sent_format import TERM_SHIFT
+from .sent_format import RANDOM_BITS, TERM_SHIFT
 from .sent_store import Epoch, SentStore
 
 DAMAGE_CHECK_REST = 20
@@ -165,7 +173,33 @@ class Succession:
             is_rebuilt = header_word(file.first_page, SCHEMA_COOKIE_OFFSET) > head.schema
             self._save_current(unless_within=copy if is_rebuilt else None)
         elif state.mark is not None and state.mark.total != file.checksums.total:
-            self._keep_as_precaution(head)
+            if is_later := self._has_last_change(epoch):
+                self._keep_as_precaution(head)
+            else:
+                copy = self._intact_copy()
+                self._save_current(unless_within=copy if is_later is None else None)
+
+    def _has_last_change(self, epoch: Epoch) -> bool | None:
+        """Return whether the file has the last change that was sent, or None if nothing shows that.
+
+        The file has changed while no sender watched it. A restore in place leaves no trace in its inode.
+        """
+        file, mark, head = self._file, self.state.mark, epoch.head
+        with self.fetched(head, file.checksums) as patch:
+            if patch is None:
+                return None
+            if mark is not None and mark.total == head.total:
+                differing = (it for it in patch.checksums if it <= head.pages)
+                if (is_explained := file.wal_explains(mark, differing)) is not None:
+                    return is_explained
+            if epoch.previous is None:
+                return (
+                    head.fence >> RANDOM_BITS == 1 or None
+                )  # the first version has no change that could be lost
+            with self.fetched(epoch.previous, file.checksums) as earlier:
+                if earlier is None:
+                    return None
+                return has_change(file, self._spool, Version(epoch.previous, earlier), Version(head, patch))
 
     def _remember_refusal(self) -> None:
         state, before = self.state, (self.state.was_missing, self.state.is_refused)
@@ -177,7 +211,7 @@ class Succession:
             self.save_state()
 
     def _keep_as_precaution(self, head: FileHead) -> None:
-        """Keep the version before changes that no sender has watched, which a restore in place would resemble."""
+        """Keep the version before changes that no sender has watched, in case a restore has passed by coincidence."""
         has_room = disk_usage(self._files.directory).free > PRECAUTION_ROOM * head.pages * head.page_bytes
         if has_room and (version := self._write_version(head)):
             self._keep_previous(version, "has changed while it was not being sent")
@@ -224,7 +258,7 @@ class Succession:
     def _save_current(self, unless_within: Path | None = None) -> None:
         """Save the cluster's version if it differs from the file, and report that as a problem.
 
-        `unless_within` is a copy of a file that VACUUM may have built. There is no problem if it lacks no row.
+        `unless_within` is a copy of the file. There is no problem if it lacks no row, as after VACUUM.
         """
         file, head = self._file, self._store.head()
         if head is None or not head.is_whole or head.total == file.checksums.total:

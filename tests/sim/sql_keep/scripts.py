@@ -193,15 +193,39 @@ def older_file_after_updates(simulation):
 
 @scripted
 def older_file_after_further_updates(simulation):
-    """Nothing tells this file from a newer one, so there is no alarm, but the replaced version is kept."""
+    """Nothing tells this file from a newer one, because the only row of the last change was overwritten."""
+    loses(simulation, "UPDATE mark SET n = n", "UPDATE mark SET n = n")
+
+
+@scripted
+def older_file_with_one_lost_row(simulation):
+    """The id of the lost row has been given out again."""
+    loses(simulation, "INSERT INTO sale (item) VALUES (?)", "INSERT INTO sale (item) VALUES (?)")
+
+
+def loses(simulation, lost, later):
     shop, backup = simulation.shop, simulation.shop.backup()
-    shop.write("UPDATE mark SET n = n")
+    shop.write(lost, 5)
     simulation.end()
     newest, simulation.may_go_back = read(shop.path), True
     shop.replace_database(backup)
     for _ in range(3):
-        shop.write("UPDATE mark SET n = n")
+        shop.write(later, 5)
     simulation.end()
+    assert shop.saved_versions() == [newest] and shop.role.problems, "newest: the version was not saved"
+
+
+@scripted
+def updates_without_a_sender(simulation):
+    """The last sale is still there, so there is no alarm, but the replaced version is kept."""
+    shop = simulation.shop
+    shop.write(size=5)
+    simulation.end()
+    newest = read(shop.path)
+    shop.kill()
+    shop.write("UPDATE mark SET n = n")
+    simulation.end()
+    assert not shop.role.problems, "newest: an ordinary restart is reported"
     kept = shop.files.previous_path
     assert kept.exists() and read(kept) == newest, "newest: the version was not kept"
 

@@ -190,22 +190,32 @@ def replaces_without_saving(patch):
 @caught_by(scripts.older_file_from_an_earlier_epoch, "newest")
 def ignores_missing_rows(patch):
     """Only the size of a file makes it doubtful."""
+    needs_no_evidence(patch)
     patch.setattr(succession, "holds_less", noop)
 
 
 @caught_by(scripts.older_file_that_has_grown_again, "newest")
 def ignores_row_ids(patch):
     """A file with more rows counts as newer."""
+    needs_no_evidence(patch)
     patch.setattr(succession, "lacks_last_rows", noop)
 
 
 @caught_by(scripts.older_file_after_updates, "newest")
 def ignores_the_mark(patch):
     """The change counter and the inode of the last version are not compared."""
+    needs_no_evidence(patch)
     patch.setattr(FileMark, "may_follow", lambda *_: True)
 
 
 @caught_by(scripts.older_file_after_further_updates, "newest")
+@caught_by(scripts.older_file_with_one_lost_row, "newest")
+def needs_no_evidence(patch):
+    """A file that has changed without a sender counts as newer unless something speaks against it."""
+    patch.setattr(Succession, "_has_last_change", lambda *_: True)
+
+
+@caught_by(scripts.updates_without_a_sender, "newest")
 def takes_no_precaution(patch):
     """A version is kept only if there is evidence against the file."""
     patch.setattr(Succession, "_keep_as_precaution", noop)

@@ -19,6 +19,9 @@ class FileMark(NamedTuple):
     next_counter: int
     mtime_ns: int
     ctime_ns: int
+    wal_frames: int = 0
+    wal_seal: str = ""
+    """The salt and the running checksum of the last of `wal_frames`, in hex."""
 
     def is_same_file(self, other: FileMark) -> bool:
         return (self.inode, self.generation) == (other.inode, other.generation)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -30,6 +31,7 @@ from ..page_checksums import (
 from ..page_collections import PageMap, PageSet
 from ..sent_format import PAGE_SIZES
 from ..transfer import ProgressListener, ignore_progress
+from ..wal import FRAME_BYTES
 from .file_mark import FileMark
 from .file_scan import FileScan
 from .obstacles import NoSnapshot, Obstacle
@@ -135,6 +137,20 @@ class PassiveFile:
             return self.first_page
         return self._recent.get(self.checksums.get(number) or 0) or self._read_from_disk(number)
 
+    def wal_explains(self, mark: FileMark, differing: Iterable[int]) -> bool | None:
+        """Return whether the commits in the WAL have led from `mark` to the snapshot, which differs in these pages.
+
+        Returns None if the WAL is no longer the one of that time.
+        """
+        follower, seal = self._follower, bytes.fromhex(mark.wal_seal)
+        if not (self._open and seal and follower and follower.end and seal.startswith(follower.end.salt)):
+            return None
+        with self._open.wal(self.page_bytes) as wal:
+            header = wal.frame(mark.wal_frames - 1)[:FRAME_BYTES] if wal else b""
+            if wal is None or not wal.has_frame(0, follower.end.salt):
+                raise NoSnapshot
+        return header.endswith(seal) and all(it in follower.frames for it in differing)
+
     def forget_changes(self) -> None:
         self.changed.clear()
         self._recent.clear()
@@ -218,7 +234,7 @@ class PassiveFile:
             self._is_replaced = True
             return False
         if written:
-            self._accept(written, follower.first_page or self.first_page, follower.page_count, stamp)
+            self._accept(written, follower.first_page or self.first_page, follower.page_count, stamp, end)
         self._follower, self._doubted = follower, 0
         return True
 
@@ -239,7 +255,9 @@ class PassiveFile:
             self._scan.run(database.descriptor, follow, self._recent, self.on_progress)
         found = self._scanned_changes(follower.page_count)
         found.update(follower.written.items())
-        self._accept(found, follower.first_page or self._scan.first_page, follower.page_count, stamp)
+        self._accept(
+            found, follower.first_page or self._scan.first_page, follower.page_count, stamp, follower.end
+        )
         self._follower, follower.written = follower, PageMap()
 
     def _scan_alone(self, database: OpenDatabase, stamp: Stamp, *, is_settled: bool, has_wal: bool) -> None:
@@ -260,7 +278,7 @@ class PassiveFile:
         if stamp != self._scanned:
             self._scan_still_file(database, stamp, is_settled)
         self._is_replaced = self._is_replaced or stamp == self._whole
-        self._accept(self._scanned_changes(count), self._scan.first_page, count, stamp, counts_commits)
+        self._accept(self._scanned_changes(count), self._scan.first_page, count, stamp, None, counts_commits)
         self._scanned = self._whole = stamp if is_settled else None
         if earlier not in (None, self.checksums.total):
             self.is_suspect = self.is_suspect or (
@@ -294,7 +312,13 @@ class PassiveFile:
         return found
 
     def _accept(
-        self, found: PageMap, first_page: bytes, count: int, stamp: Stamp, counts_commits: bool = False
+        self,
+        found: PageMap,
+        first_page: bytes,
+        count: int,
+        stamp: Stamp,
+        end: WalEnd | None,
+        counts_commits: bool = False,
     ) -> None:
         """Make a snapshot of the last one, with `count` pages of which those in `found` have new checksums."""
         assert self._open is not None
@@ -320,6 +344,8 @@ class PassiveFile:
             counter + counts_commits,
             stamp.mtime_ns,
             stamp.ctime_ns,
+            end.frames if end else 0,
+            end.seal.hex() if end and end.frames else "",
         )
         if self.mark is not None and ((self._is_replaced and differing) or not mark.may_follow(self.mark)):
             is_renamed = self._is_replaced and mark.inode != self.mark.inode

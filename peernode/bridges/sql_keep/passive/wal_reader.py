@@ -39,6 +39,11 @@ class WalEnd(NamedTuple):
     checksums: tuple[int, int]
     commits: int | None = None
 
+    @property
+    def seal(self) -> bytes:
+        """The end of the last frame's header, which depends on all frames up to it."""
+        return self.salt + CHECKSUM.pack(*self.checksums)
+
 
 class WalBroken(NoSnapshot):
     """Frames were overwritten or removed before they had been read, so the database file must be scanned."""
@@ -186,14 +191,14 @@ class WalFollower:
 
     def __init__(self, recent: RecentPages, listener: ProgressListener) -> None:
         self._recent, self._listener = recent, listener
-        self._end: WalEnd | None = None
+        self.end: WalEnd | None = None
         self.written, self.page_count, self.first_page = PageMap(), 0, b""
         self.frames = PageMap()
         """For each page that the WAL holds, the index of its latest frame."""
 
     def advance(self, wal: WalFile | None, end: WalEnd | None) -> None:
         """Read the commits up to `end`. Raises WalBroken, after which this object is of no further use."""
-        known = self._end
+        known = self.end
         if end == known and end is not None:
             return
         if wal is None or end is None:
@@ -204,7 +209,7 @@ class WalFollower:
             self._read(wal, end.salt, range(known.frames, end.frames))
         else:
             self._cross_reset(wal, known, end)
-        self._end = end
+        self.end = end
 
     def _cross_reset(self, wal: WalFile, known: WalEnd, end: WalEnd) -> None:
         """Read the tail from before the reset, which usually survives.

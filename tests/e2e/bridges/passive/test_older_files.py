@@ -82,6 +82,20 @@ def test_a_restored_directory_is_noticed_after_further_sales(bridges, mode, way,
     till.expect_saved(newest)
 
 
+def test_a_restore_in_place_is_noticed_after_one_lost_sale(bridges):
+    """An update of that sale would leave the same file."""
+    till = Till(bridges, "WAL")
+    shutil.copytree(till.path.parent, till.backup)
+    till.sell(1)
+    till.wait_for_copy()
+    newest = dump(till.copy)
+    assert till.sender.stop() == 0
+    subprocess.run(RESTORES["in place"], shell=True, cwd=bridges.directory, check=True)
+    till.sell(3)
+    till.sender.start()
+    till.expect_saved(newest)
+
+
 @pytest.mark.parametrize("sales", [0, 40])
 def test_a_backup_from_vacuum_into_does_not_pass_for_a_compaction(bridges, sales):
     """It has a higher schema cookie than the cluster's version, and is renamed into place."""
@@ -133,11 +147,11 @@ def test_a_moved_directory_keeps_its_sender(bridges, move):
 
 
 def test_ordinary_work_without_a_sender_causes_no_alarm(bridges):
-    """Each change leaves the last sale with other content, and adds later ones."""
+    """Each change rewrites or removes sales that were sent, and adds later ones."""
     till = Till(bridges)
-    last = "WHERE id = (SELECT max(id) FROM sale)"
+    update = "UPDATE sale SET cents = 9 WHERE id = (SELECT max(id) FROM sale)"
     migration = "ALTER TABLE sale ADD COLUMN note; UPDATE sale SET note = 2"
-    for change in (f"UPDATE sale SET cents = 9 {last}", f"DELETE FROM sale {last}", migration):
+    for change in (update, "DELETE FROM sale WHERE id = 300", migration):
         assert till.sender.stop() == 0
         write(till.path, change)
         till.sell(2)
