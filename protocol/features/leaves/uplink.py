@@ -400,15 +400,15 @@ class Uplink(Component):
         `ClockRepair` gives them the present time. That is set to the member's highest timestamp meanwhile, if that is
         later, so that each write still wins against the values that it has replaced.
         """
-        clock, time, now = self._root.clock, self._root.time, turn.now
+        clock, now = self._root.clock, turn.now
         if not clock.is_ahead(clock.last, now):
             return
-        cutoff_ms = max(time_ms := time.time_ms(now), clock.member_last_ms)
+        cutoff_ms = max(time_ms := clock.time.time_ms(now), clock.member_last_ms)
         for owner in self.mirror.drop_uploaded_after(turn, cutoff_ms << COUNTER_BITS):
             self._refill(connection, owner)
-        time.follow(cutoff_ms, now)
+        clock.time.follow(cutoff_ms, now)
         self._root.clock_repair.tick(turn)
-        time.follow(time_ms, now)
+        clock.time.follow(time_ms, now)
 
     def _set_progress(self, turn: Turn, progress: Progress) -> None:
         self._outbox.set_progress(progress)
