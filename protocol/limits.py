@@ -408,6 +408,8 @@ clock resumes from there, which is within the skew that peers accept."""
 BATCH_BYTES_MAX = 512 * 1024
 """The payload of one batch of replicated writes. It is half a frame, which leaves space for a last value that exceeds
 it."""
+EARLY_BATCHES_BYTES_MAX = 1 << 20
+"""Pushed batches that wait in one store for earlier writes. Beyond this, they are left to anti-entropy."""
 STAGED_BYTES_MAX = 32 << 20
 """Rows that wait to be written to disk. Beyond this, clients get `overloaded`, and batches from peers are left to
 anti-entropy."""
@@ -415,8 +417,8 @@ SYNC_CHUNK_BYTES_MAX = 256 * 1024
 """The size of one chunk of a sync session. The sender reads a chunk in one step, and the receiver commits it in one
 step."""
 SYNC_SAME_SEQ_BYTES_MAX = 520 * 1024
-"""The size of a chunk in which two entries have the same sequence number. Both must be in one chunk, even if they
-have the largest values."""
+"""The size of a chunk with entries that must stay together: the parts of a counter, or two entries with the same
+sequence number, even if they have the largest values."""
 SYNC_ROWS_MAX = 2048
 """Rows in one chunk, so that many small rows do not block a node for long."""
 SYNC_SCANNED_MAX = 20_000

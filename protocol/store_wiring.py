@@ -53,6 +53,7 @@ from .kv.conflicts.resolution import SiblingWrites, make_writer_id
 from .kv.conflicts.row_repair import SiblingRepair
 from .kv.conflicts.superseded import SupersededVersions
 from .kv.conflicts.withheld import WithheldVersions
+from .kv.counters.companions import CounterCompanions
 from .kv.counters.increment import Counters
 from .kv.counters.reset import CounterReset
 from .kv.counters.stranded import StrandedCounters
@@ -217,6 +218,7 @@ class StoreComponents(CollectionParts, SiblingRules, ABC):
             reports_skipped_rows=reports_skipped_rows,
             supports_snapshots=lambda: not cluster.replicas_below(SNAPSHOTS_SINCE),
             is_source=sync.is_source,
+            companions=CounterCompanions(store),
         )
         self.divergence = DivergenceDetector(config, replica, sync, cluster, self.links)
         self.gaps = GapMonitor(config, replica, sync, self.links)
@@ -232,6 +234,7 @@ class StoreComponents(CollectionParts, SiblingRules, ABC):
             self._precedes_commit,
             cluster,
             self.disk,
+            CounterCompanions(store),
         )
 
     def _build_store_maintenance(self, now: Instant) -> None:
@@ -242,7 +245,14 @@ class StoreComponents(CollectionParts, SiblingRules, ABC):
     def _build_counters(self) -> None:
         replica, keyspaces, cluster = self.replica, self.keyspaces, self.cluster
         self.counter_reset = CounterReset(
-            replica, keyspaces, self.store, self._writer_id, self.time, cluster, self.readiness
+            replica,
+            keyspaces,
+            self.store,
+            self._writer_id,
+            self.time,
+            cluster,
+            self.readiness,
+            self.sync_receiver.peer_heads,
         )
         self.counters = Counters(replica, keyspaces, self.counter_reset, self._writer_id, self.time, cluster)
 

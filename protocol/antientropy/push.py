@@ -2,12 +2,15 @@
 
 The next heartbeats also announce each head of the version vector that has advanced. A peer that missed a batch
 notices the gap and pulls the entries (see receiver.py).
+
+A batch is merged even beyond such a gap, unless it changes a counter, whose value may depend on a missing row. Such
+an *early* batch is kept until the gap has closed. If it were discarded, it would open the next gap.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from ..config import Config
 from ..core.component import Component, MessageHandler
@@ -16,8 +19,10 @@ from ..core.head_announcements import Announcements
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation, RequestError
 from ..keyspaces.definitions import SYSTEM_KEYSPACE
-from ..limits import HEARTBEAT_HEADS_MAX
+from ..limits import EARLY_BATCHES_BYTES_MAX, HEARTBEAT_HEADS_MAX
 from ..membership.cluster_view import ClusterView
+from ..replica.companions import Companions
+from ..replica.entry import row_bytes
 from ..replica.messages import Batch, DurableAck
 from ..replica.replica import Replica
 from ..replica.store import Origin
@@ -30,6 +35,15 @@ from .receiver import SyncReceiver
 if TYPE_CHECKING:
     from ..links.peer import PeerLink
     from ..wire.envelope import UnverifiedEnvelope
+
+
+class EarlyBatch(NamedTuple):
+    """A batch that waits for earlier writes of its author. After `until_s`, its numbers may be in use again."""
+
+    link: PeerLink
+    batch: Batch
+    size: int
+    until_s: float
 
 
 class EntryPusher(Component):
@@ -45,7 +59,11 @@ class EntryPusher(Component):
         precedes_commit: Callable[[NodeId, Batch], bool],
         cluster: ClusterView,
         disk: DiskView,
+        companions: Companions,
     ) -> None:
+        self._companions, self._early_for_s = companions, config.sync_idle_s
+        self._early: dict[Origin, list[EarlyBatch]] = {}
+        self._early_bytes = 0
         self._disk = disk
         self._withholding = withholding
         self._replica = replica
@@ -88,6 +106,13 @@ class EntryPusher(Component):
             if head and self._replica.advertises(origin):
                 self.announcements.add(origin)
                 self.has_pressing_news |= head > routine_head
+            for early in self._early.pop(origin, ()):
+                self._early_bytes -= early.size
+                if turn.now.mono_s < early.until_s:
+                    self._merge(turn, early.link, origin[0], early.batch, early.until_s)
+
+    def on_link_down(self, turn: Turn, link: PeerLink) -> None:
+        self._discard_early()
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
         self._routine_heads.clear()
@@ -110,10 +135,8 @@ class EntryPusher(Component):
             )
         author, lineage = envelope.author, batch.lineage
         can_wait = not turn.is_urgent and self._precedes_commit(author, batch)
-        fits = not self._disk.state.refuses_values or batch_fits(self._replica, batch.entries(author))
         ack_link = link.id if link.peer == author else self._cluster.relayed_link(author)
-        is_mergeable = fits and not self._may_show_false_conflict(link, author, batch)
-        if not (is_mergeable and self._replica.merge_batch(turn, author, batch)):
+        if not self._merge(turn, link, author, batch, turn.now.mono_s + self._early_for_s):
             if link.peer == author:
                 self._sync.on_heads_announced(turn, link.id, [(author, lineage, batch.last)])
             else:
@@ -124,6 +147,26 @@ class EntryPusher(Component):
             turn.send_after_commit((ack_link,), DurableAck([(author, lineage, batch.last)]))
         elif can_wait:
             turn.is_urgent, turn.expects_commit = False, True
+
+    def _merge(self, turn: Turn, link: PeerLink, author: NodeId, batch: Batch, until_s: float) -> bool:
+        """Merge a batch, or keep an early one until `until_s`. Return False if a pull is needed."""
+        origin = author, batch.lineage
+        has_gap = batch.first > self._replica.versions.staged_head(origin) + 1
+        if has_gap and self._companions.involves_counter(entries := batch.entries(author)):
+            size = sum(map(row_bytes, entries))
+            self._early.setdefault(origin, []).append(EarlyBatch(link, batch, size, until_s))
+            self._early_bytes += size
+            if self._early_bytes > EARLY_BATCHES_BYTES_MAX:
+                self._discard_early()
+            return False
+        if self._disk.state.refuses_values and not batch_fits(self._replica, batch.entries(author)):
+            return False
+        if self._companions.is_partial(author, batch) or self._may_show_false_conflict(link, author, batch):
+            return False
+        return self._replica.merge_batch(turn, author, batch)
+
+    def _discard_early(self) -> None:
+        self._early, self._early_bytes = {}, 0
 
     def _note_routine(self, origin: Origin, batch: Batch) -> None:
         """Add a merged batch to `_routine_heads`, if it has no system row and directly follows the known head."""

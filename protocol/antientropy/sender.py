@@ -34,6 +34,7 @@ from ..core.turn import Turn
 from ..errors import CloseReason
 from ..limits import LOST_KEYS_MAX, MANIFEST_CHUNK_MAX, SYNC_ROWS_MAX
 from ..recovery.first_sync import FirstSync
+from ..replica.companions import Companions
 from ..replica.held_seqs import HeldSeqs
 from ..replica.manifest import ManifestBuilder, ManifestCheck
 from ..replica.messages import (
@@ -100,7 +101,9 @@ class SyncSender(Component):
         reports_skipped_rows: bool = False,
         supports_snapshots: Callable[[], bool] = lambda: False,
         is_source: Callable[[LinkId], bool] = lambda link: False,
+        companions: Companions | None = None,
     ) -> None:
+        self._companions = companions
         self._is_source = is_source
         self._supports_snapshots = supports_snapshots
         self._offers: dict[LinkId, int] = {}
@@ -284,7 +287,7 @@ class SyncSender(Component):
             ).fits
         is_witness = link in self._links and self._links[link].established.is_witness
         includes_keyspace = self._is_for_witnesses if is_witness else lambda keyspace: True
-        return ScanFilters(includes_keyspace, partial(self._is_below, floors), fits)
+        return ScanFilters(includes_keyspace, partial(self._is_below, floors), fits, self._companions)
 
     def _may_offer_snapshot(self, link: LinkId) -> bool:
         """Return whether this store is large, complete and intact, and the peer may have all of it."""

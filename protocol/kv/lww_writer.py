@@ -17,6 +17,7 @@ class LwwWriter:
 
     def __init__(self, replica: Replica, counter_reset: CounterReset) -> None:
         self._replica, self._counter_reset = replica, counter_reset
+        self.refresh = counter_reset.refresh
 
     def put(self, turn: Turn, full_key: FullKey, value: bytes | None, expires_ms: int) -> Entry:
         """Stage a write of a key, or a delete if `value` is None, and return its entry."""

@@ -41,7 +41,6 @@ from ..types import CommitNumber, FullKey, Payload
 from ..versions import REFRESH_SINCE, SILENCE_SINCE, TOMBSTONES_SINCE
 from .conflicts.resolution import SiblingWrites
 from .counters.increment import Counters
-from .counters.layout import refresh_fields
 from .ephemeral import EphemeralKeys
 from .idempotency import REQUEST_RECORD, IdempotencyCache
 from .lww_writer import LwwWriter
@@ -208,7 +207,7 @@ class KeyWriter(Component):
         elif not self._replica.is_visible(entry, time_ms):
             turn.reply_after_commit(touch.ref, KeyAbsent())
         else:
-            written = self._replica.put(turn, full_key, *refresh_fields(entry, time_ms + touch.ttl_ms))
+            written = self._lww_writer.refresh(turn, entry, time_ms + touch.ttl_ms)
             turn.reply_after_commit(touch.ref, Written((written,)))
 
     def set_expiry(self, turn: Turn, write: SetExpiry) -> None:
@@ -225,7 +224,7 @@ class KeyWriter(Component):
             turn.reply_after_commit(write.ref, KeyAbsent())
         else:
             record_keyspace_name(turn, self._replica, self._keyspaces, keyspace)
-            written = self._replica.put(turn, full_key, *refresh_fields(newest, write.expires_ms))
+            written = self._lww_writer.refresh(turn, newest, write.expires_ms)
             turn.reply_after_commit(write.ref, Written((written,)))
 
     def check_available(self, min_version: int = 1) -> RequestError | None:

@@ -8,18 +8,22 @@ every entry of the cut, or its successor, has been sent, and only then may the r
 vector. (A vector that was read at the end, or applied halfway, would lose rows permanently.)
 
 Two entries may share a sequence number (see antientropy/divergence.py). They go into the same chunk, because the
-next chunk starts after that number.
+next chunk starts after that number. The unsent parts of a counter also go into one chunk, at the position of the
+first (see companions.py).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from itertools import islice
 from typing import ClassVar, NamedTuple
 
 from ..core.rows import Entry
+from ..keyspaces.definitions import COUNTERS_KEYSPACE
 from ..limits import SNAPSHOT_REPLACED_MAX, SYNC_CHUNK_BYTES_MAX, SYNC_SAME_SEQ_BYTES_MAX, SYNC_SCANNED_MAX
-from ..types import FullKey
+from ..types import FullKey, NodeId
 from ..wire.fields import Head
+from .companions import Companions
 from .digests import FIRST_FULL_KEY, bucket_of
 from .entry import row_bytes
 from .held_seqs import HeldSeqs
@@ -36,6 +40,7 @@ class ScanFilters(NamedTuple):
     """Returns False for an entry that is newer than the manifest's floor, whose absence would prove nothing."""
     fits_receiver: Callable[[Entry], bool] | None
     """If the receiver's disk is full, returns whether it can store an entry all the same."""
+    companions: Companions | None = None
 
 
 class SnapshotScan:
@@ -61,6 +66,8 @@ class SnapshotScan:
         self._origin_index = 0
         self._after_seq = 0
         self._keys_to_reread: dict[FullKey, None] = dict.fromkeys(staged)
+        self._sent_early: set[tuple[int, NodeId, int, int]] = set()
+        """The versions of the entries that were sent as companions. If they are forgotten, they are sent again."""
         self.is_aborted = False
         """Whether the sync session must restart, because too many keys were replaced to track or an unsent entry
         was dropped.
@@ -144,11 +151,8 @@ class SnapshotScan:
                 if corrupt:
                     self.last_intact_seqs.setdefault(origin, last)
                 has_same_seq = entry.seq == self._after_seq
-                is_wanted = entry.hlc > self._refetch_above and self._filters.includes_keyspace(
-                    entry.keyspace
-                )
-                is_wanted = is_wanted and not self.held.includes(entry)
-                if not (chunk.try_add(entry, has_same_seq=has_same_seq) if is_wanted else chunk.skip()):
+                is_wanted = self._is_wanted(entry)
+                if not (self._add(chunk, entry, has_same_seq=has_same_seq) if is_wanted else chunk.skip()):
                     return False
                 self._after_seq = last = entry.seq
             if corrupt:
@@ -160,10 +164,52 @@ class SnapshotScan:
     def _reread_keys(self, store: Store, chunk: ChunkBuilder) -> bool:
         for full_key in list(self._keys_to_reread):
             entry = store.get(*full_key) if self._filters.includes_keyspace(full_key[0]) else None
-            if entry is not None and not chunk.try_add(entry):
+            if entry is not None and not self._add(chunk, entry):
                 return False
             del self._keys_to_reread[full_key]
         return True
+
+    def _is_wanted(self, entry: Entry) -> bool:
+        is_included = entry.hlc > self._refetch_above and self._filters.includes_keyspace(entry.keyspace)
+        return is_included and not self.held.includes(entry)
+
+    def _add(self, chunk: ChunkBuilder, entry: Entry, *, has_same_seq: bool = False) -> bool:
+        """Add an entry and its unsent companions to the chunk. Return False if the next chunk must try again.
+
+        Companions that exceed even an empty chunk take several, and the counter's entry comes last.
+        """
+        if not (entry.expires_ms or entry.keyspace == COUNTERS_KEYSPACE) or has_same_seq:
+            return chunk.try_add(entry, may_exceed=has_same_seq)
+        together = self._unsent_companions(entry)
+        if together and not chunk.has_room(sum(map(row_bytes, together))):
+            return False
+        if len(self._sent_early) > SNAPSHOT_REPLACED_MAX:
+            self._sent_early.clear()
+        for companion in together:
+            if not chunk.try_add(companion, may_exceed=True):
+                return False
+            self._sent_early.add(companion.version)
+        if entry.version not in self._sent_early:
+            return chunk.try_add(entry)
+        self._sent_early.remove(entry.version)
+        return True
+
+    def _unsent_companions(self, entry: Entry) -> list[Entry]:
+        """Return the unsent rows and the entry of the counter that `entry` is a part of, if that entry is unsent."""
+        companions = self._filters.companions
+        if companions is None or (owner := companions.owner(entry)) is None or not self._is_unsent(owner):
+            return []
+        return [*filter(self._is_unsent, islice(companions.rows(owner), SYNC_SCANNED_MAX)), owner]
+
+    def _is_unsent(self, entry: Entry) -> bool:
+        """Return whether the receiver may lack a stored entry. One beyond the cut may be behind the scan."""
+        head = self.cut.get(entry.origin, 0)
+        return (
+            entry.seq > self.receiver_heads.get(entry.origin, head)
+            and (entry.seq > head or self._is_unscanned(entry.origin, entry.seq))
+            and entry.version not in self._sent_early
+            and self._is_wanted(entry)
+        )
 
 
 class BucketScan:
@@ -216,16 +262,19 @@ class ChunkBuilder:
         self._skipped += 1
         return self._skipped < SYNC_SCANNED_MAX
 
-    def try_add(self, entry: Entry, *, has_same_seq: bool = False) -> bool:
-        """Add an entry to the chunk if it fits, and return whether it did.
+    def has_room(self, size: int, *, may_exceed: bool = False) -> bool:
+        """Return whether `size` more bytes may be added.
 
-        `has_same_seq` means that the entry has the previous entry's sequence number. It cannot go into a later
-        chunk, so a higher size limit applies.
+        `may_exceed` means that they belong in one chunk with the previous entry, so a higher limit applies.
         """
+        bytes_max = SYNC_SAME_SEQ_BYTES_MAX if may_exceed else SYNC_CHUNK_BYTES_MAX
+        is_full = len(self.entries) >= self._rows_max and not may_exceed
+        return not self.entries or not (is_full or self._bytes + size > bytes_max)
+
+    def try_add(self, entry: Entry, *, may_exceed: bool = False) -> bool:
+        """Add an entry to the chunk if it has room, and return whether it did."""
         size = row_bytes(entry)
-        bytes_max = SYNC_SAME_SEQ_BYTES_MAX if has_same_seq else SYNC_CHUNK_BYTES_MAX
-        is_full = len(self.entries) >= self._rows_max and not has_same_seq
-        if self.entries and (is_full or self._bytes + size > bytes_max):
+        if not self.has_room(size, may_exceed=may_exceed):
             return False
         self.entries.append(entry)
         self._bytes += size

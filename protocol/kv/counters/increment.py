@@ -39,7 +39,7 @@ from ..write_validation import (
     record_keyspace_name,
     resolve_for_write,
 )
-from .layout import parse_integer, refresh_fields, with_sum
+from .layout import parse_integer, with_sum
 from .reset import CounterReset
 from .sums import CounterSums
 
@@ -113,7 +113,7 @@ class Counters(Component):
         if abs(total) > COUNTER_VALUE_MAX:
             return RequestError("invalid", f"the counter would become {total}, which is out of range")
         if request.ttl_ms is not None and not newest.has_expiry:
-            self._replica.put(turn, full_key, *refresh_fields(newest, time_ms + request.ttl_ms))
+            self._counter_reset.refresh(turn, newest, time_ms + request.ttl_ms)
         self._sums.add(turn, current, by, b"" if has_old_members else b" " + current.encoded_id)
         return CountResult(total)
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from ...antientropy.peer_vectors import PeerVectors
 from ...antientropy.write_readiness import Readiness
 from ...clock import COUNTER_BITS, ClusterTime, timestamp_ms
 from ...core.component import Component
@@ -70,7 +71,9 @@ class CounterReset(Component, DataTypeRepair):
         time: ClusterTime,
         cluster: ClusterView,
         readiness: Readiness,
+        peer_heads: PeerVectors,
     ) -> None:
+        self._peer_heads = peer_heads
         self._replica, self._keyspaces, self._store = replica, keyspaces, store
         self._time = time
         self._cluster = cluster
@@ -94,6 +97,8 @@ class CounterReset(Component, DataTypeRepair):
         elif not current.is_deleted_counter or _parse_canonical_integer(value) is None:
             # No client has seen the increments that a deleted counter hides.
             self._write_resets(turn, shares_in(rows))
+        if generation == generation_of(current):
+            self._repeat_resets(turn, rows)
         fields: EntryFields = (value, expires_ms, 0)
         if supports_resets and value is None and current.is_live_at(time_ms):
             fields = counters.deleted_fields(current)
@@ -128,11 +133,21 @@ class CounterReset(Component, DataTypeRepair):
         if self._has_expired(replaced, rows, time_ms):
             generation = self._end_generation(turn, replaced, rows)
             timestamp = max(timestamp, expires_ms << COUNTER_BITS)
+        else:
+            self._repeat_resets(turn, rows)
         if not is_live and (expires_ms <= time_ms or not _has_increments(rows)):
             expires_ms = 0
         is_weak = timestamp != replaced.value_hlc or not replaced.is_strong_refresh
         return self._replica.put(
             turn, full_key, *counter_fields(base, generation, expires_ms, timestamp, is_weak=is_weak)
+        )
+
+    def refresh(self, turn: Turn, entry: Entry, expires_ms: int) -> Entry:
+        """Stage a change of only the expiry time of any entry. An `expires_ms` of 0 removes the TTL."""
+        if entry.is_counter and self._is_lacked(entry):
+            self._repeat_resets(turn, self.rows(entry, corrupt=[]))
+        return self._replica.put(
+            turn, (entry.keyspace, entry.key), *counters.refresh_fields(entry, expires_ms)
         )
 
     def retire(self, turn: Turn, counter: Entry) -> None:
@@ -319,6 +334,19 @@ class CounterReset(Component, DataTypeRepair):
             _, separator, encoded_id = (row.value or b"").partition(b" ")
             value = b"%d%b%b" % (-amount_of(row), separator, encoded_id)
             self._replica.put(turn, (COUNTERS_KEYSPACE, row.key + RESET_SUFFIX), value, 0, row.value_hlc)
+
+    def _repeat_resets(self, turn: Turn, rows: list[Entry]) -> None:
+        """Copy the reset rows of other origins that a peer may lack, so that they are pushed with the counter."""
+        for reset in filter(None, (share.reset for share in shares_in(rows))):
+            full_key = COUNTERS_KEYSPACE, reset.key
+            if self._is_lacked(reset) and self._replica.newest(full_key) == reset:
+                self._replica.put(turn, full_key, reset.value, 0, reset.value_hlc)
+
+    def _is_lacked(self, entry: Entry) -> bool:
+        """Return whether a peer could merge this node's next write before `entry`."""
+        return entry.origin != self._replica.origin and bool(
+            self._peer_heads.links_lacking(entry.origin, entry.seq)
+        )
 
     def _is_left_to_author(self, share: CounterShare) -> bool:
         origin, seq = self._original_dot(share.row)

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from peernode.protocol.antientropy import pre_horizon
 from peernode.protocol.antientropy.pre_horizon import PreHorizonEntries
 from peernode.protocol.gc import orphan_entry_rewrite
-from peernode.protocol.kv import writes
+from peernode.protocol.kv.counters import layout
 from peernode.protocol.kv.counters.reset import CounterReset
 from peernode.protocol.kv.gc_tasks import StrayCounterRowsTask
 from peernode.protocol.replica import entry as entry_module
@@ -136,7 +136,7 @@ def refresh_is_a_write(patch):
     def as_a_write(original, entry, ends_ms):
         return original(entry, ends_ms) if entry.is_counter else (entry.value, ends_ms, 0)
 
-    wrap(patch, writes, "refresh_fields", as_a_write)
+    wrap(patch, layout, "refresh_fields", as_a_write)
 
 
 @caught_by(write_order.expires_after_it_is_lifted, "E7")

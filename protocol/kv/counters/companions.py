@@ -1,0 +1,50 @@
+"""Tells replication which entries of a counter must be stored in one commit.
+
+A counter's value is a sum over its entry and its rows (layout.py). With only some of them, a node would read a value
+that the counter never had: the base of a set plus the increments that it has cancelled, or the former base without
+them. If the writer then died, that value would stay. A sync session therefore sends the entry and its *companions*,
+the rows, in one chunk (replica/snapshot_scan.py), and a pushed batch is merged only in order (antientropy/push.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from ...core.rows import Entry
+from ...keyspaces.definitions import COUNTERS_KEYSPACE
+from ...replica.messages import Batch
+from ...replica.store import CorruptRow, Store
+from ...types import NodeId
+from .layout import counter_of, counter_prefix, increment_key
+
+
+class CounterCompanions:
+    """Implements `Companions` for the counters of one store."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+
+    def owner(self, entry: Entry) -> Entry | None:
+        if entry.keyspace != COUNTERS_KEYSPACE:
+            return entry if entry.is_counter else None
+        try:
+            counter = counter_of(entry)
+            return counter and self._store.get(counter.keyspace, counter.key)
+        except CorruptRow:
+            return None
+
+    def rows(self, owner: Entry) -> Iterable[Entry]:
+        return self._store.scan(COUNTERS_KEYSPACE, counter_prefix(owner), None, corrupt=[])
+
+    def involves_counter(self, entries: list[Entry]) -> bool:
+        return any(it.keyspace == COUNTERS_KEYSPACE or it.is_counter for it in entries)
+
+    def is_partial(self, author: NodeId, batch: Batch) -> bool:
+        if not batch.refreshes:  # each reset row is a refresh
+            return False
+        entries = batch.entries(author)
+        resets = (
+            it for it in entries if it.keyspace == COUNTERS_KEYSPACE and it.key != increment_key(it.key)
+        )
+        owners = {(it.keyspace, it.key) for it in map(counter_of, resets) if it is not None}
+        return bool(owners and owners - {(it.keyspace, it.key) for it in entries})

@@ -1,0 +1,248 @@
+"""A writer dies while its changes of a counter are on their way. The others read only values that it has had.
+
+- R9: after each of its commits, each survivor reads a value that a client has seen or written.
+"""
+
+from functools import partial
+from itertools import count
+from random import Random
+
+import pytest
+
+from peernode.protocol.antientropy import push
+from peernode.protocol.inputs import Touch
+from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
+from peernode.protocol.kv.counters import companions
+from peernode.protocol.kv.counters.reset import CounterReset
+from peernode.protocol.limits import GOSSIP_KEPT_S
+from peernode.protocol.replica import messages, snapshot_scan
+from peernode.protocol.replica.snapshot_scan import SnapshotScan
+from peernode.protocol.versions import PROTOCOL_MAX
+
+from ..cluster.checks import require
+from ..cluster.scripted import KEY, KEYSPACE, LONG_MS, ScriptedCluster, pull_session
+from ..cluster.test_permanent_gaps import HOP_S
+from ..mutation import Seeded, caught_by, mutants_of, noop, scripts_of
+from .clients import ignore
+
+REPLAY_S = 2 * GOSSIP_KEPT_S
+"""After this time, gossip no longer replays a batch to a peer that has missed it."""
+
+
+class CounterCluster(ScriptedCluster):
+    """Three nodes with a counter of 10, to which each of them has contributed."""
+
+    def __init__(self):
+        self.watched = []
+        super().__init__(3, protocol=PROTOCOL_MAX, sync_rows_max=4, tombstones_kept=100)
+        self.holder, self.other, self.writer = self.nodes
+        self.had = set()
+        for host, change in ((self.holder, b"1"), (self.holder, 2), (self.other, 3), (self.writer, 4)):
+            self.change(host, change)
+            self.advance(0.3)
+        self.had, self.watched = {b"10"}, [self.holder, self.other]
+
+    def change(self, host, change):
+        """Increment by an integer, set to bytes, delete for None, or give a TTL for "ttl"."""
+        if isinstance(change, int):
+            self.increment(host, change)
+        elif change == "ttl":
+            self.handle(host, Touch(ignore, DEFAULT_KEYSPACE, KEY, LONG_MS))
+        elif change is None:
+            self.delete(host)
+        else:
+            self.put(host, value=change, ttl_ms=None)
+        time_ms = host.node.queries.time_ms(self.instant(host))
+        self.had.add(getattr(host.node.queries.root_store.latest((KEYSPACE, KEY), time_ms), "value", None))
+
+    def store(self, host, *commit):
+        super().store(host, *commit)
+        self.at(0.0, self.check)
+
+    def check(self):
+        for host in (it for it in self.watched if it.node is not None):
+            value = self.value(host)
+            require(value in self.had, f"R9: {host.name} reads {value}, but the counter had {self.had}")
+
+    def write_backlog(self, *changes):
+        """Make changes on the isolated writer, with other writes after each."""
+        self.isolate(self.writer)
+        for change in changes:
+            self.change(self.writer, change)
+            self.fill(self.writer, 12)
+        self.advance(0.5)
+
+    def reconnect(self):
+        self.link(self.writer, self.holder)
+        self.step_until(lambda: pull_session(self.holder))
+
+    def end(self, host):
+        """Stop a node for good, and check what the others are left with."""
+        self.isolate(host)
+        self.crash(host)
+        self.advance(2 * HOP_S)
+        self.check()
+        require(len(self.visible_values()) == 1, f"R4: the survivors read {self.visible_values()}")
+
+    def require_after_return(self, expected):
+        self.boot(self.writer)
+        self.heal()
+        require(self.visible_values() == {expected}, f"R4: the counter ends at {self.visible_values()}")
+
+
+def change_overtakes_the_upload(earlier=b"0", later=b"100", expected=b"100"):
+    """A change is pushed while the upload has yet to bring the one before it."""
+    cluster = CounterCluster()
+    cluster.isolate(cluster.writer)
+    cluster.fill(cluster.writer, 200)
+    cluster.write_backlog(earlier)
+    cluster.advance(REPLAY_S)
+    cluster.reconnect()
+    cluster.change(cluster.writer, later)
+    cluster.advance(0.1)
+    assert pull_session(cluster.holder) is not None
+    cluster.end(cluster.writer)
+    cluster.require_after_return(expected)
+
+
+def upload_breaks_between_two_sets():
+    """The reset rows of the first set are uploaded long before the entry of the second."""
+    cluster = CounterCluster()
+    cluster.write_backlog(b"50", b"100")
+    cluster.lose_batches(cluster.holder)
+    cluster.reconnect()
+    cluster.step_until(lambda: cluster.holder.disk.get(KEYSPACE, b"other/1"))
+    cluster.end(cluster.writer)
+
+
+def survivor_builds_on_a_set(change=b"100"):
+    """Only one node has received a set. It changes the counter, and dies too."""
+    cluster = CounterCluster()
+    cluster.write_backlog(b"0")
+    cluster.hold_pulls(cluster.other, 60.0)
+    cluster.lose_batches(cluster.holder)
+    cluster.reconnect()
+    cluster.step_until(lambda: cluster.value(cluster.holder) == b"0")
+    cluster.crash(cluster.writer)
+    cluster.change(cluster.holder, change)
+    cluster.advance(0.3)
+    cluster.end(cluster.holder)
+
+
+def commit_takes_several_batches():
+    """The batch with the reset rows of a set arrives, and that with its entry does not."""
+    cluster = CounterCluster()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(messages, "BATCH_BYTES_MAX", 1)
+        cluster.change(cluster.writer, b"100")
+        cluster.advance(2.0)
+    require(cluster.visible_values() == {b"100"}, f"R4: the nodes read {cluster.visible_values()}")
+
+
+def counter_is_busy_during_an_upload():
+    """Increments that are pushed during an upload leave no gap after it, or a busy counter would always have one."""
+    cluster = CounterCluster()
+    cluster.isolate(cluster.writer)
+    cluster.fill(cluster.writer, 200)
+    cluster.advance(REPLAY_S)
+    cluster.reconnect()
+    cluster.step_until(lambda: cluster.holder.disk.get(KEYSPACE, b"other/10"))
+    cluster.hold_pulls(cluster.holder, 60.0)
+    cluster.change(cluster.writer, 1)
+    cluster.step_until(lambda: not pull_session(cluster.holder))
+    cluster.change(cluster.writer, 1)
+    cluster.advance(0.3)
+    require(cluster.value(cluster.holder) == b"12", "liveness: increments arrive only by sync sessions")
+
+
+def random_upload(seed):
+    """The writer makes random changes before and during its upload, which ends after a random number of steps."""
+    cluster, rng, bits = CounterCluster(), Random(seed), count(4)
+
+    def draw():
+        return rng.choice((1 << next(bits), b"%d" % (1 << next(bits)), b"0", None, "ttl"))
+
+    cluster.write_backlog(*(draw() for _ in range(rng.randint(1, 5))))
+    cluster.advance(rng.choice((0.0, REPLAY_S)))
+    cluster.reconnect()
+    for _ in range(rng.randrange(4)):
+        cluster.advance(rng.uniform(0.0, 0.05))
+        cluster.change(cluster.writer, draw())
+    cluster.advance(rng.uniform(0.0, 0.1))
+    cluster.end(cluster.writer)
+
+
+@pytest.mark.seeds(60, sample=2)
+def test_random_uploads(seed):
+    """The survivors never read a value that the counter did not have."""
+    random_upload(seed)
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    "case", [(None, b"100", b"100"), (b"100", 3, b"103"), (b"100", "ttl", b"100"), (None, 3, b"3")], ids=str
+)
+def test_no_change_overtakes_a_reset(case):
+    """Neither a set, an increment nor a TTL is shown without the set or delete before it."""
+    change_overtakes_the_upload(*case)
+
+
+def test_a_counter_may_have_more_rows_than_a_chunk(monkeypatch):
+    """Its rows take several chunks, and the session still ends."""
+    cluster = CounterCluster()
+    cluster.watched = []
+    cluster.write_backlog(b"100")
+    for name in ("SYNC_CHUNK_BYTES_MAX", "SYNC_SAME_SEQ_BYTES_MAX"):
+        monkeypatch.setattr(snapshot_scan, name, 200)
+    for host in cluster.nodes:
+        cluster.lose_batches(host)
+    cluster.heal()
+    assert cluster.visible_values() == {b"100"}
+
+
+@caught_by(change_overtakes_the_upload, "R9")
+def merges_counters_beyond_a_gap(patch):
+    """A pushed change of a counter is merged although earlier writes of its author are missing."""
+    patch.setattr(companions.CounterCompanions, "involves_counter", noop)
+
+
+@caught_by(upload_breaks_between_two_sets, "R9")
+@caught_by(Seeded(random_upload, range(20)), "R9")
+def uploads_rows_one_by_one(patch):
+    """A sync session sends each row of a counter at its own position."""
+    patch.setattr(SnapshotScan, "_unsent_companions", lambda *_: [])
+
+
+@caught_by(survivor_builds_on_a_set, "R9")
+@caught_by(partial(survivor_builds_on_a_set, "ttl"), "R9")
+def relies_on_the_resets_of_others(patch):
+    """A write of a counter is pushed without another node's reset rows, which a peer still lacks."""
+    patch.setattr(CounterReset, "_repeat_resets", noop)
+
+
+@caught_by(commit_takes_several_batches, "R9")
+def merges_a_reset_without_its_set(patch):
+    """A batch is merged although it ends between the rows of one set."""
+    patch.setattr(companions.CounterCompanions, "is_partial", noop)
+
+
+@caught_by(counter_is_busy_during_an_upload, "liveness")
+def discards_early_batches(patch):
+    """A batch that must wait for a gap to close is discarded, which opens the next gap."""
+    patch.setattr(push, "EARLY_BATCHES_BYTES_MAX", 0)
+
+
+MUTANTS = mutants_of(__name__)
+
+
+@pytest.mark.parametrize("script", scripts_of(MUTANTS))
+def test_schedule_passes(script):
+    """Each schedule that catches a mutant passes without it."""
+    script()
+
+
+@pytest.mark.rotating
+@pytest.mark.parametrize("mutant", MUTANTS, ids=str)
+def test_mutant_is_caught(mutant):
+    """Each mutant violates the invariant that is meant to catch it."""
+    mutant.assert_caught()
