@@ -21,7 +21,7 @@ def any_node_deletes_counter_rows(patch):
     """A node treats the counter rows of other members as if those members had left."""
 
     def all_have_left(original, *args):
-        original(*args[:-2], overriding(args[-2], has_left=lambda node: True), args[-1])
+        original(*args[:-3], overriding(args[-3], has_left=lambda node: True), *args[-2:])
 
     wrap(patch, CounterReset, "__init__", all_have_left)
 
