@@ -21,6 +21,7 @@ from .limits import SCAN_BYTES_MAX, SCAN_ROWS_MAX
 from .membership.table import MemberState
 from .replica.digests import DigestTotals
 from .replica.entry import dots_of_version
+from .replica.messages import as_vector
 from .replica.store import Origin
 from .replica.vanished_rows import VANISHED_ERROR
 from .store_wiring import StoreComponents
@@ -188,6 +189,11 @@ class StoreQueries:
     def own_head(self) -> int:
         """The sequence number of this node's last entry."""
         return self._store.replica.versions.own_head
+
+    def checkpointed_heads(self, heads: list[Head]) -> list[int]:
+        """Return for each of `heads` the head of its origin in the vector checkpoints among them, or -1."""
+        listed = self._store.replica.versions.checkpoints.contents_of(as_vector(heads))
+        return [listed.get((NodeId(node), lineage), -1) for node, lineage, _ in heads]
 
     @property
     def token_heads(self) -> list[Head]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from base64 import urlsafe_b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar, cast
 
 import msgspec
@@ -13,6 +13,7 @@ from peernode.protocol.core.blob_format import BlobRef
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Barrier, Put, PutMany, Resolve, Touch, Transact
+from peernode.protocol.tokens.session import ScopedHead
 from peernode.protocol.types import Instant
 from peernode.protocol.wire.fields import Head
 
@@ -63,6 +64,8 @@ class DaemonState:
 
         A frontend replaces the hook in order to cache encoded responses.
         """
+        self.prune_token: Callable[[Sequence[ScopedHead]], Sequence[ScopedHead]] = lambda heads: heads
+        """Hook that drops a session token's redundant heads of shards: see features/sharding/token_pruning.py."""
         self.metrics: NodeMetrics | None = None
         self.certificate: ServerCertificate | None = None
         """The certificate of the Redis and HTTP ports, or None if they do not use TLS."""

@@ -128,7 +128,8 @@ def decode_session_token(token: str) -> SessionHeads | RequestError:
 
 def encode_token(api: Api, shard_heads: Sequence[ScopedHead]) -> str:
     """Return the session token of the root store, extended by `shard_heads`."""
-    return urlsafe_b64encode(msgspec.msgpack.encode([*api.store.queries.token_heads, *shard_heads])).decode()
+    heads = [*api.store.queries.token_heads, *api.shared.prune_token(shard_heads)]
+    return urlsafe_b64encode(msgspec.msgpack.encode(heads)).decode()
 
 
 def respond_with_token(

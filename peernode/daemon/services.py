@@ -15,6 +15,7 @@ from ..features.access import startup as access
 from ..features.events import methods as event
 from ..features.locks import lease_tracking as lock_lease_tracking
 from ..features.sharding import routing as sharding
+from ..features.sharding import token_pruning
 
 Service = Callable[[Api], None]
 
@@ -30,6 +31,7 @@ READ_ONLY_SERVICES: tuple[Service, ...] = (
 
 SERVICES: tuple[Service, ...] = (
     *READ_ONLY_SERVICES,
+    token_pruning.start,
     report_responder.start,
     member_reports.start,
     access.start,

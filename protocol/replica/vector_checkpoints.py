@@ -170,19 +170,15 @@ class VectorCheckpoints:
     def head_in(self, heads: Vector, origin: Origin) -> int:
         """Return the head of `origin` in the version vector `heads`, looking inside its checkpoints too."""
         head = heads.get(origin, 0)
-        return (
-            max(head, self._checkpoint_contents(heads).get(origin, 0))
-            if origin in self._listed_origins
-            else head
-        )
+        return max(head, self.contents_of(heads).get(origin, 0)) if origin in self._listed_origins else head
 
     def expand(self, heads: Vector) -> dict[Origin, int]:
         """Return `heads` with each checkpoint replaced by its contents. Unknown checkpoints are dropped."""
-        return _without_checkpoints(_merge_into(dict(self._checkpoint_contents(heads)), heads))
+        return _without_checkpoints(_merge_into(dict(self.contents_of(heads)), heads))
 
     def prune(self, heads: Vector) -> dict[Origin, int]:
         """Return `heads` without the items that one of its own checkpoints already covers."""
-        expanded = self._checkpoint_contents(heads)
+        expanded = self.contents_of(heads)
         return {origin: head for origin, head in heads.items() if head > expanded.get(origin, -1)}
 
     def heads_to_compare(self, heads: Vector, extra_origins: Iterable[Origin] = ()) -> dict[Origin, int]:
@@ -199,7 +195,7 @@ class VectorCheckpoints:
             if not is_checkpoint(it)
         }
 
-    def _checkpoint_contents(self, heads: Vector) -> dict[Origin, int]:
+    def contents_of(self, heads: Vector) -> dict[Origin, int]:
         """Return all items that the checkpoints in `heads` list, following nested checkpoints."""
         checkpoints = _checkpoints_in(heads)
         if checkpoints not in self._expansion_cache:

@@ -7,14 +7,16 @@ each writer and lineage, which is correct for both kinds, so they need not know 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from itertools import chain
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import chain, pairwise
 from typing import Annotated
 
 import msgspec
 
 from ..keyspaces.placement import ShardId
-from ..limits import TOKEN_HEADS_MAX
+from ..kv.reads import ISSUER_RUN_OFFSET
+from ..limits import SHARD_REPLICAS_MAX, TOKEN_HEADS_MAX
+from ..replica.vector_checkpoints import CHECKPOINT_LINEAGE
 from ..wire.fields import Counter, Head
 
 SCOPE_BYTES = 10
@@ -69,6 +71,39 @@ def join_heads(*vectors: Iterable[Head]) -> list[Head]:
     """Return the least version vector that covers all of `vectors`."""
     highest = {(writer, lineage): head for writer, lineage, head in sorted(chain(*vectors))}
     return [(*origin, head) for origin, head in highest.items()]
+
+
+def shards_to_prune(token: Sequence[ScopedHead]) -> dict[ShardId, list[ScopedHead]]:
+    """Return the heads of each shard for which a token has several checkpoints, or several runs of one issuer.
+
+    A token cannot keep growing without one of the two.
+    """
+    marks = sorted(
+        writer[:SCOPE_BYTES] if lineage == CHECKPOINT_LINEAGE else writer
+        for writer, lineage, _ in token
+        if lineage >= CHECKPOINT_LINEAGE
+    )
+    parts: dict[bytes, list[ScopedHead]] = {
+        mark[:SCOPE_BYTES]: [] for mark, following in pairwise(marks) if mark == following
+    }
+    for head in token if parts else ():
+        if (scope := head[0][:SCOPE_BYTES]) in parts:
+            parts[scope].append(head)
+    return {(int.from_bytes(it[:8], "big"), int.from_bytes(it[8:], "big")): parts[it] for it in parts}
+
+
+def prune_heads(heads: list[ScopedHead], checkpointed: Mapping[tuple[bytes, int], int]) -> list[ScopedHead]:
+    """Return one shard's heads without those that `checkpointed` covers, and without outdated issuers.
+
+    A replica looks only at the latest run of each issuer. Beyond as many issuers as a shard can have replicas, the
+    earliest are dropped, which can only make a request wait for more (see kv/reads.py).
+    """
+    issuers = sorted((lineage, writer) for writer, lineage, _ in heads if lineage >= ISSUER_RUN_OFFSET)
+    latest = sorted({writer: (lineage, writer) for lineage, writer in issuers}.values())
+    return [
+        *((writer, lineage, 0) for lineage, writer in latest[-SHARD_REPLICAS_MAX:]),
+        *(it for it in heads if it[1] < ISSUER_RUN_OFFSET and it[2] > checkpointed.get(it[:2], -1)),
+    ]
 
 
 def _scope_of(shard: ShardId) -> bytes:

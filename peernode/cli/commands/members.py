@@ -119,7 +119,7 @@ def leave(context: Context, force: bool, cancel: bool) -> None:
         is_only_hub = not cancel and is_needed_by_sites(node.members())
         if cancel:
             node.call("cluster.leave", cancel=True)
-        elif (replicas := node.status().get("shard_replicas")) is not None:
+        elif (replicas := node.call("node.status").get("shard_replicas")) is not None:
             if replicas and not context.output.is_json:
                 context.output.notice(f"shard replicas to hand off first: {replicas}")
             if not context.has_timeout:

@@ -238,7 +238,7 @@ def run_service(view: Api, call: ServiceCall, respond: Callable[[object], None])
         else:
             respond(outcome)
 
-    heads = unscope_heads(call.after, (view.node.node_id, *view.node.members, *view.store.queries.writers))
+    heads = replica_heads_of(view, call.after)
     if has_reached(replica_of(view), heads):
         function(view, call.params, respond)
     else:
@@ -267,6 +267,11 @@ def token_heads_of(api: Api, shard: ShardId, heads: list[Head]) -> list[ScopedHe
     """Convert the version vector of a replica to its form in a session token."""
     me, members = api.node.node_id, api.node.members
     return scope_heads(shard, heads, lambda node: node == me or node in members)
+
+
+def replica_heads_of(view: Api, heads: list[ScopedHead]) -> list[Head]:
+    """Convert a shard's part of a session token to a version vector of the local replica."""
+    return unscope_heads(heads, (view.node.node_id, *view.node.members, *view.store.queries.writers))
 
 
 ROUTER = FeatureState(ServiceRouter)

@@ -26,6 +26,7 @@ SERVICE_TABLE = {
     "redis.wait": "peernode.frontends.redis.cluster.wait.count_acks",
     "redis.client": "peernode.frontends.redis.server.report_client",
     "redis.relay": "peernode.frontends.redis.cluster.forwarder.relay",
+    "token.checkpointed": "peernode.features.sharding.token_pruning.checkpointed_heads",
 } | {
     name: f"peernode.{spec.on_replica or spec.function}"
     for name, spec in METHOD_TABLE.items()

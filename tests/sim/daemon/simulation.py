@@ -133,6 +133,7 @@ class Host:
         self.seeds: tuple[str, ...] = ()
         self.expected_members = 0
         self.profile = Profile.LAN
+        self.tags: dict[str, str] = {}
         self._has_runtime = False
         self.is_up = self.is_witness = False
         self.fails_sync = False
@@ -288,6 +289,7 @@ class Host:
         setup.is_witness, setup.network = self.is_witness, self.profile
         setup.secret_id = self.secret.id if self.secret is not None else b""
         setup.seeds, setup.expected_members = self.seeds or directory.seeds(), self.expected_members
+        setup.tags = self.tags
         setup.new_committer = self._committer
         return await serve(setup, self.environment, log, self._stop, self._on_ready)
 

@@ -52,8 +52,8 @@ if TYPE_CHECKING:
     from random import Random
 
 FIRST_RUN_META_KEY = "first_run"
-CHECKPOINT_ORIGINS_MIN = 8
-"""A shard compacts its version vector at this many closed writers, because each status carries the whole vector."""
+CHECKPOINT_ORIGINS_MIN = 3
+"""A shard compacts its version vector at this many closed writers, because statuses and session tokens carry it."""
 SESSION_ID_BITS = 32
 AWAKE_S = 12.0
 """How long a replica runs its timers every `shard_tick_s` after it was used. This outlasts their short delays."""

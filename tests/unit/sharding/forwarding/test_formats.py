@@ -10,8 +10,17 @@ from peernode.protocol.features.sharding.forwarding.channel import Channel, Chan
 from peernode.protocol.features.sharding.forwarding.messages import Forward, Forwarded, ForwardedRequest
 from peernode.protocol.features.sharding.forwarding.scan import merge_pages
 from peernode.protocol.keyspaces.placement import Placement
+from peernode.protocol.kv.reads import ISSUER_RUN_OFFSET
 from peernode.protocol.limits import FORWARD_WINDOW_BYTES
-from peernode.protocol.tokens.session import advance_heads, heads_of_shard, scope_heads, unscope_heads
+from peernode.protocol.replica.vector_checkpoints import CHECKPOINT_LINEAGE
+from peernode.protocol.tokens.session import (
+    advance_heads,
+    heads_of_shard,
+    prune_heads,
+    scope_heads,
+    shards_to_prune,
+    unscope_heads,
+)
 
 
 def test_the_window_waits_for_acknowledgements():
@@ -63,6 +72,18 @@ def test_a_replica_gets_only_its_own_heads():
         scope_heads((7, 1), [(member, 1, 9)], member.__eq__),
     )
     assert unscope_heads(heads_of_shard((7, 0), advance_heads(first, second)), [member]) == heads
+
+
+def test_pruning_keeps_every_head_beyond_the_checkpoints():
+    """Only covered heads and an issuer's earlier runs are dropped, and only in shards whose heads have piled up."""
+    a, b, run = b"a" * 32, b"b" * 32, ISSUER_RUN_OFFSET
+    kept = [(a, run + 2, 0), (b, run + 1, 0), (a, 2, 6), (a, 3, 1), (b"c" * 32, CHECKPOINT_LINEAGE, 1)]
+    pruned = scope_heads((7, 1), kept, {a, b}.__contains__)
+    dropped = scope_heads((7, 1), [(a, run + 1, 0), (a, 1, 5)], a.__eq__)
+    short = scope_heads((7, 0), kept, {a, b}.__contains__)
+    assert shards_to_prune(short + pruned + dropped) == {(7, 1): pruned + dropped}
+    writer = dropped[0][0]
+    assert sorted(prune_heads(pruned + dropped, {(writer, 1): 5, (writer, 2): 5})) == sorted(pruned)
 
 
 @given(st.text("{}ab").map(str.encode), st.integers(1, 256))

@@ -1,0 +1,91 @@
+"""Removes the redundant heads of shards from the session tokens in responses.
+
+A replica writes under a new lineage after each restart. Its version vector stays short, because vector checkpoints
+replace the closed lineages. But errors, `kv.token` and clients with concurrent requests join that vector with the
+session's earlier heads, which would keep the closed lineages in the token forever.
+
+A head is removed only if a checkpoint in the same token stands for it, so the token waits for the same writes as
+before. Only replicas know what a checkpoint lists. A node without one asks in the background and prunes a later
+response, so that no request waits for a shard that it does not use.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from peernode.protocol.keyspaces.placement import ShardId
+from peernode.protocol.limits import TOKEN_HEADS_MAX
+from peernode.protocol.tokens.session import (
+    ScopedHead,
+    TokenHeads,
+    advance_heads,
+    prune_heads,
+    shards_to_prune,
+)
+
+from ...api.api import Api
+from .routing import replica_heads_of, route, shards_of
+from .shard_api import shard_api
+
+CheckpointedHeads = dict[tuple[bytes, int], int]
+"""For each writer and lineage in a shard's part of a token, its head in the checkpoints of that part."""
+
+
+class ShardPart(msgspec.Struct, frozen=True):
+    """The parameters of the service `token.checkpointed`: the heads of one shard in a token."""
+
+    heads: TokenHeads
+
+
+class TokenPruner:
+    """Prunes tokens, and caches what it has learned about their checkpoints, up to `TOKEN_HEADS_MAX` heads."""
+
+    def __init__(self, api: Api) -> None:
+        self._api = api
+        self._cache: dict[frozenset[tuple[bytes, int]], CheckpointedHeads] = {}
+        self._cached_heads = 0
+
+    def prune(self, heads: Sequence[ScopedHead]) -> Sequence[ScopedHead]:
+        """Return an equivalent of a token's heads of shards, without those that are known to be redundant."""
+        pruned: list[ScopedHead] = []
+        for shard, part in shards_to_prune(heads).items():
+            if checkpointed := self._look_up(shard, part):
+                pruned += prune_heads(part, checkpointed)
+        return advance_heads(heads, pruned) if pruned else heads
+
+    def _look_up(self, shard: ShardId, part: list[ScopedHead]) -> CheckpointedHeads:
+        """Return a replica's answer, which is empty until it arrives. Only other writers cause another request."""
+        origins = frozenset(head[:2] for head in part)
+        if origins not in self._cache:
+            if self._cached_heads > TOKEN_HEADS_MAX:
+                self._cache, self._cached_heads = {}, 0
+            self._cached_heads += len(origins)
+            self._ask(shard, ShardPart(part), self._cache.setdefault(origins, {}))
+        return self._cache[origins]
+
+    def _ask(self, shard: ShardId, part: ShardPart, result: CheckpointedHeads) -> None:
+        api = self._api
+
+        def on_outcome(outcome: object) -> None:
+            if isinstance(outcome, list):
+                result.update(zip((head[:2] for head in part.heads), outcome, strict=False))
+
+        async def ask_remotely() -> None:
+            route(api, shard, "token.checkpointed", part, on_outcome, is_write=False, is_long_poll=True)
+
+        if (replica := api.node.shards.ready(shard)) is not None:
+            checkpointed_heads(shard_api(api, replica), part, on_outcome)
+        elif (definition := api.node.shards.definitions.get(shard[0])) and shard in shards_of(definition):
+            api.runtime.start_task(ask_remotely)
+
+
+def start(api: Api) -> None:
+    """Have the tokens of all responses pruned."""
+    api.shared.prune_token = TokenPruner(api).prune
+
+
+def checkpointed_heads(view: Api, part: ShardPart, respond: Callable[[list[int]], None]) -> None:
+    """Respond with a number for each head of `part`: the head of its writer in the checkpoints of `part`, or -1."""
+    respond(view.store.queries.checkpointed_heads(replica_heads_of(view, part.heads)))
