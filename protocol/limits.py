@@ -398,7 +398,7 @@ those of its last runs."""
 RANGES_MAX = 64
 """Gaps that are tracked in the sequence numbers of one origin. Anti-entropy fills any others."""
 RETRACTIONS_MAX = 16
-"""Lineages for which a member record retracts entries with wrong timestamps. The oldest are dropped first."""
+"""The newest lineages of a member whose retractions its record announces. All retractions are stored as rows too."""
 RESERVED_SEQS = 4096
 """Sequence numbers that are reserved for writes that are acknowledged before they are durable. A restart skips the
 unused ones."""
@@ -592,7 +592,7 @@ more room or restarts."""
 SHARD_PURGE_ROWS_MAX = 500
 """Entries of a dropped shard replica that one commit erases."""
 SHARD_RETRACTIONS_MAX = 64
-"""Writers whose retracted future timestamps a shard replica remembers and passes on."""
+"""The newest writers whose retractions a shard replica's status announces."""
 
 CHUNK_BYTES_MAX = 960 * 1024
 """One chunk of a blob. It fits into one client request, and is a multiple of every SQLite page size."""

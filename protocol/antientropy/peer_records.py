@@ -32,4 +32,7 @@ class NodeRecord(msgspec.Struct):
     synced_run: int = 0
     """The peer's run id at the time when this node last fetched all its entries."""
     is_refetched: bool = False
-    """Whether a re-fetch session has completed since the last call of `SyncReceiver.refetch`."""
+    """Whether a re-fetch session has completed since the last call of `SyncReceiver.refetch`.
+
+    It matters only if sequence numbers were reused. For retractions, see refetches.py.
+    """

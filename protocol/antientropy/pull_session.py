@@ -19,6 +19,7 @@ from ..limits import CHECKPOINTS_ADVERTISED_MAX, HELD_BOUNDS_MAX, SYNC_SESSIONS_
 from ..replica.manifest import Manifest
 from ..replica.messages import Chunk, ChunkRequest, Floor, Pull, ResumeVector, as_truncated_heads, as_vector
 from ..replica.replica import Replica
+from ..replica.retractions import Fingerprint
 from ..replica.store import Origin, Store
 from ..replica.vector_checkpoints import CHECKPOINT_LINEAGE, VectorCheckpoints, is_checkpoint
 from ..types import CommitNumber, FullKey, Instant, LinkId, NodeId, node_text
@@ -175,6 +176,8 @@ class PullSession(msgspec.Struct):
     last_progress_s: float
     last_logged_s: float
     refetch_above: int = 0
+    retractions: Fingerprint | None = None
+    """In a re-fetch, the retractions that this node knew when the session began."""
     next_index: int = 0
     requested_index: int = 0
     """The index of the last chunk that the sender is allowed to send."""

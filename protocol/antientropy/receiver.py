@@ -61,6 +61,7 @@ from .pull_session import (
     ResumePoints,
 )
 from .reconcile import Reconciler
+from .refetches import CompletedRefetches
 from .running_pulls import RunningPulls
 from .snapshot.transfer import BlockFetched, SnapshotReceiver
 from .space_wait import SpaceWait
@@ -130,6 +131,8 @@ class SyncReceiver(Component):
         self._space = SpaceWait(config, disk, self.missing_heads)
         self._deferral = DeferralWait(config, replica.floors, write_gate)
         self._resume = ResumePoints(store)
+        self._refetches = CompletedRefetches(store)
+        self._retraction_changes = replica.retractions.change_count
 
     @property
     def deadline_s(self) -> float:
@@ -156,7 +159,7 @@ class SyncReceiver(Component):
         if link.established.is_witness:
             self.peer_heads.pop(link.peer, None)
         self._enqueue(turn, QueuedPull(link.id, link.known_run))
-        if self._refetch_above and not self._by_node[link.peer].is_refetched:
+        if self._refetch_above(link.peer):
             self._enqueue(turn, QueuedPull(link.id, is_refetch=True))
 
     def refetch(self, turn: Turn) -> None:
@@ -167,9 +170,10 @@ class SyncReceiver(Component):
         """
         for record in self._by_node.values():
             record.is_refetched = False
-        if self._refetch_above:
-            for link in self._links:
-                self._enqueue(turn, QueuedPull(link, is_refetch=True))
+        self._retraction_changes = self._replica.retractions.change_count
+        for link in self._links.values():
+            if self._refetch_above(link.peer):
+                self._enqueue(turn, QueuedPull(link.id, is_refetch=True))
 
     def pull(self, turn: Turn, link: LinkId, *, has_stranded: bool = False) -> None:
         """Queue a session with a peer, unless one is queued already. See `Pull.has_stranded`."""
@@ -226,8 +230,7 @@ class SyncReceiver(Component):
             self.missing_heads.clear()  # the pulls below request all of them
             for link in self._links:
                 self._enqueue(turn, QueuedPull(link))
-            if self._refetch_above:
-                self.refetch(turn)
+            self.refetch(turn)
         self._start_next(turn)
         if not self.is_catching_up:
             self._first_sync.on_sync_idle(turn)
@@ -235,6 +238,8 @@ class SyncReceiver(Component):
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
         """Request the next chunk, or start the next session, if it was waiting for this commit."""
         self.missing_heads.on_durable(turn.now.mono_s)
+        if self._retraction_changes != self._replica.retractions.change_count:
+            self.refetch(turn)
         for session in self._running.values():
             session.on_durable(turn, commit_number)
             self.snapshots.request_next(turn, session)
@@ -244,6 +249,7 @@ class SyncReceiver(Component):
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
         """Abandon the sessions, whose staged rows are lost, and schedule a new pull from all peers."""
         self._resume = ResumePoints(self._store)
+        self._refetches = CompletedRefetches(self._store)
         if self.is_busy:
             self._retry_at_s = self._space.on_commit_failed(turn.now.mono_s)
         self._running.clear()
@@ -623,6 +629,8 @@ class SyncReceiver(Component):
             self._adopt_cut(turn, session)
         elif not session.has_deferred:
             self._by_node[session.node].is_refetched = True
+            if session.retractions is not None and not session.has_skipped:
+                self._refetches.record(turn, session.node, session.retractions)
             if self._write_gate.seq_reuse.on_refetched(turn, session.node):
                 self._enqueue(turn, QueuedPull(session.link))
         if self._counts_as_full_sync(session):
@@ -690,11 +698,13 @@ class SyncReceiver(Component):
             return
         self._resume.save(turn, session.advance_to(position, lineage), self._replica.drop_count)
 
-    @property
-    def _refetch_above(self) -> int:
-        """The lowest timestamp above which entries must be re-fetched, or 0 if none must be."""
-        cutoffs = self._replica.retractions.earliest_cutoff, self._write_gate.seq_reuse.refetch_above
-        return min(filter(None, cutoffs), default=0)
+    def _refetch_above(self, peer: NodeId) -> int:
+        """Return the lowest timestamp above which entries must be re-fetched from `peer`, or 0 if none must be."""
+        retracted = self._replica.retractions.earliest_cutoff_since(self._refetches.get(peer))
+        reused = self._write_gate.seq_reuse.refetch_above
+        if reused and self._by_node[peer].is_refetched:
+            reused = 0
+        return min(filter(None, (retracted, reused)), default=0)
 
     def _enqueue(self, turn: Turn, queued: QueuedPull) -> None:
         if queued.link in self._links and not (queued.is_refetch and self._is_witness(queued.link)):
@@ -725,10 +735,12 @@ class SyncReceiver(Component):
         self.pulls.last_id += 1
         refetch_above = 0
         if queued.is_refetch:
-            refetch_above = self._refetch_above
+            refetch_above = self._refetch_above(node)
         elif queued.is_repair:
             refetch_above = REFETCH_ALL
         session = PullSession(queued, queued.link, node, self.pulls.last_id, now_s, now_s, refetch_above)
+        if queued.is_refetch and self._replica.retractions.has_any:
+            session.retractions = self._replica.retractions.fingerprint
         self._running[queued.link] = session
         if (record := self._by_link[queued.link]).unfinished_since_s is None:
             record.unfinished_since_s = now_s

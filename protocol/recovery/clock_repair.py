@@ -3,8 +3,8 @@
 A node may run alone with a wrong clock, because it created its cluster or was partitioned. When it connects to
 other nodes, cluster time is corrected, and the timestamps that it issued lie in the future. The other nodes defer
 such entries, and no write could supersede them before their time. Their author, and only the author, therefore
-*retracts* them: its member record gives a cutoff timestamp for each of its lineages. In one commit, it rewrites the
-entries that are still current under a new lineage, with correct timestamps.
+*retracts* them: it stores a cutoff timestamp for each of its lineages (replica/retractions.py). In the same commit,
+it rewrites the entries that are still current under a new lineage, with correct timestamps.
 
 A retracted entry stays readable where it is current, and loses against every entry that is not retracted. All nodes
 that know the same retractions therefore agree on the order. An entry that a retracted one had superseded may win
@@ -28,10 +28,12 @@ from ..core.durability_queue import AwaitedCommit
 from ..core.rows import Entry, MetaRow
 from ..core.turn import Turn
 from ..errors import RequestError
+from ..keyspaces.definitions import SYSTEM_KEYSPACE
 from ..keyspaces.index import Keyspaces
 from ..limits import RETRACTIONS_MAX
 from ..membership.cluster_view import ClusterView
 from ..replica.replica import HLC_META_KEY, Replica
+from ..replica.retractions import retraction_key
 from ..replica.store import Store
 from ..types import CommitNumber
 
@@ -42,7 +44,7 @@ RetractionCutoffs = list[tuple[int, int]]
 
 
 def stored_retractions(store: Store) -> RetractionCutoffs:
-    """Return the cutoffs by which this node has retracted its own entries with future timestamps."""
+    """Return the retractions that this node announces, which are those of its newest lineages."""
     stored = store.get_meta(RETRACTIONS_META_KEY)
     return msgspec.msgpack.decode(stored, type=RetractionCutoffs) if stored else []
 
@@ -103,10 +105,7 @@ class ClockRepair(Component):
         turn.log(
             "clock.mended", entries=str(len(entries)), ahead_ms=str(timestamp_ms(self._clock.last - cutoff))
         )
-        cutoffs = dict(self.cutoffs)
-        for lineage in self._lineages():
-            cutoffs[lineage] = min(cutoff, cutoffs.get(lineage, cutoff))
-        self.cutoffs = sorted(cutoffs.items())[-RETRACTIONS_MAX:]
+        self._retract(turn, cutoff)
         self._rewrite(turn, entries, cutoff)
         self._awaited_commit.wait_for(turn.commit_number)
 
@@ -121,7 +120,8 @@ class ClockRepair(Component):
     def _load(self) -> None:
         """Restore this node's retractions and latest timestamp from the store."""
         self.cutoffs = stored_retractions(self._store)
-        self._replica.retractions.replace(self._node, self.cutoffs)
+        self._replica.retractions.set_staged({})
+        self._replica.retractions.add(self._node, self.cutoffs)
         self._clock.observe(int.from_bytes(self._store.get_meta(HLC_META_KEY) or b"", "big"))
         self._awaited_commit.cancel()
 
@@ -153,11 +153,22 @@ class ClockRepair(Component):
             entry
         )
 
-    def _rewrite(self, turn: Turn, entries: list[Entry], cutoff: int) -> None:
+    def _retract(self, turn: Turn, cutoff: int) -> None:
+        """Set the clock back, begin a new lineage, and retract what all earlier ones have written after `cutoff`."""
+        replica, me = self._replica, self._node
+        cutoffs = replica.retractions.of(me)
+        for lineage in self._lineages():
+            cutoffs[me, lineage] = min(cutoff, cutoffs.get((me, lineage), cutoff))
+        self.cutoffs = sorted((lineage, hlc) for (_, lineage), hlc in cutoffs.items())[-RETRACTIONS_MAX:]
         self._clock.last = cutoff
-        self._replica.horizons.clamp_timestamps(cutoff)
-        self._replica.versions.begin_lineage(turn, self._new_lineage())
-        self._replica.retractions.add(self._node, self.cutoffs)
+        replica.horizons.clamp_timestamps(cutoff)
+        replica.versions.begin_lineage(turn, self._new_lineage())
+        replica.retractions.set_staged(cutoffs)
+        for origin, hlc in sorted(cutoffs.items()):
+            if replica.newest(full_key := (SYSTEM_KEYSPACE, retraction_key(origin, hlc))) is None:
+                replica.put(turn, full_key, b"", 0)
+
+    def _rewrite(self, turn: Turn, entries: list[Entry], cutoff: int) -> None:
         restamper = TimestampRewriter(entries, cutoff, self._latest_ms)
         for entry in sorted(entries, key=restamper.sort_key):
             full_key = (entry.keyspace, entry.key)

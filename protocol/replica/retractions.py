@@ -3,16 +3,36 @@
 A node that wrote with a clock in the future retracts those entries once its clock is corrected (see
 recovery/clock_repair.py). A retraction names a lineage and a cutoff: every entry of that lineage with a later
 timestamp is retracted, and loses against any entry that is not.
+
+Each retraction is a row of the system keyspace that is never changed or deleted. The author also *announces* those of
+its newest lineages, which is faster, and is all that versions before 0.6 read.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from hashlib import sha256
+from itertools import groupby
+from math import inf
+from struct import Struct
 
 from ..core.rows import Entry
+from ..keyspaces.definitions import INTERNAL_KEY_PREFIX
 from ..limits import RETRACTIONS_MAX
 from ..types import NodeId
 from .store import Origin
+
+KEY_PREFIX = INTERNAL_KEY_PREFIX + b"retracted"
+KEY_SUFFIX = Struct(">32sQQ")
+"""The node, the lineage and the cutoff. The row's value means nothing."""
+
+Fingerprint = tuple[int, bytes]
+"""Identifies a set of retractions by its latest cutoff and a hash."""
+
+
+def retraction_key(origin: Origin, cutoff: int) -> bytes:
+    """Return the key of the system keyspace that retracts the entries of `origin` after `cutoff`."""
+    return KEY_PREFIX + KEY_SUFFIX.pack(*origin, cutoff)
 
 
 class Retractions:
@@ -23,37 +43,79 @@ class Retractions:
 
     def __init__(self, has_voters: Callable[[int], bool]) -> None:
         self._has_voters = has_voters
+        self._announced: dict[Origin, int] = {}
+        self._stored: dict[Origin, int] = {}
+        self._staged: dict[Origin, int] = {}
         self._cutoffs: dict[Origin, int] = {}
-        """For each origin with a retraction, the latest timestamp that is still valid."""
+        """For each origin with a retraction from any of the three sources, the latest timestamp that is valid."""
         self.has_any = False
+        self.change_count = 0
 
     def add(self, node: NodeId, cutoffs: Iterable[tuple[int, int]]) -> bool:
-        """Record a node's retractions, given as (lineage, cutoff). Return whether anything changed."""
-        before = dict(self._cutoffs)
-        for lineage, hlc in cutoffs:
-            origin = (node, lineage)
-            self._cutoffs[origin] = min(hlc, self._cutoffs.get(origin, hlc))
-        lineages = sorted(lineage for author, lineage in self._cutoffs if author == node)
-        for lineage in lineages[:-RETRACTIONS_MAX]:  # keep only the newest lineages, as the author does
-            del self._cutoffs[node, lineage]
-        self.has_any = bool(self._cutoffs)
-        return self._cutoffs != before
+        """Record a node's announced retractions, given as (lineage, cutoff). Return whether anything changed."""
+        news = [(it, cutoff) for it, cutoff in cutoffs if cutoff < self._cutoffs.get((node, it), inf)]
+        if not news:
+            return False
+        self._announced |= {(node, lineage): cutoff for lineage, cutoff in sorted(news, reverse=True)}
+        origins, before = sorted(it for it in self._announced if it[0] == node), self.change_count
+        for origin in origins[:-RETRACTIONS_MAX]:  # keep only the newest lineages, as the author does
+            del self._announced[origin]
+        self._update(*origins)
+        return self.change_count != before
 
-    def replace(self, node: NodeId, cutoffs: Iterable[tuple[int, int]]) -> None:
-        """Replace all of a node's retractions. Used when the previous ones were never persisted."""
-        self._cutoffs = {origin: hlc for origin, hlc in self._cutoffs.items() if origin[0] != node}
-        self.add(node, cutoffs)
+    def on_system_entry(self, key: bytes) -> None:
+        """Apply a durable row of the system keyspace if it is a retraction."""
+        if key.startswith(KEY_PREFIX) and len(key) == len(KEY_PREFIX) + KEY_SUFFIX.size:
+            node, lineage, cutoff = KEY_SUFFIX.unpack_from(key, len(KEY_PREFIX))
+            self._stored[node, lineage] = min(cutoff, self._stored.get((node, lineage), cutoff))
+            self._update((node, lineage))
 
-    def all(self) -> list[tuple[NodeId, int, int]]:
-        """Return (node, lineage, cutoff timestamp) for each writer that has retracted entries."""
-        return [(*origin, cutoff) for origin, cutoff in self._cutoffs.items()]
+    def set_staged(self, cutoffs: dict[Origin, int]) -> None:
+        """Replace the retractions of this node that are in force before their rows are durable."""
+        earlier, self._staged = self._staged, cutoffs
+        self._update(*earlier, *cutoffs)
+
+    def of(self, node: NodeId) -> dict[Origin, int]:
+        """Return the cutoff of each origin of `node` that has a retraction."""
+        return {origin: cutoff for origin, cutoff in self._cutoffs.items() if origin[0] == node}
+
+    def newest(self) -> list[tuple[NodeId, int, int]]:
+        """Return (node, lineage, cutoff timestamp) for as many of each node's lineages as it may announce."""
+        by_node = groupby(sorted(self._cutoffs), key=lambda origin: origin[0])
+        return [(*it, self._cutoffs[it]) for _, origins in by_node for it in list(origins)[-RETRACTIONS_MAX:]]
 
     @property
     def earliest_cutoff(self) -> int:
         """The lowest timestamp above which any entries are retracted, or 0 if there are no retractions."""
         return min(self._cutoffs.values(), default=0)
 
+    @property
+    def fingerprint(self) -> Fingerprint:
+        latest = max(self._cutoffs.values(), default=0)
+        return latest, self._hash_up_to(latest)
+
+    def earliest_cutoff_since(self, fingerprint: Fingerprint | None) -> int:
+        """Return a timestamp at or below each cutoff that is new since `fingerprint` was taken, or 0 if none is."""
+        if fingerprint is None or fingerprint[1] != self._hash_up_to(fingerprint[0]):
+            return self.earliest_cutoff
+        return min((cutoff for cutoff in self._cutoffs.values() if cutoff > fingerprint[0]), default=0)
+
     def is_retracted(self, entry: Entry) -> bool:
         """Return whether the author has retracted `entry`. Entries committed by voters never are."""
         cutoff = self._cutoffs.get(entry.origin) if self._cutoffs else None
         return cutoff is not None and entry.hlc > cutoff and not self._has_voters(entry.keyspace)
+
+    def _update(self, *origins: Origin) -> None:
+        sources = self._announced, self._stored, self._staged
+        for origin in origins:
+            cutoff = min((source[origin] for source in sources if origin in source), default=None)
+            self.change_count += cutoff != self._cutoffs.get(origin)
+            if cutoff is None:
+                self._cutoffs.pop(origin, None)
+            else:
+                self._cutoffs[origin] = cutoff
+        self.has_any = bool(self._cutoffs)
+
+    def _hash_up_to(self, latest: int) -> bytes:
+        keys = (retraction_key(*item) for item in self._cutoffs.items() if item[1] <= latest)
+        return sha256(b"".join(sorted(keys))).digest()[:8]

@@ -26,6 +26,7 @@ from peernode.protocol.features.sharding.replicas.takeover import PrimaryRole
 from peernode.protocol.kv.reads import KeyReader
 from peernode.protocol.replica.messages import Batch, ChunkRequest, Pull, as_truncated_heads, as_vector
 from peernode.protocol.replica.replica import Replica
+from peernode.protocol.replica.retractions import Retractions
 from peernode.protocol.tokens import session as tokens
 
 from ..mutation import caught_by, wrap
@@ -254,9 +255,16 @@ def replicas_share_counter_row(patch):
     )
 
 
+@caught_by(scenarios.wrong_clocks_with_restarts, "convergence")
+def only_announced_retractions_count(patch):
+    """A replica knows only the retractions of each node's newest lineages."""
+    patch.setattr(Retractions, "on_system_entry", lambda *_: None)
+
+
 @caught_by(scenarios.wrong_clocks, "convergence")
 def retractions_stored_once(patch):
-    """A retraction whose commit has failed is never announced."""
+    """A retraction whose commit has failed is never announced to peers that do not read its row."""
+    patch.setattr(Retractions, "on_system_entry", lambda *_: None)
     patch.setattr(ShardComponents, "store_missing_retractions", lambda *_: None)
 
 

@@ -11,6 +11,7 @@ from peernode.protocol.features.sharding.replicas.messages import (
     ReplicaState,
     ShardStatus,
 )
+from peernode.protocol.limits import RETRACTIONS_MAX
 from peernode.protocol.replica.messages import Batch, Chunk, Pull
 
 from ..cluster.checks import require
@@ -369,6 +370,24 @@ def wrong_clocks() -> None:
             cluster.boot(machine)
         cluster.advance(6)
         cluster.overwrite(a)
+        cluster.advance()
+    cluster.settle([a, b])
+
+
+def wrong_clocks_with_restarts() -> None:
+    """A replica writes from the future under more lineages than a status can announce for one node."""
+    cluster, a, b = founded("ab", 2)
+    rounds = [(600_000, (a, b)), *RETRACTIONS_MAX * [(600_000, (a,))], (0, (a, b))]
+    for number, (skew_ms, machines) in enumerate(rounds):
+        for machine in machines:
+            cluster.crash(machine)
+            machine.skew_ms = skew_ms
+            cluster.boot(machine)
+        cluster.advance(6 if len(machines) > 1 else 2)
+        if number and skew_ms:
+            put(cluster, a)
+        else:
+            cluster.overwrite(a)
         cluster.advance()
     cluster.settle([a, b])
 

@@ -19,6 +19,7 @@ from peernode.protocol.membership.record import MemberRecord
 from peernode.protocol.recovery.write_gate import RunIdentity
 from peernode.protocol.replica.entry import WireEntry
 from peernode.protocol.replica.messages import Batch, Chunk, OriginRows, Pull, as_heads
+from peernode.protocol.replica.retractions import KEY_PREFIX
 from peernode.protocol.replica.store import Origin
 
 from ...sim.cluster.fakes import Disk
@@ -62,7 +63,9 @@ def correct_clock(rig: Rig) -> list[Effect]:
 
 
 def staged(effects: list[Effect]) -> list[Entry]:
-    return [row for stage in effects_of(effects, Stage) for row in stage.rows if isinstance(row, Entry)]
+    """Return the staged entries, except the rows that store retractions."""
+    rows = [row for stage in effects_of(effects, Stage) for row in stage.rows]
+    return [row for row in rows if isinstance(row, Entry) and not row.key.startswith(KEY_PREFIX)]
 
 
 def time_ms(rig: Rig) -> int:
@@ -86,7 +89,7 @@ def test_entries_from_the_future_are_written_again() -> None:
         (b"gone", None),
     ]
     assert {entry.lineage for entry in entries} == {rig.node.origin[1]} != {1}
-    assert [entry.seq for entry in entries] == [1, 2, 3]
+    assert [entry.seq for entry in entries] == [2, 3, 4]  # after the retraction
     assert {timestamp_ms(entry.hlc) for entry in entries} == {time_ms(rig)}
     assert [entry.expires_ms for entry in entries] == [0, time_ms(rig) + 60_000, 0]
 
@@ -134,7 +137,7 @@ def test_retraction_is_announced_once_durable() -> None:
     record, pull, batch = sent
     assert isinstance(record, MemberRecord) and isinstance(pull, Pull) and isinstance(batch, Batch)
     assert (record.voided, pull.refetch_above) == ([(1, cutoff)], cutoff)
-    assert (batch.lineage, batch.first, batch.last) == (rig.node.origin[1], 1, 3)
+    assert (batch.lineage, batch.first, batch.last) == (rig.node.origin[1], 1, 4)
 
 
 class LargeDisk(Disk):
@@ -215,6 +218,23 @@ def test_retraction_survives_restart() -> None:
     assert record.voided == retractions == [(1, retractions[0][1])]
     late = Entry(KEYSPACE, b"k", retractions[0][1] + 1, restarted.keys.node_id, 1, 1, b"v")
     assert restarted.node.components.replica.retractions.is_retracted(late)
+
+
+def test_a_year_of_lineages_is_retracted() -> None:
+    """All lineages stay retracted after a restart, and the member record is one that earlier versions accept."""
+    disk, me = Disk(), Rig().keys.node_id
+    hlc = EPOCH_MS << COUNTER_BITS
+    written = [Entry(KEYSPACE, b"%d" % day, hlc + day, me, day, 1, b"v") for day in range(2, 367)]
+    disk.apply((*written, *(HeadRow(*entry.origin, 1) for entry in written)))
+    rig = Rig(disk=disk, identity=RunIdentity(1, 0, 400, bytes(16))).start()
+    rig.handle(put())
+    rig.commit()
+    correct_clock(join_and_sync(rig, B, C))
+    rig.commit()
+    restarted = Rig(disk=disk, identity=RunIdentity(2, 1, rig.node.origin[1], bytes(16))).start()
+    assert all(map(restarted.node.components.replica.retractions.is_retracted, written))
+    announced = restarted.node.components.membership.record.voided
+    assert [lineage for lineage, _ in announced] == [*range(352, 367), 400]
 
 
 # Other nodes
@@ -323,6 +343,21 @@ def test_refetch_runs_once_per_peer_and_retraction() -> None:
                 rig.receive(B, B.envelope(Chunk(pulls[-1].session, 0, 1, [], [], None, True))) + rig.commit()
             )
     assert refetches == [(1, now), (1, now), (3, now - 1), (3, now - 1)]
+
+
+def test_retraction_during_refetch_is_not_counted_as_done() -> None:
+    """A re-fetch that began before a retraction with an earlier cutoff is repeated, also after a restart."""
+    rig = join_and_sync(Rig().start(), B)
+    now = EPOCH_MS + int(rig.now_s * 1000) << COUNTER_BITS
+    (pull,) = payloads(rig.receive(B, B.signed_record(1, voided=[(LINEAGE, now)])), Pull)
+    assert isinstance(pull, Pull)
+    rig.receive(B, B.signed_record(2, voided=[(LINEAGE, now - 1)]))
+    rig.receive(B, B.envelope(Chunk(pull.session, 0, 1, [], [], None, True)))
+    rig.wait(1.0)
+    restarted = Rig(disk=rig.disk, run=2).start()
+    restarted.join(B)
+    effects = restarted.receive(B, B.envelope(Chunk(1, 0, 1, [], [], None, True))) + restarted.commit()
+    assert [pull.refetch_above for pull in payloads(effects, Pull) if isinstance(pull, Pull)] == [now - 1]
 
 
 def test_refetch_is_repeated_after_failed_commit() -> None:

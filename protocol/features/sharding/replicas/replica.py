@@ -306,8 +306,6 @@ class ShardReplica:
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
         self._all.on_commit_failed(turn, error)
-        # Clock repair has just discarded the retractions of this node's earlier replicas of the shard.
-        self.components.add_retractions(self.components.stored_retractions())
 
     def on_rollback(self, turn: Turn, discarded: list[Entry]) -> None:
         self._all.on_rollback(turn, discarded)
