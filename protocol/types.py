@@ -5,7 +5,7 @@ from __future__ import annotations
 from base64 import b32decode, b32encode
 from collections.abc import Iterable
 from functools import lru_cache
-from typing import ClassVar, NewType, Protocol
+from typing import ClassVar, NamedTuple, NewType, Protocol
 
 import msgspec
 
@@ -116,3 +116,10 @@ def parse_node_id(text: str) -> NodeId:
     if len(node) != 32:
         raise ValueError(f"{text!r} is not a valid node id")
     return NodeId(node)
+
+
+class Validity(NamedTuple):
+    """Identifies a ticket or a password that expires. A password may be added again with another expiry."""
+
+    id: bytes
+    expires_ms: int

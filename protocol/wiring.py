@@ -58,6 +58,7 @@ from .lifecycle.client_tickets import ClientTickets
 from .lifecycle.drain import Drain
 from .lifecycle.formation import ClusterFormation
 from .lifecycle.known_peers import KnownPeers
+from .lifecycle.lifetimes import CredentialLifetimes
 from .lifecycle.login_gate import LoginGate
 from .lifecycle.node_tickets import NodeTickets
 from .lifecycle.removal import MemberRemoval
@@ -89,7 +90,7 @@ from .replica.custody import MemberCustody
 from .replica.observers import MergeObserver
 from .replica.store import Origin, Store, holds_keys
 from .store_wiring import StoreComponents, stored_hlc
-from .types import Instant, Keys, LinkId, NodeId
+from .types import Instant, Keys, LinkId, NodeId, Validity
 from .wire import hello
 from .wire.registry import MessageRegistry
 
@@ -233,6 +234,9 @@ class Components(StoreComponents):
         self.login_gate = LoginGate(self.keyspaces, self.first_sync, self.write_gate)
         self.access_writer = AccessWriter(replica, self.keyspaces, self.readiness, self.time)
         tickets = ClientTickets(replica, store, revocations, self.readiness)
+        self.lifetimes = CredentialLifetimes(
+            replica, store, self.time, self.readiness, self._ticket_issue_times, now
+        )
         self.invitations = Invitations(
             self.keys,
             store.records,
@@ -245,6 +249,7 @@ class Components(StoreComponents):
             user_tickets=UserTickets(
                 self.config.name, replica, self.keyspaces, self.access_writer, revocations
             ),
+            lifetimes=self.lifetimes,
             replication=self.key_writer,
         )
         self.drain = Drain(replica, self.sync_receiver, self.membership, self.sharding.router)
@@ -316,6 +321,7 @@ class Components(StoreComponents):
             self.removal,
             self.revocations,
             self.invitations,
+            self.lifetimes,
             self.access_writer,
             self.login_gate,
         )
@@ -370,6 +376,9 @@ class Components(StoreComponents):
     def _mirror(self) -> Mirror:
         assert self.uplink is not None
         return self.uplink.mirror
+
+    def _ticket_issue_times(self, time_ms: int) -> dict[Validity, int]:
+        return self.invitations.issue_times(time_ms)
 
     def _needs_acks(self) -> bool:
         return self.access_writer.needs_acks or super()._needs_acks()

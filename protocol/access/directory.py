@@ -21,6 +21,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from ..errors import RequestError
+from ..types import Validity
 from .rights import Permission, Rights
 from .rows import KEY_PREFIX, AccessRow, CredentialKind, UserCredential, decode_row, is_access_key
 
@@ -70,7 +71,10 @@ class UserDirectory:
         """For each ticket, whether valid or not, the id of the row that added it."""
         self.added_repeatedly: set[str] = set()
         """The names for which `creators_of` may list several nodes."""
+        self.shortened: dict[Validity, int] = {}
+        """The expiries that replace later ones, which a fast clock has caused (see lifecycle/lifetimes.py)."""
         self.change_count = 0
+        self._issue_times: dict[Validity, int] = {}
         self._creators: defaultdict[tuple[str, RowIds], list[str]] = defaultdict(list)
         self._removals: defaultdict[tuple[str, Permission | None], RemovalHistory] = defaultdict(
             RemovalHistory
@@ -95,6 +99,10 @@ class UserDirectory:
             self._additions[row.user, row.user_removals][row_id] = row
             if row.credential is not None:
                 self._owners[row.credential.id].add(row.user)
+                if row.credential.expires_ms:
+                    self._issue_times[Validity(row.credential.id, row.credential.expires_ms)] = (
+                        row.author.at_ms
+                    )
                 if row.credential.kind is CredentialKind.TICKET:
                     self.ticket_rows[row.credential.id] = row_id
             elif row.grant is None:
@@ -109,6 +117,17 @@ class UserDirectory:
         else:
             predecessors = row.user_removals if row.grant is None else row.grant_removals
             self._removals[row.user, row.grant].add(row_id, predecessors)
+
+    def issue_times(self) -> dict[Validity, int]:
+        """Return when each expiring credential that is not revoked was issued, by the clock that set its expiry."""
+        return {it: issued_ms for it, issued_ms in self._issue_times.items() if it.id not in self.revoked}
+
+    def shorten(self, expiries: dict[Validity, int]) -> None:
+        """Replace `shortened`."""
+        if expiries != self.shortened:
+            self.shortened = expiries
+            self._cache.clear()
+            self.change_count += 1
 
     def user(self, name: str) -> User | None:
         """Return the current state of a user, or None if there is no such user."""
@@ -164,11 +183,11 @@ class UserDirectory:
 
     def find_addition(self, row: AccessRow) -> RowIds:
         """Return the id of a row that adds the same as `row` and follows all known removals, if there is one."""
-        wanted = row.grant, row.credential, self.with_known_removals(row).grant_removals
-        rows = self._current_additions(row.user).items()
-        return next(
-            ((row_id,) for row_id, it in rows if (it.grant, it.credential, it.grant_removals) == wanted), ()
-        )
+        wanted = row.grant, self._credential_of(row), self.with_known_removals(row).grant_removals
+        for row_id, it in self._current_additions(row.user).items():
+            if (it.grant, self._credential_of(it), it.grant_removals) == wanted:
+                return (row_id,)
+        return ()
 
     def find_ticket(self, ticket_id: bytes) -> AccessRow | None:
         """Return the row that added a ticket, even if the ticket has ended since."""
@@ -191,11 +210,18 @@ class UserDirectory:
     def _current_additions(self, name: str) -> dict[bytes, AccessRow]:
         return self._additions.get((name, self.latest_removals(name)), {})
 
+    def _credential_of(self, row: AccessRow) -> UserCredential | None:
+        """Return the credential of a row with the expiry that is in force."""
+        credential = row.credential
+        if credential and (expires_ms := self.shortened.get(Validity(credential.id, credential.expires_ms))):
+            return replace(credential, expires_ms=expires_ms)
+        return credential
+
     def _derive(self, name: str) -> User | None:
         rows = self.effective_additions(name).values()
         if not any(row.grant is None and row.credential is None for row in rows):
             return None
         grants = (it.grant for it in rows if it.grant)
-        credentials = [it.credential for it in rows if it.credential]
+        credentials = list(filter(None, map(self._credential_of, rows)))
         credentials.sort(key=lambda it: (it.expires_ms or inf, it.ticket))  # the longest validity wins
         return User(name, Rights(grants), {it.id: it for it in credentials})

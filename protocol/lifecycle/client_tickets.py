@@ -13,6 +13,7 @@ from __future__ import annotations
 import msgspec
 
 from ..antientropy.write_readiness import Readiness
+from ..clock import timestamp_ms
 from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import DECODE_ERRORS
@@ -21,7 +22,7 @@ from ..keyspaces.definitions import INTERNAL_KEY_PREFIX, SYSTEM_KEYSPACE
 from ..membership.admission.revocation import Revocations
 from ..replica.replica import Replica
 from ..replica.store import Store
-from ..types import NodeId
+from ..types import NodeId, Validity
 
 KEY_PREFIX = INTERNAL_KEY_PREFIX + b"ticket"
 ID_BYTES = 8
@@ -57,10 +58,15 @@ class ClientTickets:
         entry = self._entries(ticket_id).get(b"")
         if entry is None or self._revocations.find(entry.origin[0]) is not None:
             return None
-        try:
-            return _row_decoder.decode(entry.value or b"")
-        except DECODE_ERRORS:
-            return None
+        return _decode(entry)
+
+    def write_times(self) -> dict[Validity, int]:
+        """Return the time in the timestamp of each ticket's entry."""
+        return {
+            Validity(row.ticket_id, row.expires_ms): timestamp_ms(entry.hlc)
+            for suffix, entry in self._entries(b"").items()
+            if len(suffix) == ID_BYTES and (row := _decode(entry)) is not None
+        }
 
     def is_dropped(self, ticket_id: bytes) -> bool:
         entry = self._replica.newest((SYSTEM_KEYSPACE, KEY_PREFIX + ticket_id))
@@ -112,3 +118,10 @@ class ClientTickets:
         entries = (*stored, *self._replica.staged_in(SYSTEM_KEYSPACE))
         newest = {it.key[len(prefix) :]: it for it in entries if it.key.startswith(prefix)}
         return {suffix: entry for suffix, entry in newest.items() if entry.value is not None}
+
+
+def _decode(entry: Entry) -> ClientTicketRow | None:
+    try:
+        return _row_decoder.decode(entry.value or b"")
+    except DECODE_ERRORS:
+        return None

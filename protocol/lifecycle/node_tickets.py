@@ -16,6 +16,7 @@ from hashlib import sha256
 
 import msgspec
 
+from ..clock import timestamp_ms
 from ..core.rows import Entry, RecordRow
 from ..core.turn import Turn
 from ..errors import DECODE_ERRORS
@@ -33,7 +34,7 @@ from ..limits import TICKET_TTL_MS_MAX
 from ..membership.admission.revocation import Revocations
 from ..replica.replica import Replica
 from ..replica.store import Store
-from ..types import Keys, NodeId
+from ..types import Keys, NodeId, Validity
 
 TICKET_PREFIX, USE_PREFIX = INTERNAL_KEY_PREFIX + b"invite", INTERNAL_KEY_PREFIX + b"joined"
 """Earlier versions store and relay keys with these prefixes, but do not interpret them."""
@@ -88,6 +89,14 @@ class NodeTickets:
 
     def ids(self) -> list[bytes]:
         return [terms.ticket_id for terms in self._all_terms()]
+
+    def write_times(self) -> dict[Validity, int]:
+        """Return the time in the timestamp of each ticket's entry."""
+        return {
+            Validity(signed.terms.ticket_id, signed.terms.expires_ms): timestamp_ms(entry.hlc)
+            for entry in self._entries(TICKET_PREFIX)
+            if (signed := _decode(entry)) is not None
+        }
 
     def is_known(self, ticket_id: bytes) -> bool:
         """Return whether this node has received a ticket or its deletion."""

@@ -33,7 +33,7 @@ from ...identity.tickets import (
 from ...inputs import Input
 from ...limits import TICKET_ADDRESSES_MAX, TICKET_TTL_MS_MAX, TICKET_USES_MAX, TICKETS_MAX
 from ...outcomes import Done, TicketCreated, TicketRedeemed
-from ...types import Grant, Keys, NodeId
+from ...types import Grant, Keys, NodeId, Validity
 from ...versions import SHARED_TICKETS_SINCE
 from ..cluster_view import ClusterView
 from .revocation import Revocations
@@ -101,6 +101,7 @@ class ClientTicketStore(Protocol):
     def has_fetched_all(self, turn: Turn) -> bool: ...
     def find(self, ticket_id: bytes) -> ClientTicketRow | None: ...
     def ids(self) -> list[bytes]: ...
+    def write_times(self) -> dict[Validity, int]: ...
     def is_dropped(self, ticket_id: bytes) -> bool: ...
     def users(self, ticket_id: bytes) -> list[NodeId]: ...
     def has_live(self, time_ms: int) -> bool: ...
@@ -115,6 +116,7 @@ class NodeTicketStore(Protocol):
 
     def find(self, ticket_id: bytes) -> SharedTicketRow | None: ...
     def ids(self) -> list[bytes]: ...
+    def write_times(self) -> dict[Validity, int]: ...
     def is_known(self, ticket_id: bytes) -> bool: ...
     def is_own(self, ticket_id: bytes) -> bool: ...
     def has_live(self, time_ms: int) -> bool: ...
@@ -139,6 +141,13 @@ class UserTicketStore(Protocol):
     def record_use(
         self, turn: Turn, row: UserTicketRow, client: NodeId, nonce: bytes, time_ms: int
     ) -> Entry | None: ...
+
+
+class Lifetimes(Protocol):
+    """Ends a ticket in time even if the clock is set back (see lifecycle/lifetimes.py)."""
+
+    def begin(self, turn: Turn, validity: Validity, ttl_ms: int) -> None: ...
+    def expiry_ms(self, validity: Validity) -> int: ...
 
 
 class ReplicationWaiter(Protocol):
@@ -166,10 +175,11 @@ class Invitations(Component):
         time: ClusterTime,
         node_tickets: NodeTicketStore,
         user_tickets: UserTicketStore,
+        lifetimes: Lifetimes,
         replication: ReplicationWaiter,
     ) -> None:
         self._client_tickets, self._node_tickets = client_tickets, node_tickets
-        self._user_tickets = user_tickets
+        self._user_tickets, self._lifetimes = user_tickets, lifetimes
         self._replication, self._time = replication, time
         self._check_version = check_version
         self._keys = keys
@@ -200,7 +210,14 @@ class Invitations(Component):
         in_use = filter(self.admitted_clients, (*self._client_tickets.used(), *local))
         valid = filter(None, map(self._find, ids))
         rows = {row.ticket_id: row for row in (*in_use, *valid, *self._user_tickets.listed())}
-        return sorted(rows.values(), key=lambda row: row.expires_ms)
+        shortened = (msgspec.structs.replace(row, expires_ms=self._expiry_ms(row)) for row in rows.values())
+        return sorted(shortened, key=lambda row: row.expires_ms)
+
+    def issue_times(self, time_ms: int) -> dict[Validity, int]:
+        """Estimate when each ticket that belongs to no user was issued. `time_ms` is the present."""
+        local = {Validity(row.ticket_id, row.expires_ms): time_ms for row in self.rows.values()}
+        written = local | self._node_tickets.write_times() | self._client_tickets.write_times()
+        return {validity: min(written_ms, time_ms) for validity, written_ms in written.items()}
 
     def admitted_clients(self, row: TicketRow) -> list[NodeId]:
         """Return the remote clients that have redeemed a ticket and have not been revoked by their ids."""
@@ -243,6 +260,7 @@ class Invitations(Component):
             command.uses,
         )
         entry = self._store_new(turn, row, command)
+        self._lifetimes.begin(turn, Validity(row.ticket_id, row.expires_ms), command.ttl_ms)
         shared_with = self._cluster.serving_addresses(SHARED_TICKETS_SINCE) if entry is not None else ()
         addresses = self._addresses(row, (*command.addresses, *shared_with))
         ticket = Ticket(command.ticket_id, command.secret, self._keys.cluster_key, addresses)
@@ -265,9 +283,9 @@ class Invitations(Component):
     def redeem(self, turn: Turn, command: RedeemTicket) -> None:
         request, joiner = command.request, NodeId(command.request.node_id)
         row = self._find(request.ticket_id)
-        outcome = check_join_request(
-            row, request, command.nonce, command.own_certificate, self._time.time_ms(turn.now)
-        )
+        # The row may be stored again, so the time is moved instead of the row's expiry.
+        time_ms = self._time.time_ms(turn.now) + (row.expires_ms - self._expiry_ms(row) if row else 0)
+        outcome = check_join_request(row, request, command.nonce, command.own_certificate, time_ms)
         if not self._can_decide(turn, request, row):
             turn.reply_after_commit(command.ref, NOT_READY)
         elif row is None and self._has_received(request.ticket_id):
@@ -305,6 +323,9 @@ class Invitations(Component):
     def is_leaked(self, row: TicketRow) -> bool:
         """Return whether a revoked node has used the ticket. It knows the secret and could join with a new key."""
         return any(self._revocations.find(NodeId(node)) for node in row.used_by)
+
+    def _expiry_ms(self, row: TicketRow) -> int:
+        return self._lifetimes.expiry_ms(Validity(row.ticket_id, row.expires_ms))
 
     def _own_count(self) -> int:
         return len(self.rows) + sum(map(self._node_tickets.is_own, self._node_tickets.ids()))
