@@ -40,7 +40,7 @@ class ScanFilters(NamedTuple):
     """Returns False for an entry that is newer than the manifest's floor, whose absence would prove nothing."""
     fits_receiver: Callable[[Entry], bool] | None
     """If the receiver's disk is full, returns whether it can store an entry all the same."""
-    companions: Companions | None = None
+    companions: Companions | None
 
 
 class SnapshotScan:
