@@ -5,7 +5,7 @@ record. Code compares those numbers only with the constants of this module. A fe
 version 1. The section "Versions" of README.md has the same list, and explains how to extend it.
 """
 
-PROTOCOL_MAX = 8
+PROTOCOL_MAX = 9
 """The highest version that this code supports."""
 
 EVENTS_SINCE = 2
@@ -119,3 +119,6 @@ SPARED_LINKS_SINCE = 8
 """A node that needs to know what a metered peer holds asks it, so writes on such a link need no heartbeat."""
 LEAVES_SINCE = 8
 """Members serve leaves."""
+
+COUNTER_COMPANIONS_SINCE = 9
+"""A node passes on the delete of a counter only together with its reset rows."""

@@ -30,7 +30,7 @@ from ...replica.replica import Replica
 from ...replica.store import CorruptRow, Origin, Store
 from ...replica.write_provenance import is_copy, original_dot
 from ...types import CommitNumber, FullKey
-from ...versions import COUNTER_RESETS_SINCE, REFRESH_SINCE
+from ...versions import COUNTER_COMPANIONS_SINCE, COUNTER_RESETS_SINCE, REFRESH_SINCE
 from . import layout as counters
 from .layout import (
     FIRST_GENERATION,
@@ -298,8 +298,9 @@ class CounterReset(Component, DataTypeRepair):
         if not hidden:
             return
         is_local = any(share.row.node == self._node_id for share in hidden)
-        undelivered = self._undelivered_origin(entry)
-        are_resets_in_flight = not self._replica.is_durable(entry) or (
+        has_resets = entry.is_counter and not self._cluster.replicas_below(COUNTER_COMPANIONS_SINCE)
+        undelivered = None if has_resets else self._undelivered_origin(entry)
+        are_resets_in_flight = not (has_resets or self._replica.is_durable(entry)) or (
             undelivered is not None and not is_closed(undelivered, self._replica, self._cluster)
         )
         if are_resets_in_flight or not (is_local or has_waited):

@@ -7,6 +7,7 @@ from peernode.protocol.inputs import Delete, Increment, Put, WaitForHeads, Write
 from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE, DEFAULT_KEYSPACE
 from peernode.protocol.outcomes import Done
 from peernode.protocol.replica.uncovered_writes import UNCOVERED_WRITE_RECORD
+from peernode.protocol.versions import COUNTER_COMPANIONS_SINCE
 
 from ..cluster.checks import require
 from ..cluster.scripted import KEY, KEYSPACE, LONG_MS, pull_session
@@ -277,7 +278,10 @@ def stray_increment_is_rewritten():
 
 
 def reset_rows_are_stranded(write=DELETE, expected=None, *, is_incremented_later=False):
-    """A delete or a set of a counter arrives without its reset row, and is rewritten as an orphan."""
+    """A delete or a set of a counter arrives without its reset row, and is rewritten as an orphan.
+
+    Only an older member sends a delete in that way.
+    """
     cluster = started(3)
     holder, other, author = cluster.nodes
     cluster.delete_and_purge(holder)
@@ -288,6 +292,9 @@ def reset_rows_are_stranded(write=DELETE, expected=None, *, is_incremented_later
     cluster.advance(0.3)
     entry = author.disk.get(KEYSPACE, KEY)
     cluster.crash(author)
+    for host in (holder, other) if write is DELETE else ():
+        member = host.node.components.membership.table.members[author.keys.node_id]
+        member.record = replace(member.record, protocol_max=COUNTER_COMPANIONS_SINCE - 1)
     if is_incremented_later:
         cluster.handle(holder, replace(ADD, by=2))
         cluster.advance(0.3)

@@ -12,7 +12,7 @@ import pytest
 from peernode.protocol.antientropy import push
 from peernode.protocol.inputs import Touch
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
-from peernode.protocol.kv.counters import companions
+from peernode.protocol.kv.counters import companions, reset
 from peernode.protocol.kv.counters.reset import CounterReset
 from peernode.protocol.limits import GOSSIP_KEPT_S
 from peernode.protocol.replica import messages, snapshot_scan
@@ -155,6 +155,23 @@ def counter_is_busy_during_an_upload():
     require(cluster.value(cluster.holder) == b"12", "liveness: increments arrive only by sync sessions")
 
 
+def delete_arrives_in_a_broken_upload():
+    """The delete has not observed an earlier increment of a survivor, which must therefore stay."""
+    cluster = CounterCluster()
+    cluster.isolate(cluster.writer)
+    cluster.change(cluster.other, 32)
+    cluster.advance(0.3)
+    cluster.write_backlog(None)
+    cluster.had.add(b"32")
+    cluster.lose_batches(cluster.holder)
+    cluster.reconnect()
+    cluster.step_until(lambda: cluster.holder.disk.get(KEYSPACE, KEY).is_deleted_counter)
+    assert pull_session(cluster.holder) is not None
+    cluster.end(cluster.writer)
+    require(cluster.visible_values() == {b"32"}, f"R1: the survivors read {cluster.visible_values()}")
+    cluster.require_after_return(b"32")
+
+
 def random_upload(seed):
     """The writer makes random changes before and during its upload, which ends after a random number of steps."""
     cluster, rng, bits = CounterCluster(), Random(seed), count(4)
@@ -230,6 +247,12 @@ def merges_a_reset_without_its_set(patch):
 def discards_early_batches(patch):
     """A batch that must wait for a gap to close is discarded, which opens the next gap."""
     patch.setattr(push, "EARLY_BATCHES_BYTES_MAX", 0)
+
+
+@caught_by(delete_arrives_in_a_broken_upload, "R1")
+def distrusts_a_stranded_delete(patch):
+    """A delete that no head covers hides all earlier increments, as if its reset rows could be missing."""
+    patch.setattr(reset, "COUNTER_COMPANIONS_SINCE", PROTOCOL_MAX + 1)
 
 
 MUTANTS = mutants_of(__name__)
