@@ -122,3 +122,5 @@ LEAVES_SINCE = 8
 
 COUNTER_COMPANIONS_SINCE = 9
 """A node passes on the delete of a counter only together with its reset rows."""
+LEASE_GRACE_SINCE = 9
+"""A node allows for slewed clocks before it takes a lock over."""

@@ -26,6 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from math import ceil
 from operator import itemgetter
 from typing import Annotated, NamedTuple, NotRequired, TypedDict
 
@@ -47,9 +48,11 @@ from peernode.protocol.inputs import Assign, Barrier, CreateKeyspace, Expect, Qu
 from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE, KeyspaceDefinition, id_text
 from peernode.protocol.keyspaces.policies import COORDINATED
 from peernode.protocol.keyspaces.voter_selection import AUTOMATIC_VOTER_COUNT
+from peernode.protocol.limits import CLOCK_RATE_RATIO_MAX
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.outcomes import KeyspaceCreated
 from peernode.protocol.types import node_text
+from peernode.protocol.versions import LEASE_GRACE_SINCE
 
 from ...api.access.control import WRONG_CREDENTIAL, Login
 from ...api.api import Api, FeatureState
@@ -59,7 +62,7 @@ from ...api.subscriptions import NotificationSink
 from ...limits import LOCK_TTL_MS_MAX, LOCK_TTL_MS_MIN
 from .defaults import default_ttl_ms
 from .lease_tracking import CURRENT_KEYSPACE, LEASES
-from .limits import FIRST_LOCK_WAIT_S, LOCK_TTL_MS_DEFAULT
+from .limits import FIRST_LOCK_WAIT_S, LOCK_TTL_MS_DEFAULT, OLD_LEASE_RATIO
 
 LockCallback = Callable[[VersionedValue, LockValue], None]
 
@@ -132,11 +135,17 @@ def acquire(api: Api, params: LockAcquire, respond: Responder[LockResponse], sin
 def choose_ttl(
     api: Api, params: LockAcquire, respond: Responder[LockResponse]
 ) -> tuple[int, Responder[LockResponse]]:
-    """Return the lease for a request, and a responder that reports it if a network profile has extended it."""
-    ttl_ms = params.ttl_ms or default_ttl_ms(api)
+    """Return the lease to store for a request, and a responder that reports a default that a profile has extended.
+
+    While an older member could take the lock over too early, the stored lease is longer than the holder's.
+    """
+    stored_ms = ttl_ms = params.ttl_ms or default_ttl_ms(api)
+    members = (member for member in api.node.members.values() if member.state is not MemberState.LEFT)
+    if any(member.record.protocol_max < LEASE_GRACE_SINCE for member in members):
+        stored_ms = ceil(ttl_ms * CLOCK_RATE_RATIO_MAX / OLD_LEASE_RATIO)
     if ttl_ms == (params.ttl_ms or LOCK_TTL_MS_DEFAULT):
-        return ttl_ms, respond
-    return ttl_ms, lambda it: respond(
+        return stored_ms, respond
+    return stored_ms, lambda it: respond(
         {"fence": it["fence"], "ttl_ms": ttl_ms} if isinstance(it, dict) else it
     )
 

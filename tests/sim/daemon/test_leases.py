@@ -33,6 +33,7 @@ from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Vouch
 from peernode.protocol.network_profile import Network
 from peernode.protocol.types import Instant
+from peernode.protocol.versions import PROTOCOL_MAX
 
 from ...root_api import root_api
 from ..mutation import after_init, caught_by, mutants_of, noop, scripts_of, wrap
@@ -242,9 +243,9 @@ async def directory_is_restored(cluster: Cluster) -> None:
 
 
 @script
-async def clocks_are_slewed(cluster: Cluster) -> None:
+async def clocks_are_slewed(cluster: Cluster, profiles: str = "lan") -> None:
     """The holder's clock is as slow, and the contender's as fast, as Linux allows."""
-    (host,) = await cluster.start("lan")
+    host, *_ = await cluster.start(profiles)
 
     def fast_now(api: Api) -> Instant:
         now = SimEnvironment.now(api.runtime.environment)
@@ -372,6 +373,13 @@ def test_token_of_a_deleted_lock_is_exceeded_after_the_clocks_come_back(profiles
                 await cluster.release(hosts[-1])
 
     scenario()
+
+
+def test_older_member_waits_for_a_slewed_holder(monkeypatch):
+    """While a member takes locks over after 1.02 times their lease, the stored lease makes up for that."""
+    monkeypatch.setattr(lock, "LEASE_GRACE_SINCE", PROTOCOL_MAX + 1)
+    monkeypatch.setattr(lock_lease_tracking, "CLOCK_RATE_RATIO_MAX", 1.02)
+    clocks_are_slewed("lan lan")
 
 
 def test_taken_lock_is_not_reported_as_refused():
