@@ -56,7 +56,7 @@ class Succession:
         self.state = self._files.load_for(owner) or SenderState(owner, 0, {})
         self._may_have_lost_state = True
         file.mark = self.state.mark
-        self._rival = ""
+        self._rival, self._is_unsaved = "", False
         self._intact_total: int | None = None
         self._damaged_total: int | None = None
         self._check_due_s = 0.0
@@ -69,7 +69,11 @@ class Succession:
             f"that version is saved in {it}: delete that file if you do not need it"
             for it in self._files.saved_paths(self.state)
         ]
-        return [self._rival, *saved] if self._rival else saved
+        unsaved = (
+            f"{self._file.path.name} may be older than the cluster's version, which it has replaced and which could "
+            "not be saved; if you need that version, use `sql recover --before` on a copy; then restart this command"
+        )
+        return [it for it in (self._rival, *saved, unsaved * self._is_unsaved) if it]
 
     def save_state(self) -> None:
         self._files.save(self.state)
@@ -173,11 +177,11 @@ class Succession:
             is_rebuilt = header_word(file.first_page, SCHEMA_COOKIE_OFFSET) > head.schema
             self._save_current(unless_within=copy if is_rebuilt else None)
         elif state.mark is not None and state.mark.total != file.checksums.total:
-            if is_later := self._has_last_change(epoch):
-                self._keep_as_precaution(head)
+            if (is_later := self._has_last_change(epoch)) is False:
+                self._intact_copy()
+                self._save_current()
             else:
-                copy = self._intact_copy()
-                self._save_current(unless_within=copy if is_later is None else None)
+                self._keep_as_precaution(head, is_doubtful=not is_later)
 
     def _has_last_change(self, epoch: Epoch) -> bool | None:
         """Return whether the file has the last change that was sent, or None if nothing shows that.
@@ -210,10 +214,18 @@ class Succession:
         if (state.was_missing, state.is_refused) != before:
             self.save_state()
 
-    def _keep_as_precaution(self, head: FileHead) -> None:
-        """Keep the version before changes that no sender has watched, in case a restore has passed by coincidence."""
+    def _keep_as_precaution(self, head: FileHead, *, is_doubtful: bool) -> None:
+        """Keep the version before changes that no sender has watched, if there is room. Sending never waits for that.
+
+        If the file `is_doubtful` and lacks a row of that version, this is reported as a problem.
+        """
         has_room = disk_usage(self._files.directory).free > PRECAUTION_ROOM * head.pages * head.page_bytes
-        if has_room and (version := self._write_version(head)):
+        copy = self._intact_copy() if has_room and is_doubtful else None
+        if not (has_room and (version := self._write_version(head))):
+            self._is_unsaved |= is_doubtful
+        elif is_doubtful and not (copy and has_all_rows(copy, version)):
+            self._report_saved(version, head)
+        else:
             self._keep_previous(version, "has changed while it was not being sent")
 
     def _keep_previous(self, version: Path, event: str) -> None:
@@ -258,7 +270,7 @@ class Succession:
     def _save_current(self, unless_within: Path | None = None) -> None:
         """Save the cluster's version if it differs from the file, and report that as a problem.
 
-        `unless_within` is a copy of the file. There is no problem if it lacks no row, as after VACUUM.
+        `unless_within` is a copy of a file that VACUUM may have built. There is no problem if it lacks no row.
         """
         file, head = self._file, self._store.head()
         if head is None or not head.is_whole or head.total == file.checksums.total:

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from peernode.bridges.sql_keep import sent_format
+from peernode.bridges.sql_keep import sent_format, succession
 from peernode.bridges.sql_keep.passive import wal_reader
 
 from .simulation import simulated
@@ -99,6 +99,17 @@ def test_ordinary_restarts_are_not_reported(mode, work):
             till.sell(count)
             assert not till.is_reported()
             simulation.sync()
+
+
+def test_a_doubtful_file_is_sent_and_reported_without_room_for_the_old_version(monkeypatch):
+    """The only row of the last change has been overwritten."""
+    monkeypatch.setattr(succession, "PRECAUTION_ROOM", 1 << 60)
+    with simulated() as simulation:
+        till = Till(simulation, "DELETE", BOOK)
+        till.shop.kill()
+        till.sell(1, is_watched=True)
+        assert till.shop.role.step(simulation.now_s) == "" and not till.shop.file.changed
+        assert "could not be saved" in till.shop.role.problems[0]
 
 
 @pytest.mark.parametrize("is_restored", [False, True])
