@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import struct
 from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
@@ -24,6 +25,8 @@ from .recent_pages import RecentPages
 
 INDEX_READS_MAX = 3
 """Attempts to read the header of the WAL index between two of its updates."""
+CHECKPOINT = struct.Struct("=32x8s56xI28xI")
+"""In the WAL index: the salt, the frames that checkpoints have copied, and the goal of the last one."""
 OUTDATED_NS = 2_000_000_000
 """An unused WAL is doubted if the database file was written this much later. Copying both takes a moment too."""
 
@@ -134,22 +137,33 @@ class WalEndFinder:
             is_settled = file_stamp.is_settled and wal_stamp.is_settled
             result = end = self._recover(wal)
             if end and not is_locked and file_stamp.mtime_ns > wal_stamp.mtime_ns + OUTDATED_NS:
-                result = None if self._is_checkpointed(wal, end) else Obstacle.FOREIGN_WAL
+                result = self._judge_outdated(wal, end)
             self._unindexed = (key, result) if is_settled else None
         if isinstance(result, Obstacle):
             raise NoSnapshot(result)
         return result
 
-    def _is_checkpointed(self, wal: WalFile, end: WalEnd) -> bool:
+    def _judge_outdated(self, wal: WalFile, end: WalEnd) -> WalEnd | Obstacle | None:
+        """Return what `find` does or raises if the file was written long after the WAL.
+
+        A checkpoint explains that if it is complete. It also does if the index shows it as begun, and the file has
+        its first page, because it writes them in ascending order.
+        """
         latest, pages = PageMap(), 0
         for index, (number, pages_after) in zip(range(end.frames), wal.headers(end.salt, 0), strict=False):
             latest.update([(number, index)])
             pages = pages_after
-        return all(
-            wal.page(index) == os.pread(self._file, wal.page_bytes, (number - 1) * wal.page_bytes)
-            for number, index in latest.items()
-            if number <= pages
-        )
+
+        def is_copied(number: int, index: int) -> bool:
+            return wal.page(index) == os.pread(self._file, wal.page_bytes, (number - 1) * wal.page_bytes)
+
+        if all(is_copied(*it) for it in latest.items() if it[0] <= pages):
+            return None
+        with opened(self._path, "-shm") as file:
+            header = b"" if file is None else os.pread(file, CHECKPOINT.size, 0)
+        salt, copied, goal = CHECKPOINT.unpack(header.ljust(CHECKPOINT.size, b"\0"))
+        first = min((it for it in latest.items() if copied <= it[1] < goal), default=None)
+        return end if salt == end.salt and first and is_copied(*first) else Obstacle.FOREIGN_WAL
 
     def _recover(self, wal: WalFile) -> WalEnd | None:
         """Find the last commit by the checksums of the frames, as the next connection would."""

@@ -1,6 +1,9 @@
 """A snapshot is always a committed state, wherever the application gets between two reads. Each rule has a mutant."""
 
 import os
+import signal
+import subprocess
+import sys
 import tempfile
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -27,6 +30,15 @@ pytestmark = pytest.mark.fast
 
 SPILL = f"PRAGMA cache_size=5; BEGIN; {REPRICE}"
 WAL = "PRAGMA journal_mode=WAL"
+LIMITED_CHECKPOINT = """
+import resource, signal, sqlite3, sys
+database = sqlite3.connect(sys.argv[1])
+database.execute("PRAGMA schema_version").fetchall()
+signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+resource.setrlimit(resource.RLIMIT_FSIZE, (40960, 40960))
+database.execute("PRAGMA wal_checkpoint")
+"""
 
 
 class Scene:
@@ -285,6 +297,29 @@ def checkpointed_wal_after_a_crash(scene):
     assert scene.look()[0] == 2
 
 
+@scripted(f"{WAL}; {transaction(REPRICE)}")
+def killed_in_a_late_checkpoint(scene):
+    """A limit on the size of its files stops the checkpoint after a few pages."""
+    scene.app.kill()
+    line = sys.executable, "-S", "-c", LIMITED_CHECKPOINT, scene.path
+    assert subprocess.run(line, check=False).returncode == -signal.SIGXFSZ
+    os.utime(f"{scene.path}-wal", (1, 1))
+    assert (found := scene.look()) != Obstacle.FOREIGN_WAL and found[0] == 2
+
+
+@scripted(f"{WAL}; {SALE}")
+def outdated_wal_after_a_recovery(scene):
+    """Rebuilding the index has left it like that of an interrupted checkpoint."""
+    scene.app.kill()
+    scene.app = scene.start()
+    scene.app.run(STATE)
+    scene.app.kill()
+    os.utime(f"{scene.path}-wal", (1, 1))
+    hide_wal(scene)
+    scene.app.disconnect()
+    scene.expect(Obstacle.FOREIGN_WAL)
+
+
 @scripted()
 def overwritten_pages(scene):
     """A page that is not in memory is read again, and never in a later version."""
@@ -431,6 +466,8 @@ OTHERS = (
     no_wait_for_the_timestamp,
     open_transaction,
     checkpointed_wal_after_a_crash,
+    killed_in_a_late_checkpoint,
+    outdated_wal_after_a_recovery,
     damage_with_a_journal,
     damage_between_connections,
     lock_lost_by_a_copy,
