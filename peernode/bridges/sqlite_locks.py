@@ -7,7 +7,11 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import struct
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
 
 Span = tuple[int, int]
 """The offset and the length of a lock."""
@@ -18,7 +22,12 @@ SHARED_BYTES: Span = (1 << 30) + 2, 510
 """A connection has a read lock on these bytes of the database while it reads, and a write lock to change it."""
 ATTACHED_BYTE: Span = 128, 1
 """Each connection in WAL mode has a read lock on this byte of the -shm file."""
+WAL_WRITE_BYTE: Span = 120, 1
+"""A connection in WAL mode locks this byte of the -shm file during a write transaction."""
 FLOCK = struct.Struct("hhqqi0q")
+WRITE_LOCK_LINE = re.compile(r"^lock:.* POSIX +ADVISORY +WRITE .* (\d+) (\d+)$", re.MULTILINE)
+"""A lock in /proc/PID/fdinfo/FD, with its first and its last byte."""
+DESCRIPTORS_SEARCHED_MAX = 1024
 
 
 def packed_lock(kind: int, span: Span) -> bytes:
@@ -27,8 +36,31 @@ def packed_lock(kind: int, span: Span) -> bytes:
 
 def lock_on(file: int, span: Span) -> int:
     """Return `F_RDLCK` or `F_WRLCK` if another process has locked these bytes, and otherwise `F_UNLCK`."""
-    return int(FLOCK.unpack(fcntl.fcntl(file, fcntl.F_GETLK, packed_lock(fcntl.F_WRLCK, span)))[0])
+    return int(_query(file, span)[0])
 
 
 def is_read_locked(file: int, span: Span) -> bool:
     return lock_on(file, span) == fcntl.F_RDLCK
+
+
+def written_along(index: int) -> Path | None:
+    """Return a database with a rollback journal that is being written by the process that is writing a WAL.
+
+    `index` is the -shm file of that WAL. Only root and the user of that process can see its locks.
+    """
+    kind, *_, pid = writer = _query(index, WAL_WRITE_BYTE)
+    if kind != fcntl.F_WRLCK:
+        return None
+    with suppress(OSError):
+        for info in islice(Path(f"/proc/{pid}/fdinfo").iterdir(), DESCRIPTORS_SEARCHED_MAX):
+            with suppress(FileNotFoundError):
+                spans = WRITE_LOCK_LINE.findall(info.read_text(errors="replace"))
+                if any(int(first) <= RESERVED_BYTE[0] <= int(last) for first, last in spans):
+                    other = Path(f"/proc/{pid}/fd/{info.name}").readlink()
+                    return other if _query(index, WAL_WRITE_BYTE) == writer else None
+    return None
+
+
+def _query(file: int, span: Span) -> tuple[int, ...]:
+    """Return the fields of a lock that another process has on these bytes. Its kind is first, and its pid last."""
+    return FLOCK.unpack(fcntl.fcntl(file, fcntl.F_GETLK, packed_lock(fcntl.F_WRLCK, span)))

@@ -12,31 +12,31 @@ descriptors here therefore stay open until their file is replaced or the bridge 
 from __future__ import annotations
 
 import fcntl
+import math
 import os
 import pwd
 import sqlite3
 import stat
-import struct
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
-from itertools import count
+from itertools import count, zip_longest
 from pathlib import Path
 
 from ..client import PeernodeError
 from .database_lock import lock_path
 from .file_mounts import FileMount, MountFinder
 from .main_loop import RETRY_DELAY_S, Bridge, invalid_error
-from .sqlite_locks import ATTACHED_BYTE, SHARED_BYTES, is_read_locked, packed_lock
+from .sqlite_access import MOUNT_REMEDY, REPORTED_S, AccessMonitor, lacks_commits
+from .sqlite_locks import ATTACHED_BYTE, SHARED_BYTES, is_read_locked, packed_lock, written_along
 
-WAL_PROGRESS = struct.Struct("=16xI76xI")
-"""The numbers of committed and of checkpointed frames, at the start of the -shm file."""
 SAMPLE_S, UNSHARED_SAMPLES_MIN = 0.1, 20
 """A connection lacks its lock on the -shm file while it opens or closes, so only a series of samples counts."""
 SEARCH_S = 0.25
-"""The interval between two searches for mounts. A container that ends sooner can go unnoticed."""
-MOUNT_REMEDY = "mount the file's directory instead, and open the file only by this name"
+"""The interval between two searches for mounts. A container that ends sooner is only reported."""
+ATTACHED_SEARCH_SHARE = 0.01
+"""The share of its time in which a bridge may look for transactions over attached databases."""
 
 
 class SecondWal(Exception):
@@ -60,7 +60,10 @@ class SharingGuard:
         """Keeps the commits of a second WAL readable after its container has been removed."""
         self._saved: dict[Path, str] = {}
         self._unshared_samples, self._released_ns = 0, 0
-        self._sample_due_s = self._search_due_s = 0.0
+        self._sample_due_s = self._search_due_s = self._attached_due_s = 0.0
+        self._monitor = AccessMonitor(self._path)
+        self._attached: tuple[str, float] = "", -math.inf
+        """The last database that was written together with this one, and when."""
 
     def refuse_hazards(self) -> None:
         """Raise PeernodeError if a first start would harm the application. Later starts only report that."""
@@ -85,9 +88,16 @@ class SharingGuard:
 
     def watch(self) -> None:
         """Update the reported problems. Rate-limited, so call it in every iteration."""
+        index = self._files.get("-shm")
+        is_shared = index is not None and is_read_locked(index, ATTACHED_BYTE)
+        self._monitor.update(lacks_commits=lacks_commits(index), is_shared=is_shared)
         if time.monotonic() >= self._sample_due_s:
             self._sample()
             self._report()
+
+    def idling(self) -> AbstractContextManager[None]:
+        """Return a context in which the bridge has its connection open, but does not read the file."""
+        return self._monitor.counting_reads() if self._is_wal_mode else nullcontext()
 
     def check(self) -> None:
         """Call `watch`, and raise SecondWal if there is one. Call it before each use of the connection."""
@@ -111,8 +121,7 @@ class SharingGuard:
         """Remove the WAL of the closed connection, which would later undo the other program's checkpoints."""
         index, log = self._open("-shm"), Path(f"{self._path}-wal")
         if index is not None and log.exists() and not is_read_locked(index, ATTACHED_BYTE):
-            frames, copied = WAL_PROGRESS.unpack(os.pread(index, 100, 0).ljust(100, b"\0"))
-            if frames > copied:
+            if lacks_commits(index):
                 with log.open("rb") as wal:
                     self._save(wal.fileno(), f"{self._path.name} was written through two WALs at once")
             for suffix in ("-wal", "-shm"):
@@ -149,8 +158,14 @@ class SharingGuard:
     def _has_second_wal(self) -> bool:
         return self._second_wal is not None or self._unshared_samples >= UNSHARED_SAMPLES_MIN
 
+    @property
+    def _is_wal_mode(self) -> bool:
+        return "" in self._files and os.pread(self._files[""], 1, 19) == b"\2"
+
     def _sample(self) -> None:
         began_s = time.monotonic()
+        with suppress(OSError):  # `_report` names this
+            self._monitor.start()
         database, index = self._open(""), self._open("-shm")
         if began_s >= self._search_due_s:
             self.mounts, self._search_due_s = self._finder.find(), began_s + SEARCH_S
@@ -160,11 +175,16 @@ class SharingGuard:
                 self.rescue()
         is_unshared = (
             database is not None
-            and os.pread(database, 1, 19) == b"\2"  # WAL mode
+            and self._is_wal_mode
             and is_read_locked(database, SHARED_BYTES)
             and (index is None or not is_read_locked(index, ATTACHED_BYTE))
         )
         self._unshared_samples = self._unshared_samples + 1 if is_unshared else 0
+        if index is not None and (now_s := time.monotonic()) >= self._attached_due_s:
+            cpu_s = time.thread_time()
+            if other := written_along(index):
+                self._attached = other.name, now_s
+            self._attached_due_s = now_s + (time.thread_time() - cpu_s) / ATTACHED_SEARCH_SHARE
         self._sample_due_s = began_s + SAMPLE_S
 
     def _open(self, suffix: str) -> int | None:
@@ -204,8 +224,27 @@ class SharingGuard:
     def _report(self) -> None:
         hazard = self._mount_hazard() or self._dotfile_hazard() or self._owner_hazard()
         self._bridge.warn("sharing", "; ".join(hazard or self._link_hazard() or ()))
+        self._bridge.warn("attached", self._attached_problem())
+        problems = self._monitor.problems if self._monitor.is_started else [self._unwatched_problem]
+        for topic, problem in zip_longest(("access", "other access"), problems, fillvalue=""):
+            self._bridge.warn(topic, problem)
         self._saved = {path: problem for path, problem in self._saved.items() if path.exists()}
         self._bridge.warn("saved", next(reversed(self._saved.values()), ""))
+
+    @property
+    def _unwatched_problem(self) -> str:
+        return (
+            f"cannot watch the directory of {self._path.name}, so stale copies of that file go unnoticed; "
+            "let this user read the directory, or raise fs.inotify.max_user_instances and max_user_watches"
+        )
+
+    def _attached_problem(self) -> str:
+        other, at_s = self._attached
+        problem = (
+            f"within the last day, a program has written {self._path.name} and {other} at once; if one is attached "
+            "to the other, a crash can tear such a commit, because of WAL mode: keep those tables in one file"
+        )
+        return problem if time.monotonic() < at_s + REPORTED_S else ""
 
     def _mount_hazard(self) -> tuple[str, str] | None:
         for mount in self.mounts:

@@ -38,7 +38,8 @@ from ..child_command import (
 )
 from ..database_lock import locked_for_writing
 from ..main_loop import Bridge, invalid_error, read_reports
-from ..sqlite_sharing import MOUNT_REMEDY, SecondWal, SharingGuard
+from ..sqlite_access import MOUNT_REMEDY
+from ..sqlite_sharing import SecondWal, SharingGuard
 from .checksum_query import ready_applications, refresh_reports
 from .database import SqliteFile
 from .page_checksums import MAGIC, FileHead, has_page_trailer, page_bytes_of
@@ -522,7 +523,8 @@ class SqliteFailover:
                 if self._shipper is not None and may_maintain is not None:
                     self._shipper.maintain(may_maintain)
                 if not is_busy:
-                    self._bridge.wait(POLL_S)
+                    with self._guard.idling():
+                        self._bridge.wait(POLL_S)
                 is_done = True
         finally:
             self._node.timeout_s = timeout_s

@@ -226,16 +226,11 @@ class SendingLoop:
         self._reporter.report_progress(transfer)
 
     def _describe(self) -> Report:
-        problems = self._sender.problems
+        problems = self._sender.problems + self._holder.problems
         if flags_of(self._file.first_page) == READ_ONLY_MODE:
             problems.append(
                 f"{self._file.path.name} is the read-only copy of a `sql keep` that was killed, so no application "
                 f"can write it; replace it by NEW after: peernode sql recover -k {self._bridge.keyspace} --to NEW"
-            )
-        if self._holder.was_replaced:
-            problems.append(
-                f"{self._file.path.name} was replaced while this sender kept its WAL open, and may be damaged; "
-                "run PRAGMA integrity_check, let the application keep a connection open, and restart this command"
             )
         return {"role": SENDS, "at_ms": None, "problems": problems}
 

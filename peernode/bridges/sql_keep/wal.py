@@ -18,7 +18,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple
 
-from ..sqlite_locks import ATTACHED_BYTE, SHARED_BYTES, is_read_locked, packed_lock
+from ..sqlite_locks import ATTACHED_BYTE, SHARED_BYTES, WAL_WRITE_BYTE, is_read_locked, packed_lock
 from .file_permissions import copy_owner
 from .page_collections import PageSet
 from .tamper_detection import is_same_file
@@ -33,7 +33,7 @@ INDEX = struct.Struct("=8xI??2xIIII8s8x")
 INDEX_FIELDS = struct.Struct("=I4xI??HIIII8s")
 """All fields of the WAL-index header except its checksum."""
 NATIVE_WORD = struct.Struct("=I")
-FIRST_READ_MARK, WRITE_LOCK, CHECKPOINT_GOAL, INDEX_HEADER_BYTES = 104, 120, 128, 136
+FIRST_READ_MARK, WRITE_LOCK, CHECKPOINT_GOAL, INDEX_HEADER_BYTES = 104, WAL_WRITE_BYTE[0], 128, 136
 """Byte offsets in the WAL index (the -shm file)."""
 BLOCK_BYTES, BLOCK_FRAMES, BLOCK_SLOTS, HASH_FACTOR = 32768, 4096, 8192, 383
 """The index consists of blocks. Each has the page numbers of its frames, followed by a hash table of them."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any, NamedTuple
 
 import msgpack
@@ -178,6 +178,10 @@ class Backend(ABC):
 
     def on_idle(self) -> None:  # noqa: B027
         """Called outside a transaction while the bridge is idle."""
+
+    def idling(self) -> AbstractContextManager[None]:
+        """Return the context in which the bridge waits without using the database."""
+        return nullcontext()
 
     # The user's rows
 

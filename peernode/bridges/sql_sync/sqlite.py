@@ -155,6 +155,9 @@ class SqliteBackend(Backend):
             self._empty_wal()
             self._check_file()
 
+    def idling(self) -> AbstractContextManager[None]:
+        return self.guard.idling() if self.guard else super().idling()
+
     def _empty_wal(self) -> bool:
         """Checkpoint and truncate the WAL. Return False if another connection has prevented that."""
         self.run("PRAGMA busy_timeout = 0")

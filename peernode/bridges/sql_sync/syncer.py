@@ -260,7 +260,9 @@ class DatabaseSyncer:
         """Apply a batch of changes, and return whether there was one. The bridge's own writes need no write lock."""
         received: dict[bytes, str | None] = {}
         token = None
-        while len(received) < BRIDGE_BATCH_KEYS_MAX and (change := changes.hear(0 if received else wait_s)):
+        with self._backend.idling():
+            change = changes.hear(wait_s)
+        while change:
             if change.type == "resync":
                 if not may_resync:
                     return False
@@ -268,6 +270,7 @@ class DatabaseSyncer:
                     self._backend.set_state("token", None)
                 raise DatabaseChanged
             received[change.key], token = change.version if change.value else None, change.token
+            change = changes.hear(0) if len(received) < BRIDGE_BATCH_KEYS_MAX else None
         if received:
             with self._transaction(False):
                 new_keys = [

@@ -112,6 +112,13 @@ class Shop:
         yield
         self.bridge.process.send_signal(signal.SIGCONT)
 
+    @contextmanager
+    def suspended(self):
+        self.bridge.process.send_signal(signal.SIGSTOP)
+        os.waitpid(self.bridge.process.pid, os.WUNTRACED)
+        yield
+        self.bridge.process.send_signal(signal.SIGCONT)
+
     def is_copy_whole(self, *expected):
         """Return whether `cp` of the file alone gives these sales."""
         copy = self.bridges.directory / "copy.db"
@@ -214,6 +221,22 @@ def test_a_second_wal_is_recognized_by_its_locks(shop):
     shop.await_replica("first", "second")
 
 
+@needs_mounts
+@pytest.mark.rotating
+@both_bridges
+def test_a_container_that_has_ended_before_the_next_search_is_reported(shop):
+    """It mounts the file, commits and ends while the bridge is suspended in a wait, so no process shows it."""
+    shop.start()
+    script = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).executescript('PRAGMA user_version=7')"
+
+    def is_reported():
+        with shop.suspended():
+            subprocess.run(shop.in_container(script), check=True)
+        return "lost with its container" in shop.problems()
+
+    wait_until(is_reported, TIMEOUT_S)
+
+
 # A file that is renamed into place
 
 
@@ -308,6 +331,30 @@ def test_checkpoints_of_failover_fail_no_transaction_of_a_busy_application(shop)
         assert Path(f"{shop.path}-wal").stat().st_size < 200 << 20
     write(shop.path, sale("second"))
     shop.await_replica("first", "second")
+
+
+@pytest.mark.rotating
+@both_bridges
+def test_a_copy_before_the_checkpoint_is_reported(shop):
+    """The application has closed the file, so `cp` would have worked without the bridge."""
+    shop.start()
+    with shop.paused():
+        write(shop.path, sale("second"))
+        assert not shop.is_copy_whole("first", "second")
+    shop.await_problem("repeat it with VACUUM INTO")
+
+
+@pytest.mark.rotating
+@both_bridges
+def test_a_transaction_over_an_attached_file_is_reported(shop):
+    """In WAL mode, a crash can commit it in only one of the files."""
+    shop.start()
+    write(other := shop.bridges.directory / "n3/archive.db", "CREATE TABLE archive (id)")
+    with application(sys.executable, "-c", APPLICATION, shop.path) as (_, execute):
+        execute(
+            f"ATTACH '{other}' AS other; BEGIN IMMEDIATE; {sale('second')} INSERT INTO archive VALUES (1)"
+        )
+        shop.await_problem("app.db and archive.db at once")
 
 
 # What the start refuses or says

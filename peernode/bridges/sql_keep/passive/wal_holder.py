@@ -24,11 +24,12 @@ from pathlib import Path
 
 from inotify_simple import INotify, flags
 
+from ...sqlite_access import AccessMonitor, lacks_commits
 from ...sqlite_sharing import is_wal_newer
 from ..page_checksums import page_bytes_of
 from ..tamper_detection import TruncationTripwire, is_same_file
 from ..wal import DatabaseBusy, WalFiles, prevent_checkpoint_on_close
-from .probes import HEADER_BYTES
+from .probes import HEADER_BYTES, opened
 
 WATCHED_AFTER_S, HELD_AFTER_S = 5.0, 20.0
 """How long a reader must have starved before it counts the application's connections, and before it holds one."""
@@ -54,16 +55,30 @@ class WalHolder:
         self._inotify: INotify | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self._has_told = False
-        self.was_replaced = False
+        self._was_replaced = False
         """Whether the application has used the connection's WAL with another file, which can damage that file."""
+        self._monitor = AccessMonitor(path, reads_wal=True)
 
     def close(self) -> None:
         """Close the connection, if there is one, and wait until that is done."""
         self._stop_counting()
+        self._monitor.close()
+        self._release()
+
+    def _release(self) -> None:
         if self._process is not None:
             self._process.communicate()
-            self.was_replaced |= self._process.returncode == WAL_ADOPTED
+            self._was_replaced |= self._process.returncode == WAL_ADOPTED
             self._process = None
+
+    @property
+    def problems(self) -> list[str]:
+        """The harm that the connection may have done."""
+        replaced = (
+            f"{self._path.name} was replaced while this sender kept its WAL open, and may be damaged; "
+            "run PRAGMA integrity_check, let the application keep a connection open, and restart this command"
+        )
+        return [replaced] * self._was_replaced + self._monitor.problems
 
     @property
     def is_holding(self) -> bool:
@@ -77,7 +92,9 @@ class WalHolder:
     def update(self, *, is_starved: bool) -> None:
         """Call this after each attempt to read. `is_starved` means that it has failed for lack of a pause."""
         if self._process is not None and self._process.poll() is not None:
-            self.close()
+            self._stop_counting()
+            self._release()
+        self._look_for_copies()
         if self._process is not None:
             if not (is_starved or self._has_told) and self._process.stdin:
                 self._has_told = True
@@ -89,9 +106,21 @@ class WalHolder:
             has_closed = self._count_connections()
             is_due = self._connections >= CONNECTIONS_MIN and time.monotonic() > self._fed_s + HELD_AFTER_S
             if has_closed and is_due:
-                self._stop_counting()
-                command = sys.executable, "-P", "-m", __name__, str(self._path)
-                self._process, self._has_told = subprocess.Popen(command, 0, stdin=subprocess.PIPE), False
+                self._connect()
+
+    def _connect(self) -> None:
+        self._stop_counting()
+        self._monitor.start()
+        command = sys.executable, "-P", "-m", __name__, str(self._path)
+        self._process, self._has_told = subprocess.Popen(command, 0, stdin=subprocess.PIPE), False
+
+    def _look_for_copies(self) -> None:
+        """Notice a `cp` of the file from the start of the connection until the end of a copy that it has spoiled."""
+        if self._monitor.is_started:
+            with opened(self._path, "-shm") as index:
+                self._monitor.update(lacks_commits=lacks_commits(index), is_shared=True)
+            if not (self.is_holding or self._monitor.is_being_read):
+                self._monitor.close()
 
     def _may_connect(self) -> bool:
         """Return whether the files that SQLite creates for this user would have the owner of the database."""
@@ -134,7 +163,7 @@ def hold(path: Path) -> int:
         connection.execute("PRAGMA writable_schema=ON")  # the schema may come from a newer SQLite
         connection.execute("PRAGMA schema_version").fetchall()
         wal = WalFiles(path, page_bytes_of(os.pread(file, HEADER_BYTES, 0)))
-        has_paused = _await_release(wal, lambda: is_replaced() or is_being_compacted())
+        has_paused = _await_release(connection, wal, lambda: is_replaced() or is_being_compacted())
         is_adopted = not is_same_file(path, file) and is_wal_newer(path, file)
         if not (
             tripwire.is_tripped or is_adopted
@@ -147,7 +176,7 @@ def hold(path: Path) -> int:
     return WAL_ADOPTED if is_adopted else 0
 
 
-def _await_release(wal: WalFiles, must_end: Callable[[], bool]) -> bool:
+def _await_release(connection: sqlite3.Connection, wal: WalFiles, must_end: Callable[[], bool]) -> bool:
     """Wait until the connection should be closed. Return whether the application has stopped writing."""
     seen, written_s = None, time.monotonic()
     needed_until_s, is_ending = written_s + PATIENCE_S, False
@@ -162,11 +191,15 @@ def _await_release(wal: WalFiles, must_end: Callable[[], bool]) -> bool:
                 return False
             if index != seen:
                 seen, written_s = index, time.monotonic()
-            if time.monotonic() > needed_until_s:
-                if time.monotonic() > written_s + PAUSE_S:
-                    return True
-                if index.frames - checkpointed > UNCHECKPOINTED_FRAMES_MAX:
-                    return False
+            is_paused = time.monotonic() > written_s + PAUSE_S
+            if time.monotonic() <= needed_until_s:
+                # The application may have closed the file.
+                if is_paused and index.frames > checkpointed and not must_end():
+                    connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+            elif is_paused:
+                return True
+            elif index.frames - checkpointed > UNCHECKPOINTED_FRAMES_MAX:
+                return False
     return False
 
 

@@ -1,0 +1,190 @@
+"""Notices programs that use a SQLite file without its WAL, while a bridge's connection keeps that WAL in existence.
+
+Such a program may be gone within a millisecond, or run in another PID namespace, so only inotify(7) shows it. The
+events name no process, but SQLite closes the WAL right before the database. A program that closes the database alone
+has copied it if it could only read. Otherwise it is a connection with a second WAL, or one that has run no statement.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import struct
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from inotify_simple import INotify, flags
+
+WAL_PROGRESS = struct.Struct("=16xI76xI")
+"""The numbers of committed and of checkpointed frames, at the start of the -shm file."""
+OPEN, READ, WRITE = int(flags.OPEN), int(flags.ACCESS), int(flags.MODIFY)
+CLOSE_READER, CLOSE_WRITER = int(flags.CLOSE_NOWRITE), int(flags.CLOSE_WRITE)
+USES = OPEN | CLOSE_READER | CLOSE_WRITER
+REPLACEMENT = int(flags.MOVED_TO | flags.DELETE)
+TRUNCATION = int(flags.ATTRIB)
+"""Stands for a write that has emptied the WAL, which inotify reports like any other."""
+STATEMENT_READS_MIN = 2
+"""SQLite reads the header when it opens a database, and reads more only for a statement."""
+SETTLED_S = 10.0
+"""Reads are ascribed to a new program only if the connections that share the WAL have been open for this long."""
+REPORTED_S = 86400.0
+"""How long a bridge reports an event whose consequences it cannot see."""
+FLOOD_EVENTS, FLOOD_REST_S = 2000, 5.0
+"""After this many events at once, reads are not counted for this long."""
+MOUNT_REMEDY = "mount the file's directory instead, and open the file only by this name"
+
+
+class AccessMonitor:
+    """Follows who opens the database at `path`, between `start` and `close`.
+
+    With `reads_wal`, this process opens the WAL again and again, so opening it for reading shows no connection.
+    """
+
+    def __init__(self, path: Path, *, reads_wal: bool = False) -> None:
+        self._path, self._wal_name = path, f"{path.name}-wal"
+        self._wal_uses = CLOSE_WRITER if reads_wal else USES
+        self._inotify: INotify | None = None
+        self._stale_copy_s = self._second_wal_s = self._replaced_s = -math.inf
+        """When the file was last copied while it lacked commits, used with a second WAL, and replaced."""
+        self._lacks_commits = self._is_closing = False
+        self._is_read_stale: bool | None = None
+        """Whether the file has lacked commits since it was last opened, or None if no copy can be in progress."""
+        self._reads: int | None = None
+        """The reads since it was last opened, or None if a connection has used the WAL since."""
+        self._wal_used_s, self._counting_due_s = time.monotonic() - SETTLED_S, 0.0
+
+    def start(self) -> None:
+        """Begin to watch. Raises OSError if inotify is not available."""
+        self._inotify = self._inotify or INotify()
+        try:
+            self._watch(0)
+        except OSError:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        if self._inotify is not None:
+            self._inotify.close()
+        self._inotify, self._lacks_commits, self._is_read_stale = None, False, None
+
+    @property
+    def is_started(self) -> bool:
+        return self._inotify is not None
+
+    @property
+    def problems(self) -> list[str]:
+        """What has endangered data within `REPORTED_S`, with the remedy."""
+        name = self._path.name
+        stale_copy = (
+            f"within the last day, a program has read {name} without its WAL, which had further commits; "
+            "if that was a backup, it is old or damaged: repeat it with VACUUM INTO"
+        )
+        second_wal = (
+            f"within the last day, a program has opened {name} through a mount of only this file, "
+            f"so any commits that it made are lost with its container; {MOUNT_REMEDY}"
+        )
+        found = (self._second_wal_s, second_wal), (self._stale_copy_s, stale_copy)
+        return [problem for at_s, problem in found if time.monotonic() < at_s + REPORTED_S]
+
+    @property
+    def is_being_read(self) -> bool:
+        """Whether a program may still be making a stale copy."""
+        return bool(self._is_read_stale)
+
+    @contextmanager
+    def counting_reads(self) -> Iterator[None]:
+        """Count the reads of the database during the block, in which this process must make none."""
+        if self._inotify is not None and time.monotonic() >= self._counting_due_s:
+            with suppress(OSError):  # the file is missing
+                # The kernel merges equal events in a row, so those of a second watch have to separate them.
+                self._inotify.add_watch(self._path, READ)
+                self._watch(READ)
+        try:
+            yield
+        finally:
+            with suppress(OSError):
+                self._watch(0)
+
+    def update(self, *, lacks_commits: bool, is_shared: bool) -> None:
+        """Handle the events since the last call.
+
+        The arguments tell whether the WAL has frames that the file lacks, and another process has it open.
+        """
+        if self._inotify is None:
+            return
+        events, now_s = self._inotify.read(timeout=0), time.monotonic()
+        masks = [
+            (it.name == self._wal_name, it.mask)
+            for it in events
+            if it.name in (self._path.name, self._wal_name)
+        ]
+        writes = [at for at, (_, mask) in enumerate(masks) if mask & WRITE]
+        if writes and masks[writes[-1]][0] and not _size_of(self._path.with_name(self._wal_name)):
+            masks[writes[-1]] = True, TRUNCATION
+        if any(is_wal and mask & self._wal_uses for is_wal, mask in masks):
+            self._wal_used_s = now_s
+        is_alone = now_s >= self._wal_used_s + SETTLED_S or (now_s > self._wal_used_s and not is_shared)
+        self._lacks_commits |= lacks_commits and not writes
+        for is_wal, mask in masks:
+            if is_wal:
+                self._on_wal(mask)
+            else:
+                self._on_database(mask, is_alone)
+        if not masks:  # SQLite has kept the database open for another connection of its process
+            self._is_closing = False
+        if len(events) > FLOOD_EVENTS:
+            self._counting_due_s = now_s + FLOOD_REST_S
+        if events and events[-1].mask & flags.Q_OVERFLOW:
+            self._is_read_stale = self._reads = None
+
+    def _watch(self, extra: int) -> None:
+        if self._inotify is not None:
+            self._inotify.add_watch(self._path.parent, USES | WRITE | REPLACEMENT | flags.EXCL_UNLINK | extra)
+
+    def _on_wal(self, mask: int) -> None:
+        if mask & (WRITE | TRUNCATION | REPLACEMENT):
+            self._lacks_commits = bool(mask & WRITE)
+        elif mask & self._wal_uses:
+            self._reads, self._is_closing = None, not mask & OPEN
+            if mask & OPEN:
+                self._is_read_stale = None
+
+    def _on_database(self, mask: int, is_alone: bool) -> None:
+        if mask & OPEN:
+            self._is_read_stale, self._reads = self._lacks_commits, 0
+        elif mask & READ:
+            self._reads = None if self._reads is None else self._reads + 1
+        elif mask & WRITE:
+            if self._lacks_commits and self._is_read_stale is not None:  # a checkpoint tears the copy
+                self._is_read_stale = True
+            self._lacks_commits = False
+        elif mask & REPLACEMENT:
+            self._replaced_s = time.monotonic()
+        else:
+            self._on_close(mask, is_alone)
+
+    def _on_close(self, mask: int, is_alone: bool) -> None:
+        if mask & CLOSE_READER:
+            # A bridge itself copies a file that has replaced its database.
+            is_own = time.monotonic() < self._replaced_s + SETTLED_S
+            if self._is_read_stale and not (self._is_closing or is_own):
+                self._stale_copy_s = time.monotonic()
+            self._is_read_stale = None
+        elif is_alone and not self._is_closing and (self._reads or 0) >= STATEMENT_READS_MIN:
+            self._second_wal_s = time.monotonic()
+        self._reads, self._is_closing = None, False
+
+
+def lacks_commits(index: int | None) -> bool:
+    """Return whether the open -shm file shows frames that have not been copied into the database."""
+    header = b"" if index is None else os.pread(index, WAL_PROGRESS.size, 0)
+    frames, copied = WAL_PROGRESS.unpack(header.ljust(WAL_PROGRESS.size, b"\0"))
+    return bool(frames > copied)
+
+
+def _size_of(path: Path) -> int:
+    with suppress(FileNotFoundError):
+        return path.stat().st_size
+    return 0
