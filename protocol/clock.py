@@ -5,20 +5,20 @@ machine sleeps. A jump of the wall clock is detected and reported, but has no ef
 difference lasts that long, steady time adopts it, on the assumption that the clock was wrong when the machine
 booted.
 
-*Cluster time* is steady time plus a correction: the median offset from ours of the steady clocks that have the best
-evidence of being right (`Rank`). Of two middle clocks the later one counts, because machines without a battery boot
-in the past. Nodes measure only steady clocks, so corrections cannot feed back. Of the samples of a peer, the one with
-the smallest possible error is used, which is half its round trip plus the drift since it was taken, as in the clock
-filter of NTP. Heartbeats that a stall has delayed therefore replace no earlier sample. If a round trip takes seconds,
-only the part of the offset that the delay cannot explain is used. Peers supply the offsets of members without a
-direct link (membership/relays/clocks.py).
+*Cluster time* is steady time plus a correction, which depends on how far the members' steady clocks are from ours.
+Of the samples of a peer, the one with the smallest possible error is used, which is half its round trip plus the
+drift since it was taken, as in the clock filter of NTP. Heartbeats that a stall has delayed therefore replace no
+earlier sample. If a round trip takes seconds, only the part of the offset that the delay cannot explain is used.
+Peers supply the offsets of members without a direct link (membership/relays/clocks.py).
 
-A disconnected peer keeps its vote, but not a rank above `PLAUSIBLE`: a node that restarts would not know that clock,
-and the others' estimates of it drift apart. A node that loses its last synchronized clock goes into *holdover*
-instead. It keeps the correction that it had, and advertises the result as its own clock.
+If any connected clock is synchronized, the correction is the median of those. A node that loses the last one goes
+into *holdover*: it keeps the correction that it had, and advertises the result as its own clock. Without either, the
+majority of all members' clocks decides (majority_time.py).
 
-While a member is older than `CLOCK_RANKS_SINCE`, all nodes compute time as that member does: only `LOST` clocks rank
-lower than the others, and the median of an even count is the mean of the middle two.
+That needs a mesh, and members of `HELD_TIME_SINCE`. Otherwise the correction is the median of the clocks with the
+best `Rank`, disconnected ones included. Of two middle clocks the later one counts, because machines without a battery
+boot in the past. While a member is older than `CLOCK_RANKS_SINCE`, only `LOST` clocks rank lower than the others,
+and the median of an even count is the mean of the middle two.
 
 *Timestamps* are hybrid logical clock (HLC) readings on cluster time: 48 bits of milliseconds and a 16-bit counter
 (Kulkarni and Demirbas, "Logical Physical Clocks", 2014, section 3). Each is greater than every timestamp that the
@@ -32,9 +32,10 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Callable
 from enum import IntEnum
-from math import copysign
+from math import copysign, inf
 from typing import NamedTuple
 
+from .majority_time import ConnectedClocks, HeldTime, MajorityTime
 from .types import Instant, NodeId
 
 COUNTER_BITS = 16
@@ -64,10 +65,13 @@ OFFSET_MS_MAX = 100 * 365 * 24 * 3600 * 1000
 """The largest clock offset that is used, a hundred years. Following a larger one could overflow timestamps."""
 
 LOST_MS = 24 * 3600 * 1000
-"""How far a clock must be behind its node's highest timestamp to be treated as reset to an old date.
+"""How far a clock must be behind its node's previous run to be treated as reset to an old date.
 
 A smaller difference may be a wrong time zone or an inaccurate clock, and then it is unknown which time is right.
 """
+
+PLAUSIBLE_CLOCK_MIN_MS = 1_577_836_800_000
+"""The start of 2020. A clock that shows an earlier time was never set, and shows about the same time at each boot."""
 
 RANK_SHIFT = 58
 """The bit position of the `Rank` in an advertised time.
@@ -88,9 +92,9 @@ class Rank(IntEnum):
     """The clock continues from the time of a synchronized clock that is no longer available."""
     PLAUSIBLE = 2
     BEHIND = 3
-    """The clock is more than `AHEAD_MAX_MS` behind a timestamp that its node had stored before it started."""
+    """The clock is more than `AHEAD_MAX_MS` behind a time that it had shown before its node started."""
     LOST = 4
-    """The clock is more than `LOST_MS` behind a timestamp that its node had stored before it started."""
+    """The clock is more than `LOST_MS` behind such a time, or was never set."""
 
 
 RANK_CODES = {Rank.PLAUSIBLE: 0, Rank.SYNCHRONIZED: 1, Rank.HOLDOVER: 2, Rank.BEHIND: 4, Rank.LOST: 8}
@@ -112,6 +116,14 @@ def split_rank(advertised_ms: int) -> tuple[int, Rank]:
     return advertised_ms - with_rank(0, rank), rank
 
 
+class Rules(IntEnum):
+    """How cluster time is computed. All members use the latest rules that each of them can."""
+
+    MEAN = 0
+    RANKS = 1
+    MAJORITY = 2
+
+
 class Vote(NamedTuple):
     """A clock's rank, and how far it is ahead of our steady clock."""
 
@@ -126,31 +138,39 @@ class Sample(NamedTuple):
     round_trip_ms: float
     taken_s: float
     rank: Rank
+    is_connected: bool = True
+    """False if the clock can no longer be measured, so that it may have been set since."""
+
+    def disconnected(self) -> Sample:
+        """Return this sample for a clock that is out of reach. A node that restarts would not know its rank."""
+        return self._replace(rank=max(self.rank, Rank.PLAUSIBLE), is_connected=False)
 
     def replaces(self, earlier: Sample) -> bool:
         """Return whether this sample should replace an `earlier` one of the same clock.
 
         It should if it is at least as exact, counting the drift since the earlier one, or if the clock or its rank
-        has changed.
+        has changed or was disconnected.
         """
         drift_ms = DRIFT_MS_PER_S * (self.taken_s - earlier.taken_s)
         has_changed = abs(self.offset_ms - earlier.offset_ms) > NOISE_MS + self.round_trip_ms
         is_more_exact = self.round_trip_ms / 2 <= earlier.round_trip_ms / 2 + drift_ms
-        return has_changed or is_more_exact or self.rank != earlier.rank
+        return has_changed or is_more_exact or self.rank != earlier.rank or not earlier.is_connected
 
 
 class ClusterTime:
-    """This node's estimate of cluster time: its own steady clock plus the median offset of the best clocks.
+    """This node's estimate of cluster time: its own steady clock plus a correction from the members' clocks.
 
-    `now` is a reading at process start. `high_water_ms` is the time of the highest timestamp of earlier runs.
+    `now` is a reading at process start. `shown_ms` is a time that this machine's clock had shown in earlier runs,
+    and `purge_limit_ms` is what the attribute of that name was then.
     """
 
-    def __init__(self, now: Instant, high_water_ms: int = 0) -> None:
+    def __init__(self, now: Instant, shown_ms: int = 0, purge_limit_ms: float = inf) -> None:
         self._base_ms = now.wall_ms - now.mono_s * 1000
-        self._high_water_ms = high_water_ms
+        self._earlier_runs_ms = shown_ms
         self._started_s = now.mono_s
-        self._is_ranked = False
-        self._own_rank = self._rank_by_timestamps()
+        self._rules, self._member_count = Rules.MEAN, 1
+        self._own_rank = self._rank_by_earlier_runs()
+        self._majority = MajorityTime()
         self._holdover_ms: float | None = None
         self._advertised = self._own_vote = Vote(self._counted(self._own_rank), 0.0)
         """The vote of our own clock as peers are told it, and as it is now.
@@ -168,6 +188,10 @@ class ClusterTime:
         """The offset that is added to steady time to get cluster time."""
         self.jump_ms = 0
         """The size of a wall clock jump that has not been adopted yet, or 0 if there is none."""
+        self.shown_ms = shown_ms
+        """The last reading of our clock at which it was not behind. The next run judges the clock by it."""
+        self.purge_limit_ms = purge_limit_ms
+        """The offset from steady time beyond which clocks that are away now would have allowed no purge."""
 
     def steady_ms(self, now: Instant) -> int:
         """Return steady time: the wall clock at process start, advanced by a monotonic clock."""
@@ -181,15 +205,17 @@ class ClusterTime:
         """Return cluster time, in milliseconds since 1970."""
         return int(self._base_ms + self.correction_ms + now.mono_s * 1000)
 
-    def confirmed_ms(self, now: Instant, member_count: int) -> int:
-        """Return the latest time that the clocks of a majority of `member_count` members have reached.
+    def held(self, now: Instant) -> HeldTime | None:
+        """Return the time that this node holds in the absence of a synchronized clock, to send to peers."""
+        return self._majority.held(now.mono_s)
 
-        Returns 0 if too few clocks are known.
+    def purge_time_ms(self, now: Instant) -> int:
+        """Return the time up to which expired values may be erased, which is never after cluster time.
+
+        Most connected clocks have reached it. It does not advance when a member with an earlier clock disconnects.
         """
-        offsets_ms, needed = self._offsets_down_to(Rank.BEHIND), member_count // 2 + 1
-        if len(offsets_ms) < needed:
-            return 0
-        return int(self._base_ms + offsets_ms[-needed] + now.mono_s * 1000)
+        reached_ms = self._connected_clocks().reached_ms
+        return self.steady_ms(now) + int(min(reached_ms, self.purge_limit_ms, self.correction_ms))
 
     @property
     def measured_peers(self) -> int:
@@ -202,7 +228,9 @@ class ClusterTime:
 
     def awaits_clocks(self, peer_count: int) -> bool:
         """Return whether one of `peer_count` peers is unmeasured, and may outrank all the clocks known so far."""
-        return self._is_ranked and self._deciding_rank > Rank.HOLDOVER and len(self._best) < peer_count
+        return (
+            self._rules > Rules.MEAN and self._deciding_rank > Rank.HOLDOVER and len(self._best) < peer_count
+        )
 
     @property
     def is_disputed(self) -> bool:
@@ -239,21 +267,26 @@ class ClusterTime:
             return True
         return has_changed
 
-    def review(self, now: Instant, is_absent: Callable[[NodeId], bool], *, is_ranked: bool) -> bool:
-        """Update the ranks, after `check_for_jump`. `is_ranked` is whether all members know them.
+    def review(
+        self, now: Instant, is_absent: Callable[[NodeId], bool], rules: Rules, member_count: int
+    ) -> bool:
+        """Update the ranks and the members, after `check_for_jump`. `member_count` includes those that are away.
 
-        Returns True if this has changed what we advertise, or the rank of a peer.
+        Returns True if this has changed the clock that we advertise, or the rank of a peer.
         """
-        absent = [peer for peer, it in self._best.items() if it.rank <= Rank.HOLDOVER and is_absent(peer)]
-        for peer in absent:
-            self._best[peer] = self._best[peer]._replace(rank=Rank.PLAUSIBLE)
-        rank = Rank.SYNCHRONIZED if now.is_synchronized and not self.jump_ms else self._rank_by_timestamps()
-        if absent or (rank, is_ranked) != (self._own_rank, self._is_ranked):
-            self._own_rank, self._is_ranked = rank, is_ranked
-            self._count_votes(has_lost_peer=bool(absent))
+        absent = {peer: it for peer, it in self._best.items() if it.is_connected and is_absent(peer)}
+        self._best |= {peer: sample.disconnected() for peer, sample in absent.items()}
+        has_lost_peer = any(sample.rank <= Rank.HOLDOVER for sample in absent.values())
+        rank = Rank.SYNCHRONIZED if now.is_synchronized and not self.jump_ms else self._rank_by_earlier_runs()
+        if absent or (rank, rules, member_count) != (self._own_rank, self._rules, self._member_count):
+            self._own_rank, self._rules, self._member_count = rank, rules, member_count
+            self._count_votes(now, has_lost_peer=has_lost_peer)
+        if rank <= Rank.PLAUSIBLE:
+            self.shown_ms = self.steady_ms(now)
+        self._limit_purges(now)
         has_changed = self._advertised != self._own_vote
         self._advertised = self._own_vote
-        return has_changed or bool(absent)
+        return has_changed or has_lost_peer
 
     def follow(self, time_ms: int | None, now: Instant) -> None:
         """Adopt a member's cluster time, or with None stop trusting the one that was adopted."""
@@ -261,20 +294,39 @@ class ClusterTime:
         if time_ms is not None:
             self.correction_ms = time_ms - self.steady_ms(now)
 
-    def add_sample(self, peer: NodeId, round_trip_ms: float, advertised_ms: int, now: Instant) -> None:
-        """Update a peer's clock offset from the time that it advertised in a message with a known round trip."""
-        sample, best = self._measure(round_trip_ms, advertised_ms, now), self._best.get(peer)
-        if sample is not None and (best is None or sample.replaces(best)):
+    def add_sample(
+        self,
+        peer: NodeId,
+        round_trip_ms: float,
+        advertised_ms: int,
+        now: Instant,
+        held: HeldTime | None = None,
+    ) -> None:
+        """Update a peer's clock offset from the times that it advertised in a message with a known round trip."""
+        if (sample := self._measure(round_trip_ms, advertised_ms, now)) is None:
+            return
+        best = self._best.get(peer)
+        if has_changed := best is None or sample.replaces(best):
             self._set_sample(peer, sample)
+        if held is not None and abs(held.offset_ms) <= OFFSET_MS_MAX:
+            offered = HeldTime(self._best[peer].offset_ms + held.offset_ms, held.age_ms + round_trip_ms)
+            has_changed |= self._majority.offer(offered, NOISE_MS + round_trip_ms, now.mono_s)
+        if has_changed:
+            self._update_correction(now)
 
-    def set_indirect(self, node: NodeId, peer: NodeId, offset_ms: int, now: Instant) -> None:
+    def set_indirect(
+        self, node: NodeId, peer: NodeId, offset_ms: int, now: Instant, *, is_connected: bool
+    ) -> None:
         """Set the sample of `node`, which has no direct link, from its offset to the clock of `peer`.
 
         The earlier sample is always replaced, because `peer` has already selected the best of its measurements.
+        `is_connected` is whether `peer` can still measure that clock.
         """
         if (best := self._best.get(peer)) is not None:
             peer_ms = self.steady_ms(now) + round(best.offset_ms - best.round_trip_ms / 2)
-            self._set_sample(node, self._measure(best.round_trip_ms, peer_ms + offset_ms, now))
+            sample = self._measure(best.round_trip_ms, peer_ms + offset_ms, now)
+            self._set_sample(node, sample if is_connected or sample is None else sample.disconnected())
+            self._update_correction(now)
 
     def advertised_offset_ms(self, peer: NodeId) -> int | None:
         """Return what to add to our advertised time, without its rank, to get a peer's. None if it is unknown."""
@@ -283,26 +335,27 @@ class ClusterTime:
             None if best is None else with_rank(round(best.offset_ms - self._advertised.offset_ms), best.rank)
         )
 
-    def forget(self, peer: NodeId) -> None:
+    def forget(self, peer: NodeId, now: Instant) -> None:
         """Remove the clock of a former member from the median."""
         self._set_sample(peer, None)
+        self._update_correction(now)
 
     def offsets_ms(self) -> dict[NodeId, float]:
         """Return how far each peer's clock is ahead of ours."""
         return {peer: sample.offset_ms for peer, sample in self._best.items()}
 
-    def _rank_by_timestamps(self) -> Rank:
-        """Return the rank of our own clock, by how far it was behind the highest stored timestamp at process start.
+    def _rank_by_earlier_runs(self) -> Rank:
+        """Return the rank of our own clock, by how far it was behind its earlier readings at process start.
 
         The time at the start is used because waiting does not make a stale clock right.
         """
-        behind_ms = self._high_water_ms - self._base_ms - self._started_s * 1000
-        return (
-            Rank.LOST if behind_ms > LOST_MS else Rank.BEHIND if behind_ms > AHEAD_MAX_MS else Rank.PLAUSIBLE
-        )
+        started_ms = self._base_ms + self._started_s * 1000
+        if started_ms < max(self._earlier_runs_ms - LOST_MS, PLAUSIBLE_CLOCK_MIN_MS):
+            return Rank.LOST
+        return Rank.BEHIND if started_ms < self._earlier_runs_ms - AHEAD_MAX_MS else Rank.PLAUSIBLE
 
     def _counted(self, rank: Rank) -> Rank:
-        return rank if self._is_ranked or rank is Rank.LOST else Rank.PLAUSIBLE
+        return rank if self._rules > Rules.MEAN or rank is Rank.LOST else Rank.PLAUSIBLE
 
     def _measure(self, round_trip_ms: float, advertised_ms: int, now: Instant) -> Sample | None:
         steady_ms, rank = split_rank(advertised_ms)
@@ -320,25 +373,28 @@ class ClusterTime:
         if sample is not None:
             self._best[peer] = sample
             insort(self._votes, self._vote_of(sample))
-        self._update_correction()
 
     def _vote_of(self, sample: Sample) -> Vote:
         return Vote(self._counted(sample.rank), sample.offset_ms)
 
-    def _count_votes(self, *, has_lost_peer: bool = False) -> None:
+    def _count_votes(self, now: Instant, *, has_lost_peer: bool = False) -> None:
         self._votes = sorted([self._own_vote, *map(self._vote_of, self._best.values())])
-        self._update_correction(has_lost_peer=has_lost_peer)
+        self._update_correction(now, has_lost_peer=has_lost_peer)
 
-    def _update_correction(self, *, has_lost_peer: bool = False) -> None:
-        """Cast our own vote, and set the correction to the median offset of the clocks of the best rank."""
+    def _update_correction(self, now: Instant, *, has_lost_peer: bool = False) -> None:
+        """Cast our own vote, and compute the correction from all votes."""
         del self._votes[bisect_left(self._votes, self._own_vote)]
         self._own_vote = self._cast_vote(has_lost_peer=has_lost_peer)
         insort(self._votes, self._own_vote)
         self._deciding_rank = self._votes[0].rank
         if self.is_following:
             return
+        if self._rules is Rules.MAJORITY and self._deciding_rank > Rank.HOLDOVER:
+            self.correction_ms = self._majority.update(self._connected_clocks(), now.mono_s)
+            return
+        self._majority.release()
         earlier_ms, later_ms = self._middle_ms()
-        if not self._is_ranked:
+        if self._rules is Rules.MEAN:
             self.correction_ms = (earlier_ms + later_ms) / 2
         elif self._deciding_rank < Rank.PLAUSIBLE and later_ms - earlier_ms > SUSPECT_MS:
             # A time service is wrong, so the other clocks break the tie.
@@ -352,11 +408,25 @@ class ClusterTime:
         rank = self._counted(self._own_rank)
         best_rank = min(rank, self._votes[0].rank) if self._votes else rank
         was_held = self._deciding_rank is Rank.HOLDOVER and has_lost_peer
-        if best_rank is Rank.SYNCHRONIZED or not self._is_ranked:
+        if best_rank is Rank.SYNCHRONIZED or self._rules is Rules.MEAN:
             self._holdover_ms = None
         elif self._holdover_ms is None and (self._deciding_rank is Rank.SYNCHRONIZED or was_held):
             self._holdover_ms = self.correction_ms
         return Vote(rank, 0.0) if self._holdover_ms is None else Vote(Rank.HOLDOVER, self._holdover_ms)
+
+    def _limit_purges(self, now: Instant) -> None:
+        if self._deciding_rank <= Rank.HOLDOVER:
+            self.purge_limit_ms = self.correction_ms
+        else:
+            self.purge_limit_ms = self._connected_clocks().purge_limit_ms(self.purge_limit_ms, self.held(now))
+
+    def _connected_clocks(self) -> ConnectedClocks:
+        votes = [self._own_vote, *(self._vote_of(it) for it in self._best.values() if it.is_connected)]
+        return ConnectedClocks(
+            sorted(vote.offset_ms for vote in votes),
+            sorted(vote.offset_ms for vote in votes if vote.rank <= Rank.PLAUSIBLE),
+            max(self._member_count, len(votes)),
+        )
 
     def _middle_ms(self) -> tuple[float, float]:
         """Return the two middle offsets among the clocks of the best rank. They are the same for an odd count."""
@@ -371,11 +441,13 @@ class ClusterTime:
         jump_ms = self.jump_ms
         self._base_ms += jump_ms
         self.correction_ms -= jump_ms
+        self.purge_limit_ms -= jump_ms
+        self._majority.on_clock_set(jump_ms, self._member_count)
         self.jump_ms, self._jumped_at_s, self._holdover_ms = 0, None, None
-        self._own_rank = Rank.SYNCHRONIZED if now.is_synchronized else self._rank_by_timestamps()
+        self._own_rank = Rank.SYNCHRONIZED if now.is_synchronized else self._rank_by_earlier_runs()
         for peer, sample in self._best.items():
             self._best[peer] = sample._replace(offset_ms=sample.offset_ms - jump_ms)
-        self._count_votes()
+        self._count_votes(now)
 
 
 class HybridClock:

@@ -124,3 +124,5 @@ COUNTER_COMPANIONS_SINCE = 9
 """A node passes on the delete of a counter only together with its reset rows."""
 LEASE_GRACE_SINCE = 9
 """A node allows for slewed clocks before it takes a lock over."""
+HELD_TIME_SINCE = 9
+"""Without a synchronized clock, nodes hold the time that a majority has confirmed, and pass it on in heartbeats."""

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from . import gossip as gossiping
 from . import invalidation
 from .antientropy.pull_session import PullControl
-from .clock import ClusterTime, timestamp_ms
+from .clock import timestamp_ms
 from .commit import messages as commit_messages
 from .commit.request_handlers import Transactions
 from .commit.request_types import TxnTask
@@ -83,6 +83,7 @@ from .membership.relays.relayed_links import RelayedLinks
 from .membership.table import decode_member
 from .membership.tags import TAGS_MARK, TagManager
 from .membership.voting_status import VotingStatus
+from .recovery.clock_record import ClockRecord, ClockRecorder
 from .recovery.clock_repair import RetractionCutoffs, stored_retractions
 from .recovery.write_gate import RunIdentity
 from .replica import messages as replication
@@ -157,7 +158,7 @@ class Components(StoreComponents):
             identity=identity,
             store=store,
             keyspaces=Keyspaces(partial(holds_keys, store)),
-            time=ClusterTime(now, timestamp_ms(stored_hlc(store))),
+            time=ClockRecord.load(store).resume(now, timestamp_ms(stored_hlc(store))),
             cluster=ClusterView(self.membership, *me),
             ephemeral_owners=EphemeralOwners(me, self.membership, store.expired_entries, now),
             memory=NodeMemory(config.caches),
@@ -188,7 +189,6 @@ class Components(StoreComponents):
         self.renewal = CertificateRenewal(self.keys, self.revocations, self.membership)
         self.voting_status = VotingStatus(self.membership)
         self.silence_publisher = SilencePublisher(self.membership, self.ephemeral_owners)
-        self.shared_clocks = SharedClocks(self.time, self.membership, self.config.protocol_max)
         self.keyspace_admin = KeyspaceAdmin(
             self.replica,
             self.keyspaces,
@@ -271,6 +271,8 @@ class Components(StoreComponents):
             store.records(ROSTER_RECORD),
             now,
         )
+        self.shared_clocks = SharedClocks(self.time, self.membership, self.roster, self.config.protocol_max)
+        self.clock_recorder = ClockRecorder(self.time)
         self.removal = MemberRemoval(
             self.keys,
             self.identity.run,
@@ -350,6 +352,7 @@ class Components(StoreComponents):
             self.formation,
             self.membership,
             self.roster,
+            self.clock_recorder,
         )
         claims = (self.overrides, self.state_publisher, self.surveyor)
         return (
@@ -434,6 +437,7 @@ class Components(StoreComponents):
             self.divergence.heartbeat_digests(),
             is_busy=is_busy or self.change_feed.has_expiry_soon,
             is_pressing=is_pressing,
+            held=self.shared_clocks.held_time(turn),
         )
 
     def is_pushed(self, author: NodeId, peer: NodeId, link: LinkId) -> bool:

@@ -3,9 +3,10 @@
 The entry stays without its value as a tombstone, and is replicated like a delete. A counter keeps its few bytes,
 because they identify its rows.
 
-A wrong clock must not purge a value that other nodes still serve. A value is therefore purged only when the clocks
-of a majority of members have passed its expiry. A node without peers has only its own clock, so it waits for a
-minute after it starts, and after that clock jumps. By then a time service has corrected most wrong clocks.
+A wrong clock must not purge a value that other nodes still serve, so a value is purged only when most connected
+clocks have passed its expiry (`ClusterTime.purge_time_ms`). A node that has measured few of its peers may rely on its
+own clock, so it waits for a minute after it starts, and after that clock jumps. By then a time service has corrected
+most wrong clocks.
 """
 
 from __future__ import annotations
@@ -93,13 +94,14 @@ class ExpiredValuePurger(Component):
         self._next_expiry_ms = 0
 
     def confirmed_ms(self, now: Instant) -> int:
-        """Return the time that the clocks of a majority of members have reached, or 0 if unknown."""
+        """Return the time up to which values and tombstones may be purged, or 0 if it is not known yet."""
         if self._time.is_following:
             time_ms = self._time.time_ms(now)
             return min(time_ms, self._time.steady_ms(now)) if self.is_member_unconfirmed else time_ms
         peer_count = self._cluster.expected_count()
+        has_majority = 2 * self._time.measured_peers >= peer_count > 0
         is_clock_unproven = now.mono_s < self._started_s + JUMP_HOLD_S or self._time.jump_ms != 0
-        return 0 if peer_count == 0 and is_clock_unproven else self._time.confirmed_ms(now, peer_count + 1)
+        return 0 if is_clock_unproven and not has_majority else self._time.purge_time_ms(now)
 
     def _purge_until(self, turn: Turn, until_ms: int) -> None:
         size = count = 0

@@ -341,7 +341,7 @@ class MemberRemoval(Component):
 
     def _forget(self, turn: Turn, member: Member) -> None:
         self._membership.forget(turn, member, self._time.time_ms(turn.now))
-        self._time.forget(member.node)
+        self._time.forget(member.node, turn.now)
         self._sync.forget(member.node)
 
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
@@ -396,7 +396,7 @@ class MemberRemoval(Component):
             reason = rejection_reason(member.node, tuple(member.record.credential))
             if reason != self._membership.dialer.banned.get(member.node, ""):
                 self._membership.set_revoked(turn, member, reason)
-                self._time.forget(member.node)
+                self._time.forget(member.node, turn.now)
         for member in self._membership.table.forgotten.values():
             self._membership.dialer.set_banned(
                 member.node, rejection_reason(member.node, tuple(member.record.credential))

@@ -1,8 +1,8 @@
 """The roster: all members that are expected back, when each was last heard, and how long it has been away.
 
-The member table serves the protocol, and drops dead members after a day. The roster serves people, and no decision of
-the protocol depends on it. A member stays on it until it leaves on purpose, or is forgotten on request, revoked or
-replaced. Each node keeps its own roster, from what its failure detector knows anyway.
+The member table serves the protocol, and drops dead members after a day. The roster serves people, and tells
+cluster time how many clocks are missing. A member stays on it until it leaves on purpose, or is forgotten on
+request, revoked or replaced. Each node keeps its own roster, from what its failure detector knows anyway.
 
 Absences are measured in *observed time*, which advances only while this node runs and is not cut off. It is stored,
 so an absence adds up over restarts, and no wall clock affects it. A member's row changes only when the member comes
@@ -173,6 +173,11 @@ class Roster(Component):
         """Return the members of the roster that the member table has dropped."""
         entries = self._current_entries(()).items()
         return {node: it for node, it in entries if it.removed_s is None and node not in self._table.members}
+
+    def peer_count(self) -> int:
+        """Return how many other members are on the roster, or will be after the next scan."""
+        new = self._table.members.keys() - self._entries.keys() - self._membership.dialer.banned.keys()
+        return len(new) + sum(entry.removed_s is None for entry in self._entries.values())
 
     def dismiss(self, turn: Turn, member: Head) -> None:
         """Remove a member from the rosters of all nodes, unless it has a newer record than `member` names."""

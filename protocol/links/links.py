@@ -199,7 +199,5 @@ class LinkManager:
     def _on_heartbeat(self, turn: Turn, link: PeerLink, _: UnverifiedEnvelope, heartbeat: Heartbeat) -> None:
         round_trip_ms = self._components.membership.receive_heartbeat(turn, link.id, link.peer, heartbeat)
         if round_trip_ms is not None:
-            self._components.time.add_sample(link.peer, round_trip_ms, heartbeat.steady_ms, turn.now)
-            if link.established.via is None:
-                self._components.shared_clocks.on_sample(turn, link.peer)
+            self._components.shared_clocks.measure(turn, link, heartbeat, round_trip_ms)
         self._all.on_heartbeat(turn, link, heartbeat)

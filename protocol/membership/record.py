@@ -176,9 +176,10 @@ class Heartbeat(Payload, frozen=True, dict=True):
     - `neighbors`: the peers with which the author wants to exchange pings.
     - `suspected`: the members that the author suspects, with or without evidence.
     - `confirmed`: the members that others report, but that have answered the author since.
+    - `held`: the time that the author holds, as an offset from `steady_ms`, and its age (see majority_time.py).
     """
 
-    later_fields = 6
+    later_fields = 7
     incarnation: Counter
     timestamp_ms: Counter
     steady_ms: Counter
@@ -194,6 +195,7 @@ class Heartbeat(Payload, frozen=True, dict=True):
     neighbors: Prefixes = msgspec.field(default_factory=list)
     suspected: Prefixes = msgspec.field(default_factory=list)
     confirmed: Prefixes = msgspec.field(default_factory=list)
+    held: tuple[int, Counter] | None = None
 
     @cached_property
     def echoes_by_prefix(self) -> dict[bytes, Echo]:
@@ -214,6 +216,7 @@ class HeartbeatPayload(msgspec.Struct, frozen=True):
     """Whether background work advances with each round, so that rounds must keep the full rate."""
     is_pressing: bool = False
     """Whether peers must be told of `heads` at once, even on metered links."""
+    held: tuple[int, int] | None = None
 
 
 class LeaveAck(Payload, frozen=True):

@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from ..clock import ClusterTime
+from ..clock import PLAUSIBLE_CLOCK_MIN_MS, ClusterTime
 from ..config import Config
 from ..core.component import Component, MessageHandler, by_peer
 from ..core.durability_queue import AwaitedCommit
@@ -62,8 +62,6 @@ FORMER_META_KEY = "former"
 COPY_META_KEY = "copy"
 LINEAGE_RANDOM_BITS = 20
 RUN_RANDOM_BITS = 20
-PLAUSIBLE_CLOCK_MIN_MS = 1_577_836_800_000
-"""The start of 2020. A clock that shows an earlier time was never set, and shows about the same time at each boot."""
 LAST_REPORTS_S = 0.25
 """How long writes wait for the remaining peers to report, if that is all that they wait for."""
 

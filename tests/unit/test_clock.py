@@ -20,6 +20,7 @@ from peernode.protocol.clock import (
     SUSPECT_MS,
     ClusterTime,
     HybridClock,
+    Rules,
     timestamp_ms,
 )
 from peernode.protocol.inputs import Put, Tick
@@ -29,7 +30,7 @@ from peernode.protocol.types import Instant, NodeId
 
 from .fixtures.node import Peer, Rig, outcomes, payloads
 
-WALL_MS = 1_000_000
+WALL_MS = 1_700_000_000_000
 LOST_FLAG = 1 << 61
 """What 0.4 adds to a time whose clock is lost."""
 START = Instant(0.0, WALL_MS)
@@ -181,7 +182,7 @@ def test_reset_clock_is_ignored_unless_all_are_reset() -> None:
 
     for second in (0, JUMP_HOLD_S):
         lost.check_for_jump(at(second, year_ms))
-        lost.review(at(second, year_ms), lambda _: False, is_ranked=False)
+        lost.review(at(second, year_ms), lambda _: False, Rules.MEAN, 2)
     assert lost.advertised_ms(at(JUMP_HOLD_S)) == WALL_MS + JUMP_HOLD_S * 1000 + year_ms
 
 

@@ -354,6 +354,7 @@ class HeartbeatSender:
             standing.neighbors,
             standing.suspected,
             standing.confirmed,
+            payload.held,
         )
 
     def _ping_interval_s(self, pace: LinkPace) -> float:

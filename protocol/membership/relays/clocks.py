@@ -17,18 +17,21 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
-from ...clock import ClusterTime
+from ...clock import NOISE_MS, ClusterTime, Rules
 from ...core.component import Component, MessageHandler, by_peer
 from ...core.turn import Turn
 from ...limits import NEIGHBORS_MAX
+from ...majority_time import HeldTime
 from ...types import NodeId, Payload
-from ...versions import CLOCK_RANKS_SINCE, DISTANT_CLOCKS_SINCE
+from ...versions import CLOCK_RANKS_SINCE, DISTANT_CLOCKS_SINCE, HELD_TIME_SINCE
 from ..membership import Membership
+from ..record import Heartbeat
 from ..table import MemberState
 from .messages import HOPS_MAX, Contact, DistantClock, DistantClocks
 from .routes import SHARED_CLOCK_STEP_MS
 
 if TYPE_CHECKING:
+    from ...lifecycle.roster import Roster
     from ...links.peer import PeerLink
 
 
@@ -39,18 +42,25 @@ class ClockSource(NamedTuple):
     peer: NodeId
     offset_ms: int
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether the peer can still measure the clock."""
+        return self.hops <= HOPS_MAX
+
 
 class SharedClocks(Component):
     """Takes clock offsets from direct peers, and passes them on."""
 
-    def __init__(self, time: ClusterTime, membership: Membership, protocol_max: int) -> None:
-        self._knows_ranks = protocol_max >= CLOCK_RANKS_SINCE
-        self._time, self._membership = time, membership
+    def __init__(self, time: ClusterTime, membership: Membership, roster: Roster, protocol_max: int) -> None:
+        self._protocol_max = protocol_max
+        self._time, self._membership, self._roster = time, membership, roster
         self._dialer, self._routes, self._table = membership.dialer, membership.routes, membership.table
         self._received: dict[NodeId, dict[NodeId, DistantClock]] = {}
         self._sent: dict[NodeId, list[DistantClock]] = {}
         """What each direct peer that understands `DistantClocks` has been told on its current link."""
         self._is_mesh = True
+        self._table_size = 0
+        self._told: HeldTime | None = None
 
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
         return {DistantClocks: by_peer(self._on_distant_clocks)}
@@ -66,23 +76,54 @@ class SharedClocks(Component):
             self._forget(link.peer)
 
     def review(self, turn: Turn) -> None:
-        """Check for a jump of this node's clock and for changed clock ranks, and tell the peers of any change."""
+        """Check for a jump of this node's clock, for changed ranks and for absent clocks, and tell the peers."""
         if has_jumped := self._time.check_for_jump(turn.now):
             note = "write timestamps follow cluster time, the median of the members' best clocks"
             turn.log("clock.jumped", by_ms=str(self._time.jump_ms), note=note)
-        is_ranked = self._knows_ranks and all(
-            member.record.protocol_max >= CLOCK_RANKS_SINCE or member.state is MemberState.LEFT
-            for member in self._table.members.values()
-        )
         advertised_ms = self._time.advertised_ms(turn.now)
         was_mesh, self._is_mesh = self._is_mesh, self._dialer.overlay.is_mesh
-        has_new_ranks = self._time.review(turn.now, self._is_absent, is_ranked=is_ranked)
+        self._table_size = len(self._table.members)
+        peers = (it for it in self._table.members.values() if it.state is not MemberState.LEFT)
+        version = min([self._protocol_max, *(it.record.protocol_max for it in peers)])
+        rules = Rules.RANKS if version >= CLOCK_RANKS_SINCE else Rules.MEAN
+        if version >= HELD_TIME_SINCE and self._is_mesh:
+            rules = Rules.MAJORITY
+        # Without a mesh, no node can measure most clocks, so those that it does measure stand for all.
+        member_count = 1 + self._roster.peer_count() if self._is_mesh else 1
+        has_new_ranks = self._time.review(turn.now, self._is_absent, rules, member_count)
         if has_new_ranks or has_jumped or was_mesh != self._is_mesh:
             self.on_jump(turn)
         if has_jumped or advertised_ms != self._time.advertised_ms(turn.now):
             self._membership.heartbeats.alert(turn.now.mono_s)
+        self._announce_held_time(turn)
 
-    def on_sample(self, turn: Turn, peer: NodeId) -> None:
+    def measure(self, turn: Turn, link: PeerLink, heartbeat: Heartbeat, round_trip_ms: float) -> None:
+        """Take a sample of a peer's clock from its heartbeat."""
+        if self._table_size != len(self._table.members):
+            self.review(turn)  # a node that has just joined would take two clocks for all
+        held = heartbeat.held and HeldTime(*heartbeat.held)
+        self._time.add_sample(link.peer, round_trip_ms, heartbeat.steady_ms, turn.now, held)
+        if link.established.via is None:
+            self._on_sample(turn, link.peer)
+        self._announce_held_time(turn)
+
+    def held_time(self, turn: Turn) -> tuple[int, int] | None:
+        """Return the field `held` of this node's heartbeats."""
+        held = self._time.held(turn.now)
+        return held and (round(held.offset_ms), round(held.age_ms))
+
+    def _announce_held_time(self, turn: Turn) -> None:
+        """Send heartbeats if the held time has moved or was confirmed, because those of an idle link are rare."""
+        held, told = self._time.held(turn.now), self._told
+        if held and (
+            not told
+            or held.is_confirmed != told.is_confirmed
+            or abs(held.offset_ms - told.offset_ms) > NOISE_MS
+        ):
+            self._told = held
+            self._membership.heartbeats.alert(turn.now.mono_s)
+
+    def _on_sample(self, turn: Turn, peer: NodeId) -> None:
         """After a direct peer's clock was measured, apply the offsets that it has listed, and pass the results on."""
         if self._routes.has_nat:
             self._membership.share_clock(peer, self._time.advertised_offset_ms(peer))
@@ -91,7 +132,9 @@ class SharedClocks(Component):
         sources = self._best_sources()
         for node, source in sources.items():
             if source.peer == peer:
-                self._time.set_indirect(node, peer, source.offset_ms, turn.now)
+                self._time.set_indirect(
+                    node, peer, source.offset_ms, turn.now, is_connected=source.is_connected
+                )
         self._pass_on(turn, sources)
 
     def on_jump(self, turn: Turn) -> None:
@@ -106,14 +149,10 @@ class SharedClocks(Component):
             self._received[peer] = {NodeId(clock.node): clock for clock in message.clocks}
 
     def _is_absent(self, node: NodeId) -> bool:
-        """Return whether a member's clock can no longer be measured, so that its rank must be lowered.
-
-        A member whose clock a peer reports is not absent, because that peer lowers the rank when it loses contact. An
-        alive member is not absent either, except without a mesh, where it may never be measured again.
-        """
-        member = self._table.members.get(node)
-        is_expected = self._is_mesh and member is not None and member.state is MemberState.ALIVE
-        return not is_expected and self._dialer.active_link(node) is None and not any(self._sources(node))
+        """Return whether neither this node nor a peer that reports a member's clock can measure it."""
+        return self._dialer.active_link(node) is None and not any(
+            it.is_connected for it in self._sources(node)
+        )
 
     def _forget(self, peer: NodeId) -> None:
         self._received.pop(peer, None)

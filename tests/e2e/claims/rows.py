@@ -469,6 +469,37 @@ def stale_clocks(bed: Testbed, names: str, behind_s: float) -> Moments:
 
 
 @fault
+def clock_ahead(bed: Testbed) -> Moments:
+    yield from fast_clock(bed, off_s=3600)
+
+
+@fault
+def clock_drifts(bed: Testbed) -> Moments:
+    yield from fast_clock(bed, drift=0.05)
+
+
+def fast_clock(bed: Testbed, off_s: float = 0, drift: float = 0) -> Moments:
+    """No clock is synchronized, and that of c is fast. The other members stop and restart."""
+    for name, node in bed.nodes.items():
+        node.prefix = (
+            Clock(bed.home, name, off_s, drift) if name == "c" else Clock(bed.home, name, 0)
+        ).prefix
+    bed.form()
+    bed.insist("a", lambda it: it.put("session", "v", ttl=1800, keyspace="plain", acks=2))
+    bed.stop("b")
+    bed.kill("a")
+    bed.start("a")
+    bed.write("ac", ["default"])
+    for name in "ac":
+        wait_until(lambda name=name: bed.insist(name, lambda it: it.get("session", keyspace="plain")))
+    bed.insist("a", lambda it: it.delete("session", keyspace="plain"))
+    yield "b is stopped, and a has restarted beside the fast clock"
+    bed.start("b")
+    bed.write("abc")
+    yield "b has restarted"
+
+
+@fault
 def time_zones(bed: Testbed) -> Moments:
     for name, zone in zip("abc", ("EST5EDT,M3.2.0,M11.1.0", "IST-5:30", "<+14>-14"), strict=True):
         bed.nodes[name].prefix = ("env", f"TZ={zone}")

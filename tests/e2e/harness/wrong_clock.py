@@ -16,16 +16,25 @@ def time_ns():
 time.time_ns = time_ns
 clock_sync.is_synchronized = lambda: os.path.exists(offset_file + ".synchronized")
 """
+DRIFTS = """
+began_ns = real_ns()
+def drifting(read, ticks_per_s):
+    return lambda *clock: (it := read(*clock)) + type(it)({drift} * (real_ns() - began_ns) / 1e9 * ticks_per_s)
+time.time_ns = drifting(time.time_ns, 1e9)
+time.clock_gettime, time.monotonic = drifting(time.clock_gettime, 1), drifting(time.monotonic, 1)
+"""
 SHORT_HOLD = "from peernode.protocol import clock\nclock.JUMP_HOLD_S = 3"
 
 
 class Clock:
     """The fake wall clock of one daemon. Its offset from real time is read from a file on every use.
 
-    The daemon's kernel seems to call it synchronized only after `synchronize`, whatever the real one says.
+    The daemon's kernel seems to call it synchronized only after `synchronize`, whatever the real one says. With
+    a `drift`, its wall clock and its monotonic clock run faster by that fraction.
     """
 
-    def __init__(self, directory: Path, name: str, off_s: float) -> None:
+    def __init__(self, directory: Path, name: str, off_s: float, drift: float = 0) -> None:
+        self._drifts = DRIFTS.format(drift=drift) if drift else ""
         self._file = directory / f"{name}.clock"
         self.set(off_s)
 
@@ -41,7 +50,7 @@ class Clock:
 
     @property
     def prefix(self) -> tuple[str, ...]:
-        return patched(FAKE.format(path=str(self._file)))
+        return patched(FAKE.format(path=str(self._file)) + self._drifts)
 
     @property
     def short_hold_prefix(self) -> tuple[str, ...]:

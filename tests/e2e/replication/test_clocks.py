@@ -10,12 +10,14 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from peernode.client import Client, PeernodeError
+from peernode.store.schema import open_reader
 
 from ...integration.net.certificates import ROOT, Issued, install
 from ...release import SCHEMA_7
@@ -23,6 +25,7 @@ from ...waiting import wait_until
 from ..access.users import login_outcome, settled_login_outcome
 from ..harness import old_releases
 from ..harness.daemons import Daemon, Daemons
+from ..harness.journal import await_applied
 from ..harness.patched_daemon import patched
 from ..harness.wrong_clock import Clock
 
@@ -219,6 +222,62 @@ def test_a_site_that_boots_behind_does_not_move_its_hub(daemons: Daemons, tmp_pa
         with node.connect() as client:
             assert [value(client, key) for key in ("before", "a", "b")] == [b"v"] * 3
         assert "clock.mended" not in node.log.read_text()
+
+
+def corrections_min(nodes: list[Daemon]) -> list[int]:
+    """Return how far cluster time is from the clock of each node, in minutes."""
+    return [round(clock_of(node)["correction_ms"] / 60_000) for node in nodes]
+
+
+def test_fast_clock_does_not_take_over_when_the_others_restart(daemons: Daemons, tmp_path: Path) -> None:
+    """Of a slow, a right and a fast clock, the right one decides, also while its member is stopped."""
+    nodes, clocks = cluster(daemons, tmp_path, -60, 0, 3600)
+    slow, right, fast = nodes
+    wait_until(lambda: corrections_min(nodes) == [1, 0, -60])
+    with right.connect() as client:
+        client.put("session", "v", ttl=1800, acks=2)
+
+    def restart_slow() -> None:
+        slow.terminate()
+        slow.start(prefix=clocks[0].prefix)
+        wait_until(lambda: "c" in clock_of(slow)["offsets_ms"])
+        wait_until(
+            lambda: clock_of(fast)["offsets_ms"].get("a") and corrections_min([slow, fast]) == [1, -60]
+        )
+        for node in (slow, fast):
+            with node.connect() as client:
+                assert value(client, "session") == b"v"
+
+    restart_slow()
+    right.terminate()
+    restart_slow()
+
+
+def test_stopped_fast_clock_erases_no_value(daemons: Daemons, tmp_path: Path) -> None:
+    """A key survives a machine that joins a day ahead and is stopped to have its clock set, while purges go on."""
+    right = daemons("a").start(prefix=Clock(tmp_path, "a", 0).short_hold_prefix)
+    with right.connect() as client:
+        client.put("session", "v", ttl=3600)
+        client.put("brief", "v", ttl=6)
+    clock = Clock(tmp_path, "b", 24 * 3600)
+    fast = daemons("b").start("--seed", right.address, prefix=clock.prefix)
+    wait_until(lambda: corrections_min([right]) == [24 * 60])
+    fast.terminate()
+
+    def is_purged() -> bool:
+        await_applied(right)
+        with closing(open_reader(right.directory / "store.sqlite")) as database:
+            return not database.execute(
+                "SELECT 1 FROM entry WHERE key = ? AND value = ?", (b"brief", b"v")
+            ).fetchall()
+
+    wait_until(is_purged)
+    clock.set(0)
+    fast.start(prefix=clock.prefix)
+    for node in (right, fast):
+        with node.connect() as client:
+            wait_until(lambda client=client: count_of(client, "session") == 1)
+            assert value(client, "session") == b"v"
 
 
 def test_ranks_start_when_the_last_member_is_upgraded(daemons: Daemons, tmp_path: Path) -> None:

@@ -141,6 +141,7 @@ class Host:
 
     def __init__(self, name: str, keys: FakeKeys, skew_ms: int) -> None:
         self.name, self.keys, self.skew_ms = name, keys, skew_ms
+        self.rate = 1.0  # how fast its clocks run, relative to the true time
         self.is_synchronized = False  # what the kernel says of the clock
         self.address = f"{name}:1"
         self.disk = Disk()

@@ -8,12 +8,13 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 
 from .checks import Violation
+from .fast_clocks import FastClocks
 from .hosts import wrong_clock_plan
 from .simulation import Swarm
 
 SEEDS_PER_CHUNK = 10
 WRONG_CLOCK_EVERY = 10
-"""Each seed that is a multiple of this number runs a second time, with one badly wrong clock."""
+"""Each seed that is a multiple of this number runs twice more: with one badly wrong clock, and with fast ones."""
 
 
 class RunSummary:
@@ -51,8 +52,10 @@ def run_seeds(seeds: Iterable[int]) -> RunSummary:
     """Simulate `seeds` sequentially in this process, and return their summary."""
     summary, began_s = RunSummary(), time.process_time()
     for seed in seeds:
-        plans = [None, *([wrong_clock_plan(seed)] if seed % WRONG_CLOCK_EVERY == 0 else [])]
-        for swarm in [Swarm(seed, plan) for plan in plans]:
+        swarms = [Swarm(seed)]
+        if seed % WRONG_CLOCK_EVERY == 0:
+            swarms += [Swarm(seed, wrong_clock_plan(seed)), FastClocks(seed)]
+        for swarm in swarms:
             summary.runs += 1
             try:
                 swarm.run()

@@ -80,6 +80,8 @@ RETRANSMIT_S = 0.2
 """The initial TCP retransmission delay on an established connection. It doubles with each attempt."""
 FINAL_PUBLISH_S = 2.0
 """How long before the end of a simulation every node publishes its final events."""
+ROUNDING_S = 1e-9
+"""Makes up for rounding when the deadline of a drifting clock is converted to the true time and back."""
 HANDSHAKE_S = 5.0
 """How long a dial waits for the peer's handshake once the TCP connection is established."""
 
@@ -212,10 +214,10 @@ class Swarm:
         self.now = end_s
 
     def instant(self, host: Host) -> Instant:
-        return Instant(self.now, self.wall_ms_of(host), is_synchronized=host.is_synchronized)
+        return Instant(self.now * host.rate, self.wall_ms_of(host), is_synchronized=host.is_synchronized)
 
     def wall_ms_of(self, host: Host) -> int:
-        return self._true_ms + host.skew_ms
+        return EPOCH_MS + int(self.now * host.rate * 1000) + host.skew_ms
 
     @property
     def _true_ms(self) -> int:
@@ -338,7 +340,7 @@ class Swarm:
         for effect in node.finish(turn):
             self._perform(host, effect)
         if host.node is not None:
-            deadline_s = node.deadline_s
+            deadline_s = node.deadline_s if host.rate == 1 else node.deadline_s / host.rate + ROUNDING_S
             self.checks.after_turn(host, deadline_s, self.now, ticked=isinstance(inputs[-1], Tick))
             self._schedule_tick(host, deadline_s)
 

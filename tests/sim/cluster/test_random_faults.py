@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from .fast_clocks import FastClocks
 from .hosts import checkpoint_plan, wrong_clock_plan
 from .simulation import Swarm
 
@@ -37,6 +38,12 @@ def test_invariants_hold_under_faults(seed: int) -> None:
 def test_cluster_converges_with_one_wrong_clock(seed: int) -> None:
     """With any one node's clock up to 15 minutes ahead or behind, all nodes converge and agree on the time."""
     Swarm(seed, wrong_clock_plan(seed)).run()
+
+
+@pytest.mark.seeds(30, sample=3)
+def test_fast_clocks_never_take_over(seed: int) -> None:
+    """While fast and drifting clocks are a minority, nodes keep the right time through crashes and partitions."""
+    FastClocks(seed).run()
 
 
 @pytest.mark.seeds(8, sample=2)

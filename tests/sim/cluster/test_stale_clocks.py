@@ -20,7 +20,7 @@ from itertools import product
 import pytest
 
 from peernode.protocol.access.rows import AccessRow
-from peernode.protocol.clock import JUMP_HOLD_S, ClusterTime, Rank, Vote
+from peernode.protocol.clock import JUMP_HOLD_S, ClusterTime, Rank, Rules, Vote
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.inputs import Put
 from peernode.protocol.lifecycle.users import ChangeAccess
@@ -281,7 +281,7 @@ MAJORITY = partial(power_cut, 1, True, "shutdown", (3, 2))
 @caught_by(ONLY_SITE, "T4")
 def takes_the_mean(patch):
     """Time is computed as in a cluster with an older member."""
-    wrap(patch, ClusterTime, "review", lambda review, *args, is_ranked: review(*args, is_ranked=False))
+    wrap(patch, ClusterTime, "review", lambda review, *args: review(*args[:3], Rules.MEAN, args[4]))
 
 
 @caught_by(MAJORITY, "T2")
@@ -293,7 +293,7 @@ def ignores_the_kernel(patch):
 @caught_by(partial(power_cut, 1, False, "hours", (3, 2)), "T1")
 def ignores_its_timestamps(patch):
     """A clock that is hours behind its node's timestamps counts like any other."""
-    patch.setattr(ClusterTime, "_rank_by_timestamps", lambda _: Rank.PLAUSIBLE)
+    patch.setattr(ClusterTime, "_rank_by_earlier_runs", lambda _: Rank.PLAUSIBLE)
 
 
 @caught_by(MAJORITY, "T1")
@@ -338,7 +338,7 @@ def has_no_holdover(patch):
 @caught_by(hub_is_lost, "T6")
 def absent_clock_keeps_its_rank(patch):
     """Only the nodes that have not restarted follow a synchronized clock that is gone."""
-    wrap(patch, ClusterTime, "review", lambda review, time, now, _, **it: review(time, now, noop, **it))
+    wrap(patch, ClusterTime, "review", lambda review, time, now, _, *it: review(time, now, noop, *it))
 
 
 @caught_by(cluster_has_no_mesh, "T1")

@@ -1,0 +1,160 @@
+"""Keeps the time on which a majority of the members' clocks have agreed, for clusters without a synchronized clock.
+
+The median of all members' clocks is right if more than half of them are, but the median of those that happen to be
+connected is not. The connected clocks only put *bounds* on the former, which are wider the more clocks are missing.
+If the bounds are at most `CONFIRMED_WIDTH_MS` apart, they *confirm* a time. A node then *holds* that time on its own
+monotonic clock, and moves it only as far as later bounds require. While most clocks are right, no bound excludes the
+right time, so it survives any absence of members.
+
+Heartbeats carry the held time with its *age*, and a node takes a peer's if that is younger. Like the dispersion of
+NTP, the age starts at the width of the bounds and grows from there. A copy is always older than its original, so no
+time feeds back into itself, and nodes that drift apart follow the slowest oscillator.
+
+Until a time is confirmed, the median of the connected clocks decides. That time is held too, at an age that loses to
+every confirmed one, for when a node is left with no peer, or only with clocks that are known to be behind.
+
+All times here are offsets from the steady time of this node (see clock.py).
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import NamedTuple
+
+CONFIRMED_WIDTH_MS = 90_000
+"""How far clocks may differ and still confirm a time. Clocks that were set by hand differ by up to a minute."""
+
+UNCONFIRMED_AGE_MS = 1 << 50
+"""The age at which a time starts that no majority has confirmed. No confirmed time ever becomes that old."""
+
+UNSUPPORTED_MS = 10_000
+"""How far a held time may be ahead of the clocks of all members before it is given up."""
+
+
+class HeldTime(NamedTuple):
+    """The time that a node holds, as an offset from its steady time, and the age of the evidence for it."""
+
+    offset_ms: float
+    age_ms: float
+
+    @property
+    def is_confirmed(self) -> bool:
+        return self.age_ms < UNCONFIRMED_AGE_MS
+
+
+class ConnectedClocks(NamedTuple):
+    """The clocks that a node can measure now, its own included, out of those of `member_count` members."""
+
+    offsets_ms: list[float]
+    """The offsets of these clocks, in ascending order."""
+    plausible_ms: list[float]
+    """The offsets of those that are not known to be behind, in ascending order."""
+    member_count: int
+
+    @property
+    def are_all(self) -> bool:
+        return len(self.offsets_ms) >= self.member_count
+
+    @property
+    def median_ms(self) -> float:
+        """The middle clock, or the later of two. It is never before the earliest plausible one."""
+        return max([self.offsets_ms[len(self.offsets_ms) // 2], *self.plausible_ms[:1]])
+
+    @property
+    def reached_ms(self) -> float:
+        """The latest time that more than half of these clocks have reached."""
+        return self._reached_by(len(self.offsets_ms) // 2 + 1)
+
+    @property
+    def earliest_ms(self) -> float:
+        """The lower bound of the median of all members' clocks: the latest time that half of them have reached."""
+        return self._reached_by((self.member_count + 1) // 2)
+
+    @property
+    def latest_ms(self) -> float:
+        """The upper bound of the median of all members' clocks: the earliest time that most have not passed.
+
+        A clock that is known to be behind counts only if a plausible one supports it, as after a correction.
+        """
+        first_ms = min(self.plausible_ms, default=inf)
+        credible_ms = [ms for ms in self.offsets_ms if ms >= first_ms - CONFIRMED_WIDTH_MS]
+        index = self.member_count // 2
+        return max(credible_ms[index], first_ms) if index < len(credible_ms) else inf
+
+    def purge_limit_ms(self, earlier_limit_ms: float, held: HeldTime | None) -> float:
+        """Return the time up to which a node may erase expired values if it loses these clocks.
+
+        Any clocks can lower the `earlier_limit_ms`, but only a majority of all members raises it. A clock that is
+        known to be behind lowers it no further than a plausible one, or its loss could stop all purges.
+        """
+        allowed_ms = max(self.reached_ms, min(self.plausible_ms, default=inf))
+        if self.are_all:
+            return allowed_ms
+        limit_ms = max(earlier_limit_ms, self._reached_by(self.member_count // 2 + 1))
+        if held and held.is_confirmed:
+            return min(limit_ms, held.offset_ms)
+        return min(limit_ms, allowed_ms) if len(self.offsets_ms) > 1 else limit_ms
+
+    def _reached_by(self, count: int) -> float:
+        return self.offsets_ms[-count] if count <= len(self.offsets_ms) else -inf
+
+
+class MajorityTime:
+    """The time that one node holds, and the rules by which clocks and peers change it."""
+
+    def __init__(self) -> None:
+        self._held: HeldTime | None = None
+        self._held_at_s = 0.0
+        self._age_max_ms = inf
+        """The age that the connected clocks give the held time for as long as they stay as they are."""
+
+    def held(self, now_s: float) -> HeldTime | None:
+        """Return the held time with its present age, or None if there is none."""
+        if self._held is None:
+            return None
+        age_ms = self._held.age_ms + (now_s - self._held_at_s) * 1000
+        return HeldTime(self._held.offset_ms, min(age_ms, self._age_max_ms))
+
+    def offer(self, offered: HeldTime, error_ms: float, now_s: float) -> bool:
+        """Take a peer's time if it is younger than ours, or as old and earlier. Return whether it was taken.
+
+        `error_ms` bounds the error in the offset and the age of `offered`.
+        """
+        if (held := self.held(now_s)) is not None:
+            younger_ms = held.age_ms - offered.age_ms
+            is_earlier = offered.offset_ms < held.offset_ms - error_ms
+            if younger_ms <= (-error_ms if is_earlier else error_ms):
+                return False
+        self._held, self._held_at_s = offered, now_s
+        return True
+
+    def update(self, clocks: ConnectedClocks, now_s: float) -> float:
+        """Confirm, bound or replace the held time, given the connected clocks. Return cluster time."""
+        held, is_alone = self.held(now_s), len(clocks.offsets_ms) == 1
+        if held and clocks.are_all and (is_alone or held.offset_ms > clocks.offsets_ms[-1] + UNSUPPORTED_MS):
+            held = None
+        earliest_ms, latest_ms = clocks.earliest_ms, clocks.latest_ms
+        self._age_max_ms = inf
+        if latest_ms - earliest_ms <= CONFIRMED_WIDTH_MS and not is_alone:
+            self._age_max_ms = latest_ms - earliest_ms
+            held = held if held and held.is_confirmed else HeldTime(clocks.median_ms, self._age_max_ms)
+        if held and held.is_confirmed:
+            held = HeldTime(min(max(earliest_ms, held.offset_ms), latest_ms), held.age_ms)
+        elif clocks.plausible_ms and not is_alone:
+            self._age_max_ms = UNCONFIRMED_AGE_MS
+            held = HeldTime(clocks.median_ms, UNCONFIRMED_AGE_MS)
+        elif clocks.are_all:
+            held = None
+        self._held, self._held_at_s = held, now_s
+        return held.offset_ms if held else clocks.median_ms
+
+    def on_clock_set(self, jump_ms: int, member_count: int) -> None:
+        """Account for a jump of this node's steady time. Only the time of two other members outlasts it."""
+        if self._held and self._held.is_confirmed and member_count > 2:
+            self._held = HeldTime(self._held.offset_ms - jump_ms, self._held.age_ms)
+        else:
+            self.release()
+
+    def release(self) -> None:
+        """Give up the held time."""
+        self._held = None

@@ -1,0 +1,1 @@
+"""Enumerates the short histories of a small cluster whose clocks are wrong in different ways."""

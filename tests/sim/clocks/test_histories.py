@@ -1,0 +1,106 @@
+"""The promises about cluster time hold in all short histories, and each rule that keeps them has a mutant."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+
+from peernode.protocol.clock import ClusterTime
+from peernode.protocol.majority_time import ConnectedClocks, MajorityTime
+from peernode.protocol.recovery.clock_record import ClockRecord
+
+from ..mutation import caught_by, mutants_of, wrap
+from .histories import enumerate_histories, random_histories
+from .world import FAR, FAST, RIGHT, SLOW, STALE, UNSET
+
+LONG = (pytest.mark.sampled(0), pytest.mark.timeout(3600))
+
+
+@pytest.mark.parametrize(
+    ("members", "length"),
+    [(2, 2), (3, 1), *(pytest.param(*it, marks=LONG) for it in ((2, 4), (3, 2), (4, 1), (5, 1)))],
+)
+def test_all_short_histories(members, length):
+    """The promises hold for any clocks, and any `length` events after the first members have started."""
+    assert next(enumerate_histories(members, length), None) is None
+
+
+@pytest.mark.seeds(20, sample=1)
+def test_long_histories(seed):
+    """The promises hold in random histories of fourteen events."""
+    assert next(random_histories(seed, 250, 14), None) is None
+
+
+def histories(members, length, *clocks):
+    return partial(enumerate_histories, members, length, clocks)
+
+
+@caught_by(histories(3, 1, RIGHT, FAR), "K1")
+def holds_no_time(patch):
+    """The median of the connected clocks always decides."""
+    patch.setattr(MajorityTime, "update", lambda _, clocks, now_s: clocks.median_ms)
+
+
+@caught_by(histories(3, 2, RIGHT, FAR), "A1")
+def passes_on_no_time(patch):
+    """A node that restarts does not take the time that a peer holds."""
+    patch.setattr(MajorityTime, "offer", lambda *_: False)
+
+
+@caught_by(histories(3, 4, RIGHT, FAST), "K1")
+def confirms_any_bounds(patch):
+    """Two clocks of three confirm a time, however far apart they are."""
+    patch.setattr("peernode.protocol.majority_time.CONFIRMED_WIDTH_MS", FAST)
+
+
+@caught_by(histories(3, 3, RIGHT, FAR), "K1|K2")
+def judges_by_timestamps(patch):
+    """A clock is behind if it is behind the timestamps that its node has stored."""
+    wrap(patch, ClockRecord, "resume", lambda resume, _, *args: resume(ClockRecord(), *args))
+
+
+@caught_by(histories(2, 0, RIGHT, FAR), "K2")
+def takes_the_earlier_clock(patch):
+    """Of two clocks, the earlier one counts."""
+    patch.setattr(ConnectedClocks, "median_ms", ConnectedClocks.reached_ms)
+    patch.setattr(ConnectedClocks, "earliest_ms", ConnectedClocks.reached_ms)
+
+
+@caught_by(histories(3, 0, RIGHT, UNSET), "K3")
+@caught_by(histories(3, 2, RIGHT, STALE), "K3")
+def believes_clocks_that_went_back(patch):
+    """A clock that is known to be behind counts like any other."""
+    patch.setattr(
+        ClusterTime,
+        "_connected_clocks",
+        lambda time, original=ClusterTime._connected_clocks: (it := original(time))._replace(
+            plausible_ms=it.offsets_ms
+        ),
+    )
+
+
+@caught_by(histories(2, 0, RIGHT, FAR), "E1")
+def erases_by_cluster_time(patch):
+    """Values are erased as soon as they have expired."""
+    patch.setattr(ClusterTime, "purge_time_ms", ClusterTime.time_ms)
+
+
+@caught_by(histories(2, 1, RIGHT, FAR), "E2")
+def forgets_earlier_clocks(patch):
+    """Only the clocks that are connected now hold an erasure back."""
+    patch.setattr(ConnectedClocks, "purge_limit_ms", lambda *_: float("inf"))
+
+
+@caught_by(histories(2, 1, SLOW, UNSET), "E3")
+def waits_for_a_clock_in_1970(patch):
+    """A clock that was never set holds erasures back after its member has stopped."""
+    patch.setattr(
+        ConnectedClocks, "purge_limit_ms", lambda clocks, limit_ms, _: min(limit_ms, clocks.reached_ms)
+    )
+
+
+@pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
+def test_mutant_is_caught(mutant):
+    """Each mutant fails the check that is meant to catch it."""
+    mutant.assert_caught()
