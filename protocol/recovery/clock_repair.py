@@ -173,7 +173,11 @@ class ClockRepair(Component):
         for entry in sorted(entries, key=restamper.sort_key):
             full_key = (entry.keyspace, entry.key)
             refreshes = entry.refreshes if entry.refreshed_hlc <= cutoff else entry.refreshes_for(0)
-            if entry.is_live_at(self._latest_ms):
+            if entry.value is not None and entry.has_expiry and entry.expires_ms < timestamp_ms(entry.hlc):
+                # Only the timestamp was ahead. The expiry comes from a time that had been corrected already.
+                value = restamper.rewritten_value(entry, lambda: self._clock.tick(turn.now))
+                self._replica.put(turn, full_key, value, entry.expires_ms, refreshes)
+            elif entry.is_live_at(self._latest_ms):
                 shift_ms = timestamp_ms(entry.hlc) - timestamp_ms(cutoff) if entry.has_expiry else 0
                 value = restamper.rewritten_value(entry, lambda: self._clock.tick(turn.now))
                 self._replica.put(turn, full_key, value, entry.expires_ms - shift_ms, refreshes)

@@ -99,7 +99,7 @@ def leaf_restarts_after_a_hub_was_ahead(world: World, hub: Host) -> None:
     world.put(world.a, SALE)
     world.advance(0.1)
     world.restart(world.a)
-    value = world.put(world.a, SALE)
+    value = world.put(world.a, SALE, HOUR_MS)
     hub.skew_ms = 0
     world.boot(hub)
     for leaf in world.leaves:
