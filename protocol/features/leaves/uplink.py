@@ -12,13 +12,12 @@ from math import inf
 
 import msgspec
 
-from ...clock import COUNTER_BITS, timestamp_ms
+from ...clock import COUNTER_BITS, PLAUSIBLE_CLOCK_MIN_MS, timestamp_ms
 from ...core.component import Component, InputHandler
 from ...core.durability_queue import AwaitedCommit
 from ...core.turn import Turn
 from ...errors import DECODE_ERRORS, RequestError
 from ...limits import ORIGINS_MAX
-from ...recovery.write_gate import PLAUSIBLE_CLOCK_MIN_MS
 from ...replica.messages import as_vector
 from ...replica.store import Origin
 from ...store_wiring import StoreComponents
