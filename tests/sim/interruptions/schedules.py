@@ -156,7 +156,7 @@ def lifted_counter_is_lifted_again_after_the_purge():
     counter_is_lifted_after_its_delete(is_copied_again=True, is_purged=True)
 
 
-def late_counter_is_rewritten_as_an_orphan():
+def late_counter_is_rewritten_as_an_orphan(*, is_replayed=True):
     """A node gets a counter only after the others have purged its delete, and rewrites it as an orphan."""
     cluster = started(3)
     deleter, holder, author = cluster.nodes
@@ -174,7 +174,13 @@ def late_counter_is_rewritten_as_an_orphan():
     holder.node.components.cluster.may_be_writing = lambda _: False
     cluster.until(lambda: holder.disk.get(KEYSPACE, KEY).origin != counter.origin, 40, "it is not rewritten")
     del holder.node.components.cluster.may_be_writing
+    if not is_replayed:
+        cluster.lose_batches(holder)
     require_deleted(cluster)
+
+
+def late_counter_is_rewritten_and_no_delete_is_replayed():
+    late_counter_is_rewritten_as_an_orphan(is_replayed=False)
 
 
 def lifted_counter_is_rewritten_after_its_delete():

@@ -93,7 +93,7 @@ def forgets_uncovered_counters(patch):
     patch.setattr(UncoveredWrites, "_remember", noop)
 
 
-@caught_by(schedules.late_counter_is_rewritten_as_an_orphan, "R2")
+@caught_by(schedules.late_counter_is_rewritten_and_no_delete_is_replayed, "R2")
 def takes_an_orphan_for_a_new_counter(patch):
     """Only a lifted copy of a counter is recognized by its source."""
     patch.setattr(uncovered_writes, "is_copy", lambda entry: entry.is_lifted)

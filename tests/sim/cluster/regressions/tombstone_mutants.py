@@ -72,6 +72,7 @@ def manifest_spares_uncovered_entries(patch):
         return original(self, turn, manifest, msgspec.structs.replace(session, cut=cut), *rest)
 
     wrap(patch, Reconciler, "reconcile", up_to_own_heads)
+    patch.setattr(Reconciler, "_stranded_seen", lambda *_: {})
 
 
 @caught_by(tombstones.written_in_isolated_pair, "E2")
