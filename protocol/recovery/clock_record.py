@@ -37,8 +37,8 @@ class ClockRecord(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.msgpack.decode(stored, type=cls) if stored else cls()
 
     @classmethod
-    def of(cls, time: ClusterTime, now: Instant) -> ClockRecord:
-        return cls(time.shown_ms, time.purge_limit_ms, time.steady_ms(now) + time.purge_limit_ms)
+    def of(cls, clock: ClusterTime, now: Instant) -> ClockRecord:
+        return cls(clock.shown_ms, clock.purge_limit_ms, clock.steady_ms(now) + clock.purge_limit_ms)
 
     def resume(self, now: Instant, timestamp_ms: int) -> ClusterTime:
         """Return the cluster time of a node that starts, whose highest stored timestamp has the time given."""

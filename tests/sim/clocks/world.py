@@ -141,7 +141,7 @@ class World:
         return self._settle(f"start {numbers}")
 
     def restart(self, number: int, error_ms: int, *, is_unnoticed: bool = False) -> Iterator[str]:
-        """Start a machine with another clock. If that `is_unnoticed`, the clock has stood still while it was off."""
+        """Start a machine with another clock. If that `is_unnoticed`, the clock shows the time of its shutdown."""
         machine = self.machines[number]
         if machine.time:
             yield from self.stop(number)
