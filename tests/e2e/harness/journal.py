@@ -47,7 +47,8 @@ def replay_journal(database: Path) -> None:
 def await_applied(daemon: Daemon, *, applies_at_once: bool = False) -> None:
     """Wait until the database of a running daemon contains all commits that the daemon has made so far.
 
-    Unless the daemon runs with `APPLIES_AT_ONCE`, this asks for an integrity check, whose result it briefly reuses.
+    This asks for an integrity check, whose result the daemon briefly reuses. `applies_at_once` avoids that under
+    `APPLIES_AT_ONCE`, but reads may then still use the journaled rows, and miss damage on the disk.
     """
     last_commit = max(wait_until(lambda: counter_files(daemon.directory))).to_bytes(8, "big")
     if not applies_at_once:

@@ -51,7 +51,7 @@ def test_damage_is_repaired_without_a_restart(daemons, keyspace, table, is_lost)
         lambda: len(set(re.findall(r"scrubbed \d+", primary.log.read_text()))) == 3,
         what="the first scrubs of the store and of both shards",
     )
-    await_applied(primary, applies_at_once=True)
+    await_applied(primary)
     file = primary.directory / "store.sqlite"
     with primary.connect() as node, closing(sqlite3.connect(file, timeout=60)) as database:
         with database:
