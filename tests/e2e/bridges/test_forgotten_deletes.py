@@ -10,7 +10,9 @@ from contextlib import closing
 
 import pytest
 
+from peernode.bridge_reports import REPORTS_KEYSPACE
 from peernode.bridges.files.state_db import StateDb
+from peernode.bridges.replica_freshness import CATCHING_UP
 from peernode.bridges.versions import ItemVersion
 from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE
 
@@ -55,6 +57,12 @@ class Site:
 
     def await_log(self, text, count=1):
         wait_until(lambda: self.count_in_log(text) >= count, TIMEOUT_S, repr(text))
+
+    def start_until_waiting(self, reason, name, *words):
+        """Start a bridge, and wait until it logs why it waits. No running bridge may repeat that line meanwhile."""
+        count = self.count_in_log(text := f"waiting: {reason}")
+        self.start(name, *words)
+        self.await_log(text, count + 1)
 
     def stop_bridges(self):
         while self.bridges:
@@ -209,7 +217,8 @@ def test_bridges_draw_no_conclusion_from_what_a_restored_daemon_lacks(tmp_path):
         n1, n2 = made.start(["n1", "n2"], may_be_cut=True)
         with closing(Site(made)) as site:
             site.node.create_keyspace(site.keyspace, "manual")
-            site.node.put("earlier", "", keyspace="bridges")
+            # A restored daemon refuses writes to undefined keyspaces, so a bridge could wait at its report instead.
+            site.node.create_keyspace(REPORTS_KEYSPACE)
             n2.terminate()
             n1.terminate()
             shutil.copytree(n1.directory, tmp_path / "data")
@@ -232,16 +241,14 @@ def test_bridges_draw_no_conclusion_from_what_a_restored_daemon_lacks(tmp_path):
             (tmp_path / "data").rename(n1.directory)
             n1.start()
 
-            site.start("n1", "files", tmp_path / "copy")
-            site.start("n1", "sql", "sync", dump.path, "--table", "item")
-            site.await_log("waiting: this node is still catching up", 2)
+            site.start_until_waiting(CATCHING_UP, "n1", "files", tmp_path / "copy")
+            site.start_until_waiting(CATCHING_UP, "n1", "sql", "sync", dump.path, "--table", "item")
             site.stop_bridges()
             horizon = ItemVersion(bytes(8), (), int(time.time() * 1000), "", None)
             for key in ("/forgotten", "/forgotten/item"):
                 site.node.put(key, horizon.packed, keyspace=site.keyspace)
-            for line in lines:
-                site.start("n1", *line)
-            site.await_log("waiting: this node is still catching up", 4)
+            for line in lines:  # `sql sync` is last, because it may repeat its line
+                site.start_until_waiting(CATCHING_UP, "n1", *line)
             site.await_keys()
             assert (texts(root), database("SELECT id FROM item")) == ({"live": "kept"}, [("live",)])
             n2.start("--seed", n1.address)
@@ -279,9 +286,7 @@ def test_bridges_take_no_vanished_row_for_a_forgotten_delete(tmp_path):
                 wait_until(lambda: "entries are gone" in str(node.health()), what="the report")
                 for line in lines:
                     site.stop_bridges()
-                    count = site.count_in_log("waiting: entries are gone")
-                    site.start("n1", *line)
-                    site.await_log("waiting: entries are gone", count + 1)
+                    site.start_until_waiting("entries are gone", "n1", *line)
                 site.start("n1", *lines[0])
                 n2.start("--seed", n1.address)
                 wait_until(lambda: "entries are gone" not in str(node.health()), TIMEOUT_S, "the repair")
