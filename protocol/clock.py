@@ -140,6 +140,8 @@ class Sample(NamedTuple):
     rank: Rank
     is_connected: bool = True
     """False if the clock can no longer be measured, so that it may have been set since."""
+    member_count: int = 0
+    """How many members the peer knows of, if it has said so. One that has just joined misses those that are away."""
 
     def disconnected(self) -> Sample:
         """Return this sample for a clock that is out of reach. A node that restarts would not know its rank."""
@@ -148,20 +150,20 @@ class Sample(NamedTuple):
     def replaces(self, earlier: Sample) -> bool:
         """Return whether this sample should replace an `earlier` one of the same clock.
 
-        It should if it is at least as exact, counting the drift since the earlier one, or if the clock or its rank
-        has changed or was disconnected.
+        It should if it is at least as exact, counting the drift since the earlier one, or if the clock or anything
+        about it has changed.
         """
         drift_ms = DRIFT_MS_PER_S * (self.taken_s - earlier.taken_s)
         has_changed = abs(self.offset_ms - earlier.offset_ms) > NOISE_MS + self.round_trip_ms
         is_more_exact = self.round_trip_ms / 2 <= earlier.round_trip_ms / 2 + drift_ms
-        return has_changed or is_more_exact or self.rank != earlier.rank or not earlier.is_connected
+        is_same_state = (self.rank, self.member_count) == (earlier.rank, earlier.member_count)
+        return has_changed or is_more_exact or not (is_same_state and earlier.is_connected)
 
 
 class ClusterTime:
     """This node's estimate of cluster time: its own steady clock plus a correction from the members' clocks.
 
-    `now` is a reading at process start. `shown_ms` is a time that this machine's clock had shown in earlier runs,
-    and `purge_limit_ms` is what the attribute of that name was then.
+    `now` is a reading at process start. The other arguments continue the attributes of their names from the last run.
     """
 
     def __init__(self, now: Instant, shown_ms: int = 0, purge_limit_ms: float = inf) -> None:
@@ -189,7 +191,10 @@ class ClusterTime:
         self.jump_ms = 0
         """The size of a wall clock jump that has not been adopted yet, or 0 if there is none."""
         self.shown_ms = shown_ms
-        """The last reading of our clock at which it was not behind. The next run judges the clock by it."""
+        """The last time that both our clock and cluster time have shown, while our clock was not behind.
+
+        The next run judges the clock by it. A clock that was ahead of the cluster is not behind when it is corrected.
+        """
         self.purge_limit_ms = purge_limit_ms
         """The offset from steady time beyond which clocks that are away now would have allowed no purge."""
 
@@ -207,7 +212,8 @@ class ClusterTime:
 
     def held(self, now: Instant) -> HeldTime | None:
         """Return the time that this node holds in the absence of a synchronized clock, to send to peers."""
-        return self._majority.held(now.mono_s)
+        held = self._majority.held(now.mono_s)
+        return held and held._replace(member_count=self._member_count)
 
     def purge_time_ms(self, now: Instant) -> int:
         """Return the time up to which expired values may be erased, which is never after cluster time.
@@ -282,8 +288,8 @@ class ClusterTime:
             self._own_rank, self._rules, self._member_count = rank, rules, member_count
             self._count_votes(now, has_lost_peer=has_lost_peer)
         if rank <= Rank.PLAUSIBLE:
-            self.shown_ms = self.steady_ms(now)
-        self._limit_purges(now)
+            self.shown_ms = min(self.steady_ms(now), self.time_ms(now))
+        self._limit_purges()
         has_changed = self._advertised != self._own_vote
         self._advertised = self._own_vote
         return has_changed or has_lost_peer
@@ -305,11 +311,15 @@ class ClusterTime:
         """Update a peer's clock offset from the times that it advertised in a message with a known round trip."""
         if (sample := self._measure(round_trip_ms, advertised_ms, now)) is None:
             return
-        best = self._best.get(peer)
+        sample, best = (
+            sample._replace(member_count=held.member_count) if held else sample,
+            self._best.get(peer),
+        )
         if has_changed := best is None or sample.replaces(best):
             self._set_sample(peer, sample)
         if held is not None and abs(held.offset_ms) <= OFFSET_MS_MAX:
-            offered = HeldTime(self._best[peer].offset_ms + held.offset_ms, held.age_ms + round_trip_ms)
+            offset_ms, age_ms = self._best[peer].offset_ms + held.offset_ms, held.age_ms + round_trip_ms
+            offered = held._replace(offset_ms=offset_ms, age_ms=age_ms)
             has_changed |= self._majority.offer(offered, NOISE_MS + round_trip_ms, now.mono_s)
         if has_changed:
             self._update_correction(now)
@@ -390,7 +400,9 @@ class ClusterTime:
         if self.is_following:
             return
         if self._rules is Rules.MAJORITY and self._deciding_rank > Rank.HOLDOVER:
-            self.correction_ms = self._majority.update(self._connected_clocks(), now.mono_s)
+            self.correction_ms = self._majority.update(
+                self._connected_clocks(), self.steady_ms(now), now.mono_s
+            )
             return
         self._majority.release()
         earlier_ms, later_ms = self._middle_ms()
@@ -414,18 +426,19 @@ class ClusterTime:
             self._holdover_ms = self.correction_ms
         return Vote(rank, 0.0) if self._holdover_ms is None else Vote(Rank.HOLDOVER, self._holdover_ms)
 
-    def _limit_purges(self, now: Instant) -> None:
+    def _limit_purges(self) -> None:
         if self._deciding_rank <= Rank.HOLDOVER:
             self.purge_limit_ms = self.correction_ms
         else:
-            self.purge_limit_ms = self._connected_clocks().purge_limit_ms(self.purge_limit_ms, self.held(now))
+            self.purge_limit_ms = self._connected_clocks().purge_limit_ms(self.purge_limit_ms)
 
     def _connected_clocks(self) -> ConnectedClocks:
-        votes = [self._own_vote, *(self._vote_of(it) for it in self._best.values() if it.is_connected)]
+        samples = [sample for sample in self._best.values() if sample.is_connected]
+        votes = [self._own_vote, *map(self._vote_of, samples)]
         return ConnectedClocks(
             sorted(vote.offset_ms for vote in votes),
             sorted(vote.offset_ms for vote in votes if vote.rank <= Rank.PLAUSIBLE),
-            max(self._member_count, len(votes)),
+            max(self._member_count, len(votes), *(sample.member_count for sample in samples)),
         )
 
     def _middle_ms(self) -> tuple[float, float]:

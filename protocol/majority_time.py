@@ -8,7 +8,8 @@ right time, so it survives any absence of members.
 
 Heartbeats carry the held time with its *age*, and a node takes a peer's if that is younger. Like the dispersion of
 NTP, the age starts at the width of the bounds and grows from there. A copy is always older than its original, so no
-time feeds back into itself, and nodes that drift apart follow the slowest oscillator.
+time feeds back into itself, and nodes that drift apart follow the slowest oscillator. A virtual machine that is
+paused stops its age too, so a time that lags further than drift explains is never taken (`HeldTime.was_paused`).
 
 Until a time is confirmed, the median of the connected clocks decides. That time is held too, at an age that loses to
 every confirmed one, for when a node is left with no peer, or only with clocks that are known to be behind.
@@ -30,16 +31,35 @@ UNCONFIRMED_AGE_MS = 1 << 50
 UNSUPPORTED_MS = 10_000
 """How far a held time may be ahead of the clocks of all members before it is given up."""
 
+STEP_MS = 1000
+"""A change of a held time by more than this is a step, and not a correction of drift."""
+
+RESUME_S = 15.0
+"""For how long after a pause no clock counts, because samples and unread heartbeats may be from before it."""
+
+DRIFT_MAX = 0.001
+"""The fraction by which two oscillators may differ."""
+
 
 class HeldTime(NamedTuple):
     """The time that a node holds, as an offset from its steady time, and the age of the evidence for it."""
 
     offset_ms: float
     age_ms: float
+    stepped_ms: int = 0
+    """The cluster time of its first confirmation or its last step. Times that share it differ only by clocks."""
+    member_count: int = 0
+    """In a heartbeat, the number of members on the sender's roster."""
 
     @property
     def is_confirmed(self) -> bool:
         return self.age_ms < UNCONFIRMED_AGE_MS
+
+    def was_paused(self, other: HeldTime, error_ms: float) -> bool:
+        """Return whether this time was once equal to `other`, and has lost more since than drift could explain."""
+        lag_ms = other.offset_ms - self.offset_ms - error_ms
+        is_same = self.is_confirmed and other.is_confirmed and self.stepped_ms == other.stepped_ms
+        return is_same and lag_ms > STEP_MS + DRIFT_MAX * max(self.age_ms, other.age_ms)
 
 
 class ConnectedClocks(NamedTuple):
@@ -81,7 +101,7 @@ class ConnectedClocks(NamedTuple):
         index = self.member_count // 2
         return max(credible_ms[index], first_ms) if index < len(credible_ms) else inf
 
-    def purge_limit_ms(self, earlier_limit_ms: float, held: HeldTime | None) -> float:
+    def purge_limit_ms(self, earlier_limit_ms: float) -> float:
         """Return the time up to which a node may erase expired values if it loses these clocks.
 
         Any clocks can lower the `earlier_limit_ms`, but only a majority of all members raises it. A clock that is
@@ -90,10 +110,7 @@ class ConnectedClocks(NamedTuple):
         allowed_ms = max(self.reached_ms, min(self.plausible_ms, default=inf))
         if self.are_all:
             return allowed_ms
-        limit_ms = max(earlier_limit_ms, self._reached_by(self.member_count // 2 + 1))
-        if held and held.is_confirmed:
-            return min(limit_ms, held.offset_ms)
-        return min(limit_ms, allowed_ms) if len(self.offsets_ms) > 1 else limit_ms
+        return min(allowed_ms, max(earlier_limit_ms, self._reached_by(self.member_count // 2 + 1)))
 
     def _reached_by(self, count: int) -> float:
         return self.offsets_ms[-count] if count <= len(self.offsets_ms) else -inf
@@ -105,6 +122,8 @@ class MajorityTime:
     def __init__(self) -> None:
         self._held: HeldTime | None = None
         self._held_at_s = 0.0
+        self._resumed_s = -inf
+        """When a heartbeat last showed that this machine or its sender had been paused."""
         self._age_max_ms = inf
         """The age that the connected clocks give the held time for as long as they stay as they are."""
 
@@ -113,33 +132,48 @@ class MajorityTime:
         if self._held is None:
             return None
         age_ms = self._held.age_ms + (now_s - self._held_at_s) * 1000
-        return HeldTime(self._held.offset_ms, min(age_ms, self._age_max_ms))
+        return self._held._replace(age_ms=min(age_ms, self._age_max_ms))
 
     def offer(self, offered: HeldTime, error_ms: float, now_s: float) -> bool:
         """Take a peer's time if it is younger than ours, or as old and earlier. Return whether it was taken.
 
         `error_ms` bounds the error in the offset and the age of `offered`.
         """
-        if (held := self.held(now_s)) is not None:
-            younger_ms = held.age_ms - offered.age_ms
+        held = self.held(now_s)
+        if held and abs(offered.offset_ms - held.offset_ms) <= error_ms:
+            # Two nodes may have confirmed the same time independently.
+            stepped_ms = max(held.stepped_ms, offered.stepped_ms)
+            held, offered = held._replace(stepped_ms=stepped_ms), offered._replace(stepped_ms=stepped_ms)
+        if held is None:
+            is_better = True
+        elif held.was_paused(offered, error_ms) or offered.was_paused(held, error_ms):
+            self._resumed_s, is_better = now_s, offered.offset_ms > held.offset_ms
+        else:
             is_earlier = offered.offset_ms < held.offset_ms - error_ms
-            if younger_ms <= (-error_ms if is_earlier else error_ms):
-                return False
-        self._held, self._held_at_s = offered, now_s
-        return True
+            is_better = held.age_ms - offered.age_ms > (-error_ms if is_earlier else error_ms)
+        self._held, self._held_at_s = offered if is_better else held, now_s
+        return is_better
 
-    def update(self, clocks: ConnectedClocks, now_s: float) -> float:
+    def update(self, clocks: ConnectedClocks, steady_ms: int, now_s: float) -> float:
         """Confirm, bound or replace the held time, given the connected clocks. Return cluster time."""
         held, is_alone = self.held(now_s), len(clocks.offsets_ms) == 1
+        self._age_max_ms = inf
+        if held and now_s < self._resumed_s + RESUME_S:
+            self._held, self._held_at_s = held, now_s
+            return held.offset_ms
         if held and clocks.are_all and (is_alone or held.offset_ms > clocks.offsets_ms[-1] + UNSUPPORTED_MS):
             held = None
         earliest_ms, latest_ms = clocks.earliest_ms, clocks.latest_ms
-        self._age_max_ms = inf
         if latest_ms - earliest_ms <= CONFIRMED_WIDTH_MS and not is_alone:
             self._age_max_ms = latest_ms - earliest_ms
-            held = held if held and held.is_confirmed else HeldTime(clocks.median_ms, self._age_max_ms)
+            if not (held and held.is_confirmed):
+                held = HeldTime(clocks.median_ms, self._age_max_ms, steady_ms + int(clocks.median_ms))
         if held and held.is_confirmed:
-            held = HeldTime(min(max(earliest_ms, held.offset_ms), latest_ms), held.age_ms)
+            offset_ms = min(max(earliest_ms, held.offset_ms), latest_ms)
+            is_step = abs(offset_ms - held.offset_ms) > STEP_MS
+            held = HeldTime(
+                offset_ms, held.age_ms, steady_ms + int(offset_ms) if is_step else held.stepped_ms
+            )
         elif clocks.plausible_ms and not is_alone:
             self._age_max_ms = UNCONFIRMED_AGE_MS
             held = HeldTime(clocks.median_ms, UNCONFIRMED_AGE_MS)
@@ -151,7 +185,7 @@ class MajorityTime:
     def on_clock_set(self, jump_ms: int, member_count: int) -> None:
         """Account for a jump of this node's steady time. Only the time of two other members outlasts it."""
         if self._held and self._held.is_confirmed and member_count > 2:
-            self._held = HeldTime(self._held.offset_ms - jump_ms, self._held.age_ms)
+            self._held = self._held._replace(offset_ms=self._held.offset_ms - jump_ms)
         else:
             self.release()
 

@@ -158,7 +158,7 @@ class Components(StoreComponents):
             identity=identity,
             store=store,
             keyspaces=Keyspaces(partial(holds_keys, store)),
-            time=ClockRecord.load(store).resume(now, timestamp_ms(stored_hlc(store))),
+            time=ClockRecord.load(store, identity.previous_run, timestamp_ms(stored_hlc(store))).resume(now),
             cluster=ClusterView(self.membership, *me),
             ephemeral_owners=EphemeralOwners(me, self.membership, store.expired_entries, now),
             memory=NodeMemory(config.caches),

@@ -162,6 +162,10 @@ class Pace(IntEnum):
     """Answer, and ask all other peers too, because the author has a doubt."""
 
 
+HeldFields = tuple[int, Counter, int, Counter]
+"""The fields of a `HeldTime` (see majority_time.py), in whole numbers."""
+
+
 class Heartbeat(Payload, frozen=True, dict=True):
     """The signed liveness message. heartbeats/sender.py describes when it is sent.
 
@@ -176,7 +180,7 @@ class Heartbeat(Payload, frozen=True, dict=True):
     - `neighbors`: the peers with which the author wants to exchange pings.
     - `suspected`: the members that the author suspects, with or without evidence.
     - `confirmed`: the members that others report, but that have answered the author since.
-    - `held`: the time that the author holds, as an offset from `steady_ms`, and its age (see majority_time.py).
+    - `held`: the time that the author holds, with its offset from `steady_ms`.
     """
 
     later_fields = 7
@@ -195,7 +199,7 @@ class Heartbeat(Payload, frozen=True, dict=True):
     neighbors: Prefixes = msgspec.field(default_factory=list)
     suspected: Prefixes = msgspec.field(default_factory=list)
     confirmed: Prefixes = msgspec.field(default_factory=list)
-    held: tuple[int, Counter] | None = None
+    held: HeldFields | None = None
 
     @cached_property
     def echoes_by_prefix(self) -> dict[bytes, Echo]:
@@ -216,7 +220,7 @@ class HeartbeatPayload(msgspec.Struct, frozen=True):
     """Whether background work advances with each round, so that rounds must keep the full rate."""
     is_pressing: bool = False
     """Whether peers must be told of `heads` at once, even on metered links."""
-    held: tuple[int, int] | None = None
+    held: HeldFields | None = None
 
 
 class LeaveAck(Payload, frozen=True):

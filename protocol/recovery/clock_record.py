@@ -1,9 +1,11 @@
 """Stores what a node knows about its machine's clock, by which the next run judges that clock.
 
-A clock is behind if it has gone back since the last run. Stored timestamps alone cannot show that, because they carry
-cluster time: a right clock is behind the timestamps of a cluster that has followed a fast one. The clock's own last
-reading is therefore stored too, with commits that happen anyway. A clock that is behind only that reading was ahead
-of the cluster, and has been corrected.
+A clock is behind if it has gone back since the last run. Stored timestamps cannot show that, because they carry
+cluster time: a right clock is behind the timestamps of a cluster that has followed a fast one. A reading of the clock
+itself is therefore stored, with commits that happen anyway.
+
+Nothing shows that a clock has gone forward, because the machine may have been off for that long. Purges therefore
+resume where they had stopped, until a majority of the members' clocks shows how much time has passed.
 """
 
 from __future__ import annotations
@@ -25,26 +27,25 @@ SAVE_GAP_S = 1.0
 
 
 class ClockRecord(msgspec.Struct, frozen=True, array_like=True):
-    """A reading of the steady clock, and the limit for purges as an offset and as a time. Infinity means none."""
+    """`ClusterTime.shown_ms`, and the time up to which purges were allowed, which is infinite if none was known."""
 
-    reading_ms: float = inf
-    purge_limit_ms: float = inf
-    purged_until_ms: float = inf
+    shown_ms: int
+    purge_limit_ms: float
 
     @classmethod
-    def load(cls, store: Store) -> ClockRecord:
-        stored = store.get_meta(CLOCK_META_KEY)
-        return msgspec.msgpack.decode(stored, type=cls) if stored else cls()
+    def load(cls, store: Store, previous_run: int, timestamp_ms: int) -> ClockRecord:
+        """Return the stored record, or else one from the start of the previous run and the highest timestamp."""
+        if stored := store.get_meta(CLOCK_META_KEY):
+            return msgspec.msgpack.decode(stored, type=cls)
+        return cls(min(previous_run, timestamp_ms), timestamp_ms or inf)
 
     @classmethod
     def of(cls, clock: ClusterTime, now: Instant) -> ClockRecord:
-        return cls(clock.shown_ms, clock.purge_limit_ms, clock.steady_ms(now) + clock.purge_limit_ms)
+        return cls(clock.shown_ms, clock.steady_ms(now) + clock.purge_limit_ms)
 
-    def resume(self, now: Instant, timestamp_ms: int) -> ClusterTime:
-        """Return the cluster time of a node that starts, whose highest stored timestamp has the time given."""
-        # If the clock has gone back since, the limit must not go with it.
-        purge_limit_ms = max(self.purge_limit_ms, self.purged_until_ms - now.wall_ms)
-        return ClusterTime(now, int(min(self.reading_ms, timestamp_ms)), purge_limit_ms)
+    def resume(self, now: Instant) -> ClusterTime:
+        """Return the cluster time of a node that starts."""
+        return ClusterTime(now, self.shown_ms, self.purge_limit_ms - now.wall_ms)
 
 
 class ClockRecorder(Component):
@@ -60,4 +61,4 @@ class ClockRecorder(Component):
         if turn.rows or self._time.purge_limit_ms < min(self._stored_limit_ms, 0) - SUSPECT_MS:
             record = ClockRecord.of(self._time, turn.now)
             turn.stage_bookkeeping(MetaRow(CLOCK_META_KEY, msgspec.msgpack.encode(record)))
-            self._stored_limit_ms, self._next_save_s = record.purge_limit_ms, turn.now.mono_s + SAVE_GAP_S
+            self._stored_limit_ms, self._next_save_s = self._time.purge_limit_ms, turn.now.mono_s + SAVE_GAP_S

@@ -88,7 +88,7 @@ class ClockRepair(Component):
         """
 
     def tick(self, turn: Turn) -> None:
-        """Run the repair if the clocks of most peers show that our timestamps lie in the future.
+        """Run the repair if most clocks, or the synchronized one of a lone node, show that our timestamps are ahead.
 
         After a power cut, the first clocks to be measured may all be stale, so the others get time to connect.
         """
@@ -98,7 +98,8 @@ class ClockRepair(Component):
             return
         peer_count = self._cluster.expected_count()
         is_early = turn.now.mono_s < self._started_s + JUMP_HOLD_S and self._time.awaits_clocks(peer_count)
-        if (is_early or 2 * self._time.measured_peers <= peer_count) and not self._time.is_following:
+        is_proven = self._time.is_following or (not peer_count and self._time.is_synchronized())
+        if (is_early or 2 * self._time.measured_peers <= peer_count) and not is_proven:
             return
         cutoff = self._time.time_ms(turn.now) << COUNTER_BITS
         entries = self._written_after(cutoff)

@@ -20,14 +20,19 @@ from peernode.protocol.clock import (
     SUSPECT_MS,
     ClusterTime,
     HybridClock,
+    Rank,
     Rules,
+    split_rank,
     timestamp_ms,
 )
 from peernode.protocol.inputs import Put, Tick
+from peernode.protocol.majority_time import HeldTime
 from peernode.protocol.membership.record import Heartbeat
 from peernode.protocol.outcomes import Written
+from peernode.protocol.recovery.clock_record import ClockRecord
 from peernode.protocol.types import Instant, NodeId
 
+from ..sim.cluster.fakes import Disk
 from .fixtures.node import Peer, Rig, outcomes, payloads
 
 WALL_MS = 1_700_000_000_000
@@ -260,6 +265,25 @@ def test_two_nodes_ten_minutes_apart_meet_half_way() -> None:
         clocks.exchange_heartbeats()
     assert all(abs(reading_ms - WALL_MS - 300_000) < 20 for reading_ms in clocks.readings_ms())
     assert [time.is_suspect for time in clocks.times] == [True, True]
+
+
+# Cluster time without a synchronized clock. tests/sim/clocks enumerates the histories.
+
+
+def test_joiner_counts_the_members_that_only_its_peer_remembers() -> None:
+    """A fast machine that joins while a member has long been away does not take two clocks for all three."""
+    joiner = ClusterTime(at(0, LOST_MS))
+    joiner.review(at(0, LOST_MS), lambda _: False, Rules.MAJORITY, 2)
+    joiner.add_sample(PEERS[0], 0, WALL_MS, at(0, LOST_MS), HeldTime(0, LOST_MS, WALL_MS - LOST_MS, 3))
+    assert joiner.time_ms(START) == WALL_MS
+
+
+@pytest.mark.parametrize(("started_ms", "rank"), [(-60_000, Rank.PLAUSIBLE), (60_000, Rank.BEHIND)])
+def test_clock_is_judged_by_its_last_start_after_an_upgrade(started_ms: int, rank: Rank) -> None:
+    """The store of 0.5 has no reading of the clock, and its timestamps may be those of a faster one."""
+    time = ClockRecord.load(Disk(), WALL_MS + started_ms, WALL_MS + 3_600_000).resume(START)
+    time.review(START, lambda _: False, Rules.RANKS, 3)
+    assert split_rank(time.advertised_ms(START)) == (WALL_MS, rank)
 
 
 # Timestamps

@@ -25,7 +25,7 @@ from ...majority_time import HeldTime
 from ...types import NodeId, Payload
 from ...versions import CLOCK_RANKS_SINCE, DISTANT_CLOCKS_SINCE, HELD_TIME_SINCE
 from ..membership import Membership
-from ..record import Heartbeat
+from ..record import Heartbeat, HeldFields
 from ..table import MemberState
 from .messages import HOPS_MAX, Contact, DistantClock, DistantClocks
 from .routes import SHARED_CLOCK_STEP_MS
@@ -107,10 +107,10 @@ class SharedClocks(Component):
             self._on_sample(turn, link.peer)
         self._announce_held_time(turn)
 
-    def held_time(self, turn: Turn) -> tuple[int, int] | None:
+    def held_time(self, turn: Turn) -> HeldFields | None:
         """Return the field `held` of this node's heartbeats."""
         held = self._time.held(turn.now)
-        return held and (round(held.offset_ms), round(held.age_ms))
+        return held and (round(held.offset_ms), round(held.age_ms), held.stepped_ms, held.member_count)
 
     def _announce_held_time(self, turn: Turn) -> None:
         """Send heartbeats if the held time has moved or was confirmed, because those of an idle link are rare."""

@@ -7,14 +7,14 @@ from functools import partial
 from itertools import combinations, combinations_with_replacement
 from random import Random
 
-from .world import NAMES, STALE, World
+from .world import NAMES, RIGHT, STALE, World
 
 Event = Callable[[World], Iterator[str]]
 ALL_CLOCKS = tuple(NAMES)
 
 
 def events_of(world: World, clocks: Sequence[int]) -> Iterator[Event]:
-    """Yield what can happen next: any stop, start, restart with another clock, correction or partition."""
+    """Yield what can happen next: any stop, start, restart with another clock, correction, pause or partition."""
     numbers = range(len(world.machines))
     running = [number for number in numbers if world.machines[number].time]
     stopped = [number for number in numbers if number not in running]
@@ -25,6 +25,8 @@ def events_of(world: World, clocks: Sequence[int]) -> Iterator[Event]:
             partial(with_numbers, World.partition, some) for some in combinations(numbers[1:], count - 1)
         )
     for number, machine in enumerate(world.machines):
+        if machine.time and machine.error_ms == RIGHT and STALE in clocks:
+            yield partial(World.pause, number=number)
         for error_ms in clocks:
             yield partial(World.restart, number=number, error_ms=error_ms)
             if error_ms == STALE:

@@ -5,9 +5,10 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
 from peernode.protocol.clock import ClusterTime
-from peernode.protocol.majority_time import ConnectedClocks, MajorityTime
+from peernode.protocol.majority_time import ConnectedClocks, HeldTime, MajorityTime
 from peernode.protocol.recovery.clock_record import ClockRecord
 
 from ..mutation import caught_by, mutants_of, wrap
@@ -39,7 +40,7 @@ def histories(members, length, *clocks):
 @caught_by(histories(3, 1, RIGHT, FAR), "K1")
 def holds_no_time(patch):
     """The median of the connected clocks always decides."""
-    patch.setattr(MajorityTime, "update", lambda _, clocks, now_s: clocks.median_ms)
+    patch.setattr(MajorityTime, "update", lambda _, clocks, *times: clocks.median_ms)
 
 
 @caught_by(histories(3, 2, RIGHT, FAR), "A1")
@@ -56,8 +57,14 @@ def confirms_any_bounds(patch):
 
 @caught_by(histories(3, 3, RIGHT, FAR), "K1|K2")
 def judges_by_timestamps(patch):
-    """A clock is behind if it is behind the timestamps that its node has stored."""
-    wrap(patch, ClockRecord, "resume", lambda resume, _, *args: resume(ClockRecord(), *args))
+    """A clock is behind if it is behind the cluster time of its last run."""
+    wrap(patch, ClockRecord, "of", lambda of, time, now: replace(of(time, now), shown_ms=time.time_ms(now)))
+
+
+@caught_by(histories(3, 2, RIGHT, STALE), "K1")
+def takes_a_paused_time(patch):
+    """A machine whose clocks were paused has the younger time, and passes it on."""
+    patch.setattr(HeldTime, "was_paused", lambda *_: False)
 
 
 @caught_by(histories(2, 0, RIGHT, FAR), "K2")
@@ -92,11 +99,17 @@ def forgets_earlier_clocks(patch):
     patch.setattr(ConnectedClocks, "purge_limit_ms", lambda *_: float("inf"))
 
 
+@caught_by(histories(2, 2, RIGHT, FAR), "E2")
+def believes_its_clock_after_a_restart(patch):
+    """A node that restarts alone erases by its own clock."""
+    wrap(patch, ClockRecord, "of", lambda of, *args: replace(of(*args), purge_limit_ms=float("inf")))
+
+
 @caught_by(histories(2, 1, SLOW, UNSET), "E3")
 def waits_for_a_clock_in_1970(patch):
     """A clock that was never set holds erasures back after its member has stopped."""
     patch.setattr(
-        ConnectedClocks, "purge_limit_ms", lambda clocks, limit_ms, _: min(limit_ms, clocks.reached_ms)
+        ConnectedClocks, "purge_limit_ms", lambda clocks, limit_ms: min(limit_ms, clocks.reached_ms)
     )
 
 

@@ -8,7 +8,7 @@ true time, and what each machine has been through, but nothing of the state of `
 - K3: a right clock wins if at most half are stale, or if each stale one has gone back since its last run.
 - A1: linked nodes agree on one time.
 - E1: no value is erased before most of the linked clocks have reached its expiry.
-- E2: unless most clocks were fast, the loss of a member does not bring an erasure to before the true expiry.
+- E2: no loss of members and no restart alone brings an erasure before the true expiry (but see `was_rushed`).
 - E3: erasures go on however many members are away. They lag only after wrong clocks, and not by their 57 years.
 
 A clock that has gone back is either stale or was corrected, and nothing shows which. K3 takes it for stale, so K1 and
@@ -42,8 +42,8 @@ def is_roughly_right(error_ms: float) -> bool:
     return SLOW <= error_ms <= RIGHT
 
 
-def shifted(record: ClockRecord, by_ms: float) -> ClockRecord:
-    return ClockRecord(record.reading_ms + by_ms, record.purge_limit_ms, record.purged_until_ms + by_ms)
+def shifted(record: ClockRecord, by_ms: int) -> ClockRecord:
+    return ClockRecord(record.shown_ms + by_ms, record.purge_limit_ms + by_ms)
 
 
 @dataclass
@@ -54,11 +54,11 @@ class Machine:
     error_ms: int
     time: ClusterTime | None = None
     side: int = 0
-    record: ClockRecord = field(default_factory=ClockRecord)
-    timestamp_ms: float = -inf
-    """The time of its highest stored timestamp."""
+    lost_s: float = 0.0
+    """For how long all its clocks have been paused."""
+    record: ClockRecord = field(default_factory=lambda: ClockRecord(-2 * EPOCH_MS, inf))
     shown_ms: float = -inf
-    """The time that both its clock and its timestamps had last reached while that clock was not behind."""
+    """The time that both its clock and cluster time had last reached while that clock was not behind."""
     started_behind_ms: float = -inf
     """`shown_ms` as of the start of this run."""
     knows: bool = False
@@ -68,7 +68,7 @@ class Machine:
     has_erased_early: bool | None = None
     """Whether it would have erased a value before its true expiry, after the last event.
 
-    None if it was stopped, or depended on clocks that have gone back.
+    None if it has met no peer yet, or depended on clocks that have gone back.
     """
 
     @property
@@ -105,11 +105,13 @@ class World:
         """Return what decides the future of this world, apart from the names of machines and the scale of ages."""
         helds = [machine.time and machine.time.held(self._now(machine)) for machine in self.machines]
         ages = sorted({round(held.age_ms / 1000) for held in helds if held})
+        steps = sorted({held.stepped_ms for held in helds if held})
         described = [
             (
-                (machine.error_ms, machine.side, machine.timestamp_ms, *astuple(machine.record)),
+                (machine.error_ms, machine.side, *astuple(machine.record)),
                 (machine.is_behind, machine.knows, machine.has_met_majority, machine.time is not None),
                 (held.offset_ms, held.is_confirmed, ages.index(round(held.age_ms / 1000))) if held else (),
+                steps.index(held.stepped_ms) if held else -1,
             )
             for machine, held in zip(self.machines, helds, strict=True)
         ]
@@ -124,20 +126,14 @@ class World:
     def stop(self, *numbers: int) -> Iterator[str]:
         for number in numbers:
             machine = self.machines[number]
-            machine.time, machine.knows, machine.has_met_majority, machine.has_erased_early = (
-                None,
-                False,
-                False,
-                None,
-            )
+            machine.time, machine.knows, machine.has_met_majority = None, False, False
         return self._settle(f"stop {numbers}", has_lost_members=True)
 
     def start(self, *numbers: int) -> Iterator[str]:
         for number in numbers:
             machine = self.machines[number]
             machine.started_behind_ms = machine.shown_ms
-            record = shifted(machine.record, self._true_ms)
-            machine.time = record.resume(self._now(machine), max(0, self._true_ms + machine.timestamp_ms))
+            machine.time = shifted(machine.record, self._true_ms).resume(self._now(machine))
         return self._settle(f"start {numbers}")
 
     def restart(self, number: int, error_ms: int, *, is_unnoticed: bool = False) -> Iterator[str]:
@@ -146,8 +142,9 @@ class World:
         if machine.time:
             yield from self.stop(number)
         if is_unnoticed:
-            machine.record = shifted(machine.record, min(0, error_ms - machine.error_ms))
-            machine.shown_ms = machine.timestamp_ms = error_ms
+            machine.shown_ms = min(machine.shown_ms, error_ms)
+            purge_limit_ms = machine.record.purge_limit_ms + min(0, error_ms - machine.error_ms)
+            machine.record = ClockRecord(min(machine.record.shown_ms, error_ms), purge_limit_ms)
         machine.error_ms = error_ms
         self.history += (f"{number} is {NAMES[error_ms]}{' unnoticed' * is_unnoticed}",)
         yield from self.start(number)
@@ -160,6 +157,15 @@ class World:
         self.now_s += JUMP_HOLD_S
         machine.time.check_for_jump(self._now(machine))
         return self._settle(f"set {number} to {NAMES[error_ms]}")
+
+    def pause(self, number: int) -> Iterator[str]:
+        """Stop all clocks of a machine whose clock is right until it is stale, as a hypervisor does."""
+        machine = self.machines[number]
+        self.now_s -= STALE / 1000
+        if not machine.is_behind:
+            machine.started_behind_ms = -inf  # only a start or a jump shows that a clock has gone back
+        machine.error_ms, machine.lost_s, machine.knows = STALE, machine.lost_s - STALE / 1000, False
+        return self._settle(f"pause {number}")
 
     def partition(self, *numbers: int) -> Iterator[str]:
         """Cut the given machines off from the others, and end any other partition."""
@@ -175,7 +181,7 @@ class World:
         return EPOCH_MS + int(self.now_s * 1000)
 
     def _now(self, machine: Machine) -> Instant:
-        return Instant(self.now_s, self._true_ms + machine.error_ms)
+        return Instant(self.now_s - machine.lost_s, self._true_ms + machine.error_ms)
 
     def _time_ms(self, machine: Machine) -> int:
         return machine.time.time_ms(self._now(machine)) - self._true_ms
@@ -200,11 +206,8 @@ class World:
         for machine in self.running:
             record = ClockRecord.of(machine.time, self._now(machine))
             machine.record = shifted(record, -self._true_ms)
-            if machine.is_behind:
-                machine.timestamp_ms = max(machine.timestamp_ms, self._time_ms(machine))
-            else:
-                machine.timestamp_ms = self._time_ms(machine)
-                machine.shown_ms = min(machine.error_ms, machine.timestamp_ms)
+            if not machine.is_behind:
+                machine.shown_ms = min(machine.error_ms, self._time_ms(machine))
         self.now_s += EVENT_S
 
     def _exchange(self, linked: list[Machine]) -> Iterator[str]:
@@ -263,7 +266,7 @@ class World:
             if purge_ms > reached_ms:
                 yield f"E1: values are erased {purge_ms - reached_ms} ms before most clocks allow it"
             if (
-                has_lost_members
+                (has_lost_members or len(linked) == 1)
                 and purge_ms > 0
                 and machine.has_erased_early is False
                 and not self.was_rushed
@@ -272,4 +275,5 @@ class World:
             lag_max_ms = 0 if are_all else MINUTE_MS if self.was_always_right else 30 * DAY_MS
             if purge_ms < min(reached_ms, self._time_ms(machine)) - lag_max_ms:
                 yield f"E3: erasures lag by {-purge_ms} ms"
-            machine.has_erased_early = purge_ms > 0 if is_credible else None
+            has_met_peer = len(linked) > 1 or machine.has_erased_early is not None
+            machine.has_erased_early = purge_ms > 0 if is_credible and has_met_peer else None

@@ -11,7 +11,7 @@ from .simulation import POLL_S, Swarm
 ERRORS_MS = (20_000, 120_000, 3_600_000, 86_400_000)
 DRIFTS = (0.0, 0.0005, -0.0005, 0.01)
 """How much faster than the true time a wrong clock runs. The last one is being slewed by a misled time service."""
-AGREED_S = 5.0
+AGREED_S = 3.0
 """When the faults begin. By then all members have joined and compared their clocks."""
 
 
@@ -25,11 +25,11 @@ class FastClocks(Swarm):
         plan = Plan(
             nodes=3 + seed % 3,
             protocol=PROTOCOL_MAX,
-            faults_s=AGREED_S + 15,
-            quiet_s=25,
-            writes_per_s=8,
+            faults_s=AGREED_S + 10,
+            quiet_s=15,
+            writes_per_s=6,
             events_per_s=1,
-            crash_every_s=1.5,
+            crash_every_s=1,
             jump_every_s=1e9,
             restore_every_s=1e9,
             jump_ms=500,

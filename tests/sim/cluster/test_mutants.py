@@ -13,6 +13,7 @@ from peernode.protocol.errors import RequestError
 from peernode.protocol.gc.expired_values import ExpiredValuePurger
 from peernode.protocol.inputs import Delete, Put, WriteKeys
 from peernode.protocol.kv.lww_writer import LwwWriter
+from peernode.protocol.majority_time import MajorityTime
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.membership.topology.dialer import Dialer
 from peernode.protocol.node import Node
@@ -22,8 +23,9 @@ from peernode.protocol.replica.replica import Replica
 from peernode.protocol.replica.seq_ranges import Coverage
 from peernode.protocol.replica.version_vector import VersionVector
 
-from ..mutation import after_init, caught_by, mutants_of, noop, scripts_of, wrap
+from ..mutation import Seeded, after_init, caught_by, mutants_of, noop, scripts_of, wrap
 from .checks import require
+from .fast_clocks import FastClocks
 from .hosts import Plan, wrong_clock_plan
 from .mutation import random_faults
 from .simulation import Swarm
@@ -228,6 +230,12 @@ def never_retracts_timestamps(patch):
 def never_corrects_clock(patch):
     """A node takes timestamps from its own clock, without correcting it against its peers."""
     patch.setattr(ClusterTime, "_update_correction", noop)
+
+
+@caught_by(Seeded(lambda seed: FastClocks(seed).run(), range(30)), "T1")
+def holds_no_time(patch):
+    """The median of the clocks that are connected decides."""
+    patch.setattr(MajorityTime, "update", lambda _, clocks, *times: clocks.median_ms)
 
 
 @caught_by(random_faults(restore_plan), "S1")

@@ -241,6 +241,21 @@ def clock_comes_back(is_synchronized: bool) -> Iterator[str]:
     yield from swarm.check_keys()
 
 
+def only_member_was_ahead() -> Iterator[str]:
+    """A node without peers repairs what it wrote with a fast clock, once its clock is synchronized."""
+    swarm = PowerCut(1, 1, 1, is_synchronized=False)
+    swarm.crash(swarm.hub)
+    swarm.hub.skew_ms = HOUR_MS
+    swarm.boot(swarm.hub)
+    swarm.handle(swarm.hub, Put(noop, "default", b"expired", b"v", 5000))
+    swarm.advance(1)
+    swarm.crash(swarm.hub)
+    swarm.hub.skew_ms, swarm.hub.is_synchronized = 0, True
+    swarm.boot(swarm.hub)
+    swarm.advance(6)
+    yield from swarm.watch(1, swarm.nodes)
+
+
 def time_service_is_wrong() -> Iterator[str]:
     """Of two synchronized clocks that disagree, the one with which the other clocks agree is followed."""
     swarm = PowerCut(1, 3, 1)
@@ -263,6 +278,7 @@ SCENARIOS = {
     "cluster-has-no-mesh": cluster_has_no_mesh,
     "clock-comes-back": partial(clock_comes_back, False),
     "synchronized-clock-comes-back": partial(clock_comes_back, True),
+    "only-member-was-ahead": only_member_was_ahead,
     "time-service-is-wrong": time_service_is_wrong,
 }
 

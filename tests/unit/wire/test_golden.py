@@ -173,7 +173,9 @@ GOLDEN["v7/011-heartbeat-quiet.bin"] = message(
 GOLDEN["v7/010-memberrecord-metered.bin"] = message(
     replace(SAMPLES[MemberRecord], network="metered", dead_after_ms=120_000)
 )
-GOLDEN["v9/011-heartbeat-held.bin"] = message(replace(SAMPLES[Heartbeat], held=(-3_600_000, 5000)))
+GOLDEN["v9/011-heartbeat-held.bin"] = message(
+    replace(SAMPLES[Heartbeat], held=(-3_600_000, 5000, 1_700_000_000_000, 3))
+)
 GOLDEN["v8/010-memberrecord-aliases.bin"] = message(
     replace(SAMPLES[MemberRecord], aliases=("203.0.113.1:7755",))
 )
