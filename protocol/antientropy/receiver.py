@@ -61,7 +61,7 @@ from .pull_session import (
     ResumePoints,
 )
 from .reconcile import Reconciler
-from .refetches import CompletedRefetches
+from .refetches import CompletedRefetches, list_held_above
 from .running_pulls import RunningPulls
 from .snapshot.transfer import BlockFetched, SnapshotReceiver
 from .space_wait import SpaceWait
@@ -133,6 +133,10 @@ class SyncReceiver(Component):
         self._resume = ResumePoints(store)
         self._refetches = CompletedRefetches(store)
         self._retraction_changes = replica.retractions.change_count
+        self._uninformed_commit = AwaitedCommit()
+        """The last commit whose entries may have been merged in ignorance of a retraction that is known now."""
+        self._last_listing_id = 0
+        """The id of the latest re-fetch that listed held entries. Such a session cannot repair reused numbers."""
 
     @property
     def deadline_s(self) -> float:
@@ -170,6 +174,8 @@ class SyncReceiver(Component):
         """
         for record in self._by_node.values():
             record.is_refetched = False
+        if self._has_new_retractions and (staged := self._replica.in_flight):
+            self._uninformed_commit.wait_for(staged[-1].number)
         self._retraction_changes = self._replica.retractions.change_count
         for link in self._links.values():
             if self._refetch_above(link.peer):
@@ -238,7 +244,8 @@ class SyncReceiver(Component):
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
         """Request the next chunk, or start the next session, if it was waiting for this commit."""
         self.missing_heads.on_durable(turn.now.mono_s)
-        if self._retraction_changes != self._replica.retractions.change_count:
+        self._uninformed_commit.finish(commit_number)
+        if self._has_new_retractions:
             self.refetch(turn)
         for session in self._running.values():
             session.on_durable(turn, commit_number)
@@ -255,6 +262,7 @@ class SyncReceiver(Component):
         self._running.clear()
         self._staged_from_stale.clear()
         self._awaited_commit.cancel()
+        self._uninformed_commit.cancel()
         for record in self._by_node.values():
             record.synced_run = 0
         self.discard_comparisons()
@@ -628,11 +636,12 @@ class SyncReceiver(Component):
         if not session.refetch_above:
             self._adopt_cut(turn, session)
         elif not session.has_deferred:
-            self._by_node[session.node].is_refetched = True
             if session.retractions is not None and not session.has_skipped:
                 self._refetches.record(turn, session.node, session.retractions)
-            if self._write_gate.seq_reuse.on_refetched(turn, session.node):
-                self._enqueue(turn, QueuedPull(session.link))
+            if session.id > self._last_listing_id:
+                self._by_node[session.node].is_refetched = True
+                if self._write_gate.seq_reuse.on_refetched(turn, session.node):
+                    self._enqueue(turn, QueuedPull(session.link))
         if self._counts_as_full_sync(session):
             turn.emit_after_commit(Synced(session.node, session.rows, not session.source.awaits_first_sync))
         elif session.source.awaits_first_sync:  # it may become complete without announcing any new write
@@ -718,9 +727,15 @@ class SyncReceiver(Component):
             link, vector = self._staged_from_stale.popitem()
             if link in self._links:
                 self._by_link[link].received_from_stale = vector
-        if not self._queue or (queued := next(self._running.startable(self._queue), None)) is None:
+        if not self._queue:
             return
-        start_s = self._running.next_start_s(is_filling=self._replica.completeness.filling_error is not None)
+        is_filling = self._replica.completeness.filling_error is not None
+        startable = self._running.startable(self._queue)
+        if is_filling and self._running:  # a re-fetch would duplicate the copy that is under way
+            startable = (queued for queued in startable if not queued.is_refetch)
+        if (queued := next(startable, None)) is None:
+            return
+        start_s = self._running.next_start_s(is_filling=is_filling)
         if turn.now.mono_s < start_s:
             self._start_at_s = start_s
         elif self.pulls.may_start(turn.now.mono_s):
@@ -766,11 +781,30 @@ class SyncReceiver(Component):
         pull = session.first_request(self._versions.max_seqs_of(node), self._resume.get(node))
         if lists_held:
             pull = replace(pull, held=self._held_beyond_heads())
+        elif queued.is_refetch and established.version >= HELD_SEQS_SINCE and self._may_list_in_refetch:
+            origins = self._versions.lagging_heads({})
+            pull = replace(pull, held=list_held_above(self._store, origins, refetch_above))
+            self._last_listing_id = session.id
         if queued.is_repair:  # the bucket hashes include staged entries, so send them after the commit
             hashes = self._replica.digests.repair_hashes()
             turn.send_after_commit((queued.link,), replace(pull, bucket_hashes=hashes))
         else:
             turn.send((queued.link,), pull)
+
+    @property
+    def _has_new_retractions(self) -> bool:
+        return self._retraction_changes != self._replica.retractions.change_count
+
+    @property
+    def _may_lose_to_retracted(self) -> bool:
+        """Whether a retracted entry that is not durable yet may have replaced a valid one that is still stored."""
+        return self._has_new_retractions or self._uninformed_commit.is_pending
+
+    @property
+    def _may_list_in_refetch(self) -> bool:
+        """Whether each stored sequence number stands for an entry that this store need not receive again."""
+        is_doubtful = self._store.corrupt_keys or self._write_gate.seq_reuse.refetch_above
+        return not (is_doubtful or self._config.is_witness or self._may_lose_to_retracted)
 
     def _held_beyond_heads(self) -> tuple[ManifestPart, ...]:
         """Return `Pull.held`: the entries that this store holds beyond its heads, which the sender can leave out.

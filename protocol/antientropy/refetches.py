@@ -1,18 +1,26 @@
 """Remembers across restarts from which peers a store has re-fetched after a retraction.
 
-Retractions stay in force for ever, and a re-fetch transfers everything that was written since the cutoff. It must
+Retractions stay in force for ever, and a re-fetch reads everything that was written since the cutoff. It must
 therefore run only once for each peer and retraction (see recovery/clock_repair.py).
+
+A new member is not exempt. It may have copied a store that lacked an entry, or be the last one to hold it. Instead,
+each re-fetch lists the entries that its receiver holds, so that only the others are transferred.
 """
 
 from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable
 
 import msgspec
 
 from ..core.rows import MetaRow
 from ..core.turn import Turn
 from ..limits import MEMBERS_MAX
+from ..replica.held_seqs import list_held
+from ..replica.messages import ManifestPart
 from ..replica.retractions import Fingerprint
-from ..replica.store import Store
+from ..replica.store import Origin, Store
 from ..types import NodeId
 
 REFETCHED_META_KEY = "refetched"
@@ -33,3 +41,25 @@ class CompletedRefetches:
         others = [item for item in self._by_peer.items() if item[0] != peer]
         self._by_peer = dict([*others, (peer, retractions)][-MEMBERS_MAX:])
         turn.stage(MetaRow(REFETCHED_META_KEY, msgspec.msgpack.encode(self._by_peer)))
+
+
+def list_held_above(store: Store, origins: Iterable[Origin], hlc: int) -> tuple[ManifestPart, ...]:
+    """Return `Pull.held` for a re-fetch of the entries later than `hlc`. Earlier ones do not use up its limits."""
+    starts = {origin: _seq_before(store, origin, hlc) for origin in origins}
+    return list_held(store, {origin: seq for origin, seq in starts.items() if seq is not None})
+
+
+def _seq_before(store: Store, origin: Origin, hlc: int) -> int | None:
+    """Return the sequence number after which the stored entries of `origin` are later than `hlc`, or None if none is.
+
+    The search assumes that timestamps grow with sequence numbers. Where they do not, an entry is merely sent again.
+    """
+
+    def is_next_later(seq: int) -> bool:
+        entry = next(iter(store.by_origin(origin, seq, corrupt=[])), None)
+        return entry is None or entry.hlc > hlc
+
+    last = store.max_seq(origin)
+    if not (last and is_next_later(last - 1)):
+        return None
+    return 0 if is_next_later(0) else bisect_left(range(last), True, key=is_next_later)

@@ -7,16 +7,20 @@ from contextlib import contextmanager
 
 import pytest
 
+from peernode.protocol.antientropy import receiver
+from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.antientropy.refetches import CompletedRefetches
 from peernode.protocol.antientropy.sender import SyncSender
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.limits import RETRACTIONS_MAX, TOMBSTONE_AGE_S
+from peernode.protocol.replica import held_seqs
 from peernode.protocol.replica.retractions import Retractions
 from peernode.protocol.versions import PROTOCOL_MAX
 
 from ..mutation import caught_by, mutants_of, noop, scripts_of, wrap
 from .checks import require
 from .hosts import Host
-from .scripted import ScriptedCluster
+from .scripted import KEY, KEYSPACE, ScriptedCluster
 
 HOUR_MS = 3_600_000
 RESTARTS = RETRACTIONS_MAX + 2
@@ -55,6 +59,24 @@ class Script(ScriptedCluster):
         self.heal()
         self.advance(5)
 
+    def supersede(self, host: Host, holder: Host, author: Host) -> Entry:
+        """Give two nodes a valid entry of `author`. Replace it on `host` by a later one, and return that."""
+        node, hlc = author.keys.node_id, self.timestamp(-100)
+        valid = Entry(KEYSPACE, KEY, hlc, node, 7, 1, b"valid")
+        later = Entry(KEYSPACE, KEY, hlc + 1, node, 8, 1, b"retracted")
+        for node in (host, holder):
+            self.deliver_entry(node, valid, covers=True)
+        self.advance(0.5)
+        self.deliver_entry(host, later, covers=True)
+        return later
+
+    def retract(self, host: Host, entry: Entry) -> None:
+        """Let `host` learn that `entry` is retracted, as from its author's record."""
+        with self.turn(host) as turn:
+            components = host.node.components
+            components.replica.retractions.add(entry.node, [(entry.lineage, entry.hlc - 2)])
+            components.sync_receiver.refetch(turn)
+
     def require_values(self, keys: list[bytes], value: bytes) -> None:
         wrong = {key: shown for key in keys if (shown := self.visible_values(key)) != {value}}
         require(not wrong, f"lost: an acknowledged write has lost against an older one: {wrong}")
@@ -72,6 +94,20 @@ def recorded_refetches() -> Iterator[list[int]]:
     with pytest.MonkeyPatch.context() as patch:
         wrap(patch, SyncSender, "_start_session", start_session)
         yield served
+
+
+@contextmanager
+def refetched_keys() -> Iterator[list[bytes]]:
+    """Yield a list that receives the key of each user entry that a re-fetch transfers."""
+    keys: list[bytes] = []
+
+    def merge_entries(original, sync, turn, session, origin, entries) -> None:
+        keys.extend(entry.key for entry in entries if session.refetch_above and entry.keyspace == KEYSPACE)
+        original(sync, turn, session, origin, entries)
+
+    with pytest.MonkeyPatch.context() as patch:
+        wrap(patch, SyncReceiver, "_merge_entries", merge_entries)
+        yield keys
 
 
 def author_restarts_often() -> None:
@@ -129,6 +165,53 @@ def members_restart_after_repair() -> None:
         require(not served, f"traffic: restarts have caused {len(served)} re-fetches")
 
 
+def member_joins_after_repair() -> None:
+    """No re-fetch to or from a new member transfers anything, although a pull cannot list the older entries too."""
+    cluster = Script()
+    cluster.fill(cluster.nodes[1], 300)
+    cluster.advance(1)
+    cluster.repair(cluster.nodes[0])
+    for host in cluster.nodes:
+        cluster.fill(host, 20)
+    cluster.advance(1)
+    with pytest.MonkeyPatch.context() as patch, refetched_keys() as keys:
+        patch.setattr(held_seqs, "HELD_SEQS_MAX", 250)
+        cluster.join(cluster.nodes[0])
+        cluster.heal()
+    cluster.require_values([b"early", b"other/1", b"other/360"], b"v")
+    require(not keys, f"traffic: a join has caused {len(keys)} entries to be re-fetched")
+
+
+def member_joins_before_refetch() -> None:
+    """A new member copies a store that covers a valid entry but lacks it. Then only a third node can supply it."""
+    cluster = Script()
+    source, holder, author = cluster.nodes
+    cluster.crash(author)
+    cluster.isolate(holder)
+    later = cluster.supersede(source, holder, author)
+    joiner = cluster.join(source)
+    for host in (source, holder, joiner):
+        cluster.retract(host, later)
+    cluster.advance(3)
+    require(cluster.value(joiner) == later.value, "the new member has not copied the retracted entry")
+    cluster.crash(source)
+    cluster.heal()
+    cluster.require_values([KEY], b"valid")
+
+
+def retraction_overtakes_commit() -> None:
+    """A node learns of a retraction while the entry that has lost against the retracted one is still on its disk."""
+    cluster = Script()
+    host, holder, author = cluster.nodes
+    cluster.crash(author)
+    cluster.advance(1)
+    later = cluster.supersede(host, holder, author)
+    for informed in (host, holder):
+        cluster.retract(informed, later)
+    cluster.advance(3)
+    cluster.require_values([KEY], b"valid")
+
+
 @caught_by(author_restarts_often, "C1|lost")
 @caught_by(member_misses_two_repairs, "C1|lost")
 def only_announced_retractions_count(patch):
@@ -142,6 +225,24 @@ def refetch_is_forgotten(patch):
     patch.setattr(CompletedRefetches, "record", noop)
 
 
+@caught_by(member_joins_after_repair, "traffic")
+def refetch_lists_nothing(patch):
+    """A re-fetch does not tell the sender which entries the receiver holds."""
+    patch.setattr(receiver, "list_held_above", lambda *_: ())
+
+
+@caught_by(member_joins_before_refetch, "C1|lost")
+def nothing_is_refetched(patch):
+    """A node trusts its version vector after a retraction."""
+    patch.setattr(Retractions, "earliest_cutoff_since", lambda *_: 0)
+
+
+@caught_by(retraction_overtakes_commit, "C1|lost")
+def refetch_lists_replaced_entries(patch):
+    """A re-fetch lists a stored entry although a retracted one is about to replace it."""
+    patch.setattr(SyncReceiver, "_may_lose_to_retracted", False)
+
+
 MUTANTS = mutants_of(__name__)
 
 
@@ -149,6 +250,23 @@ MUTANTS = mutants_of(__name__)
 def test_schedule_passes_without_mutants(schedule):
     """No write loses against an older one, and nothing is re-fetched twice."""
     schedule()
+
+
+def test_reuse_found_during_refetch_gets_its_own_refetch():
+    """A re-fetch that has listed sequence numbers as held does not count for the repair of reused ones."""
+    cluster = Script()
+    host, holder, author = cluster.nodes
+    cluster.crash(author)
+    cluster.advance(1)
+    later = cluster.supersede(host, holder, author)
+    cluster.advance(1)
+    with recorded_refetches() as served:
+        cluster.retract(host, later)
+        with cluster.turn(host) as turn:
+            host.node.components.write_gate.seq_reuse.refetch_above = 1
+            host.node.components.sync_receiver.refetch(turn)
+        cluster.advance(3)
+    assert served == [later.hlc - 2, 1]
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=str)
