@@ -82,6 +82,8 @@ CONTENDED_KEYS_MAX = 10_000
 """Keys for which a node remembers that other nodes also write them, about 3 MiB."""
 COUNTER_CHECKS_MAX = 10_000
 """Counters that wait to be checked for increments that a set or a delete had not seen."""
+FORMER_COUNTERS_MAX = 1024
+"""Keys of replaced counters that a node remembers, to repeat their reset rows. The oldest is forgotten."""
 REPAIR_QUEUE_MAX = 50_000
 """Collections that wait for a repair, a sweep or the end of their TTL, in each queue. A scan finds the others."""
 REPAIR_STEP_ROWS_MAX = 250

@@ -24,6 +24,8 @@ class LwwWriter:
         current = self._replica.newest(full_key)
         if current is not None and current.expires_ms and current.is_counter:
             return self._counter_reset.overwrite(turn, current, value, expires_ms)
+        if current is not None and full_key in self._counter_reset.former_counters:
+            self._counter_reset.before_ordinary_write(turn, current)
         return self._replica.put_over(turn, full_key, current, value, expires_ms)
 
     def put_many(
@@ -44,8 +46,11 @@ class LwwWriter:
                 entries += self.put_many(turn, keyspace, keys[part], values[part], expiries_ms[part])
             return entries
         currents = [*replica.newest_many(keyspace, keys)]
+        former = self._counter_reset.former_counters
         for current in currents:
-            if current is not None and current.expires_ms and current.is_counter:
+            if current is not None and (
+                (current.expires_ms and current.is_counter) or (former and (keyspace, current.key) in former)
+            ):
                 writes = zip(keys, values, expiries_ms, strict=True)
                 return [self.put(turn, (keyspace, key), value, expiry) for key, value, expiry in writes]
         return replica.put_many(turn, keyspace, keys, values, expiries_ms, currents)

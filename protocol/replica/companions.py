@@ -20,7 +20,7 @@ class Companions(Protocol):
         """Return the intact stored rows of a counter, including tombstones."""
 
     def involves_counter(self, entries: list[Entry]) -> bool:
-        """Return whether any of the entries is a part of a counter."""
+        """Return whether any of the entries is a part of a counter, or would hide stored increments."""
 
     def is_partial(self, author: NodeId, batch: Batch) -> bool:
         """Return whether a batch has a reset row, but not the entry of its counter."""

@@ -4,6 +4,9 @@ A counter's value is a sum over its entry and its rows (layout.py). With only so
 that the counter never had: the base of a set plus the increments that it has cancelled, or the former base without
 them. If the writer then died, that value would stay. A sync session therefore sends the entry and its *companions*,
 the rows, in one chunk (replica/snapshot_scan.py), and a pushed batch is merged only in order (antientropy/push.py).
+
+An ordinary value over a former counter needs the reset rows too, or the next increment would revive what they cancel.
+Its author repeats those of other nodes that a member lacks (reset.py), so a sync session reaches them first.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from ...keyspaces.definitions import COUNTERS_KEYSPACE
 from ...replica.messages import Batch
 from ...replica.store import CorruptRow, Store
 from ...types import NodeId
-from .layout import counter_of, counter_prefix, increment_key
+from .layout import counter_of, counter_prefix, increment_key, shares_in
 
 
 class CounterCompanions:
@@ -37,7 +40,12 @@ class CounterCompanions:
         return self._store.scan(COUNTERS_KEYSPACE, counter_prefix(owner), None, corrupt=[])
 
     def involves_counter(self, entries: list[Entry]) -> bool:
-        return any(it.keyspace == COUNTERS_KEYSPACE or it.is_counter for it in entries)
+        if any(it.keyspace == COUNTERS_KEYSPACE or it.is_counter for it in entries):
+            return True
+        has_counters = any(self._store.scan_present(COUNTERS_KEYSPACE, b"", None, 0, []))
+        return has_counters and any(
+            share.has_increments for entry in entries for share in shares_in(self.rows(entry))
+        )
 
     def is_partial(self, author: NodeId, batch: Batch) -> bool:
         if not batch.refreshes:  # each reset row is a refresh

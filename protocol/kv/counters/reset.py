@@ -23,7 +23,7 @@ from ...expiry_encoding import EARLIEST_HLC, TIME_MS_MAX, counter_expiry
 from ...gc.orphan_entry_rewrite import is_closed
 from ...keyspaces.definitions import COUNTERS_KEYSPACE
 from ...keyspaces.index import Keyspaces
-from ...limits import COUNTER_CHECKS_MAX
+from ...limits import COUNTER_CHECKS_MAX, FORMER_COUNTERS_MAX
 from ...membership.cluster_view import ClusterView
 from ...replica.observers import AdoptedKey, DataTypeRepair
 from ...replica.replica import Replica
@@ -83,6 +83,10 @@ class CounterReset(Component, DataTypeRepair):
         """The keys whose entry may hide concurrent increments, each with the time of its first check, or None
         before that.
         """
+        self.former_counters: dict[FullKey, None] = {}
+        """The keys most recently scheduled for a check. Under an ordinary value, they may have reset rows of other
+        nodes. Only a write of such a key looks for rows, so other writes cost no lookup.
+        """
         self._quota = replica.memory.quota(
             "counter checks", COUNTER_CHECKS_MAX, lambda: len(self._pending_checks)
         )
@@ -97,8 +101,6 @@ class CounterReset(Component, DataTypeRepair):
         elif not current.is_deleted_counter or _parse_canonical_integer(value) is None:
             # No client has seen the increments that a deleted counter hides.
             self._write_resets(turn, shares_in(rows))
-        if generation == generation_of(current):
-            self._repeat_resets(turn, rows)
         fields: EntryFields = (value, expires_ms, 0)
         if supports_resets and value is None and current.is_live_at(time_ms):
             fields = counters.deleted_fields(current)
@@ -108,6 +110,9 @@ class CounterReset(Component, DataTypeRepair):
             and (base := _parse_canonical_integer(value)) is not None
         ):
             fields = counter_fields(base, generation, expires_ms, 0)
+        if generation == generation_of(current):
+            is_ordinary = fields == (value, expires_ms, 0) and generation == FIRST_GENERATION
+            self._repeat_resets(turn, rows, for_ordinary=is_ordinary and supports_resets)
         return self._replica.put(turn, (current.keyspace, current.key), *fields)
 
     def create(self, turn: Turn, full_key: FullKey, replaced: Entry | None, base: int) -> Entry:
@@ -128,7 +133,7 @@ class CounterReset(Component, DataTypeRepair):
             return self._replica.put(
                 turn, full_key, *counter_fields(0, FIRST_GENERATION, 0, timestamp, is_weak=True)
             )
-        rows = [] if is_live else self.rows(replaced)
+        rows = self.rows(replaced)
         generation, expires_ms = generation_of(replaced), expiry_of(replaced)
         if self._has_expired(replaced, rows, time_ms):
             generation = self._end_generation(turn, replaced, rows)
@@ -146,9 +151,15 @@ class CounterReset(Component, DataTypeRepair):
         """Stage a change of only the expiry time of any entry. An `expires_ms` of 0 removes the TTL."""
         if entry.is_counter and self._is_lacked(entry):
             self._repeat_resets(turn, self.rows(entry, corrupt=[]))
+        self.before_ordinary_write(turn, entry)
         return self._replica.put(
             turn, (entry.keyspace, entry.key), *counters.refresh_fields(entry, expires_ms)
         )
+
+    def before_ordinary_write(self, turn: Turn, current: Entry) -> None:
+        """Repeat the reset rows of other nodes, if `current` is an ordinary entry over a former counter."""
+        if (current.keyspace, current.key) in self.former_counters and not current.is_counter:
+            self._repeat_resets(turn, self.rows(current, corrupt=[]), for_ordinary=True)
 
     def retire(self, turn: Turn, counter: Entry) -> None:
         """Cancel the increments of a counter that a collection replaces, so no later counter inherits them."""
@@ -245,7 +256,12 @@ class CounterReset(Component, DataTypeRepair):
 
         If the queue is full, the key is left to the background scan in kv/gc_tasks.py.
         """
-        if self._quota.has_room() and not self._replica.is_mirrored(full_key):
+        if self._replica.is_mirrored(full_key):
+            return
+        self.former_counters[full_key] = None
+        if len(self.former_counters) > FORMER_COUNTERS_MAX:
+            del self.former_counters[next(iter(self.former_counters))]
+        if self._quota.has_room():
             self._pending_checks.setdefault(full_key, None)
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
@@ -336,17 +352,29 @@ class CounterReset(Component, DataTypeRepair):
             value = b"%d%b%b" % (-amount_of(row), separator, encoded_id)
             self._replica.put(turn, (COUNTERS_KEYSPACE, row.key + RESET_SUFFIX), value, 0, row.value_hlc)
 
-    def _repeat_resets(self, turn: Turn, rows: list[Entry]) -> None:
-        """Copy the reset rows of other origins that a peer may lack, so that they are pushed with the counter."""
+    def _repeat_resets(self, turn: Turn, rows: list[Entry], *, for_ordinary: bool = False) -> None:
+        """Copy the reset rows of other origins that a peer may lack, so that they are pushed with the counter.
+
+        A sync session does not look for the rows of an ordinary entry, so `for_ordinary` also counts peers that are
+        not linked now.
+        """
+        is_lacked = self._is_lacked_anywhere if for_ordinary else self._is_lacked
         for reset in filter(None, (share.reset for share in shares_in(rows))):
             full_key = COUNTERS_KEYSPACE, reset.key
-            if self._is_lacked(reset) and self._replica.newest(full_key) == reset:
+            if is_lacked(reset) and self._replica.newest(full_key) == reset:
                 self._replica.put(turn, full_key, reset.value, 0, reset.value_hlc)
 
     def _is_lacked(self, entry: Entry) -> bool:
         """Return whether a peer could merge this node's next write before `entry`."""
         return entry.origin != self._replica.origin and bool(
             self._peer_heads.links_lacking(entry.origin, entry.seq)
+        )
+
+    def _is_lacked_anywhere(self, entry: Entry) -> bool:
+        """Return whether any member, linked or not, could receive this node's next write before `entry`."""
+        return entry.origin != self._replica.origin and any(
+            peer != entry.node and self._peer_heads.head(peer, entry.origin) < entry.seq
+            for peer in self._cluster.lasting_data_peers()
         )
 
     def _is_left_to_author(self, share: CounterShare) -> bool:

@@ -11,7 +11,7 @@ import pytest
 
 from peernode.protocol.antientropy import push
 from peernode.protocol.inputs import Touch
-from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
+from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE, DEFAULT_KEYSPACE
 from peernode.protocol.kv.counters import companions, reset
 from peernode.protocol.kv.counters.reset import CounterReset
 from peernode.protocol.limits import GOSSIP_KEPT_S
@@ -84,6 +84,14 @@ class CounterCluster(ScriptedCluster):
         self.check()
         require(len(self.visible_values()) == 1, f"R4: the survivors read {self.visible_values()}")
 
+    def require_increment(self, host):
+        """Check that an increment adds only its own amount to the value that `host` reads."""
+        expected = b"%d" % (int(self.value(host) or 0) + 1)
+        self.had.add(expected)
+        self.increment(host, 1)
+        self.advance(0.3)
+        require(self.value(host) == expected, f"R9: an increment gives {self.value(host)}, not {expected}")
+
     def require_after_return(self, expected):
         self.boot(self.writer)
         self.heal()
@@ -127,6 +135,36 @@ def survivor_builds_on_a_set(change=b"100"):
     cluster.change(cluster.holder, change)
     cluster.advance(0.3)
     cluster.end(cluster.holder)
+
+
+def text_replaces_the_counter(later=b"100"):
+    """A write over the text that replaced the counter is pushed while the upload has yet to bring the reset rows."""
+    cluster = CounterCluster()
+    cluster.isolate(cluster.writer)
+    cluster.fill(cluster.writer, 200)
+    cluster.write_backlog(b"n/a")
+    cluster.advance(REPLAY_S)
+    cluster.reconnect()
+    cluster.change(cluster.writer, later)
+    cluster.advance(0.1)
+    assert pull_session(cluster.holder) is not None
+    cluster.end(cluster.writer)
+    cluster.require_increment(cluster.holder)
+
+
+def survivor_builds_on_a_value(change=b"100"):
+    """Only one node has received the ordinary value that replaced the counter. It changes that, and dies too."""
+    cluster = CounterCluster()
+    cluster.write_backlog(b"n/a", b"50")
+    cluster.hold_pulls(cluster.other, 60.0)
+    cluster.lose_batches(cluster.holder)
+    cluster.reconnect()
+    cluster.step_until(lambda: cluster.value(cluster.holder) == b"50")
+    cluster.crash(cluster.writer)
+    cluster.change(cluster.holder, change)
+    cluster.advance(0.3)
+    cluster.end(cluster.holder)
+    cluster.require_increment(cluster.other)
 
 
 def commit_takes_several_batches():
@@ -204,6 +242,49 @@ def test_no_change_overtakes_a_reset(case):
     change_overtakes_the_upload(*case)
 
 
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("change", [None, "ttl", 3], ids=str)
+def test_no_change_of_a_value_revives_increments(change):
+    """A delete, a TTL or an increment of a former counter is not shown without the reset rows of another node."""
+    survivor_builds_on_a_value(change)
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("first", [b"n/a", b"50"])
+@pytest.mark.parametrize("swap", [False, True])
+def test_a_value_is_uploaded_with_the_resets_of_others(first, swap):
+    """A sync session sends a value over a former counter with its reset rows, whichever author it scans first."""
+    cluster = CounterCluster()
+    one, two = (cluster.holder, cluster.writer) if swap else (cluster.writer, cluster.holder)
+    cluster.isolate(cluster.other)
+    for host, changes in ((one, [first]), (two, [b"", b"100"])):
+        cluster.fill(host, 12)
+        for change in changes:
+            cluster.change(host, change)
+        cluster.fill(host, 40)
+        cluster.advance(0.5)
+    cluster.advance(REPLAY_S)
+    cluster.link(cluster.other, two)
+    cluster.step_until(lambda: cluster.value(cluster.other) == b"100")
+    cluster.isolate(cluster.other)
+    cluster.crash(one)
+    cluster.end(two)
+    cluster.require_increment(cluster.other)
+
+
+def test_resets_that_all_nodes_have_are_not_repeated():
+    """Writes of a former counter cost no additional rows once its reset rows are everywhere."""
+    cluster = CounterCluster()
+    cluster.change(cluster.writer, b"n/a")
+    cluster.advance(5.0)
+    cluster.change(cluster.holder, b"100")
+    cluster.advance(0.3)
+    rows = cluster.other.disk.scan(COUNTERS_KEYSPACE, b"", None)
+    assert {row.node for row in rows if row.value.startswith(b"-")} == {
+        cluster.writer.node.components.replica.origin[0]
+    }
+
+
 def test_a_counter_may_have_more_rows_than_a_chunk(monkeypatch):
     """Its rows take several chunks, and the session still ends."""
     cluster = CounterCluster()
@@ -218,6 +299,7 @@ def test_a_counter_may_have_more_rows_than_a_chunk(monkeypatch):
 
 
 @caught_by(change_overtakes_the_upload, "R9")
+@caught_by(text_replaces_the_counter, "R9")
 def merges_counters_beyond_a_gap(patch):
     """A pushed change of a counter is merged although earlier writes of its author are missing."""
     patch.setattr(companions.CounterCompanions, "involves_counter", noop)
@@ -231,6 +313,7 @@ def uploads_rows_one_by_one(patch):
 
 
 @caught_by(survivor_builds_on_a_set, "R9")
+@caught_by(survivor_builds_on_a_value, "R9")
 @caught_by(partial(survivor_builds_on_a_set, "ttl"), "R9")
 def relies_on_the_resets_of_others(patch):
     """A write of a counter is pushed without another node's reset rows, which a peer still lacks."""
