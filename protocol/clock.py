@@ -147,17 +147,18 @@ class Sample(NamedTuple):
         """Return this sample for a clock that is out of reach. A node that restarts would not know its rank."""
         return self._replace(rank=max(self.rank, Rank.PLAUSIBLE), is_connected=False)
 
-    def replaces(self, earlier: Sample) -> bool:
-        """Return whether this sample should replace an `earlier` one of the same clock.
+    def after(self, earlier: Sample) -> Sample:
+        """Return what is known of a clock, given this sample and an `earlier` one.
 
-        It should if it is at least as exact, counting the drift since the earlier one, or if the clock or anything
-        about it has changed.
+        The earlier measurement stays if it is more exact, counting the drift since, and if neither the clock nor its
+        rank has changed.
         """
         drift_ms = DRIFT_MS_PER_S * (self.taken_s - earlier.taken_s)
         has_changed = abs(self.offset_ms - earlier.offset_ms) > NOISE_MS + self.round_trip_ms
         is_more_exact = self.round_trip_ms / 2 <= earlier.round_trip_ms / 2 + drift_ms
-        is_same_state = (self.rank, self.member_count) == (earlier.rank, earlier.member_count)
-        return has_changed or is_more_exact or not (is_same_state and earlier.is_connected)
+        if has_changed or is_more_exact or self.rank != earlier.rank:
+            return self
+        return earlier._replace(is_connected=True, member_count=self.member_count)
 
 
 class ClusterTime:
@@ -311,14 +312,14 @@ class ClusterTime:
         """Update a peer's clock offset from the times that it advertised in a message with a known round trip."""
         if (sample := self._measure(round_trip_ms, advertised_ms, now)) is None:
             return
-        sample, best = (
-            sample._replace(member_count=held.member_count) if held else sample,
-            self._best.get(peer),
-        )
-        if has_changed := best is None or sample.replaces(best):
+        if held is not None:
+            sample = sample._replace(member_count=held.member_count)
+        if (earlier := self._best.get(peer)) is not None:
+            sample = sample.after(earlier)
+        if has_changed := sample != earlier:
             self._set_sample(peer, sample)
         if held is not None and abs(held.offset_ms) <= OFFSET_MS_MAX:
-            offset_ms, age_ms = self._best[peer].offset_ms + held.offset_ms, held.age_ms + round_trip_ms
+            offset_ms, age_ms = sample.offset_ms + held.offset_ms, held.age_ms + round_trip_ms
             offered = held._replace(offset_ms=offset_ms, age_ms=age_ms)
             has_changed |= self._majority.offer(offered, NOISE_MS + round_trip_ms, now.mono_s)
         if has_changed:

@@ -200,6 +200,14 @@ def test_sample_with_the_smallest_possible_error_is_used() -> None:
         assert time.offsets_ms() == {PEERS[0]: 100 if second * DRIFT_MS_PER_S < 150 else 152}
 
 
+def test_exact_sample_outlasts_a_lost_link() -> None:
+    """The first heartbeat after a stall says that the clock is connected again, but little about its offset."""
+    time = with_peer_offsets(100)
+    time.review(at(1), lambda _: True, Rules.MAJORITY, 2)
+    time.add_sample(PEERS[0], 900.0, WALL_MS + 2100, at(2))
+    assert time.offsets_ms() == {PEERS[0]: 100}
+
+
 def test_peer_clock_step_discards_old_samples() -> None:
     """An offset change that latency cannot explain discards all older samples, even the fastest."""
     time = ClusterTime(START)
