@@ -140,7 +140,7 @@ def choose_ttl(
     While an older member could take the lock over too early, the stored lease is longer than the holder's.
     """
     stored_ms = ttl_ms = params.ttl_ms or default_ttl_ms(api)
-    members = (member for member in api.node.members.values() if member.state is not MemberState.LEFT)
+    members = (member for member in api.node.members.values() if not member.record.departed)
     if any(member.record.protocol_max < LEASE_GRACE_SINCE for member in members):
         stored_ms = ceil(ttl_ms * CLOCK_RATE_RATIO_MAX / OLD_LEASE_RATIO)
     if ttl_ms == (params.ttl_ms or LOCK_TTL_MS_DEFAULT):

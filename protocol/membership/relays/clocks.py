@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
-from ...clock import NOISE_MS, ClusterTime, Rules
+from ...clock import SUSPECT_MS, ClusterTime, Rules
 from ...core.component import Component, MessageHandler, by_peer
 from ...core.turn import Turn
 from ...limits import NEIGHBORS_MAX
@@ -60,7 +60,8 @@ class SharedClocks(Component):
         """What each direct peer that understands `DistantClocks` has been told on its current link."""
         self._is_mesh = True
         self._table_size = 0
-        self._told: HeldTime | None = None
+        self._told_ms = 0.0
+        """The offset of the held time when the peers were last alerted."""
 
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
         return {DistantClocks: by_peer(self._on_distant_clocks)}
@@ -113,14 +114,9 @@ class SharedClocks(Component):
         return held and (round(held.offset_ms), round(held.age_ms), held.stepped_ms, held.member_count)
 
     def _announce_held_time(self, turn: Turn) -> None:
-        """Send heartbeats if the held time has moved or was confirmed, because those of an idle link are rare."""
-        held, told = self._time.held(turn.now), self._told
-        if held and (
-            not told
-            or held.is_confirmed != told.is_confirmed
-            or abs(held.offset_ms - told.offset_ms) > NOISE_MS
-        ):
-            self._told = held
+        """Send heartbeats if the held time has moved, because those of an idle link are rare."""
+        if (held := self._time.held(turn.now)) and abs(held.offset_ms - self._told_ms) > SUSPECT_MS:
+            self._told_ms = held.offset_ms
             self._membership.heartbeats.alert(turn.now.mono_s)
 
     def _on_sample(self, turn: Turn, peer: NodeId) -> None:
