@@ -25,11 +25,11 @@ class FastClocks(Swarm):
         plan = Plan(
             nodes=3 + seed % 3,
             protocol=PROTOCOL_MAX,
-            faults_s=AGREED_S + 10,
+            faults_s=AGREED_S + 12,
             quiet_s=15,
             writes_per_s=6,
             events_per_s=1,
-            crash_every_s=1,
+            crash_every_s=1.5,
             jump_every_s=1e9,
             restore_every_s=1e9,
             jump_ms=500,
