@@ -20,7 +20,11 @@ LONG = (pytest.mark.sampled(0), pytest.mark.timeout(3600))
 
 @pytest.mark.parametrize(
     ("members", "length"),
-    [(2, 2), (3, 1), *(pytest.param(*it, marks=LONG) for it in ((2, 4), (3, 2), (4, 1), (5, 1)))],
+    [
+        (2, 2),
+        pytest.param(3, 1, marks=pytest.mark.rotating),
+        *(pytest.param(*it, marks=LONG) for it in ((2, 4), (3, 2), (4, 1), (5, 1))),
+    ],
 )
 def test_all_short_histories(members, length):
     """The promises hold for any clocks, and any `length` events after the first members have started."""

@@ -81,6 +81,7 @@ def acks_before_replication(patch):
     wrap(patch, EventBus, "publish", publish)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each event bus mutant violates its invariant."""

@@ -280,6 +280,7 @@ def never_purges_values(patch):
     patch.setattr(ExpiredValuePurger, "confirmed_ms", lambda *_: 0)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each replication mutant violates its invariant."""

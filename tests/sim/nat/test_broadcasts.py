@@ -292,6 +292,7 @@ def syncs_without_backoff(patch):
     patch.setattr(table_sync, "RESYNC_DELAY_MAX_S", 1.0)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""
