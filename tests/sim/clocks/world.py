@@ -26,6 +26,7 @@ from math import inf
 from msgspec.structs import astuple
 
 from peernode.protocol.clock import JUMP_HOLD_S, ClusterTime, Rules
+from peernode.protocol.majority_time import RESUME_S
 from peernode.protocol.recovery.clock_record import ClockRecord
 from peernode.protocol.types import Instant, NodeId
 
@@ -200,7 +201,11 @@ class World:
         self.was_always_right &= all(is_roughly_right(machine.error_ms) for machine in self.machines)
         for side in (0, 1):
             if linked := [machine for machine in self.running if machine.side == side]:
-                found = [*self._exchange(linked), *self._check_time(linked)]
+                found = [*self._exchange(linked)]
+                if any(machine.lost_s for machine in linked):
+                    self.now_s += RESUME_S
+                    found += self._exchange(linked)
+                found += self._check_time(linked)
                 found += self._check_erasure(linked, has_lost_members=has_lost_members)
                 yield from (f"{violation}, after {'; '.join(self.history)}" for violation in found)
         for machine in self.running:
