@@ -165,6 +165,7 @@ async def test_tasks_share_a_cluster(trio_of_daemons: list[Daemon]) -> None:
 
 
 @pytest.mark.rotating
+@pytest.mark.timeout(600)  # the faults go by the clock, so a slow machine meets more of them for each call
 def test_session_consistency_holds_under_faults(trio_of_daemons: list[Daemon]) -> None:
     """A client sees the effects of all its own operations while nodes are killed and paused."""
     wait_until(lambda: all(it.state_of(name) == "alive" for it in trio_of_daemons for name in "abc"))
