@@ -63,6 +63,7 @@ def stopped(bridge):
         bridge.wait_for_output("synchronizing /")
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("restore", "state"),
     [

@@ -208,6 +208,7 @@ def test_packet_loss_is_judged_by_its_rate() -> None:
     assert [degradation_reason(it)[:4] for it in lines] == ["", "", "25 %"]
 
 
+@pytest.mark.rotating
 def test_slow_network_is_not_mistaken_for_a_firewall_or_overload(daemons: Daemons) -> None:
     """`doctor` blames the network, not a firewall or a busy machine, when a large value saturates a slow link."""
     with hosts(2) as machines:

@@ -96,6 +96,7 @@ def receive_from_lua(node, redis):
     assert redis("EVAL", "return string.rep('x', 4e6)", 0).startswith(b"$4000000")
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("ask", "step", "delay_s"),
     [

@@ -146,6 +146,7 @@ NETWORKS = {
 }
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("network", NETWORKS.values(), ids=NETWORKS)
 def test_members_advertise_a_reachable_address(network: str, daemons: Daemons) -> None:
     """Members with several addresses advertise the one on the shared network.

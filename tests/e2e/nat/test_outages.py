@@ -49,6 +49,7 @@ def registered(net: Internet) -> list[str]:
         return [it for it in REMOTE if hub.get(f"up/{it}") is not None]
 
 
+@pytest.mark.rotating
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("options", "outage_s"), OUTAGES)
 def test_outage_is_a_death_only_after_the_profiles_time(

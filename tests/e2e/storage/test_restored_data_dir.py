@@ -55,6 +55,7 @@ def restore_database_only(backup: Path, directory: Path) -> None:
         shutil.copy(file, directory)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("restore", [restore_in_place, restore_database_only])
 def test_restored_voter_cannot_vote(cluster: Daemons, restore: Restore, tmp_path: Path) -> None:
     """A voter restored from an old copy must not form a quorum with a voter that missed the last write.
