@@ -65,6 +65,10 @@ class SharingGuard:
         self._attached: tuple[str, float] = "", -math.inf
         """The last database that was written together with this one, and when."""
 
+    def close(self) -> None:
+        """Stop watching for other programs' accesses."""
+        self._monitor.close()
+
     def refuse_hazards(self) -> None:
         """Raise PeernodeError if a first start would harm the application. Later starts only report that."""
         self._sample()

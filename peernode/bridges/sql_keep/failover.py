@@ -14,7 +14,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -95,12 +95,12 @@ def keep(
     path = Path(bridge.location)
     with suppress(OSError), path.open("rb") as file:  # `exclusive_use` reports a file that cannot be read
         check_page_format(path, file.read(1 << 16))
-    guard = SharingGuard(bridge, starts_application=bool(command))
-    guard.refuse_hazards()
-    with exclusive_use(path, command):
-        page_store = PageStore(bridge.node, bridge.keyspace)
-        local = LocalCopy(bridge, SqliteFile(path), page_store, may_discard, history_s)
-        return SqliteFailover(bridge, local, guard, page_store, command, ttl_s, stop_timeout_s, bar).run()
+    with closing(SharingGuard(bridge, starts_application=bool(command))) as guard:
+        guard.refuse_hazards()
+        with exclusive_use(path, command):
+            page_store = PageStore(bridge.node, bridge.keyspace)
+            local = LocalCopy(bridge, SqliteFile(path), page_store, may_discard, history_s)
+            return SqliteFailover(bridge, local, guard, page_store, command, ttl_s, stop_timeout_s, bar).run()
 
 
 @contextmanager

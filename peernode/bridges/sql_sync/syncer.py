@@ -81,30 +81,32 @@ def sync(bridge: Bridge, address: str, names: list[str], policy: str, *, has_exp
     Raises PeernodeError if the database or a table is unsupported.
     """
     backend_class, open_backend = backend_for(address)
-    guard = SharingGuard(bridge) if backend_class is SqliteBackend else None
-    if guard is not None:
-        guard.refuse_hazards()
-    is_first = True
-    while not bridge.is_stopped:
-        with (
-            bridge.tolerating(*backend_class.transient_errors),
-            guard.giving_way() if guard else nullcontext(),
-            closing(open_backend() if is_first else reopen(backend_class, open_backend, names)) as backend,
-        ):
-            if isinstance(backend, SqliteBackend):
-                backend.guard = guard
-            if is_first:  # later, such an error may be due to a migration in progress
-                with backend.transaction():
-                    if errors := describe_tables(backend, names)[1]:
-                        raise invalid_error("; ".join(it.message for it in errors), errors[0].hint)
-            if is_first and not has_explicit_keyspace:
-                bridge.claim_default_keyspace(*(f"the table {name!r}" for name in names))
-            is_first = False
-            with backend.claim():
-                bridge.ensure_keyspace("manual")
-                with suppress(DatabaseChanged, *backend_class.race_errors):
-                    DatabaseSyncer(bridge, backend, names, policy).run()
-    return bridge.exit_code
+    with closing(SharingGuard(bridge)) if backend_class is SqliteBackend else nullcontext() as guard:
+        if guard is not None:
+            guard.refuse_hazards()
+        is_first = True
+        while not bridge.is_stopped:
+            with (
+                bridge.tolerating(*backend_class.transient_errors),
+                guard.giving_way() if guard else nullcontext(),
+                closing(
+                    open_backend() if is_first else reopen(backend_class, open_backend, names)
+                ) as backend,
+            ):
+                if isinstance(backend, SqliteBackend):
+                    backend.guard = guard
+                if is_first:  # later, such an error may be due to a migration in progress
+                    with backend.transaction():
+                        if errors := describe_tables(backend, names)[1]:
+                            raise invalid_error("; ".join(it.message for it in errors), errors[0].hint)
+                if is_first and not has_explicit_keyspace:
+                    bridge.claim_default_keyspace(*(f"the table {name!r}" for name in names))
+                is_first = False
+                with backend.claim():
+                    bridge.ensure_keyspace("manual")
+                    with suppress(DatabaseChanged, *backend_class.race_errors):
+                        DatabaseSyncer(bridge, backend, names, policy).run()
+        return bridge.exit_code
 
 
 def reopen(backend_class: type[Backend], open_backend: Callable[[], Backend], names: list[str]) -> Backend:

@@ -34,6 +34,7 @@ class CommandResult(NamedTuple):
     err: str
 
 
+@pytest.mark.timeout(300)
 def test_every_command_exits_as_documented(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
