@@ -1,19 +1,18 @@
-"""A member's side of its leaf links: enforces the grants, serves pages, takes uploads and forwards changes."""
+"""A member's side of its leaf links: enforces the grants, serves pages, and forwards changes."""
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from itertools import chain
 from math import inf
-from typing import NamedTuple, assert_never
+from typing import assert_never
 
 from msgspec.structs import replace
 
 from ...access.directory import User
 from ...access.rows import is_access_key
 from ...clock import AHEAD_MAX_MS, SUSPECT_MS, timestamp_ms
-from ...core.blob_format import BlobRef
 from ...core.completeness import Completeness
 from ...core.component import Component, InputHandler
 from ...core.turn import Turn
@@ -22,15 +21,10 @@ from ...keyspaces.definitions import INTERNAL_KEY_PREFIX, SYSTEM_KEYSPACE
 from ...lifecycle.login_gate import LoginGate
 from ...replica.store import CorruptRow
 from ...store_wiring import StoreComponents
-from ...types import CommitNumber, FullKey, Instant, LinkId, NodeId
-from ...versions import LEAVES_SINCE
+from ...types import CommitNumber, Instant, LinkId, NodeId
 from . import link as links
-from .blobs import blobs_named, referrer_for
-from .intake import Intake, Objection
 from .link import CloseLeafLink, LeafCloseReason
 from .messages import (
-    KEY_ROWS_MAX,
-    PUSH_ROWS,
     Ask,
     ClockState,
     Compared,
@@ -39,46 +33,21 @@ from .messages import (
     Opened,
     Pull,
     Push,
-    Pushed,
-    Row,
-    Verdict,
     decode_request,
 )
 from .presence import Presence, Presences, client_of, decode_presence
 from .ranges import Ranges, resolve_grants
-from .receipts import Receipts, merged
-from .rows import stored_row, stored_rows
-from .session import QUEUED_BYTES_MAX, Session
-from .shares import BYTES_PER_ROW, REQUEST_COST, UPLOADED_ROW_COST, Shares
+from .receipts import Receipts
+from .session import LinkFault, Session
+from .shares import BYTES_PER_ROW, REQUEST_COST, Shares
 from .subscriptions import Subscriptions
+from .uploads import Uploads
 
 REQUESTS_MAX = 4
 """How many requests may wait on one link. A leaf has at most one of each kind in progress."""
 PRESENCE_INTERVAL_S = 1.0
 """How often the changed presence rows are written."""
 OPEN_COST = 200
-PUSH_READ_COST_MAX = 20_000
-"""How much work one push may cause by reading stored rows, in the unit of shares.py.
-
-The uploads beyond this limit are not taken, and the leaf sends them again.
-"""
-
-
-class LinkFault(Exception):
-    """Raised while serving a leaf, to close its link with a message and a reason."""
-
-    def __init__(self, detail: str, reason: LeafCloseReason = LeafCloseReason.UNAVAILABLE) -> None:
-        super().__init__(detail)
-        self.reason = reason
-
-
-class StagedPush(NamedTuple):
-    """A push whose response waits for a commit. `lost` are its rows that this member has not taken."""
-
-    commit_number: CommitNumber
-    session: Session
-    response: Pushed
-    lost: list[Row]
 
 
 class Gateway(Component):
@@ -92,16 +61,14 @@ class Gateway(Component):
         lacks_blob: Callable[[int, bytes | None], bool],
     ) -> None:
         self._root, self._replica, self._login_gate = root, root.replica, login_gate
-        self.intake = Intake(root)
-        self._lacks_blob = lacks_blob
         self._receipts = Receipts(root)
+        self.uploads = Uploads(root, self._receipts, lacks_blob)
         self._presences = presences
         self._subscriptions = Subscriptions(root.replica, root.store)
         self._shares = Shares()
         self.sessions: dict[LinkId, Session] = {}
         self._by_client: defaultdict[NodeId, list[Session]] = defaultdict(list)
         """The open sessions of each identity, oldest first."""
-        self._staged: deque[StagedPush] = deque()
         self._to_update: dict[Session, None] = {}
         self._half_synced: set[int] = set()
         self._unwritten: dict[NodeId, Presence] = {}
@@ -138,18 +105,12 @@ class Gateway(Component):
         if self.sessions:
             self._review_sessions(turn)
             self._to_update |= self._subscriptions.route()
-        while self._staged and self._staged[0].commit_number <= commit_number:
-            _, session, response, lost = self._staged.popleft()
-            session.is_storing, session.uploaded, session.pushed = False, {}, response
-            try:
-                session.queue([stored_row(self._root.store, row.owner, row.full_key) for row in lost])
-            except CorruptRow:
-                session.queue(None)
+        for session in self.uploads.on_durable(commit_number):
             self._resume(turn, session)
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
-        while self._staged:
-            self._close(turn, self._staged.popleft().session, LinkFault("the member's disk is full"))
+        for session in self.uploads.on_commit_failed():
+            self._close(turn, session, LinkFault("the member's disk is full"))
         for sessions in self._by_client.values():
             self._note(sessions[-1])
 
@@ -352,9 +313,9 @@ class Gateway(Component):
             case Pull():
                 return self._pull(turn, session, request)
             case Push():
-                return self._push(turn, session, request)
+                return self.uploads.push(turn, session, request)
             case Compared():
-                session.is_compared = request.missed == session.missed
+                session.is_compared = request.missed == session.missed and not request.has_waiting_keys
                 return 0
             case Ask():
                 turn.emit(links.LeafAsked(session.link))
@@ -416,92 +377,7 @@ class Gateway(Component):
         session.page, rows_read = self._subscriptions.by_span[span].pages.page(pull.after, heads, time_ms)
         return cost + rows_read + sum(row.size for row in session.page.rows) // BYTES_PER_ROW
 
-    def _push(self, turn: Turn, session: Session, push: Push) -> int:
-        row_count = sum(len(upload.rows) for upload in push.uploads)
-        if row_count > PUSH_ROWS + KEY_ROWS_MAX:
-            raise LinkFault("an upload has too many rows", LeafCloseReason.PROTOCOL)
-        self.intake.read_cost = 0
-        if (objection := self._check_writable() or self._take(turn, session, push)) is not None:
-            if session.awaited_blob is None:
-                session.pushed = Pushed(session.progress, 0, *objection)
-            if objection[0] is Verdict.REFUSED:
-                self._replace_refused(session, push.uploads[0].rows[0].owner)
-        return UPLOADED_ROW_COST * row_count + self.intake.read_cost
-
-    def _take(self, turn: Turn, session: Session, push: Push) -> Objection | None:
-        """Stage a push's uploads, up to the first one that has to wait or is refused.
-
-        Returns the objection if that is the very first upload, and otherwise None.
-        """
-        limit, lost = self.intake.timestamp_limit(turn), list[Row]()
-        count = 0
-        for upload in push.uploads:
-            if self.intake.read_cost > PUSH_READ_COST_MAX:
-                break
-            objection = self.intake.objection(upload.rows, session.ranges, limit)
-            if objection is None and (ref := self._missing_blob(session, upload.rows)) is not None:
-                objection = Verdict.EARLY, ""
-                if not count:
-                    self._fetch_blob(turn, session, upload.rows[0].owner, ref)
-            if objection is not None:
-                if not count:
-                    return objection
-                break
-            session.supplied.clear()
-            lost += (losers := self.intake.store(turn, upload.rows, session.ranges))
-            for full_key in {row.full_key for row in upload.rows} - {row.full_key for row in losers}:
-                entry = self._replica.newest(full_key)
-                if entry is not None and entry.origin == self._replica.origin:
-                    session.uploaded[full_key] = entry.seq
-            session.progress = merged(session.progress, {upload.lineage: (upload.seq, 0)})
-            count += 1
-        else:
-            reached = push.seq, push.seq if push.is_last else 0
-            session.progress = merged(session.progress, {push.lineage: reached})
-        self.intake.finish_push(turn)
-        self._receipts.write(turn, session.client, session.progress)
-        session.sent_heads.setdefault(self._replica.origin, 0)
-        session.is_storing = True
-        self._staged.append(StagedPush(turn.commit_number, session, Pushed(session.progress, count), lost))
-        return None
-
-    def _replace_refused(self, session: Session, owner: FullKey) -> None:
-        """Queue this member's rows of a key whose upload was refused, because the leaf then drops its own rows."""
-        if session.ranges.may_read(owner):
-            session.queue(stored_rows(self._root.store, owner))
-            self.intake.read_cost += (
-                QUEUED_BYTES_MAX if session.has_missed else session.queued_bytes
-            ) // BYTES_PER_ROW
-
-    def _missing_blob(self, session: Session, rows: list[Row]) -> BlobRef | None:
-        keyspace = rows[0].keyspace
-        for ref in blobs_named(rows):
-            if (keyspace, ref) not in session.supplied or self._lacks_blob(keyspace, ref.packed):
-                return ref
-        return None
-
-    def _fetch_blob(self, turn: Turn, session: Session, owner: FullKey, ref: BlobRef) -> None:
-        if session.awaited_blob is not None or len(session.supplied) > KEY_ROWS_MAX:
-            raise LinkFault("too many blobs at once", LeafCloseReason.PROTOCOL)
-        session.awaited_blob = owner[0], ref
-        turn.emit(links.FetchLeafBlob(session.link, owner[0], referrer_for(owner, session.ranges), ref))
-
     def _on_blob_fetched(self, turn: Turn, fetched: links.LeafBlobFetched) -> None:
-        """Answer the push that has waited for the blob, so that the leaf repeats it."""
-        if (session := self.sessions.get(fetched.link)) is not None and session.awaited_blob is not None:
-            if not fetched.problem:
-                session.supplied.add(session.awaited_blob)
-            session.awaited_blob = None
-            session.pushed = Pushed(session.progress, 0, Verdict.EARLY, fetched.problem)
+        if (session := self.sessions.get(fetched.link)) is not None:
+            self.uploads.on_blob_fetched(session, fetched.problem)
             self._resume(turn, session)
-
-    def _check_writable(self) -> Objection | None:
-        root = self._root
-        if reason := root.disk.state.unwritable_reason:
-            if any(map(root.cluster.is_alive, root.cluster.data_peers())):
-                raise LinkFault(f"the member takes no uploads, because {reason}")
-            return Verdict.EARLY, f"the member takes no uploads, because {reason}"
-        if names := root.cluster.replicas_below(LEAVES_SINCE):
-            return Verdict.EARLY, f"these members must be upgraded first: {', '.join(sorted(names))}"
-        error = root.vector_compactor.check_first_write() or root.key_writer.check_available()
-        return None if error is None else (Verdict.EARLY, error.message)

@@ -86,7 +86,7 @@ class Intake:
             return Verdict.REFUSED, "a row is malformed"
         is_claim = is_bridge_default(keyspace.name) and not self._root.keyspaces.is_used(keyspace.name)
         if is_claim and (keyspace.id, b"") not in ranges.writable:
-            return Verdict.EARLY, f"the keyspace {keyspace.name!r} must first be created on a member"
+            return Verdict.WAITS, f"the keyspace {keyspace.name!r} must first be created on a member"
         entries = [row.entry for row in rows]
         versions = siblings.KeyVersions(it for it in entries if it.keyspace == SIBLINGS_KEYSPACE).all
         for value in [it.entry.value or b"" for it in versions] or [b""]:
@@ -170,7 +170,7 @@ class Intake:
                 if is_unknown and origin == replica.origin:
                     return Verdict.REFUSED, "a write follows one that the member has not made"
                 if is_unknown and not is_closed(origin, replica, self._root.cluster):
-                    return Verdict.EARLY, "a write follows one that the member has not received yet"
+                    return Verdict.WAITS, "a write follows one that the member has not received yet"
         return None
 
     def _remove_superseded(self, turn: Turn, owner: FullKey, removals: list[Row]) -> None:

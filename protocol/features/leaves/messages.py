@@ -131,11 +131,15 @@ class Pull(Message, frozen=True, tag=2):
 
 
 class Upload(Message, frozen=True):
-    """The outbox's row with the dot (`lineage`, `seq`), and the waiting rows of its key that must accompany it."""
+    """The outbox's row with the dot (`lineage`, `seq`), and the waiting rows of its key that must accompany it.
+
+    It `is_joined` if it belongs to the same commit as the upload before it. If one of those waits, all do.
+    """
 
     lineage: Counter
     seq: Counter
     rows: Annotated[list[Row], msgspec.Meta(min_length=1, max_length=KEY_ROWS_MAX)]
+    is_joined: bool = False
 
 
 class Push(Message, frozen=True, tag=3):
@@ -150,10 +154,12 @@ class Push(Message, frozen=True, tag=3):
 class Compared(Message, frozen=True, tag=4):
     """Tells the member that the leaf has compared all its ranges, and holds the member's rows.
 
-    `missed` is the number of updates with `has_missed` that the leaf has received on this link.
+    `missed` is the number of updates with `has_missed` that the leaf has received on this link. The leaf sends
+    the message again when `has_waiting_keys` changes, which says that the member has put off some of its uploads.
     """
 
     missed: Counter
+    has_waiting_keys: bool = False
 
 
 class Ask(Message, frozen=True, tag=5):
@@ -195,19 +201,21 @@ class Verdict(IntEnum):
     TAKEN = 0
     EARLY = 1  # it may be taken later
     REFUSED = 2  # it will never be taken
+    WAITS = 3  # it may be taken later, and other keys may pass it; the leaf is told `EARLY`
 
 
 class Pushed(Message, frozen=True):
     """The response to `Push`. The first `count` uploads are durable, or have lost against later writes.
 
     If `count` is 0, `verdict` and `problem` say why. An update with a refusal also has the member's rows of the
-    refused key, unless it sets `has_missed`.
+    refused key, unless it sets `has_missed`. `waiting` has the indexes of the uploads that later ones may pass.
     """
 
     progress: Progress
     count: int
     verdict: Verdict = Verdict.TAKEN
     problem: str = ""
+    waiting: list[int] = []
 
 
 class ClockState(Message, frozen=True):

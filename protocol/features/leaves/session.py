@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
 from ...access.directory import User
 from ...core.blob_format import BlobRef
@@ -12,7 +13,7 @@ from ...replica.messages import as_heads
 from ...replica.store import Origin
 from ...types import FullKey, NodeId
 from ...wire.fields import Head
-from .link import LeafConnected, SendLeafPayload
+from .link import LeafCloseReason, LeafConnected, SendLeafPayload
 from .messages import ClockState, Opened, Page, Progress, Pushed, Row, Standing, Update, encode
 from .presence import Presence
 from .ranges import Ranges
@@ -21,6 +22,22 @@ WINDOW_BYTES = 64 * 1024
 """How much is handed to a link before the next update waits until the link has taken it."""
 QUEUED_BYTES_MAX = 512 * 1024
 """The changed rows that wait for one leaf. Beyond this they are dropped, and the leaf compares its ranges again."""
+
+
+class LinkFault(Exception):
+    """Raised while serving a leaf, to close its link with a message and a reason."""
+
+    def __init__(self, detail: str, reason: LeafCloseReason = LeafCloseReason.UNAVAILABLE) -> None:
+        super().__init__(detail)
+        self.reason = reason
+
+
+class AwaitedBlob(NamedTuple):
+    """The blob that is being fetched for the upload with this index in a push. The response waits for it."""
+
+    keyspace: int
+    ref: BlobRef
+    upload: int
 
 
 class Session:
@@ -52,8 +69,7 @@ class Session:
         """The rows of the running push, with their sequence numbers here. The leaf is not sent them again."""
         self.supplied: set[tuple[int, BlobRef]] = set()
         """The blobs that the leaf has supplied for its next upload, with their keyspaces."""
-        self.awaited_blob: tuple[int, BlobRef] | None = None
-        """The blob that is being fetched. The response to the push waits for it."""
+        self.awaited_blob: AwaitedBlob | None = None
         self.is_storing = self.is_blocked = False
         self.half_synced: list[int] = []
         self.opened: Opened | None = None

@@ -1,0 +1,203 @@
+"""A member's handling of a leaf's pushes: takes the uploads in order, and says why the next one was not taken."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from ...core.blob_format import BlobRef
+from ...core.turn import Turn
+from ...replica.store import CorruptRow
+from ...store_wiring import StoreComponents
+from ...types import CommitNumber, FullKey
+from ...versions import LEAVES_SINCE
+from .blobs import blobs_named, referrer_for
+from .intake import Intake, Objection
+from .link import FetchLeafBlob, LeafCloseReason
+from .messages import KEY_ROWS_MAX, PUSH_ROWS, Push, Pushed, Row, Upload, Verdict
+from .receipts import Receipts, merged
+from .rows import stored_row, stored_rows
+from .session import QUEUED_BYTES_MAX, AwaitedBlob, LinkFault, Session
+from .shares import BYTES_PER_ROW, UPLOADED_ROW_COST
+
+PUSH_READ_COST_MAX = 20_000
+"""How much work one push may cause by reading stored rows, in the unit of shares.py.
+
+The uploads beyond this limit are not taken, and the leaf sends them again.
+"""
+LACKS_BLOB: Objection = Verdict.EARLY, ""
+
+
+class StagedPush(NamedTuple):
+    """A push whose response waits for a commit. `lost` are its rows that this member has not taken."""
+
+    commit_number: CommitNumber
+    session: Session
+    response: Pushed
+    lost: list[Row]
+
+
+class Uploads:
+    """Stores the uploads of all leaves, each push in one commit with its receipt."""
+
+    def __init__(
+        self, root: StoreComponents, receipts: Receipts, lacks_blob: Callable[[int, bytes | None], bool]
+    ) -> None:
+        self._root, self._replica, self._receipts, self._lacks_blob = root, root.replica, receipts, lacks_blob
+        self.intake = Intake(root)
+        self._staged: deque[StagedPush] = deque()
+
+    def push(self, turn: Turn, session: Session, push: Push) -> int:
+        """Handle a push, and return its cost. Raises `LinkFault` or `CorruptRow`."""
+        row_count = sum(len(upload.rows) for upload in push.uploads)
+        if row_count > PUSH_ROWS + KEY_ROWS_MAX:
+            raise LinkFault("an upload has too many rows", LeafCloseReason.PROTOCOL)
+        self.intake.read_cost = 0
+        if problem := self._unwritable_reason():
+            session.pushed = Pushed(session.progress, 0, Verdict.EARLY, problem)
+        else:
+            self._take(turn, session, push)
+        return UPLOADED_ROW_COST * row_count + self.intake.read_cost
+
+    def on_blob_fetched(self, session: Session, problem: str) -> None:
+        """Answer the push that has waited for a blob, so that the leaf repeats it."""
+        if (awaited := session.awaited_blob) is not None:
+            if not problem:
+                session.supplied.add((awaited.keyspace, awaited.ref))
+            session.awaited_blob = None
+            waiting = [awaited.upload] if problem else []
+            session.pushed = Pushed(session.progress, 0, Verdict.EARLY, problem, waiting)
+
+    def on_durable(self, commit_number: CommitNumber) -> Iterator[Session]:
+        """Answer the pushes that are now durable, and yield their sessions."""
+        while self._staged and self._staged[0].commit_number <= commit_number:
+            _, session, response, lost = self._staged.popleft()
+            session.is_storing, session.uploaded, session.pushed = False, {}, response
+            try:
+                session.queue([stored_row(self._root.store, row.owner, row.full_key) for row in lost])
+            except CorruptRow:
+                session.queue(None)
+            yield session
+
+    def on_commit_failed(self) -> list[Session]:
+        """Forget the pushes that were not durable, and return their sessions."""
+        staged, self._staged = self._staged, deque()
+        return [it.session for it in staged]
+
+    def _take(self, turn: Turn, session: Session, push: Push) -> None:
+        """Stage a push's uploads, up to the first one that is refused, or whose commit has to wait.
+
+        If that is the very first upload, the leaf is told why at once.
+        """
+        limit, lost, count = self.intake.timestamp_limit(turn), list[Row](), 0
+        while count < len(push.uploads) and self.intake.read_cost <= PUSH_READ_COST_MAX:
+            commit, objection = self._acceptable_commit(session, push.uploads, count, limit)
+            if objection is not None and not count:
+                self._object(turn, session, push, *objection, limit)
+                return
+            if not commit:
+                break
+            session.supplied.clear()
+            for upload in commit:
+                lost += self._store(turn, session, upload)
+            count += len(commit)
+        if count == len(push.uploads):
+            reached = push.seq, push.seq if push.is_last else 0
+            session.progress = merged(session.progress, {push.lineage: reached})
+        self.intake.finish_push(turn)
+        self._receipts.write(turn, session.client, session.progress)
+        session.sent_heads.setdefault(self._replica.origin, 0)
+        session.is_storing = True
+        self._staged.append(StagedPush(turn.commit_number, session, Pushed(session.progress, count), lost))
+
+    def _acceptable_commit(
+        self, session: Session, uploads: list[Upload], first: int, limit: int
+    ) -> tuple[list[Upload], tuple[int, Objection] | None]:
+        """Return the uploads of one commit that can be stored now, or else the index of one that cannot, and why.
+
+        A commit is divided before a refused upload, and before a second one of the same key, whose check depends on
+        the first. It is also divided where the work of the push reaches its limit.
+        """
+        commit: dict[FullKey, Upload] = {}
+        for index, upload in enumerate(uploads[first:], first):
+            owner, is_spent = upload.rows[0].owner, self.intake.read_cost > PUSH_READ_COST_MAX
+            if commit and (is_spent or owner in commit or not upload.is_joined):
+                break
+            if (objection := self._objection(session, upload, limit)) is None:
+                commit[owner] = upload
+            elif commit and objection[0] is Verdict.REFUSED:
+                break
+            else:
+                return [], (index, objection)
+        return list(commit.values()), None
+
+    def _objection(self, session: Session, upload: Upload, limit: int) -> Objection | None:
+        objection = self.intake.objection(upload.rows, session.ranges, limit)
+        return objection or (self._missing_blob(session, upload.rows) and LACKS_BLOB)
+
+    def _store(self, turn: Turn, session: Session, upload: Upload) -> list[Row]:
+        """Merge the rows of one key, and return those that have lost."""
+        losers = self.intake.store(turn, upload.rows, session.ranges)
+        for full_key in {row.full_key for row in upload.rows} - {row.full_key for row in losers}:
+            entry = self._replica.newest(full_key)
+            if entry is not None and entry.origin == self._replica.origin:
+                session.uploaded[full_key] = entry.seq
+        session.progress = merged(session.progress, {upload.lineage: (upload.seq, 0)})
+        return losers
+
+    def _object(
+        self, turn: Turn, session: Session, push: Push, index: int, objection: Objection, limit: int
+    ) -> None:
+        """Answer a push of which nothing is taken because of the upload at `index`, or fetch that upload's blob."""
+        rows, (verdict, problem), waiting = push.uploads[index].rows, objection, []
+        if objection is LACKS_BLOB and (ref := self._missing_blob(session, rows)) is not None:
+            self._fetch_blob(turn, session, rows[0].owner, AwaitedBlob(rows[0].keyspace, ref, index))
+            return
+        if verdict is Verdict.REFUSED:
+            self._replace_refused(session, rows[0].owner)
+        elif verdict is Verdict.WAITS:
+            verdict, waiting = Verdict.EARLY, [index, *self._also_waiting(session, push, index + 1, limit)]
+        session.pushed = Pushed(session.progress, 0, verdict, problem, waiting)
+
+    def _also_waiting(self, session: Session, push: Push, first: int, limit: int) -> Iterator[int]:
+        """Yield the indexes of the further uploads that wait, so that the leaf need not ask for each in turn."""
+        for index, upload in enumerate(push.uploads[first:], first):
+            if self.intake.read_cost > PUSH_READ_COST_MAX:
+                break
+            objection = self._objection(session, upload, limit)
+            if objection is not None and objection[0] is Verdict.WAITS:
+                yield index
+
+    def _replace_refused(self, session: Session, owner: FullKey) -> None:
+        """Queue this member's rows of a key whose upload was refused, because the leaf then drops its own rows."""
+        if session.ranges.may_read(owner):
+            session.queue(stored_rows(self._root.store, owner))
+            self.intake.read_cost += (
+                QUEUED_BYTES_MAX if session.has_missed else session.queued_bytes
+            ) // BYTES_PER_ROW
+
+    def _missing_blob(self, session: Session, rows: list[Row]) -> BlobRef | None:
+        keyspace = rows[0].keyspace
+        for ref in blobs_named(rows):
+            if (keyspace, ref) not in session.supplied or self._lacks_blob(keyspace, ref.packed):
+                return ref
+        return None
+
+    def _fetch_blob(self, turn: Turn, session: Session, owner: FullKey, blob: AwaitedBlob) -> None:
+        if session.awaited_blob is not None or len(session.supplied) > KEY_ROWS_MAX:
+            raise LinkFault("too many blobs at once", LeafCloseReason.PROTOCOL)
+        session.awaited_blob = blob
+        turn.emit(FetchLeafBlob(session.link, owner[0], referrer_for(owner, session.ranges), blob.ref))
+
+    def _unwritable_reason(self) -> str:
+        """Return why this member takes no uploads at all, or "". Raises `LinkFault` if another member might."""
+        root = self._root
+        if reason := root.disk.state.unwritable_reason:
+            if any(map(root.cluster.is_alive, root.cluster.data_peers())):
+                raise LinkFault(f"the member takes no uploads, because {reason}")
+            return f"the member takes no uploads, because {reason}"
+        if names := root.cluster.replicas_below(LEAVES_SINCE):
+            return f"these members must be upgraded first: {', '.join(sorted(names))}"
+        error = root.vector_compactor.check_first_write() or root.key_writer.check_available()
+        return "" if error is None else error.message
