@@ -14,11 +14,10 @@ from peernode.protocol.core.completeness import Completeness
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.features.claims.stopping import OwnReports, StopVerdict
 from peernode.protocol.features.claims.survey import Survey
-from peernode.protocol.features.leaves.link import REFUSED_KEYSPACE, AskMember
+from peernode.protocol.features.leaves.link import REFUSED_KEYSPACE, AskMember, UplinkStatus
 from peernode.protocol.features.leaves.messages import Standing
 from peernode.protocol.features.leaves.uplink import Uplink
 from peernode.protocol.inputs import Barrier
-from peernode.protocol.kv.reads import ScanPage
 from peernode.protocol.lifecycle.roster import Attendance
 from peernode.protocol.types import NodeId
 
@@ -65,7 +64,7 @@ class LeafClaims(NodeClaims):
             "user": status.user,
             "member": None if self.is_cut_off() else self._member_name,
             "grants": [grant_text(it) for it in status.ranges],
-            "waiting_rows": status.waiting_rows,
+            "waiting_rows": status.waiting_rows + status.refused_keys,
         }
 
     def uplink_silent_ms(self) -> int | None:
@@ -89,13 +88,15 @@ class LeafClaims(NodeClaims):
             yield problem(
                 "keyspaces", grant, text, f"on a member: peernode user ungrant {status.user} {grant}"
             )
-        refused = api.store.queries.scan(REFUSED_KEYSPACE, b"", None, 1, api.now())
-        if isinstance(refused, ScanPage) and refused.items:
-            text = f"writes that the members have refused are kept in the keyspace {REFUSED_KEYSPACE}"
+        for text in _waiting_reasons(status)[:1]:
+            remedy = f"it is retried by itself; to see the cause, on {member}: peernode health"
+            yield problem("sync", "waiting keys", text, remedy)
+        if status.refused_keys:
+            text = f"writes that no member has taken are kept in the keyspace {REFUSED_KEYSPACE}"
             text += f", the latest because {status.refusal}" * bool(status.refusal)
             remedy = (
-                f"list them with `peernode ls --keyspace {REFUSED_KEYSPACE}`, write again what you need, "
-                "and then delete them"
+                f"list them with `peernode ls --keyspace {REFUSED_KEYSPACE}`; a write whose grant returns is "
+                "uploaded by itself; of those that remain, write again what you need, and then delete them"
             )
             yield problem("sync", REFUSED_KEYSPACE, text, remedy, is_public=True)
 
@@ -189,7 +190,7 @@ class LeafClaims(NodeClaims):
             "name": "(none)" if self.is_cut_off() else self._member_name,
             "state": "dead" if self.is_cut_off() else "alive",
             "behind": 0,
-            "ahead": self._uplink.status().waiting_rows,
+            "ahead": self.uplink_status()["waiting_rows"],
             "last_sync_ms": None,
             "percent": None,
             "compared": not lacks,
@@ -221,12 +222,24 @@ class LeafClaims(NodeClaims):
 
     def _upload_reasons(self) -> list[str]:
         """Return why some acknowledged writes may exist only on this leaf."""
-        if not (status := self._uplink.status()).waiting_rows:
-            return []
-        cause = self._cut_off_reason() if self.is_cut_off() else status.upload_problem
-        return [f"rows that wait for upload: {status.waiting_rows}" + f", because {cause}" * bool(cause)]
+        status, reasons = self._uplink.status(), []
+        if status.waiting_rows:
+            cause = self._cut_off_reason() if self.is_cut_off() else status.upload_problem
+            reasons.append(
+                f"rows that wait for upload: {status.waiting_rows}" + f", because {cause}" * bool(cause)
+            )
+        if status.refused_keys:
+            reasons.append(f"refused writes in the keyspace {REFUSED_KEYSPACE}: {status.refused_keys}")
+        return reasons + _waiting_reasons(status)
 
     def _cut_off_reason(self) -> str:
         if not self.is_cut_off():
             return f"the member {self._member_name} does not answer"
         return error.message if (error := self._api.shared.uplink_error) else NOT_SERVED
+
+
+def _waiting_reasons(status: UplinkStatus) -> list[str]:
+    return [
+        f"the key {key.decode(errors='replace')!r} in the keyspace {keyspace!r} waits for upload, because {why}"
+        for keyspace, key, why in status.waiting_keys
+    ]

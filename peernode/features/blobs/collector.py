@@ -123,9 +123,10 @@ class Collector:
         rules, keyspace, marks = self._context.rules, space.keyspace, Marks()
         pending = rules.staged_references(keyspace) | rules.prepared_references(keyspace)
         pending.update(blob.ref for blob in self._fetcher.running if blob.keyspace == keyspace)
-        if (refused := self._context.catalog.get(self._context.owner.node.refused_keyspace)) is not None:
-            # Keep the blobs of a leaf's refused writes until they have been copied to `local/refused`.
-            pending.update(blob.ref for blob in refused.wanted)
+        # Keep the blobs that are being copied to `local/refused` with their writes, or back from there.
+        catalog, refused = self._context.catalog, self._context.owner.node.refused_keyspace
+        for other in catalog.keys() if keyspace == refused else catalog.keys() & {refused}:
+            pending.update(blob.ref for blob in catalog[other].wanted)
         if self._context.has_remote_members:
             pending |= space.bases_in_use(trio.current_time())
         blobs = space.begin_collection(sorted(pending), trio.current_time())

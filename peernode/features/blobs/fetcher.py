@@ -12,7 +12,7 @@ node. A node does not ask the metered member while a hub says that it is fetchin
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from heapq import heappop, heappush
 from itertools import compress, count
@@ -170,9 +170,10 @@ class Fetcher:
         """Try to complete a blob. Return the reason if it stays incomplete, or None if it waits for a hub."""
         node = self._context.owner.node
         if node.config.is_leaf and blob.keyspace == node.refused_keyspace and blob.entries:
-            await self._copy_refused(blob)
+            await self._copy_from(self._context.catalog.keys() - {blob.keyspace}, blob)
             return await self._ask_each([], blob, "this leaf has lost chunks of a refused write")
         if self._context.uplink is not None:
+            await self._copy_from(self._context.catalog.keys() & {node.refused_keyspace}, blob)
             return await self._ask_each([self._context.uplink(blob.ref)], blob, NO_SOURCE)
         peers = sorted(self._context.sources(), key=lambda peer: peer != source)
         metered = [peer for peer in peers if self._context.is_metered(peer)]
@@ -185,12 +186,12 @@ class Fetcher:
             return None
         return await self._ask_each(metered, blob, reason)
 
-    async def _copy_refused(self, blob: Blob) -> None:
-        """Copy the blob of a refused write into `local/refused`, from the keyspace in which this leaf wrote it.
+    async def _copy_from(self, keyspaces: Iterable[int], blob: Blob) -> None:
+        """Copy the blob of a write that has moved into `local/refused`, or back from there.
 
         The blob cannot be fetched from a member, because the members have not accepted the write.
         """
-        for keyspace in self._context.catalog.keys() - {blob.keyspace}:
+        for keyspace in keyspaces:
             if (chunks := await self._disk.read_list(keyspace, blob.ref)) is not None:
                 for chunk_hash in (blob.ref.hash, *(chunk.hash for chunk in chunks)):
                     if (data := await self._disk.read(keyspace, chunk_hash)) is not None:

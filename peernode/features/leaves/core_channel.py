@@ -33,7 +33,7 @@ class CoreChannel(ChannelHandler):
         if link.user:
             self._dispatch(LeafConnected(link.id, link.peer, link.user, round(1000 * link.silence_s)))
         else:
-            self._dispatch(UplinkConnected(link.id, link.peer))
+            self._dispatch(UplinkConnected(link.id, link.peer, link.cluster))
 
     def on_payload(self, link: LeafLink, payload: bytes) -> None:
         self._dispatch(LeafPayloadReceived(link.id, payload))

@@ -123,7 +123,9 @@ class LeafDialer:
         try:
             member = peer_of(stream, self.credential.cluster, LEAF_ALPN)
             self.credential.revocations.admit(stream, member)
-            await (link := self._board.new_link(stream, member)).greet(self._board.hello)
+            link = self._board.new_link(stream, member)
+            link.cluster = self.credential.cluster
+            await link.greet(self._board.hello)
         except BaseException:
             stream.socket.close()
             raise

@@ -71,6 +71,8 @@ class LeafLink:
         stream.receive_bytes_max = RECORD_BYTES_MAX  # OpenSSL's memory buffers never shrink
         self.user = ""
         """On a member, the user as whom the leaf is logged in."""
+        self.cluster = b""
+        """On a leaf, the id of the member's cluster."""
         self.end: LinkEnd | None = None
         self.ping_s = LEAF_PING_S[Network.METERED]
         self._compression: FrameCompression | None = None

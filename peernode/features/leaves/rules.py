@@ -87,7 +87,8 @@ class LeafRules:
         if method == "cluster.join" or (method == "ticket.create" and not _is_for_client(params)):
             return NO_MEMBERS
         if method == "cluster.leave" and not getattr(params, "force", False):
-            return NOT_UPLOADED if self._uplink.status().waiting_rows else None
+            status = self._uplink.status()
+            return NOT_UPLOADED if status.waiting_rows or status.refused_keys else None
         if method.startswith("kv.") and getattr(params, "acks", None):
             return NO_ACKS
         shared = [it for it in needs or () if not _is_local(it)]

@@ -1,4 +1,4 @@
-"""Refuses the writes of a leaf that would make a bridge act beyond the leaf's grants.
+"""Recognizes the writes of bridges, and refuses those of a leaf that would make one act beyond the leaf's grants.
 
 A stored value does not say who wrote it, and outlasts the writer's grants. A bridge therefore cannot judge it, so the
 members keep such values out. The formats are those of peernode/bridges/. Only the fields that matter are decoded, so
@@ -18,9 +18,12 @@ from ...errors import DECODE_ERRORS
 
 IGNORE_FILE = b".peernodeignore"
 MOVED_TO = b"moved to "
+SENDER_PREFIXES = b"image/", b"log/"
+"""The keys of `sql keep --send-only`."""
 
 _version_decoder = Decoder(tuple[Raw, Raw, Raw, Raw, Raw])
 _file_decoder = Decoder(tuple[Literal["file", "link", "folder"], Raw, Raw, str, str, Raw])
+_body_decoder = Decoder(tuple[Raw, Raw, Raw, Raw, list[object]])
 _row_decoder = Decoder(tuple[Raw, str, list[bytes]])
 
 
@@ -43,3 +46,20 @@ def bridge_objection(key: bytes, value: bytes, may_write: Callable[[bytes], bool
         if new_key is not None and not may_write(new_key):
             return "the row's new primary key is outside the grants of this leaf"
     return ""
+
+
+def is_bridge_write(key: bytes, value: bytes) -> bool:
+    """Return whether a value is a version of a file or row, or a part of a database that `sql keep` sends."""
+    return key.startswith(SENDER_PREFIXES) or _body_of(value) is not None
+
+
+def is_bridge_delete(value: bytes) -> bool:
+    """Return whether a value is the version with which a bridge deletes a file or row."""
+    return (body := _body_of(value)) is not None and not any(body[:1])
+
+
+def _body_of(value: bytes) -> list[object] | None:
+    try:
+        return _body_decoder.decode(value)[-1]
+    except (*DECODE_ERRORS, RecursionError):
+        return None

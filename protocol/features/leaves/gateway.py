@@ -38,6 +38,7 @@ from .messages import (
 from .presence import Presence, Presences, client_of, decode_presence
 from .ranges import Ranges, resolve_grants
 from .receipts import Receipts
+from .rows import HIDDEN_KEYSPACES
 from .session import LinkFault, Session
 from .shares import BYTES_PER_ROW, REQUEST_COST, Shares
 from .subscriptions import Subscriptions
@@ -343,7 +344,12 @@ class Gateway(Component):
         ranges, session.unreplicated = resolve_grants(user.rights, self._root.keyspaces)
         session.user, session.ranges, session.progress = user, Ranges(ranges), progress
         session.presence = self._presences.begin(client, user.name, request.run, session.silence_ms, turn.now)
-        session.opened = Opened(user.name, ranges, session.unreplicated, progress)
+        keyspaces, purged = (
+            {*HIDDEN_KEYSPACES, *(it.keyspace for it in ranges)},
+            self._replica.horizons.by_keyspace,
+        )
+        horizons = {it: purged[it].timestamp for it in sorted(keyspaces) if it in purged}
+        session.opened = Opened(user.name, ranges, session.unreplicated, progress, horizons)
         self._subscriptions.add(session)
         others = list(self._by_client[client])
         self._by_client[client].append(session)

@@ -38,10 +38,11 @@ class LeafConnected(Input, frozen=True):
 
 
 class UplinkConnected(Input, frozen=True):
-    """On a leaf: a link to `member` is up. It replaces any earlier link."""
+    """On a leaf: a link to `member`, of the cluster with the id `cluster`, is up. It replaces any earlier link."""
 
     link: LinkId
     member: NodeId
+    cluster: bytes = b""
 
 
 class LeafPayloadReceived(Input, frozen=True, gc=False):
@@ -158,6 +159,8 @@ class UplinkStatus(msgspec.Struct, frozen=True):
     is_compared: bool  # whether all ranges were compared on this connection, and nothing was missed since
     upload_problem: str = ""  # why the member takes no more rows for now, if it has said so
     refusal: str = ""  # the reason for the most recent move of a write to `REFUSED_KEYSPACE`
+    refused_keys: int = 0  # the keys in `REFUSED_KEYSPACE`, counted up to 10,000
+    waiting_keys: tuple[tuple[str, bytes, str], ...] = ()  # some that are put off: (keyspace, key, reason)
 
 
 class KnownLeaf(msgspec.Struct, frozen=True):

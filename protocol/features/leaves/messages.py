@@ -178,10 +178,13 @@ class Standing(Message, frozen=True):
 
 
 class Opened(Message, frozen=True):
+    """The response to `Open`. `horizons` has the timestamp of the newest purged delete, by keyspace."""
+
     user: str
     ranges: list[Range]
     unreplicated: list[str]
     progress: Progress
+    horizons: dict[int, int] | None = None
 
 
 class Page(Message, frozen=True):

@@ -4,33 +4,30 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
-from contextlib import suppress
-from hashlib import blake2b
 from itertools import islice, takewhile
 
 import msgspec
 
-from ...collections.layout import MalformedRow, decode_member, is_header, row_kind
+from ...collections.layout import is_header
 from ...core.rows import Entry
 from ...core.stored_state import StoredState
 from ...core.turn import Turn
 from ...keyspaces import definitions
-from ...keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SYSTEM_KEYSPACE, define
+from ...keyspaces.definitions import COUNTERS_KEYSPACE, SYSTEM_KEYSPACE, define
 from ...keyspaces.policies import LWW
-from ...kv.conflicts.siblings import read_merged
-from ...kv.counters.layout import generation_of, with_stored_sum
+from ...kv.conflicts.siblings import KeyVersions
+from ...kv.counters.layout import generation_of
 from ...kv.write_validation import record_keyspace_name
-from ...limits import KEY_BYTES_MAX
 from ...replica.custody import Custody
-from ...replica.store import CorruptRow
 from ...store_wiring import StoreComponents
 from ...types import FullKey
-from .link import REFUSED_KEYSPACE
+from .bridge_values import bridge_objection
 from .messages import Opened, Position, Range, Row
 from .outbox import Dot, Outbox
 from .pages import OVERSIZE, PAGE_ROWS
 from .ranges import Ranges, is_local_key, is_within
-from .rows import HIDDEN_KEYSPACES, content, hidden_prefix, hidden_rows, is_later, owner_of, rows_after
+from .refused import RefusedWrites
+from .rows import HIDDEN_KEYSPACES, content, is_later, owner_of, rows_after
 
 MIRROR_META_KEY = "leaf"
 LOCAL_ROWS_MAX = 2 * OVERSIZE * PAGE_ROWS
@@ -55,6 +52,17 @@ class MirrorState(msgspec.Struct):
     """
     refusal: str = ""
     """The reason for the most recent move of a write to `REFUSED_KEYSPACE`."""
+    cluster: bytes = b""
+    is_moving: bool = False
+    """Whether the stored rows are being erased because they stem from another cluster or user."""
+    was_writable: list[FullKey] = []
+    """The spans that the user could write before the grants that are being erased were removed."""
+    is_regranted: bool = False
+    """Whether refused writes may have got their grant back. Clients must not write before those are requeued."""
+
+    @property
+    def enrollment(self) -> bytes:
+        return self.cluster + self.user.encode()
 
 
 class LeafCustody(Custody):
@@ -83,11 +91,20 @@ class Mirror:
         self.ranges = Ranges(self.state.ranges)
         self.outbox = Outbox(root.replica, root.store, self.holds)
         self.outbox.resume_at(self.state.reached)
+        self.refused = RefusedWrites(root, self.outbox, self.state.names)
         self.differs = False
         """Set when the mirror is known to differ from the member in a way that no upload or update will resolve."""
         self.changed: set[int] = set()
         """The keyspaces in which rows were replaced or dropped since the uplink last cleared this."""
         self.erased_until: FullKey = (SYSTEM_KEYSPACE, b"")
+
+    def on_commit_failed(self) -> None:
+        """Repeat the erasure, and the review of refused writes, if the failed commit may have ended one."""
+        self.erased_until = (SYSTEM_KEYSPACE, b"")
+        for durable in StoredState.decode(self._store.get_meta(MIRROR_META_KEY), list[MirrorState]):
+            self.state.is_erasing |= durable.is_erasing
+            self.state.is_moving |= durable.is_moving
+            self.state.is_regranted |= durable.is_regranted
 
     def is_mirrored(self, full_key: FullKey) -> bool:
         """Return whether the members, and not this leaf, repair a user key."""
@@ -104,17 +121,13 @@ class Mirror:
         if self.outbox.is_waiting(entry):
             return True
         is_user_entry = self.is_mirrored((entry.keyspace, entry.key))
-        return is_user_entry and any(row.value is not None for row in self._hidden_rows(entry))
-
-    def has_waiting_rows(self, full_key: FullKey) -> bool:
-        entry = self._replica.newest(full_key)
-        return entry is not None and any(map(self.outbox.is_waiting, [entry, *self._hidden_rows(entry)]))
+        return is_user_entry and any(row.value is not None for row in self.outbox.hidden_rows_of(entry))
 
     # Downloads
 
     def apply(self, turn: Turn, rows: list[Row]) -> None:
         for row in sorted(rows, key=lambda it: bool(it.hidden_keyspace)):
-            if self.ranges.may_read(row.owner):
+            if self.ranges.may_read(row.owner) and not self.state.is_moving:
                 self._apply(turn, row)
 
     def _apply(self, turn: Turn, row: Row) -> None:
@@ -145,15 +158,32 @@ class Mirror:
             self.changed.add(row.keyspace)
 
     def _yields(self, local: Entry, entry: Entry | None) -> bool:
-        return self.outbox.is_seen(local) or (entry is not None and is_later(entry, local))
+        return self._is_outdated(local) or (entry is not None and is_later(entry, local))
+
+    def _is_outdated(self, local: Entry) -> bool:
+        """Return whether the member's state of a row is the right one, even if it is older than `local`."""
+        return self.outbox.is_seen(local) or (self.outbox.is_lost(local) and not self.may_supply(local))
+
+    def may_supply(self, entry: Entry) -> bool:
+        """Return whether this leaf would upload a member's row again if the members had lost it."""
+        owner = owner_of(entry)
+        if owner is None or entry.value is None or not self.is_mirrored(owner):
+            return False
+        values = [it.entry.value or b"" for it in KeyVersions([entry]).all] or [b""]
+        if any(bridge_objection(owner[1], value, lambda _: True) for value in values):
+            return False
+        return self.ranges.may_write(owner) or is_within(owner, self.state.was_writable)
 
     def _has_additions(self, header: Entry) -> bool:
-        return any(it.value is not None and self.outbox.is_waiting(it) for it in self._hidden_rows(header))
+        rows = self.outbox.hidden_rows_of(header)
+        return any(it.value is not None and self.outbox.is_waiting(it) for it in rows)
 
     def _drop_absent(self, turn: Turn, row: Row, local: Entry) -> None:
-        hidden = [] if row.hidden_keyspace else self._hidden_rows(local)
         outbox = self.outbox
-        if any(outbox.is_waiting(it) or (it.value is not None and not outbox.is_seen(it)) for it in hidden):
+        hidden = [] if row.hidden_keyspace else outbox.hidden_rows_of(local)
+        if any(
+            outbox.is_waiting(it) or (it.value is not None and not self._is_outdated(it)) for it in hidden
+        ):
             self.differs = True
         else:
             self._drop(turn, row.keyspace, [local, *hidden])
@@ -169,7 +199,7 @@ class Mirror:
             by_owner[owner_of(entry)].append(entry)
         for tombstone in by_owner.pop(None, ()):
             self._drop(turn, int.from_bytes(tombstone.key[:8]), [tombstone])
-        owners = [owner for owner in by_owner if owner and not self.has_waiting_rows(owner)]
+        owners = [owner for owner in by_owner if owner and not self.outbox.has_waiting_rows(owner)]
         for owner in owners:
             self._drop(turn, owner[0], by_owner[owner])
         return owners
@@ -184,20 +214,23 @@ class Mirror:
 
     # Grants
 
-    def set_grants(self, opened: Opened) -> None:
+    def set_grants(self, opened: Opened, cluster: bytes, *, is_other_cluster: bool) -> None:
         state, old = self.state, self.ranges
-        if (state.user, state.ranges, state.unreplicated) == (
-            opened.user,
-            opened.ranges,
-            opened.unreplicated,
-        ):
+        granted_now = cluster, opened.user, opened.ranges, opened.unreplicated
+        if (state.cluster, state.user, state.ranges, state.unreplicated) == granted_now:
             return
+        if state.user and (is_other_cluster or state.user != opened.user):
+            state.is_moving, state.is_erasing, state.filled = True, True, []
         self.ranges, self.stored.is_outdated = Ranges(opened.ranges), True
-        state.user, state.ranges, state.unreplicated = opened.user, opened.ranges, opened.unreplicated
+        state.cluster, state.user, state.ranges, state.unreplicated = granted_now
+        state.was_writable = sorted({*state.was_writable, *old.writable} - {*self.ranges.writable})
+        is_wider = not all(is_within(span, old.writable) for span in self.ranges.writable)
+        state.is_regranted |= is_wider and self.refused.may_have_records
         state.names |= {it.keyspace: it.name for it in opened.ranges}
         granted = sorted({(it.keyspace, it.prefix) for it in opened.ranges})
         state.filled = [span for span in granted if is_within(span, state.filled)]
-        state.is_erasing |= not all(is_within(span, self.ranges.spans) for span in old.spans)
+        is_narrower = not all(is_within(span, self.ranges.spans) for span in old.spans)
+        state.is_erasing |= is_narrower or bool(state.was_writable)
         self.erased_until = (SYSTEM_KEYSPACE, b"")
 
     def define_keyspaces(self, turn: Turn) -> None:
@@ -214,79 +247,48 @@ class Mirror:
                 replica.put(turn, (SYSTEM_KEYSPACE, keyspace.key), definitions.encode(keyspace), 0)
 
     def erase_step(self, turn: Turn) -> None:
-        """Drop the next rows that lie outside the ranges. Users' entries come before all hidden rows."""
+        """Drop the next rows that lie outside the ranges, or after a move all rows. User keys come first."""
         entries = list(islice(self._store.entries_after(self.erased_until), ERASE_STEP_ROWS))
         for entry in entries:
             owner = owner_of(entry)
-            if owner is None or not self.is_mirrored(owner) or self.ranges.may_read(owner):
+            is_granted = not self.state.is_moving and (owner is None or self.ranges.may_read(owner))
+            if is_granted or not self.holds(entry) or not self._replica.newest((entry.keyspace, entry.key)):
                 continue
-            if (newest := self._replica.newest((entry.keyspace, entry.key))) is None:
-                continue
-            rows = [newest] if entry.keyspace in HIDDEN_KEYSPACES else [newest, *self._hidden_rows(newest)]
-            if any(map(self.outbox.is_waiting, rows)):
-                self._set_aside(turn, owner, "the grant was removed")
-            self._drop(turn, owner[0], rows)
+            if owner is None or entry.keyspace in HIDDEN_KEYSPACES:
+                self._drop(turn, owner[0] if owner else int.from_bytes(entry.key[:8]), [entry])
+            else:
+                self._erase(turn, owner)
         if entries:
             self.erased_until = entries[-1].keyspace, entries[-1].key
         else:
-            self.state.is_erasing, self.stored.is_outdated = False, True
+            self.state.is_erasing = self.state.is_moving = False
+            self.state.was_writable, self.stored.is_outdated = [], True
 
-    def refuse(self, turn: Turn, owner: FullKey, rows: list[Entry], why: str) -> None:
-        """Drop a key whose waiting `rows` cannot be uploaded, and keep its value in `REFUSED_KEYSPACE`."""
-        turn.log("leaf.write_refused", keyspace=self.state.names[owner[0]], why=why)
-        self._set_aside(turn, owner, why)
-        if (entry := self._replica.newest(owner)) is not None:
-            rows = [entry, *self._hidden_rows(entry), *rows]
+    def _erase(self, turn: Turn, owner: FullKey) -> None:
+        rows = self.outbox.rows_of(owner)
+        if not self.state.is_moving:
+            self._set_aside(turn, owner, rows, "the grant was removed")
+        elif self.ranges.may_write(owner) or any(row.node == self._me for row in rows):
+            self.state.refusal = "this leaf was enrolled in another cluster, or as another user"
+            self.refused.keep_state(turn, owner, rows)
         self._drop(turn, owner[0], rows)
 
-    def _set_aside(self, turn: Turn, owner: FullKey, why: str) -> None:
-        if (entry := self._replica.newest(owner)) is None:
-            return
-        self.state.refusal, self.stored.is_outdated = why, True
-        self._keep(turn, owner, value := self._value_of(turn, entry))
-        if value is None and is_header(entry):  # the collection is too large for one value
-            for row in self._hidden_rows(entry):
-                if row_kind(row.key) is not None and self.outbox.is_waiting(row):
-                    with suppress(MalformedRow):  # a tombstone has no value to keep
-                        member = decode_member(row)
-                        self._keep(turn, (owner[0], owner[1] + b"/" + member.name), member.value)
+    def refuse(self, turn: Turn, owner: FullKey, waiting: list[Entry], why: str) -> None:
+        """Drop a key whose `waiting` rows cannot be uploaded, and keep the write in `REFUSED_KEYSPACE`."""
+        turn.log("leaf.write_refused", keyspace=self.state.names[owner[0]], why=why)
+        rows = self.outbox.rows_of(owner)
+        self._set_aside(turn, owner, rows, why)
+        self._drop(turn, owner[0], [*rows, *waiting])
 
-    def _keep(self, turn: Turn, full_key: FullKey, value: bytes | None) -> None:
-        key = self.state.names[full_key[0]].encode() + b"/" + full_key[1]
-        if len(key) > KEY_BYTES_MAX:
-            key = key[: KEY_BYTES_MAX - 32] + blake2b(key, digest_size=16).hexdigest().encode()
-        refused = define(REFUSED_KEYSPACE)
-        record_keyspace_name(turn, self._replica, self._root.keyspaces, refused)
-        self._root.lww_writer.put(turn, (refused.id, key), value or b"", 0)
-
-    def _value_of(self, turn: Turn, entry: Entry) -> bytes | None:
-        """Return the value that clients read, or of several siblings the latest one that this leaf wrote."""
-        time_ms = self._root.time.time_ms(turn.now)
-        with suppress(CorruptRow):
-            if entry.is_versioned:
-                merged = read_merged(entry, self._store, {})
-                siblings = sorted(merged.siblings if merged else (), key=lambda it: it.node == self._me)
-                return siblings[-1].value if siblings else None
-            if is_header(entry):
-                rendered = self._root.renderer.render_staged(entry, time_ms)
-                return rendered.value if rendered is not None else None
-            return with_stored_sum(entry, self._store).value if entry.is_live_at(time_ms) else None
-        return None
-
-    def _hidden_rows(self, entry: Entry) -> list[Entry]:
-        """Return the hidden rows of a user's entry, as they will be once all staged changes are durable."""
-        stored = hidden_rows(self._store, entry, corrupt=[])
-        staging, full_keys = self._replica.staging, dict.fromkeys((it.keyspace, it.key) for it in stored)
-        for keyspace in HIDDEN_KEYSPACES:
-            prefix = hidden_prefix(keyspace, entry)
-            is_collection = keyspace == MEMBERS_KEYSPACE
-            staged = (
-                staging.members.get(prefix, {})
-                if is_collection
-                else staging.rows_with_prefix(keyspace, prefix)
-            )
-            full_keys |= dict.fromkeys((keyspace, key) for key in staged)
-        return [row for row in map(self._replica.newest, full_keys) if row is not None]
+    def _set_aside(self, turn: Turn, owner: FullKey, rows: list[Entry], why: str) -> None:
+        """Keep the rows of a key that the member has not had, because this leaf may have their only copy."""
+        outbox = self.outbox
+        unsent = [
+            it for it in rows if outbox.is_waiting(it) or (not outbox.is_seen(it) and self.may_supply(it))
+        ]
+        if unsent:
+            self.state.refusal, self.stored.is_outdated = why, True
+            self.refused.keep(turn, owner, rows, unsent, self.state.enrollment)
 
     def _drop(self, turn: Turn, keyspace: int, entries: list[Entry]) -> None:
         for entry in entries:

@@ -13,18 +13,21 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from ...clock import timestamp_ms
 from ...core.rows import Entry
-from ...keyspaces.definitions import COUNTERS_KEYSPACE, SIBLINGS_KEYSPACE
+from ...core.turn import Turn
+from ...keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
 from ...kv.counters.layout import increment_key
 from ...kv.counters.sums import SEQ_BYTES
 from ...recovery.write_gate import RunIdentity, fresh_lineage
 from ...replica.replica import Replica
 from ...replica.store import Origin, Store
+from ...replica.write_provenance import pack_source
 from ...types import FullKey, NodeId
 from .blobs import without_superseded_blob
 from .messages import BATCH_BYTES, KEY_ROWS_MAX, PUSH_ROWS, Progress, Push, Row, Upload
 from .ranges import Ranges, is_local_key
-from .rows import has_hidden_rows, hidden_prefix, hidden_rows, owner_of
+from .rows import HIDDEN_KEYSPACES, has_hidden_rows, hidden_prefix, hidden_rows, owner_of
 
 if TYPE_CHECKING:
     from random import Random
@@ -49,6 +52,8 @@ class Outbox:
         self._me = replica.origin[0]
         self.member_heads: dict[Origin, int] = {}
         """How far the connected member has seen each of the members' origins."""
+        self.ended_heads: dict[Origin, int] = {}
+        """How far the leaf holds the origins whose writes beyond `member_heads` the members have lost for good."""
         self.reached: Dot = (0, 0)
         self.drained: Dot = (0, 0)
         self._skipped: Dot = (0, 0)
@@ -76,12 +81,73 @@ class Outbox:
             return (entry.lineage, entry.seq) <= self._skipped
         return entry.seq <= self.member_heads.get(entry.origin, 0)
 
+    def is_lost(self, entry: Entry) -> bool:
+        """Return whether an entry is the write of a member that no member has any longer."""
+        return self.member_heads.get(entry.origin, 0) < entry.seq <= self.ended_heads.get(entry.origin, 0)
+
     def is_waiting(self, entry: Entry) -> bool:
         return entry.node == self._me and not self.is_seen(entry) and self._needs_upload(entry)
 
+    def is_row_waiting(self, full_key: FullKey) -> bool:
+        return (entry := self._replica.newest(full_key)) is not None and self.is_waiting(entry)
+
+    def has_waiting_rows(self, owner: FullKey) -> bool:
+        return any(map(self.is_waiting, self.rows_of(owner)))
+
+    @property
+    def parking_origin(self) -> Origin:
+        """The origin of the waiting rows that pushes leave out (see waiting_keys.py). The next start's is higher."""
+        return self._me, self._replica.origin[1] + 1
+
+    def rows_of(self, owner: FullKey) -> list[Entry]:
+        """Return the entry of a user key and its hidden rows, as they will be once all staged changes are durable."""
+        entry = self._replica.newest(owner)
+        return [] if entry is None else [entry, *self.hidden_rows_of(entry)]
+
+    def hidden_rows_of(self, entry: Entry) -> list[Entry]:
+        stored = hidden_rows(self._store, entry, corrupt=[])
+        staging, full_keys = self._replica.staging, dict.fromkeys((it.keyspace, it.key) for it in stored)
+        for keyspace in HIDDEN_KEYSPACES:
+            prefix = hidden_prefix(keyspace, entry)
+            is_collection = keyspace == MEMBERS_KEYSPACE
+            staged = (
+                staging.members.get(prefix, {})
+                if is_collection
+                else staging.rows_with_prefix(keyspace, prefix)
+            )
+            full_keys |= dict.fromkeys((keyspace, key) for key in staged)
+        return [row for row in map(self._replica.newest, full_keys) if row is not None]
+
+    def requeue(self, turn: Turn, entry: Entry, *, is_unseen: bool = False) -> None:
+        """Stage a row again at the end of the outbox, with its timestamp.
+
+        If it `is_unseen`, the members lack the write that it refreshes or increments, whatever their receipts say.
+        """
+        replica, full_key, source = self._replica, (entry.keyspace, entry.key), self.with_source(entry).source
+        if source and is_unseen:
+            source = pack_source(replica.origin, replica.versions.next_seq)
+        lifetime = entry.expires_ms, entry.refreshes, source
+        replica.put_at(turn, full_key, replica.newest(full_key), entry.value, entry.hlc, *lifetime)
+
+    def with_source(self, entry: Entry) -> Entry:
+        """Return a row in a form that names the write that it continues even if it gets another dot."""
+        is_increment = entry.keyspace == COUNTERS_KEYSPACE and entry.key == increment_key(entry.key)
+        if entry.source or not is_increment:
+            return entry
+        first = int.from_bytes(entry.key[-SEQ_BYTES:]) if entry.node == self._me else entry.seq
+        return replace(entry, source=pack_source(entry.origin, first))
+
+    def continues(self, entry: Entry) -> bool:
+        """Return whether an entry refreshes or increments a write that the member has had."""
+        if entry.keyspace == COUNTERS_KEYSPACE and entry.key != increment_key(entry.key):
+            return False
+        origins = self._replica.versions.staged_coverage
+        sources = self._replica.horizons.sources.unpack(self.with_source(entry).source, origins)
+        return any(self._has_had(*dot) for dot in sources)
+
     def count(self, limit: int) -> int:
         staged = self._replica.staging
-        stored = (it for it in self._unsent() if not staged.holds(it))
+        stored = (it for it in self._written_after(*self._skipped) if not staged.holds(it))
         return sum(1 for _ in islice(filter(self.is_waiting, chain(staged.entries(), stored)), limit))
 
     def next_push(self, ranges: Ranges) -> tuple[Push | None, dict[FullKey, Entry], bool]:
@@ -93,9 +159,12 @@ class Outbox:
         uploads, included, refused = list[Upload](), set[FullKey](), dict[FullKey, Entry]()
         owners: dict[FullKey, FullKey | None] = {}
         size, last, has_more = 0, self._skipped, len(entries) == SCANNED_ROWS_MAX
+        commit_ms = 0
         for entry in entries:
             if len(included) >= PUSH_ROWS or size >= BATCH_BYTES or not self._replica.is_durable(entry):
                 has_more = self._replica.is_durable(entry)
+                if timestamp_ms(entry.hlc) == commit_ms and (whole := _without_last_commit(uploads)):
+                    uploads, last, has_more = whole, (whole[-1].lineage, whole[-1].seq), True
                 break
             last = entry.lineage, entry.seq
             if not self._needs_upload(entry) or (entry.keyspace, entry.key) in included:
@@ -107,7 +176,9 @@ class Outbox:
                 refused[owner] = entry
             else:
                 rows = [self._as_row(owner, it) for it in self._with_companions(owner, entry, included)]
-                uploads.append(Upload(*last, rows))
+                is_joined = bool(uploads) and timestamp_ms(entry.hlc) == commit_ms
+                uploads.append(Upload(*last, rows, is_joined))
+                commit_ms = timestamp_ms(entry.hlc)
                 included.update(row.full_key for row in rows)
                 size += sum(row.size for row in rows)
         if refused:
@@ -116,7 +187,8 @@ class Outbox:
             self._skipped = last
             return None, {}, has_more
         # A staged refresh may have replaced a write that is therefore never sent.
-        return Push(uploads, *last, is_last=not (has_more or self._replica.has_staged)), {}, has_more
+        is_last = not (has_more or self._replica.has_staged or self._store.seqs(self.parking_origin, 0, 1))
+        return Push(uploads, *last, is_last), {}, has_more
 
     def uploaded_after(self, timestamp: int) -> list[Entry]:
         """Return this leaf's stored rows that the member has had, and that are later than `timestamp`."""
@@ -124,7 +196,8 @@ class Outbox:
         return [entry for entry in seen if entry.hlc > timestamp and self._is_mirrored(entry)]
 
     def _unsent(self) -> Iterator[Entry]:
-        return self._written_after(*self._skipped)
+        parking = self.parking_origin
+        return takewhile(lambda it: it.origin != parking, self._written_after(*self._skipped))
 
     def _written_after(self, first: int, seq: int) -> Iterator[Entry]:
         lineages = [
@@ -149,8 +222,15 @@ class Outbox:
         waiting = (
             it for it in chain([anchor], hidden) if self.is_waiting(it) and self._replica.is_durable(it)
         )
+        if entry.keyspace == COUNTERS_KEYSPACE and anchor.node != self._me and not self.is_seen(anchor):
+            waiting = (
+                it for it in chain([anchor], waiting)
+            )  # the member that created the counter may be lost
         others = (it for it in waiting if it != entry and (it.keyspace, it.key) not in included)
-        return sorted([entry, *islice(others, KEY_ROWS_MAX - 1)], key=lambda it: (it.lineage, it.seq))
+        return sorted([entry, *islice(others, KEY_ROWS_MAX - 1)], key=self._position)
+
+    def _position(self, entry: Entry) -> Dot:
+        return (entry.lineage, entry.seq) if entry.node == self._me else (0, 0)
 
     def _may_have_companions(self, entry: Entry) -> bool:
         return has_hidden_rows(entry) or self._replica.keyspaces.holds_siblings(entry.keyspace)
@@ -179,15 +259,7 @@ class Outbox:
 
     def _as_row(self, owner: FullKey, entry: Entry) -> Row:
         entry = without_superseded_blob(self._store, owner, entry)
-        return replace(Row.of(owner, entry), seq=0, node=b"", lineage=0, continues=self._continues(entry))
-
-    def _continues(self, entry: Entry) -> bool:
-        """Return whether an entry refreshes or increments a write that the member has had."""
-        if entry.keyspace == COUNTERS_KEYSPACE:
-            first = entry.origin, int.from_bytes(entry.key[-SEQ_BYTES:])
-            return entry.key == increment_key(entry.key) and self._has_had(*first)
-        sources = self._replica.horizons.sources.unpack(entry.source, self._replica.versions.staged_coverage)
-        return any(self._has_had(*dot) for dot in sources)
+        return replace(Row.of(owner, entry), seq=0, node=b"", lineage=0, continues=self.continues(entry))
 
     def _has_had(self, origin: Origin, seq: int) -> bool:
         """Return whether the member has certainly had the write with this dot.
@@ -198,6 +270,11 @@ class Outbox:
         if origin[0] == self._me:
             return (origin[1], seq) <= self.drained
         return seq <= self.member_heads.get(origin, 0)
+
+
+def _without_last_commit(uploads: list[Upload]) -> list[Upload]:
+    """Return the uploads before the last commit. No field marks a commit, but its rows share a millisecond."""
+    return uploads[: max((index for index, upload in enumerate(uploads) if not upload.is_joined), default=0)]
 
 
 def with_new_lineage(identity: RunIdentity, node: NodeId, store: Store, rng: Random) -> RunIdentity:

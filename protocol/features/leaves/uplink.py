@@ -31,6 +31,7 @@ from .messages import (
     Compared,
     HeldOrigins,
     Open,
+    Opened,
     Page,
     Position,
     Progress,
@@ -47,7 +48,9 @@ from .messages import (
 )
 from .mirror import Mirror
 from .ranges import is_within
+from .resupply import Resupply
 from .rows import digest_of
+from .waiting_keys import WaitingKeys
 
 ROUND_INTERVAL_S = 24 * 3600.0
 """How often a connected leaf compares its ranges, because either disk may lose rows."""
@@ -79,6 +82,7 @@ class Connection(msgspec.Struct):
 
     link: LinkId
     member: NodeId
+    cluster: bytes
     asked_s: dict[type, float] = {}
     inbox: deque[bytes] = msgspec.field(default_factory=deque)
     inbox_bytes: int = 0
@@ -98,6 +102,8 @@ class Connection(msgspec.Struct):
     push_tried_s: float = 0.0
     push_retry_s: float = PUSH_RETRY_S[0]
     upload_problem: str = ""
+    compared: Compared | None = None
+    """The last such message that was sent."""
     wanted: int = 0
     asked: int = 0
     answered: int = 0
@@ -112,10 +118,11 @@ class Uplink(Component):
         self._root, self._replica = root, root.replica
         self.mirror = Mirror(root)
         self._outbox, self._state = self.mirror.outbox, self.mirror.state
+        self._waiting, self._resupply = WaitingKeys(root, self._outbox), Resupply(root, self.mirror)
         self._connection: Connection | None = None
         self._awaited = AwaitedCommit()
         """The last commit with rows of the mirror."""
-        self._erase_at_s = 0.0
+        self._step_at_s = 0.0
         self._is_clock_unset = now.wall_ms < PLAUSIBLE_CLOCK_MIN_MS < timestamp_ms(root.clock.last)
         if self._is_clock_unset:  # otherwise every TTL that is set before the next link would end in 1970
             root.time.follow(timestamp_ms(root.clock.last), now)
@@ -146,9 +153,14 @@ class Uplink(Component):
             ranges=self.ranges,
             unreplicated=tuple(self._state.unreplicated),
             waiting_rows=self._outbox.count(WAITING_COUNTED_MAX),
-            is_compared=bool(connection and self._is_current(connection) and not self._state.is_erasing),
+            is_compared=bool(connection and self._is_current(connection) and not self._has_local_work),
             upload_problem=connection.upload_problem if connection else "",
             refusal=self._state.refusal,
+            refused_keys=self.mirror.refused.count(WAITING_COUNTED_MAX),
+            waiting_keys=tuple(
+                (self._state.names[keyspace], key, why)
+                for (keyspace, key), why in self._waiting.problems.items()
+            ),
         )
 
     def answer_to(self, number: int) -> Standing | None:
@@ -157,10 +169,11 @@ class Uplink(Component):
         return connection.standing if connection and connection.answered >= number else None
 
     def is_uploaded(self, keyspace: str, keys: Iterable[bytes]) -> bool:
-        """Return whether no row of these keys waits for upload."""
+        """Return whether no row of these keys waits for upload, or was refused."""
         resolved = self._root.keyspaces.resolve_local(keyspace)
         return not isinstance(resolved, RequestError) and not any(
-            self.mirror.has_waiting_rows((resolved.id, key)) for key in keys
+            self._outbox.has_waiting_rows(owner) or self.mirror.refused.has(owner)
+            for owner in ((resolved.id, key) for key in keys)
         )
 
     def is_half_synced(self, keyspace: int) -> bool:
@@ -169,15 +182,23 @@ class Uplink(Component):
         is_unfilled = any(
             it[0] == keyspace and not is_within(it, state.filled) for it in self.mirror.ranges.spans
         )
-        return is_unfilled or keyspace in state.half_synced or (state.is_erasing and keyspace in state.names)
+        is_changing = (state.is_erasing or state.is_regranted) and keyspace in state.names
+        return is_unfilled or is_changing or keyspace in state.half_synced
 
     def _is_usable(self, name: str, span: FullKey) -> bool:
         resolved = self._root.keyspaces.resolve_local(name)
         is_defined = not isinstance(resolved, RequestError) and resolved.id == span[0]
-        return is_defined and is_within(span, self._state.filled)
+        is_regranted = self._state.is_regranted and self.mirror.refused.has_any_within(span)
+        return is_defined and is_within(span, self._state.filled) and not is_regranted
 
     def _is_current(self, connection: Connection) -> bool:
         return connection.is_complete and not self.mirror.differs
+
+    @property
+    def _has_local_work(self) -> bool:
+        return (
+            self._state.is_erasing or self._resupply.lost_origin is not None or self._resupply.is_review_due
+        )
 
     # Hooks
 
@@ -192,13 +213,15 @@ class Uplink(Component):
 
     @property
     def deadline_s(self) -> float:
-        if self._awaited.is_pending:
+        connection = self._connection
+        if self._awaited.is_pending or connection is None or not connection.is_open:
             return inf
-        due_s, connection = self._erase_at_s if self._state.is_erasing else inf, self._connection
-        if connection is not None and connection.is_open:
-            due_s = min(due_s, inf if connection.push else connection.push_at_s)
-            due_s = min(due_s, inf if connection.round else connection.round_at_s)
-        return due_s
+        step_at_s = self._step_at_s if self._has_local_work else inf
+        if self._state.is_moving:
+            return step_at_s
+        push_at_s = inf if connection.push else min(connection.push_at_s, self._waiting.retry_at_s)
+        push_at_s = push_at_s if self._resupply.lost_origin is None else inf
+        return min(step_at_s, push_at_s, inf if connection.round else connection.round_at_s)
 
     def tick(self, turn: Turn) -> None:
         if self._is_clock_unset and turn.now.wall_ms >= PLAUSIBLE_CLOCK_MIN_MS:
@@ -211,6 +234,8 @@ class Uplink(Component):
         connection, (own, _) = self._connection, self._replica.to_announce
         if connection and connection.push_at_s == inf and any(map(self._outbox.is_waiting, own)):
             connection.push_at_s = turn.now.mono_s
+        if self.mirror.refused.may_have_records and not self._root.disk.state.unwritable_reason:
+            self.mirror.refused.on_written(turn, own)
         self._proceed(turn)
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
@@ -223,7 +248,9 @@ class Uplink(Component):
             self._root.time.follow(None, turn.now)  # only `_repair_timestamps` may repeat a failed repair
         if self._awaited.is_pending:
             self._awaited.cancel()
-            self._erase_at_s, self.mirror.erased_until = turn.now.mono_s + PUSH_RETRY_S[1], (0, b"")
+            self._step_at_s = turn.now.mono_s + PUSH_RETRY_S[1]
+            self.mirror.on_commit_failed()
+            self._resupply.restart()
             if (connection := self._connection) is not None:
                 self._lose_track(connection, has_lost_rows=True)
                 # The commit may have held a refusal, which the next push repeats.
@@ -238,8 +265,8 @@ class Uplink(Component):
     # The link
 
     def _on_connected(self, turn: Turn, connected: links.UplinkConnected) -> None:
-        self._connection = connection = Connection(connected.link, connected.member)
-        self._outbox.member_heads = {}
+        self._connection = connection = Connection(connected.link, connected.member, connected.cluster)
+        self._outbox.member_heads, self._outbox.ended_heads = {}, {}
         self._send(turn, connection, Open(self._root.identity.lineage, self._origins()))
 
     def _on_down(self, turn: Turn, down: links.LeafLinkDown) -> None:
@@ -292,15 +319,33 @@ class Uplink(Component):
         if self._awaited.is_pending and not (connection and connection.is_complete):
             return  # a busy member must not hold up the uploads, but a refusal or new grants have to be durable
         if connection is not None and connection.is_open:
-            if connection.push is None and now_s >= connection.push_at_s:
-                self._push(turn, connection)
-            if connection.round is None and now_s >= connection.round_at_s:
-                self._begin_round(turn, connection)
-        if self._state.is_erasing and now_s >= self._erase_at_s and not self._awaited.is_pending:
-            self._erase_at_s = now_s + STEP_S
-            self.mirror.erase_step(turn)
-            self._save(turn)
+            if now_s >= self._step_at_s and not self._awaited.is_pending and self._has_local_work:
+                self._step_at_s = now_s + STEP_S
+                self._work_locally(turn)
+            if len(turn.rows) == rows and not self._state.is_moving:
+                self._make_requests(turn, connection)
         self._settle(turn, rows)
+
+    def _work_locally(self, turn: Turn) -> None:
+        """Take one step of the work that needs the member's heads, but no request."""
+        if not self._state.is_moving and (origin := self._resupply.lost_origin) is not None:
+            self._resupply.supply_step(turn, origin)
+        elif self._state.is_erasing:
+            self.mirror.erase_step(turn)
+        else:
+            self._resupply.review_step(turn)
+        self._save(turn)
+
+    def _make_requests(self, turn: Turn, connection: Connection) -> None:
+        now_s = turn.now.mono_s
+        if connection.push is None and self._resupply.lost_origin is None:
+            if now_s >= self._waiting.retry_at_s and not self._awaited.is_pending:
+                self._waiting.retry(turn)
+                connection.push_at_s = now_s + STEP_S
+            elif now_s >= connection.push_at_s:
+                self._push(turn, connection)
+        if connection.round is None and now_s >= connection.round_at_s:
+            self._begin_round(turn, connection)
 
     @property
     def _is_backlogged(self) -> bool:
@@ -318,6 +363,7 @@ class Uplink(Component):
             if is_current:
                 for origin, head in connection.heads.items():
                     self._replica.versions.advance(turn, origin, head)
+                self._report_compared(turn, connection)
             elif connection.round is None:
                 is_full = bool(self._root.disk.state.unwritable_reason)
                 delay_s = STEP_S if connection.was_full and not is_full else connection.round_retry_s
@@ -331,6 +377,12 @@ class Uplink(Component):
         changed.clear()
         if len(turn.rows) > earlier_rows:
             self._awaited.wait_for(turn.commit_number)
+
+    def _report_compared(self, turn: Turn, connection: Connection) -> None:
+        compared = Compared(connection.missed, self._waiting.has_any)
+        if connection.round is None and compared != connection.compared and not self._has_local_work:
+            connection.compared = compared
+            self._send(turn, connection, compared)
 
     def _save(self, turn: Turn) -> None:
         if self.mirror.stored.is_outdated and not self._root.disk.state.unwritable_reason:
@@ -352,18 +404,16 @@ class Uplink(Component):
         except DECODE_ERRORS as error:
             self._close(turn, connection, LeafCloseReason.PROTOCOL, f"an update is malformed: {error}")
             return
-        heads, seen = as_vector(update.heads), self._outbox.member_heads
+        heads, outbox = as_vector(update.heads), self._outbox
         connection.heads |= heads
         connection.half_synced = update.half_synced
-        for origin, head in (*heads.items(), *as_vector(update.ended).items()):
-            seen[origin] = max(head, seen.get(origin, 0))
+        for known, told in ((outbox.member_heads, heads), (outbox.ended_heads, as_vector(update.ended))):
+            known |= {origin: max(head, known.get(origin, 0)) for origin, head in told.items()}
         if update.has_missed:
             connection.missed += 1
             self._lose_track(connection)
         if update.opened is not None:
-            connection.is_open = True
-            self.mirror.set_grants(update.opened)
-            self._set_progress(turn, update.opened.progress)
+            self._on_opened(turn, connection, update.opened)
         if update.pushed is not None and connection.push is not None:
             self._on_pushed(turn, connection, connection.push, update.pushed, has_missed=update.has_missed)
         if update.time_ms:
@@ -375,6 +425,18 @@ class Uplink(Component):
         if update.page is not None and connection.round is not None:
             self.mirror.apply(turn, update.page.rows)
             connection.unchecked = update.page, update.time_ms
+
+    def _on_opened(self, turn: Turn, connection: Connection, opened: Opened) -> None:
+        connection.is_open = True
+        if self._state.cluster:
+            is_other_cluster = connection.cluster != self._state.cluster
+        else:  # version 0.5 has not recorded the cluster
+            known = [(node, lineage) for node, lineage, _, _ in self._origins()]
+            is_other_cluster = bool(known) and connection.heads.keys().isdisjoint(known)
+        self.mirror.set_grants(opened, connection.cluster, is_other_cluster=is_other_cluster)
+        self._resupply.begin(turn, opened.horizons)
+        self._waiting.retry_soon(turn)
+        self._set_progress(turn, opened.progress)
 
     def _follow_clock(self, turn: Turn, connection: Connection, update: Update) -> None:
         """Adopt the member's time, unless the delay of the response can explain the difference."""
@@ -423,11 +485,19 @@ class Uplink(Component):
         for owner, entry in refused.items():
             self.mirror.refuse(turn, owner, [entry], "the user may not write this key")
             self._refill(connection, owner)
+        if connection.push is not None and self._waiting.hold_back(turn, connection.push.uploads):
+            connection.push, has_more = None, True
         connection.push_at_s = turn.now.mono_s + STEP_S if has_more else inf
         if connection.push is not None:
+            if not self._root.disk.state.unwritable_reason:
+                self.mirror.refused.sent_amounts.on_push(
+                    turn, connection.push.uploads, self._replica.origin[1]
+                )
             self._send(turn, connection, connection.push)
-        else:
+        elif not has_more:
             connection.upload_problem = ""
+            self._waiting.on_outbox_empty(turn)
+        self._waiting.forget_uploaded()
 
     def _on_pushed(
         self, turn: Turn, connection: Connection, push: Push, pushed: Pushed, *, has_missed: bool
@@ -436,6 +506,9 @@ class Uplink(Component):
         connection.push, connection.push_at_s, connection.upload_problem = None, turn.now.mono_s, ""
         if pushed.count or not pushed.problem:
             connection.push_retry_s = PUSH_RETRY_S[0]
+        waiting = [push.uploads[index] for index in pushed.waiting if 0 <= index < len(push.uploads)]
+        if waiting and self._waiting.put_off(turn, waiting, pushed.problem):
+            return
         if pushed.verdict is Verdict.EARLY:
             connection.upload_problem = pushed.problem
             connection.push_at_s += connection.push_retry_s
@@ -459,6 +532,7 @@ class Uplink(Component):
     def _begin_round(self, turn: Turn, connection: Connection) -> None:
         self.mirror.define_keyspaces(turn)
         connection.is_complete &= not self.mirror.differs
+        connection.compared = None
         connection.round, self.mirror.differs = Round(deque(self.mirror.ranges.spans)), False
         self._pull(turn, connection, connection.round, self._origins())
 
@@ -499,7 +573,6 @@ class Uplink(Component):
         connection.round_at_s = turn.now.mono_s + ROUND_INTERVAL_S
         if self._is_current(connection):
             connection.round_retry_s = ROUND_RETRY_S[0]
-            self._send(turn, connection, Compared(connection.missed))
         else:
             connection.round_retry_s = min(2 * connection.round_retry_s, ROUND_RETRY_S[1])
 

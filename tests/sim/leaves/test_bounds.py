@@ -117,7 +117,9 @@ def test_a_refused_key_never_reads_as_absent(monkeypatch, is_large):
         world.advance(0.3)
     monkeypatch.setattr(session, "QUEUED_BYTES_MAX", 0 if is_large else QUEUED_BYTES_MAX)
     world.increment(world.a, key)
-    world.step_until(lambda: world.read(world.a, (REFUSED_KEYSPACE, b"data/shared/c")) == {b"4"})
+    world.step_until(
+        lambda: world.read(world.a, (REFUSED_KEYSPACE, b"data/shared/c")) == {b"(incremented by 1)"}
+    )
     assert world.a.node.components.uplink.status().refusal == intake.COUNTER_FULL
     if is_large:
         assert not world.may(world.a, Level.READ, key)

@@ -186,7 +186,7 @@ def no_lift(patch):
 @caught_by(scripts.refresh_of_a_purged_value, "once")
 def refresh_is_write(patch):
     "A TTL refresh of a deleted value is stored."
-    patch.setattr(Outbox, "_continues", lambda *_: False)
+    patch.setattr(Outbox, "continues", lambda *_: False)
 
 
 @caught_by(scripts.refresh_of_an_unsent_value, "last write|no rollback")

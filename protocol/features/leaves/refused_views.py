@@ -1,0 +1,95 @@
+"""How a refused write is shown in `REFUSED_KEYSPACE`: a value as itself, and any other write in words."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from hashlib import blake2b
+from typing import NamedTuple
+
+from ...collections.layout import MalformedRow, decode_member, is_header, row_kind
+from ...core.rows import Entry
+from ...core.turn import Turn
+from ...keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
+from ...kv.conflicts.siblings import KeyVersions
+from ...kv.counters.layout import with_sum
+from ...replica.store import CorruptRow
+from ...store_wiring import StoreComponents
+from .messages import encode
+
+DELETED = b"(deleted)"
+IN_PARTS = b"(a large collection; each unsent element has a key of its own)"
+
+
+class View(NamedTuple):
+    """A key that shows a refused write, or with a `suffix` a part of it, which is the hidden row `row`."""
+
+    value: bytes
+    expires_ms: int = 0
+    suffix: bytes = b""
+    row: bytes = b""
+
+
+def views_of(root: StoreComponents, turn: Turn, rows: list[Entry], unsent: list[Entry]) -> list[View]:
+    """Return the views of a key with these rows. The first, like the first row, is that of the key itself."""
+    entry, time_ms = rows[0], root.time.time_ms(turn.now)
+    if entry.is_versioned:
+        return _views_of_siblings(rows, unsent) or [View(DELETED)]
+    if is_header(entry):
+        with suppress(CorruptRow):
+            rendered = root.renderer.render_staged(entry, time_ms)
+            if rendered is None:
+                return [View(DELETED)]
+            if rendered.value is not None and not is_header(rendered):
+                return [View(rendered.value, rendered.expires_ms if rendered.has_expiry else 0)]
+        return [View(IN_PARTS), *_views_of_members(unsent)]
+    value = _value_of(rows, time_ms)
+    return [View(DELETED) if value is None else View(value, entry.expires_ms if entry.has_expiry else 0)]
+
+
+def view_of_increments(amount: int, total: View) -> View:
+    return View(b"(incremented by %d)" % amount, total.expires_ms)
+
+
+def fingerprint(rows: list[Entry], time_ms: int) -> bytes:
+    """Return a digest of what clients read under a key with these rows, which no restore of a backup changes."""
+    values: list[bytes] = []
+    if rows and rows[0].is_versioned:
+        values = [it.entry.value or b"" for it in KeyVersions(_rows_in(SIBLINGS_KEYSPACE, rows)).distinct]
+    elif rows and is_header(rows[0]):
+        live = [it for it in _rows_in(MEMBERS_KEYSPACE, rows) if it.is_live_at(time_ms)]
+        values = [encode((it.suffix, it.value)) for it in _views_of_members(live)]
+    elif rows and (value := _value_of(rows, time_ms)) is not None:
+        values = [encode((value, rows[0].has_expiry))]
+    return blake2b(encode(sorted(values)), digest_size=16).digest()
+
+
+def _value_of(rows: list[Entry], time_ms: int) -> bytes | None:
+    entry = rows[0]
+    if not entry.is_live_at(time_ms):
+        return None
+    return with_sum(entry, _rows_in(COUNTERS_KEYSPACE, rows)).value if entry.is_counter else entry.value
+
+
+def _views_of_siblings(rows: list[Entry], unsent: list[Entry]) -> list[View]:
+    """Return a view of each unsent sibling, the latest first. Each must be shown, so that its blob is kept."""
+    keys = {row.key[-len(version.name) :]: row.key for row in unsent for version in KeyVersions([row]).all}
+    live = [it for it in reversed(KeyVersions(_rows_in(SIBLINGS_KEYSPACE, rows)).live) if it.name in keys]
+    return [
+        View(it.entry.value or b"", 0, b"/%d" % number, keys[it.name])
+        if number
+        else View(it.entry.value or b"")
+        for number, it in enumerate(live)
+    ]
+
+
+def _views_of_members(rows: list[Entry]) -> Iterator[View]:
+    for row in _rows_in(MEMBERS_KEYSPACE, rows):
+        if row_kind(row.key) is not None:
+            with suppress(MalformedRow):  # a tombstone has no name
+                member = decode_member(row)
+                yield View(member.value, member.expires_ms, b"/" + member.name, row.key)
+
+
+def _rows_in(keyspace: int, rows: list[Entry]) -> list[Entry]:
+    return [row for row in rows if row.keyspace == keyspace]

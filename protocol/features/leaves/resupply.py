@@ -1,0 +1,95 @@
+"""Returns rows to a leaf's outbox: those that the members have lost, and refused writes that they may now take."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import islice
+
+from ...clock import COUNTER_BITS
+from ...core.turn import Turn
+from ...replica.store import Origin
+from ...store_wiring import StoreComponents
+from .mirror import Mirror
+from .ranges import is_within
+from .refused import Refusal
+from .refused_views import fingerprint
+
+STEP_ROWS = 1024
+RETRY_INTERVAL_S = 3600.0
+"""How often a new link retries the writes that a member has refused although they have a grant."""
+
+
+class Resupply:
+    """Works through both kinds of rows in steps, while the leaf is connected."""
+
+    def __init__(self, root: StoreComponents, mirror: Mirror) -> None:
+        self._root, self._mirror, self._outbox, self._state = root, mirror, mirror.outbox, mirror.state
+        self._supplied: dict[Origin, int] = {}
+        self._horizons: Mapping[int, int] | None = None
+        self._reviewed_until: bytes | None = None
+        self._retries_all, self._retry_all_at_s = False, 0.0
+
+    def begin(self, turn: Turn, horizons: Mapping[int, int] | None) -> None:
+        """Start over for a new link, whose member has these GC horizons. A member of version 0.5 names none."""
+        self._horizons, self._retries_all = horizons, turn.now.mono_s >= self._retry_all_at_s
+        self.restart()
+
+    def restart(self) -> None:
+        self._supplied, self._reviewed_until = {}, b"" if self._mirror.refused.may_have_records else None
+
+    @property
+    def lost_origin(self) -> Origin | None:
+        """An origin of which this leaf may have lost rows that it has not examined yet."""
+        ended = self._outbox.ended_heads
+        return next((it for it, head in ended.items() if self._examined(it) < head), None)
+
+    @property
+    def is_review_due(self) -> bool:
+        """Whether refused writes wait to be compared with the member's rows, which the leaf now has."""
+        is_filled = all(is_within(span, self._state.filled) for span in self._mirror.ranges.spans)
+        return self._reviewed_until is not None and is_filled and not self._state.is_erasing
+
+    def supply_step(self, turn: Turn, origin: Origin) -> None:
+        """Make the next lost rows of an origin this leaf's own writes, if it may write them."""
+        rows = list(islice(self._root.store.by_origin(origin, self._examined(origin), corrupt=[]), STEP_ROWS))
+        for entry in rows:
+            if self._root.replica.is_newest(entry) and self._mirror.may_supply(entry):
+                self._outbox.requeue(turn, entry)
+        self._supplied[origin] = rows[-1].seq if rows else self._outbox.ended_heads[origin]
+
+    def review_step(self, turn: Turn) -> None:
+        """Retry the next refused writes, and forget those of an earlier enrollment that the cluster has."""
+        refused, time_ms = self._mirror.refused, self._root.time.time_ms(turn.now)
+        refusals, self._reviewed_until = refused.after(turn, self._reviewed_until or b"")
+        for refusal in refusals:
+            if refusal.state and self._mirror.ranges.may_read(refusal.owner):
+                if refusal.state == fingerprint(self._outbox.rows_of(refusal.owner), time_ms):
+                    refused.remove(turn, refusal)
+            elif self._may_retry(refusal, time_ms):
+                refused.retry(turn, refusal)
+        if self._reviewed_until is None:
+            if self._retries_all:
+                self._retry_all_at_s = turn.now.mono_s + RETRY_INTERVAL_S
+            self._mirror.stored.is_outdated |= self._state.is_regranted
+            self._state.is_regranted = False
+
+    def _examined(self, origin: Origin) -> int:
+        return max(self._supplied.get(origin, 0), self._outbox.member_heads.get(origin, 0))
+
+    def _may_retry(self, refusal: Refusal, time_ms: int) -> bool:
+        """A write from before the GC horizon is not retried, because it could undo a delete that was purged."""
+        is_due = self._state.is_regranted or self._retries_all
+        is_granted = refusal.enrollment == self._state.enrollment and self._mirror.ranges.may_write(
+            refusal.owner
+        )
+        is_recent = all(row.hlc > self._horizon(row.full_key[0], time_ms) for row in refusal.rows)
+        # Increments would count nowhere without their counter.
+        has_key = any(not row.hidden_keyspace for row in refusal.rows) or not refusal.increments
+        return (
+            is_due and is_granted and is_recent and (has_key or self._root.replica.exists(refusal.owner, 0))
+        )
+
+    def _horizon(self, keyspace: int, time_ms: int) -> int:
+        if self._horizons is None:
+            return time_ms - self._root.replica.horizons.tombstone_age_ms << COUNTER_BITS
+        return self._horizons.get(keyspace, 0)

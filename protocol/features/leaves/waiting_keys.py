@@ -1,0 +1,155 @@
+"""Moves the keys that a member has put off out of the way of a leaf's other uploads, and retries them.
+
+A receipt is a single position in the outbox, so a row that an upload skipped would count as delivered. Such a row is
+therefore *parked*: it gets a dot in a lineage above the one in use, which no push reaches. It stays readable and
+unsent, and after a restart it is simply the oldest part of the outbox. To be retried, it gets a new dot at the end.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from itertools import islice
+from math import inf
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from ...clock import timestamp_ms
+from ...core.rows import Entry
+from ...core.turn import Turn
+from ...kv.conflicts.siblings import KeyVersions
+from ...store_wiring import StoreComponents
+from ...types import FullKey
+from .bridge_values import is_bridge_delete, is_bridge_write
+from .messages import PUSH_ROWS, Row, Upload
+from .outbox import Outbox
+
+RETRY_S = (0.5, 30.0)
+"""The first and the longest delay before parked rows are offered again."""
+PARKED_ROWS_MAX = 65_536
+"""Beyond this, a key that waits holds up the later ones."""
+NAMED_KEYS_MAX = 8
+
+
+class Parked(NamedTuple):
+    """What a parked row holds back: the rows of its millisecond, and a bridge's deletes in `keyspace`, unless 0."""
+
+    time_ms: int
+    keyspace: int
+
+
+class WaitingKeys:
+    """Parks the uploads that wait, and those that must not pass them. `problems` names some of their keys."""
+
+    def __init__(self, root: StoreComponents, outbox: Outbox) -> None:
+        self._replica, self._store, self._outbox = root.replica, root.store, outbox
+        self.problems: dict[FullKey, str] = {}
+        self.retry_at_s = inf
+        self._delay_s, self._is_retry_taken = RETRY_S[0], False
+        self._parked: dict[FullKey, Parked] = {}
+        self._commits, self._keyspaces = Counter[int](), Counter[int]()
+
+    @property
+    def has_any(self) -> bool:
+        return bool(self.problems or self._parked)
+
+    def put_off(self, turn: Turn, uploads: list[Upload], problem: str) -> bool:
+        """Park uploads that the member has put off. Return False if there is no room for them."""
+        if len(self._parked) >= PARKED_ROWS_MAX:
+            return False
+        owner = uploads[0].rows[0].owner
+        if owner in self.problems or len(self.problems) < NAMED_KEYS_MAX:
+            self.problems[owner] = problem
+        self._park(turn, uploads)
+        return True
+
+    def hold_back(self, turn: Turn, uploads: list[Upload]) -> bool:
+        """Park the uploads that share a commit with a parked row, or delete after it. Return whether any do."""
+        held = [upload for upload in uploads if self._must_wait(upload.rows)] if self._parked else []
+        self._park(turn, held)
+        return bool(held)
+
+    def retry(self, turn: Turn) -> None:
+        """Return the oldest parked rows to the outbox, about as many as one push takes."""
+        rows = iter(self._store.by_origin(self._outbox.parking_origin, 0, corrupt=[]))
+        batch = list(islice(rows, PUSH_ROWS))
+        for entry in rows:
+            if timestamp_ms(entry.hlc) != timestamp_ms(batch[-1].hlc):
+                break
+            batch.append(entry)
+        else:
+            self._parked.clear()  # it may also have rows that were overwritten since
+            self._commits.clear()
+            self._keyspaces.clear()
+        for entry in batch:
+            self._forget((entry.keyspace, entry.key))
+            if self._replica.is_newest(entry):
+                self._outbox.requeue(turn, entry)
+        self.retry_at_s = turn.now.mono_s + self._delay_s if batch else inf
+        self._delay_s, self._is_retry_taken = min(2 * self._delay_s, RETRY_S[1]), bool(batch)
+
+    def on_outbox_empty(self, turn: Turn) -> None:
+        """Go on at once with the next parked rows if the member has taken all of the last retry."""
+        if self._is_retry_taken:
+            self.retry_soon(turn)
+
+    def retry_soon(self, turn: Turn) -> None:
+        self._delay_s, self._is_retry_taken = RETRY_S[0], False
+        self.retry_at_s = min(self.retry_at_s, turn.now.mono_s if self.retry_at_s < inf else inf)
+
+    def forget_uploaded(self) -> None:
+        self.problems = {key: why for key, why in self.problems.items() if self._outbox.has_waiting_rows(key)}
+
+    def _must_wait(self, rows: list[Row]) -> bool:
+        if self._commits[_time_ms(rows)]:
+            return True
+        return bool(self._keyspaces[rows[0].keyspace]) and _is_delete(rows)
+
+    def _park(self, turn: Turn, uploads: Iterable[Upload]) -> None:
+        origin, versions = self._outbox.parking_origin, self._replica.versions
+        for upload in uploads:
+            rows = upload.rows
+            is_from_bridge = any(is_bridge_write(rows[0].key, it) for it in _values(rows))
+            parked = Parked(
+                _time_ms(rows), rows[0].keyspace if is_from_bridge and not _is_delete(rows) else 0
+            )
+            for entry in filter(None, (self._replica.newest(row.full_key) for row in rows)):
+                if entry.origin != origin and self._outbox.is_waiting(entry):
+                    seq = versions.staged_head(origin) + 1
+                    moved = replace(self._outbox.with_source(entry), lineage=origin[1], seq=seq)
+                    self._replica.put_mirrored(turn, moved, entry, rows[0].keyspace)
+                    versions.advance(turn, origin, seq)
+                    self._remember((entry.keyspace, entry.key), parked)
+            self._is_retry_taken = False
+            self.retry_at_s = min(self.retry_at_s, turn.now.mono_s + self._delay_s)
+
+    def _remember(self, full_key: FullKey, parked: Parked) -> None:
+        self._forget(full_key)
+        self._parked[full_key] = parked
+        self._commits[parked.time_ms] += 1
+        self._keyspaces[parked.keyspace] += 1
+
+    def _forget(self, full_key: FullKey) -> None:
+        if (parked := self._parked.pop(full_key, None)) is not None:
+            for counts, key in ((self._commits, parked.time_ms), (self._keyspaces, parked.keyspace)):
+                counts[key] -= 1
+                if not counts[key]:
+                    del counts[key]
+
+
+def _time_ms(rows: list[Row]) -> int:
+    return timestamp_ms(max(row.hlc for row in rows))
+
+
+def _values(rows: list[Row]) -> list[bytes]:
+    """Return the values that the rows of one key give it. A delete gives it none."""
+    entries: list[Entry] = [row.entry for row in rows]
+    versions = KeyVersions(it for it, row in zip(entries, rows, strict=True) if row.hidden_keyspace)
+    if versions.all:
+        entries = [it.entry for it in versions.live]
+    return [it.value for it in entries if it.value is not None]
+
+
+def _is_delete(rows: list[Row]) -> bool:
+    return all(map(is_bridge_delete, _values(rows)))
