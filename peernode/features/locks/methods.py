@@ -199,17 +199,13 @@ class Acquisition:
         """Replace the version that was read by a new lease with a higher fencing token, unless a lease is running."""
         api = self._api
         name = self._name
-        claims = [LockClaim(CURRENT_KEYSPACE, current.timestamp, lease), *superseded_claims(api, name)]
-        remaining_s, longest_lease = max(
-            ((time_left_s(api, name, claim), claim.lease) for claim in claims), key=itemgetter(0)
-        )
+        remaining_s, longest_lease = longest_claim(api, name, current, lease)
         if remaining_s > 0:
             self._respond(lock_held_error(name, longest_lease, remaining_s))
             return
         node = api.node
-        fence = next_fence(
-            node.time_ms(api.now()), current.timestamp, (claim.lease.fence for claim in claims)
-        )
+        fences = [lease.fence, *(claim.lease.fence for claim in superseded_claims(api, name))]
+        fence = next_fence(node.time_ms(api.now()), current.timestamp, fences)
         new_lease = LockValue(
             fence, node.config.name, node_text(node.node_id), self._ttl_ms, token=self._token
         )
@@ -360,6 +356,14 @@ def superseded_claims(api: Api, name: bytes) -> list[LockClaim]:
     return claims
 
 
+def longest_claim(
+    api: Api, name: bytes, current: VersionedValue, lease: LockValue
+) -> tuple[float, LockValue]:
+    """Return the seconds until a lock can be taken over, and the lease that prevents that for longest."""
+    claims = [LockClaim(CURRENT_KEYSPACE, current.timestamp, lease), *superseded_claims(api, name)]
+    return max(((time_left_s(api, name, claim), claim.lease) for claim in claims), key=itemgetter(0))
+
+
 def time_left_s(api: Api, name: bytes, claim: LockClaim) -> float:
     """Return for how many more seconds the lease in `claim` prevents a takeover of the lock."""
     keyspace, timestamp, lease = claim
@@ -371,12 +375,15 @@ def time_left_s(api: Api, name: bytes, claim: LockClaim) -> float:
 def holder_left_ms(api: Api, name: bytes, timestamp: int, lease: LockValue) -> int:
     """Estimate how long the holder's lease on a version of a lock still lasts. No takeover depends on this.
 
+    The result is 0 only once this node would allow a takeover. Until then, a lease that has ended has 1 ms left.
     The age of the version is the larger of two estimates, each of which can be too small: the age of its timestamp,
     if a clock has been set back, and the time since this node first saw it, if it saw it late.
     """
+    if time_left_s(api, name, LockClaim(CURRENT_KEYSPACE, timestamp, lease)) <= 0:
+        return 0
     now = api.now()
     observed_ms = round(1000 * LEASES.get(api).age_s((CURRENT_KEYSPACE, name), timestamp, now.mono_s))
-    return lease.ttl_ms - max(observed_ms, api.node.time_ms(now) - timestamp_ms(timestamp))
+    return max(1, lease.ttl_ms - max(observed_ms, api.node.time_ms(now) - timestamp_ms(timestamp)))
 
 
 def ensure_keyspace(api: Api, callback: Callable[[], None], respond: Responder[T]) -> None:

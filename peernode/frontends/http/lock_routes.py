@@ -40,7 +40,7 @@ async def release_lock(api: Api, request: HttpRequest) -> HttpResponse:
 
 
 def holder_view(api: Api, name: bytes) -> dict[str, object] | None:
-    """Describe the holder of a lock, or return None if the lock is free or its lease has run out.
+    """Describe the holder of a lock, or return None if the lock is free or can be taken over.
 
     The remaining time compares the clocks of two nodes, so it is an estimate that is meant only for display.
     """

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import json
+from contextlib import closing
+from http.client import HTTPConnection
+
 import pytest
 
 from ...waiting import wait_until
@@ -38,6 +42,30 @@ def test_a_lock_has_one_holder_on_all_nodes(daemons: Daemons) -> None:
             lambda: other("GET", "lock:a") == b"$5\r\nother\r\n" or try_acquire(other),
             what="the lock to be free",
         )
+
+
+def test_a_lock_reads_as_held_until_it_can_be_taken_over(daemons: Daemons) -> None:
+    """Once any read has shown an expired lock as absent, the next attempt to acquire it succeeds."""
+    port, http_port = free_port(), free_port()
+    options = ("--redis", f"127.0.0.1:{port}", "--redis-locks", "lock:*", "--http", f"127.0.0.1:{http_port}")
+    daemons("n1").start(*options)
+
+    def is_unlisted() -> bool:
+        with closing(HTTPConnection("127.0.0.1", http_port)) as connection:
+            connection.request("GET", "/v1/locks")
+            return not json.load(connection.getresponse())["items"]
+
+    with RespClient(port) as client:
+        absence_checks = {
+            "GET": lambda: client("GET", "lock:a") == NIL,
+            "PTTL": lambda: client("PTTL", "lock:a") == b":-2\r\n",
+            "EVAL": lambda: client("EVAL", "return redis.call('exists', KEYS[1])", 1, "lock:a") == b":0\r\n",
+            "HTTP": is_unlisted,
+        }
+        assert client("SET", "lock:a", "first", "NX", "PX", "400") == b"+OK\r\n"
+        for name, is_absent in absence_checks.items():
+            wait_until(is_absent, what="the end of the lease")
+            assert client("SET", "lock:a", name, "NX", "PX", "400") == b"+OK\r\n", name
 
 
 def try_acquire(client: RespClient) -> bool:

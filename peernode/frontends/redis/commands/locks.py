@@ -4,9 +4,9 @@
 holder gets a higher fencing token than all earlier holders. PEERNODE FENCE returns that token, and the protected
 resource must reject lower ones.
 
-The holder sees its lease expire by the cluster clock at the latest. Other clients wait slightly longer before they
-can acquire the lock, because clocks may be wrong: each node measures locally how long it has seen the lock unchanged
-(see features/locks/methods.py).
+A key exists for as long as this node refuses to grant its lock. That is longer than the lease, because clocks may be
+wrong (see features/locks/lease_tracking.py). The TTL counts only the lease, and then stays at 1 ms. The holder can
+still renew or release the lock meanwhile, because a takeover would make that compare-and-swap fail.
 """
 
 from __future__ import annotations
@@ -34,10 +34,7 @@ from .scripts import ScriptInvocation, parse_invocation, run_with_budget
 from .strings import EXPIRY_OPTIONS, parse_set_options
 
 UNKNOWN_HOLDER = b"\xffsomebody"
-"""The placeholder token that a script sees when a lock looked free but could not be acquired.
-
-To allow for clock error, a lock can only be taken over a little after its expiry.
-"""
+"""The placeholder token of a lock that another client has just won, or that was granted across a partition."""
 LeaseCallback = Callable[[VersionedValue, LockValue], None]
 
 
@@ -64,8 +61,12 @@ class LockCommand:
         """Read the lock, and reply with `make_reply(lease, remaining_ms)`. `lease` is None for a free lock."""
 
         def on_lease(stored: VersionedValue, lease: LockValue) -> None:
-            remaining_ms = self._remaining_ms(stored, lease)
-            self.deferred.send(make_reply(lease if remaining_ms > 0 else None, remaining_ms))
+            if (remaining_ms := self._remaining_ms(stored, lease)) > 0:
+                self.deferred.send(make_reply(lease, remaining_ms))
+            elif self._is_contested(stored, lease):
+                self.deferred.send(make_reply(LockValue(token=UNKNOWN_HOLDER.decode("latin-1")), 1))
+            else:
+                self.deferred.send(make_reply(None, 0))
 
         return self._defer_and_read(on_lease, lambda: self.deferred.send(make_reply(None, 0)))
 
@@ -91,7 +92,10 @@ class LockCommand:
 
         def on_lease(stored: VersionedValue, lease: LockValue, *, is_local: bool = False) -> None:
             if (remaining_ms := self._remaining_ms(stored, lease)) <= 0:
-                read() if is_local else on_free()
+                if is_local:
+                    read()
+                else:
+                    on_held() if self._is_contested(stored, lease) else on_free()
                 return
             token = lease.token.encode("latin-1")
             copy, reply = self._run_on_copy(invocation, token, remaining_ms)
@@ -207,6 +211,10 @@ class LockCommand:
             return 0
         return lock.holder_left_ms(self.api, self.name, stored.timestamp, lease)
 
+    def _is_contested(self, stored: VersionedValue, lease: LockValue) -> bool:
+        """Return whether a lease from either side of a partition prevents a takeover, even one that is lost."""
+        return lock.longest_claim(self.api, self.name, stored, lease)[0] > 0
+
 
 # Command handlers
 
@@ -257,7 +265,7 @@ def evaluate(session: RedisSession, key: bytes, arguments: list[bytes]) -> Defer
 def fence(session: RedisSession, key: bytes, _: list[bytes]) -> DeferredReply:
     """Handle PEERNODE FENCE: reply with the fencing token of the lock's holder, or null if it is free."""
     return LockCommand(session, key).inspect(
-        lambda lease, _: session.null if lease is None else number(lease.fence)
+        lambda lease, _: number(lease.fence) if lease is not None and lease.holder else session.null
     )
 
 
