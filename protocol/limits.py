@@ -39,6 +39,8 @@ SCAN_ITEMS_MAX = 1000
 """Items in one page of a listing, even if the client asks for more."""
 SCAN_BYTES_MAX = 512 * 1024
 """The size of one page of a listing. A page must fit into one frame of the local socket."""
+TTLS_CHECKED_MAX = 1000
+"""The expiring keys of a store that one health check reads, if timestamps are ahead of the time."""
 SCAN_ROWS_MAX = 20_000
 """Entries that are read for one page of a listing, including those that are skipped. Reading this many blocks other
 work for about 40 ms."""

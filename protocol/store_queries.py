@@ -8,16 +8,18 @@ from collections.abc import Iterator, Mapping
 from msgspec.structs import replace
 
 from .antientropy.pull_session import ReplicationLag
+from .clock import timestamp_ms
 from .core.completeness import Completeness
 from .core.rows import Entry
 from .errors import RequestError
+from .expiry_encoding import TIME_MS_MAX
 from .keyspaces.definitions import SYSTEM_KEYSPACE, KeyspaceDefinition
 from .keyspaces.policies import LWW
 from .kv.change_feed import ChangeFeed
 from .kv.conflicts.removals import is_unexplained
 from .kv.reads import ScanPage
 from .kv.watcher import WatchCursor, Watcher
-from .limits import SCAN_BYTES_MAX, SCAN_ROWS_MAX
+from .limits import SCAN_BYTES_MAX, SCAN_ROWS_MAX, TTLS_CHECKED_MAX
 from .membership.table import MemberState
 from .replica.digests import DigestTotals
 from .replica.entry import dots_of_version
@@ -389,6 +391,20 @@ class StoreQueries:
     def deferred_authors(self) -> set[NodeId]:
         """The nodes with entries that are not merged yet because their timestamps are in the future."""
         return {node for node, _ in self._store.replica.future.deferred}
+
+    def ttl_excess_ms(self, now: Instant) -> int:
+        """Return by how much TTLs may last too long, because they were set when the time was later than it is now.
+
+        The result is 0 if there are none. It is an upper bound if there are too many TTLs to check.
+        """
+        clock, time_ms = self._store.clock, self._node.time.time_ms(now)
+        if not clock.is_ahead(clock.last, now):
+            return 0
+        for count, entry in enumerate(self._store.store.expiring(time_ms, TIME_MS_MAX)):
+            is_long = clock.is_ahead(entry.hlc, now) and entry.expires_ms >= timestamp_ms(entry.hlc)
+            if is_long or count >= TTLS_CHECKED_MAX:
+                return timestamp_ms(clock.last) - time_ms
+        return 0
 
     @property
     def writers(self) -> Iterator[NodeId]:

@@ -20,7 +20,7 @@ from ...api.lost_voters import find_voter_losses
 from ...features.access import health as access
 from ...features.blobs import health as blobs
 from ...features.sharding import health as sharding
-from ...features.sharding.local_shards import divergent_peers
+from ...features.sharding.local_shards import divergent_peers, local_replicas
 from ...limits import BRIDGE_PROBLEMS_SHOWN_MAX, BROKEN_LINK_REPORTED_S, CLIENT_MEMORY_BYTES_MAX
 from ...responses import NodeFinding
 from ...runtime.foreign_cluster import SAME_SECRET_REMEDY
@@ -73,6 +73,10 @@ NO_RELAY_REMEDY = (
     "and the machine of {name} are running; for details, run: peernode doctor"
 )
 CLOCK_REMEDY = "enable time synchronization on the machine whose clock is wrong: timedatectl set-ntp true"
+TTL_REMEDY = (
+    "enable time synchronization (timedatectl set-ntp true) or connect the other members, and the node corrects "
+    "the TTLs; otherwise check `date`, and set the TTLs again"
+)
 SLOW_DISK_REMEDY = (
     "stop the node, move its data directory to a faster disk, and pass the new path with --data-dir"
 )
@@ -95,6 +99,14 @@ def check_claims(api: Api) -> Iterator[NodeFinding]:
 def check_clock(api: Api) -> Iterator[NodeFinding]:
     if (skew := api.node.skew).is_suspect:
         yield problem("clock", api.node.config.name, skew_text(api, skew), CLOCK_REMEDY, is_public=True)
+
+
+def check_ttls(api: Api) -> Iterator[NodeFinding]:
+    stores = [api.store.queries, *map(api.node.store_of, local_replicas(api))]
+    if excess_ms := max(store.ttl_excess_ms(api.now()) for store in stores):
+        excess = f"{excess_ms / 3_600_000:.1f} h" if excess_ms >= 3_600_000 else f"{excess_ms // 1000} s"
+        text = f"keys may outlast their TTL by {excess}: the clock was ahead when they were written, or is behind now"
+        yield problem("clock", f"{api.node.config.name} ttl", text, TTL_REMEDY, is_public=True)
 
 
 def check_new_origins(api: Api) -> Iterator[NodeFinding]:
@@ -332,6 +344,7 @@ CHECKS = (
     check_broken_links,
     check_second_cluster,
     check_clock,
+    check_ttls,
     check_completeness,
     check_new_origins,
     check_foreign_seeds,
