@@ -490,6 +490,8 @@ DEFERRED_HASHES_MAX = 1000
 
 TOMBSTONES_KEPT = 200_000
 """The newest tombstones that are kept in each keyspace, about 65 MB."""
+COUNTER_TOMBSTONES_WAITING_MAX = 10_000
+"""The older tombstones of counters, per kind and keyspace, that wait for a member. Each GC pass reads them all."""
 TOMBSTONE_AGE_S = 600.0
 """Tombstones younger than this are kept, however many there are. No write is in flight for this long."""
 DELETED_KEYS_KEPT_MAX = 10_000

@@ -65,6 +65,7 @@ from .kv.reads import KeyReader
 from .kv.startup_queue import StartupQueue
 from .kv.write_validation import Write
 from .kv.writes import KeyWriter
+from .limits import COUNTER_TOMBSTONES_WAITING_MAX
 from .membership.cluster_view import ClusterView
 from .membership.node_ephemeral_keys import EphemeralOwners
 from .recovery.clock_repair import ClockRepair, RetractionCutoffs
@@ -335,8 +336,9 @@ class StoreComponents(CollectionParts, SiblingRules, ABC):
         voted = VotedTombstones(
             config, replica, self.cluster, self.clock.time, self.sync_receiver.peer_heads, self._raise_floor
         )
+        waiting_max = min(config.tombstones_kept, COUNTER_TOMBSTONES_WAITING_MAX)
         stranded = StrandedCounters(
-            replica, store, self.counter_reset, self.cluster, self.sync_receiver.peer_heads
+            replica, store, self.counter_reset, self.cluster, self.sync_receiver.peer_heads, waiting_max
         )
         self.purger = TombstonePurger(
             config,

@@ -148,7 +148,7 @@ class GarbageCollector(Component):
 class TombstonePurger:
     """The GC task that purges old tombstones, one keyspace at a time.
 
-    `without_needed` leaves out the tombstones that stranded counters need (kv/counters/stranded.py).
+    `without_needed` leaves out the tombstones that counters still need (kv/counters/stranded.py).
     `delete_counter_rows` deletes the rows of a deleted or expired counter, and returns False if some are not old
     enough yet. `sharers` returns the purgers of this node's replicas of the same sharded keyspace, which retain
     `Config.tombstones_kept` between them.
@@ -162,7 +162,7 @@ class TombstonePurger:
         replica: Replica,
         store: Store,
         voted: VotedTombstones,
-        without_needed: Callable[[list[Entry]], list[Entry]],
+        without_needed: Callable[[list[Entry], bool], list[Entry]],
         delete_counter_rows: Callable[[Turn, Entry, int], bool],
         sharers: Callable[[], Iterable[TombstonePurger]],
     ) -> None:
@@ -197,7 +197,7 @@ class TombstonePurger:
         if tombstones and self._keyspace not in self._replica.horizons.gc_keyspaces:
             self._replica.put(turn, (SYSTEM_KEYSPACE, gc_flag_key(self._keyspace)), b"", 0)
             return False
-        unneeded = self._without_needed(tombstones)
+        unneeded = self._without_needed(tombstones, self._from_ms == 0)
         purged = [self._try_purge(turn, tombstone, cutoff_ms) for tombstone in unneeded]
         if len(tombstones) < rows_max:
             self._from_ms = self._until_ms + 1

@@ -1,9 +1,13 @@
-"""Keeps the tombstone of a counter whose increments arrived in a sync session that never finished.
+"""Keeps the tombstones of counters that a manifest cannot replace.
 
-No manifest removes the counter from the author of such increments, because no version vector covers them. If the
-author returned after the purge, its counter would appear again. Only the tombstone and the reset rows can tell the
-increments that the delete has observed from those that it has not. They stay until the increments are covered, or
-until their author has left or has lost them. An author that has deleted the counter itself cannot bring it back.
+A member that lacks the tombstone would get the reset rows and deleted rows long before the manifest, and would add up
+what remains. If the sender then died, that wrong sum would stay. The tombstone therefore waits for that member.
+
+Increments may also have arrived in a sync session that never finished. No manifest removes the counter from their
+author, because no version vector covers them. If the author returned after the purge, its counter would appear again.
+Only the tombstone and the reset rows can tell the increments that the delete has observed from those that it has not.
+They stay until the increments are covered, or until their author has left or has lost them. An author that has
+deleted the counter itself cannot bring it back.
 """
 
 from __future__ import annotations
@@ -20,7 +24,11 @@ from .reset import CounterReset
 
 
 class StrandedCounters:
-    """Decides which `lww` tombstones must be kept, because they delete a counter with uncovered increments."""
+    """Decides which `lww` tombstones must be kept, because they end a counter.
+
+    In each keyspace, the oldest `waiting_max` deleted counters wait for the members that lack them. As many other
+    tombstones of counters do, so that a rate limiter's expired keys cannot displace the deletes.
+    """
 
     def __init__(
         self,
@@ -29,12 +37,21 @@ class StrandedCounters:
         counter_reset: CounterReset,
         cluster: ClusterView,
         peer_heads: PeerVectors,
+        waiting_max: int,
     ) -> None:
         self._replica, self._store, self._counter_reset = replica, store, counter_reset
         self._cluster, self._peer_heads = cluster, peer_heads
+        self._waiting_max = waiting_max
+        self._waiting: dict[bool, set[bytes]] = {}
+        """The keys that wait for a member in this pass over a keyspace, by whether they are deleted counters."""
 
-    def without_needed(self, tombstones: list[Entry]) -> list[Entry]:
-        """Return those of a keyspace's `tombstones` that can be purged without letting a deleted counter return."""
+    def without_needed(self, tombstones: list[Entry], are_oldest: bool) -> list[Entry]:
+        """Return those of a keyspace's `tombstones` that can be purged without letting a deleted counter return.
+
+        A pass over a keyspace goes from old to new, and `are_oldest` marks its first call.
+        """
+        if are_oldest:
+            self._waiting.clear()
         if not (tombstones and self._replica.keyspaces.is_lww(tombstones[0].keyspace)):
             return tombstones
         if not any(self._store.scan_present(COUNTERS_KEYSPACE, b"", None, 0, [])):
@@ -46,12 +63,23 @@ class StrandedCounters:
             return True
         sources, origins = self._replica.horizons.sources, self._replica.versions.staged_coverage
         rows = self._counter_reset.rows(tombstone, corrupt=[])
+        if rows and self._is_kept_for_member(tombstone):
+            return True
         deletes = sources.unpack(original_dot(tombstone), origins)
         return any(map(self._counter_reset.awaits_increments, rows)) or any(
             self._may_arrive_again(origin, seq) and not any(_follows(it, (origin, seq)) for it in deletes)
             for share in shares_in(rows)
             for origin, seq in sources.unpack(original_dot(share.row), origins)
         )
+
+    def _is_kept_for_member(self, tombstone: Entry) -> bool:
+        waiting = self._waiting.setdefault(tombstone.is_deleted_counter, set())
+        if len(waiting) < self._waiting_max and any(
+            self._peer_heads.head(peer, tombstone.origin) < tombstone.seq
+            for peer in self._cluster.lasting_data_peers()
+        ):
+            waiting.add(tombstone.key)
+        return tombstone.key in waiting
 
     def _may_arrive_again(self, origin: Origin, seq: int) -> bool:
         author, _ = origin

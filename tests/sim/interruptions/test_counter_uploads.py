@@ -10,18 +10,20 @@ from random import Random
 import pytest
 
 from peernode.protocol.antientropy import push
-from peernode.protocol.inputs import Touch
+from peernode.protocol.inputs import Increment, Touch
 from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE, DEFAULT_KEYSPACE
 from peernode.protocol.kv.counters import companions, reset
 from peernode.protocol.kv.counters.reset import CounterReset
+from peernode.protocol.kv.counters.stranded import StrandedCounters
 from peernode.protocol.limits import GOSSIP_KEPT_S
 from peernode.protocol.replica import messages, snapshot_scan
 from peernode.protocol.replica.snapshot_scan import SnapshotScan
 from peernode.protocol.versions import PROTOCOL_MAX
 
 from ..cluster.checks import require
-from ..cluster.scripted import KEY, KEYSPACE, LONG_MS, ScriptedCluster, pull_session
+from ..cluster.scripted import KEY, KEYSPACE, LONG_MS, ScriptedCluster, is_receiving_manifest, pull_session
 from ..cluster.test_permanent_gaps import HOP_S
+from ..cluster.tombstone_runs import GC_AGE_S
 from ..mutation import Seeded, caught_by, mutants_of, noop, scripts_of
 from .clients import ignore
 
@@ -32,9 +34,9 @@ REPLAY_S = 2 * GOSSIP_KEPT_S
 class CounterCluster(ScriptedCluster):
     """Three nodes with a counter of 10, to which each of them has contributed."""
 
-    def __init__(self):
+    def __init__(self, tombstones_kept=100):
         self.watched = []
-        super().__init__(3, protocol=PROTOCOL_MAX, sync_rows_max=4, tombstones_kept=100)
+        super().__init__(3, protocol=PROTOCOL_MAX, sync_rows_max=4, tombstones_kept=tombstones_kept)
         self.holder, self.other, self.writer = self.nodes
         self.had = set()
         for host, change in ((self.holder, b"1"), (self.holder, 2), (self.other, 3), (self.writer, 4)):
@@ -43,11 +45,11 @@ class CounterCluster(ScriptedCluster):
         self.had, self.watched = {b"10"}, [self.holder, self.other]
 
     def change(self, host, change):
-        """Increment by an integer, set to bytes, delete for None, or give a TTL for "ttl"."""
+        """Increment by an integer, set to bytes, delete for None, or give a TTL for "ttl" and "short ttl"."""
         if isinstance(change, int):
             self.increment(host, change)
-        elif change == "ttl":
-            self.handle(host, Touch(ignore, DEFAULT_KEYSPACE, KEY, LONG_MS))
+        elif change in ("ttl", "short ttl"):
+            self.handle(host, Touch(ignore, DEFAULT_KEYSPACE, KEY, LONG_MS if change == "ttl" else 100))
         elif change is None:
             self.delete(host)
         else:
@@ -71,6 +73,15 @@ class CounterCluster(ScriptedCluster):
             self.change(self.writer, change)
             self.fill(self.writer, 12)
         self.advance(0.5)
+
+    def purge(self, host):
+        """Make `host` purge every tombstone so far that it may, by deleting more keys than it retains."""
+        keys = [b"passing/%d" % number for number in range(self.plan.tombstones_kept + 2)]
+        for key in keys:
+            self.put(host, key)
+            self.delete(host, key)
+            self.advance(0.01)
+        self.until(lambda: host.disk.get(KEYSPACE, keys[0]) is None, 10 * GC_AGE_S, "nothing is purged")
 
     def reconnect(self):
         self.link(self.writer, self.holder)
@@ -210,6 +221,25 @@ def delete_arrives_in_a_broken_upload():
     cluster.require_after_return(b"32")
 
 
+def writer_purges_while_away(before=(None,), after=(3,), expected=b"3"):
+    """The writer ends the counter and purges tombstones. It dies during its upload, before the manifest."""
+    cluster = CounterCluster(tombstones_kept=16)
+    cluster.write_backlog(*before)
+    if "short ttl" in before:
+        cluster.had.add(None)
+    cluster.purge(cluster.writer)
+    cluster.write_backlog(*after)
+    cluster.fill(cluster.writer, 12)
+    cluster.put(cluster.writer, b"last")
+    cluster.fill(cluster.writer, 12)
+    cluster.advance(REPLAY_S)
+    cluster.reconnect()
+    cluster.step_until(lambda: cluster.holder.disk.get(KEYSPACE, b"last"))
+    assert is_receiving_manifest(cluster.holder)
+    cluster.end(cluster.writer)
+    cluster.require_after_return(expected)
+
+
 def random_upload(seed):
     """The writer makes random changes before and during its upload, which ends after a random number of steps."""
     cluster, rng, bits = CounterCluster(), Random(seed), count(4)
@@ -270,6 +300,33 @@ def test_a_value_is_uploaded_with_the_resets_of_others(first, swap):
     cluster.crash(one)
     cluster.end(two)
     cluster.require_increment(cluster.other)
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    "case",
+    [((None,), (), None), ((b"n/a", None), (3,), b"3"), (("short ttl",), (), None), ((5, None), (3,), b"3")],
+    ids=str,
+)
+def test_a_purge_leaves_no_part_of_a_counter(case):
+    """The rows of a deleted or expired counter never arrive without its tombstone."""
+    writer_purges_while_away(*case)
+
+
+def test_tombstones_kept_for_an_absent_member_are_limited():
+    """Only the oldest tombstones of counters wait for a member, and they are purged once it has them."""
+    cluster = CounterCluster(tombstones_kept=2)
+    writer, keys = cluster.writer, [b"counter/%d" % number for number in range(4)]
+    cluster.isolate(writer)
+    for key in keys:
+        cluster.handle(writer, Increment(ignore, DEFAULT_KEYSPACE, key, 1, None))
+        cluster.delete(writer, key)
+        cluster.advance(0.01)
+    cluster.purge(writer)
+    cluster.advance(GC_AGE_S)
+    assert [key for key in keys if writer.disk.get(KEYSPACE, key)] == keys[:2]
+    cluster.heal()
+    cluster.until(lambda: not any(writer.disk.get(KEYSPACE, key) for key in keys), 30, "they are kept")
 
 
 def test_resets_that_all_nodes_have_are_not_repeated():
@@ -336,6 +393,12 @@ def discards_early_batches(patch):
 def distrusts_a_stranded_delete(patch):
     """A delete that no head covers hides all earlier increments, as if its reset rows could be missing."""
     patch.setattr(reset, "COUNTER_COMPANIONS_SINCE", PROTOCOL_MAX + 1)
+
+
+@caught_by(writer_purges_while_away, "R9")
+def purges_a_delete_that_a_member_lacks(patch):
+    """The tombstone of a counter is purged although an absent member has yet to receive it."""
+    patch.setattr(StrandedCounters, "_is_kept_for_member", noop)
 
 
 MUTANTS = mutants_of(__name__)
