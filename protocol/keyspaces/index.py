@@ -100,12 +100,14 @@ class Keyspaces:
     def apply_corrupt_entry(self, key: bytes) -> bool:
         """Record that a row of the system keyspace is corrupt, and return whether the node can run without it.
 
-        It can run without a row that defines a user: logins are then suspended, but the node keeps its data.
+        It can run without a row that defines a user: logins are then suspended, but the node keeps its data. A
+        leaf's receipt or presence row is written again when the leaf connects.
         """
-        if type(key) is not bytes or not is_access_key(key):  # damage can change a column's type
+        if type(key) is not bytes:  # damage can change a column's type
             return False
-        self.users.apply_entry(key, None)
-        return True
+        if is_access_key(key):
+            self.users.apply_entry(key, None)
+        return is_access_key(key) or key.startswith(b"\0leaf-")
 
     def apply_entry(self, key: bytes, value: bytes | None, timestamp: int = 0) -> None:
         """Update the index with the current value of a system keyspace key. None means a deleted key."""

@@ -74,6 +74,12 @@ class LostKeys:
         self._is_last_sender_intact = not reported
         self._store(turn, keys, bool(keys) and (is_cut_short or (self.has_more and not reported)))
 
+    def replace(self, turn: Turn, reported: set[FullKey]) -> None:
+        """On a leaf, set the keys that it lacks because its member cannot send them."""
+        keys = reported - self.acknowledged
+        if keys != self.keys or self.has_more:
+            self._store(turn, keys, len(keys) > LOST_KEYS_MAX)
+
     def remove_arrived(self, turn: Turn) -> None:
         """Forget the keys that are stored by now."""
         keys = self._still_lost(self.keys)

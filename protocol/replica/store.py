@@ -6,7 +6,7 @@ with SQLite (`peernode.store`), and tests with an in-memory store.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from itertools import islice
 from typing import Protocol
@@ -78,6 +78,25 @@ class Store(Protocol):
         discard these, and can stop at one of them instead of waiting for the end of a long stretch of expired
         values. The same holds for the tombstones of the last few seconds.
         """
+        ...
+
+    def scan_sparse(
+        self,
+        keyspace: int,
+        prefix: bytes,
+        after: bytes | None,
+        heads: Mapping[Origin, int],
+        corrupt: list[bytes],
+    ) -> Iterable[Entry]:
+        """Return entries like `scan`, but pass over most of those for which `is_plain_tombstone` holds.
+
+        Such a tombstone is returned if its origin is in `heads` and it lies above that head. So is about one in
+        `SPARSE_SAMPLE` of the others, at which the caller can stop.
+        """
+        ...
+
+    def dot_of(self, keyspace: int, key: bytes) -> tuple[Origin, int] | None:
+        """Return the origin and the sequence number that a corrupt row is stored under, if they are known."""
         ...
 
     def member_rows(
@@ -214,6 +233,21 @@ class Store(Protocol):
     def shard(self, replica: int) -> Store:
         """Return the separate store of the shard replica with this number, which `ShardRows` writes to."""
         ...
+
+
+SPARSE_SAMPLE = 256
+"""Passing over this many tombstones takes about as long as reading ten rows."""
+
+
+def is_plain_tombstone(entry: Entry) -> bool:
+    """Return whether an entry has no value, and stands for no siblings that could have one."""
+    return entry.value is None and not entry.is_versioned
+
+
+def is_in_sparse_scan(entry: Entry, heads: Mapping[Origin, int]) -> bool:
+    if not is_plain_tombstone(entry) or entry.seq % SPARSE_SAMPLE == 0:
+        return True
+    return entry.seq > heads.get(entry.origin, entry.seq)
 
 
 KEYS_SAMPLED_MAX = 100

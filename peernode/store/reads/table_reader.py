@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import heapq
 import sqlite3
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
 from itertools import chain, islice, repeat
@@ -24,7 +24,7 @@ from peernode.protocol.keepalive_hook import ProgressReporter
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
 from peernode.protocol.limits import SCAN_EXPIRED_SAMPLE
 from peernode.protocol.replica.seq_ranges import NO_COVERAGE, Coverage, decode_ranges
-from peernode.protocol.replica.store import CorruptRow, Origin
+from peernode.protocol.replica.store import SPARSE_SAMPLE, CorruptRow, Origin, is_in_sparse_scan
 from peernode.protocol.types import FullKey, NodeId
 
 from ...limits import CORRUPT_KEYS_MAX
@@ -41,6 +41,7 @@ from ..schema import (
     IS_MEMBER_ROW,
     IS_PRESENT,
     IS_TOMBSTONE,
+    IS_VERSIONED,
     ROW_GROUP,
     ROW_POSITION,
     Columns,
@@ -196,6 +197,30 @@ class TableReader:
             if not 0 < it.expires_ms <= time_ms or count % SCAN_EXPIRED_SAMPLE == 0
         )
         return self._merge(rows, journaled, PRESENT.position, corrupt, samples_deleted=True)
+
+    def scan_sparse(
+        self,
+        keyspace: int,
+        prefix: bytes,
+        after: bytes | None,
+        heads: Mapping[Origin, int],
+        corrupt: list[bytes],
+    ) -> Iterator[Entry]:
+        in_range, bounds = _key_range(prefix, after)
+        is_wanted = f"value IS NOT NULL OR {IS_VERSIONED} OR seq % {SPARSE_SAMPLE} = 0"
+        is_wanted += " OR (origin = ? AND seq > ?)" * len(heads)
+        dots = chain.from_iterable((self._origin_id(origin), head) for origin, head in heads.items())
+        rows = self._rows(f"{in_range} AND ({is_wanted}) ORDER BY key", (keyspace, *bounds, *dots))
+        journaled = (
+            it for it in self.overlay.select(BY_KEY, keyspace, *bounds) if is_in_sparse_scan(it, heads)
+        )
+        return self._merge(rows, journaled, BY_KEY.position, corrupt, samples_deleted=True)
+
+    def dot_of(self, keyspace: int, key: bytes) -> tuple[Origin, int] | None:
+        query = self._query("origin, seq", "keyspace = ? AND key = ?")
+        origin_id, seq = self._execute(query, (keyspace, key)).fetchone() or (0, 0)
+        origin = self._origins.get(origin_id)
+        return (origin, seq) if origin and isinstance(seq, int) and seq > 0 else None
 
     def member_rows(
         self,

@@ -23,6 +23,7 @@ from ...replica.store import CorruptRow
 from ...store_wiring import StoreComponents
 from ...types import CommitNumber, Instant, LinkId, NodeId
 from . import link as links
+from .damaged_store import StoreDamage
 from .link import CloseLeafLink, LeafCloseReason
 from .messages import (
     Ask,
@@ -37,7 +38,7 @@ from .messages import (
 )
 from .presence import Presence, Presences, client_of, decode_presence
 from .ranges import Ranges, resolve_grants
-from .receipts import Receipts
+from .receipts import Receipts, merged
 from .rows import HIDDEN_KEYSPACES
 from .session import LinkFault, Session
 from .shares import BYTES_PER_ROW, REQUEST_COST, Shares
@@ -48,6 +49,7 @@ REQUESTS_MAX = 4
 """How many requests may wait on one link. A leaf has at most one of each kind in progress."""
 PRESENCE_INTERVAL_S = 1.0
 """How often the changed presence rows are written."""
+PRESENCE_DELAY_S = 0.001
 OPEN_COST = 200
 
 
@@ -67,6 +69,7 @@ class Gateway(Component):
         self._presences = presences
         self._subscriptions = Subscriptions(root.replica, root.store)
         self._shares = Shares()
+        self._damage = StoreDamage(root)
         self.sessions: dict[LinkId, Session] = {}
         self._by_client: defaultdict[NodeId, list[Session]] = defaultdict(list)
         """The open sessions of each identity, oldest first."""
@@ -118,9 +121,15 @@ class Gateway(Component):
     def end_turn(self, turn: Turn) -> None:
         if not self.sessions:
             return
+        if self._damage.has_changed():
+            for subscription in self._subscriptions.by_span.values():
+                subscription.pages.clear()
+            self._restart_rounds()
         if (half_synced := self._half_synced_keyspaces()) != self._half_synced:
             self._half_synced = half_synced
             self._to_update |= dict.fromkeys(it for it in self.sessions.values() if it.half_synced)
+        if not self._unwritten:  # the updates must not leave a deadline that has passed
+            self._write_presences_s = max(self._write_presences_s, turn.now.mono_s + PRESENCE_DELAY_S)
         sessions, self._to_update = self._to_update, {}
         for session in sessions:
             if session.link in self.sessions:
@@ -167,7 +176,7 @@ class Gateway(Component):
             return
         if not session.is_blocked:
             self._send(turn, session)
-        is_current = session.is_compared and not session.has_rows
+        is_current = session.is_compared and not (session.has_rows or session.has_damaged_page)
         summary = presence.summary if session.summary is None else session.summary
         if (is_current, summary) != (presence.is_current, presence.summary):
             session.presence = replace(presence, is_current=is_current, summary=summary)
@@ -185,7 +194,8 @@ class Gateway(Component):
             session.half_synced = half_synced
             time_ms, vector = self._root.time.time_ms(turn.now), self._replica.versions.vector
             clock = self._clock_state(time_ms, turn.now) if session.has_response else None
-            session.send(turn, vector, time_ms, clock, is_time_stale=self._is_time_stale(turn.now))
+            is_stale, is_doubtful = self._is_time_stale(turn.now), self._damage.is_doubtful
+            session.send(turn, vector, time_ms, clock, is_time_stale=is_stale, is_doubtful=is_doubtful)
 
     def _announce_time(self, turn: Turn) -> None:
         """Make all leaves compare their ranges if cluster time has jumped.
@@ -196,9 +206,12 @@ class Gateway(Component):
         is_stale = self._is_time_stale(turn.now)
         if abs(lead_ms - self._told_time[0]) > SUSPECT_MS or is_stale != self._told_time[1]:
             self._told_time = lead_ms, is_stale
-            for session in chain.from_iterable(self._by_client.values()):
-                session.queue(None)
-                self._update(turn, session)
+            self._restart_rounds()
+
+    def _restart_rounds(self) -> None:
+        for session in chain.from_iterable(self._by_client.values()):
+            session.queue(None)
+            self._to_update[session] = None
 
     def _is_time_stale(self, now: Instant) -> bool:
         return self._root.clock.is_ahead(self._root.clock.last, now)
@@ -307,7 +320,7 @@ class Gateway(Component):
             raise LinkFault(f"a request is malformed: {error}"[:200], LeafCloseReason.PROTOCOL) from None
         if isinstance(request, Open) != (session.presence is None):
             raise LinkFault("a link must be opened exactly once", LeafCloseReason.PROTOCOL)
-        self._require_complete_store()
+        self._require_usable_store(session)
         match request:
             case Open():
                 return self._open(turn, session, request)
@@ -324,15 +337,12 @@ class Gateway(Component):
             case _:
                 assert_never(request)
 
-    def _require_complete_store(self) -> None:
-        """Raise `LinkFault` if this member is a witness, or its store may lack rows.
-
-        A leaf takes the absence of a row for a delete, so such a member must not serve it.
-        """
+    def _require_usable_store(self, session: Session) -> None:
+        """Raise `LinkFault` if this member cannot know which rows it lacks, or the leaf should try an intact one."""
         state = self._root.completeness.state
         if self._root.config.is_witness:
             raise LinkFault("a witness serves no leaves")
-        if state >= Completeness.DAMAGED or self._replica.lost_keys.vanished_rows.has_any:
+        if self._damage.turns_away(session.client) or state.awaits_first_sync:
             raise LinkFault(f"the member's store is {max(state, Completeness.DAMAGED).name.lower()}")
 
     def _open(self, turn: Turn, session: Session, request: Open) -> int:
@@ -341,6 +351,11 @@ class Gateway(Component):
             raise LinkFault("the member has just started")
         if (progress := self._receipts.progress_of(client)) is None:
             raise LinkFault("the member has not yet received what this leaf has uploaded earlier")
+        session.knows_damage = request.reached is not None
+        if request.reached and self._damage.has_lost_receipt(client):
+            progress = merged(progress, {request.reached[0]: (request.reached[1], 0)})
+            if not self._root.disk.state.unwritable_reason:
+                self._receipts.write(turn, client, progress)
         ranges, session.unreplicated = resolve_grants(user.rights, self._root.keyspaces)
         session.user, session.ranges, session.progress = user, Ranges(ranges), progress
         session.presence = self._presences.begin(client, user.name, request.run, session.silence_ms, turn.now)
@@ -378,10 +393,26 @@ class Gateway(Component):
             raise LinkFault("the range is not granted", LeafCloseReason.PROTOCOL)
         cost = 0
         if pull.origins is not None:  # a round begins, as when the leaf has failed to store rows
-            session.is_compared, cost = False, self._compare_origins(session, pull.origins)
-        heads, time_ms = None if pull.is_whole else session.leaf_heads, self._root.time.time_ms(turn.now)
-        session.page, rows_read = self._subscriptions.by_span[span].pages.page(pull.after, heads, time_ms)
-        return cost + rows_read + sum(row.size for row in session.page.rows) // BYTES_PER_ROW
+            session.is_compared = session.has_damaged_page = False
+            cost = self._compare_origins(session, pull.origins)
+        versions, heads = self._replica.versions, session.leaf_heads
+        ahead = {
+            it: head
+            for it in versions.staged_coverage
+            if versions.max_seq_of(it) > (head := heads.get(it, 0))
+        }
+        pages, time_ms = self._subscriptions.by_span[span].pages, self._root.time.time_ms(turn.now)
+        page, rows_read = pages.page(pull, heads, ahead, time_ms)
+        page = self._damage.marked(page, pull)
+        if page.damaged or page.is_doubtful:
+            session.has_damaged_page = True
+            if not session.knows_damage:
+                # Such a leaf asks for no whole page in a round that has missed changes, and infers no deletes.
+                if pull.is_whole:
+                    raise LinkFault("the member's store is damaged")
+                session.queue(None)
+        session.page = page
+        return cost + rows_read + sum(row.size for row in page.rows) // BYTES_PER_ROW
 
     def _on_blob_fetched(self, turn: Turn, fetched: links.LeafBlobFetched) -> None:
         if (session := self.sessions.get(fetched.link)) is not None:

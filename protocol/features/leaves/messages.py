@@ -114,20 +114,29 @@ class Range(Message, frozen=True):
 
 
 class Open(Message, frozen=True, tag=1):
-    """The first request on a link. `run` differs for each start of the leaf."""
+    """The first request on a link. `run` differs for each start of the leaf.
+
+    `reached` is the last dot of its outbox that a member has confirmed. A leaf of version 0.5 sends none, and does
+    not understand the marks of a damaged `Page`.
+    """
 
     run: Counter
     origins: HeldOrigins
+    reached: tuple[Counter, Counter] | None = None
 
 
 class Pull(Message, frozen=True, tag=2):
-    """Asks for the page after a position: the rows above the leaf's heads, or all rows if `is_whole`."""
+    """Asks for the page after a position: the rows above the leaf's heads, or all rows if `is_whole`.
+
+    With `may_be_sparse`, the leaf says that it has had the tombstones up to its heads.
+    """
 
     keyspace: Counter
     prefix: KeyBytes
     after: Position
     is_whole: bool
     origins: HeldOrigins | None = None
+    may_be_sparse: bool = False
 
 
 class Upload(Message, frozen=True):
@@ -187,15 +196,32 @@ class Opened(Message, frozen=True):
     horizons: dict[int, int] | None = None
 
 
+class DamagedRow(Message, frozen=True):
+    """A row that a member cannot read, with its dot if that is known."""
+
+    position: Position
+    dot: Head | None = None
+
+
 class Page(Message, frozen=True):
     """The response to `Pull`: one page of a range, which ends at `until`, or at the end of the range if that is None.
 
     `digest` covers all rows of the page that are live at `Update.time_ms`, including those that `rows` omits.
+    If the page `is_sparse`, it covers no hidden rows of deleted keys, and `rows` may omit tombstones.
+
+    The page says nothing of the `damaged` rows, nor of the hidden rows of a damaged user's entry. The member
+    `wants_damaged` once it is ready to take them back. If the page `is_doubtful`, any row may be missing from it,
+    and no row that was written after `purged_ms` is missing because of a purge.
     """
 
     until: Position | None
     digest: bytes
     rows: list[Row]
+    is_sparse: bool = False
+    damaged: list[DamagedRow] = []
+    wants_damaged: bool = False
+    is_doubtful: bool = False
+    purged_ms: int = 0
 
 
 class Verdict(IntEnum):

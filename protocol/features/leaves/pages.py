@@ -6,27 +6,34 @@ from bisect import bisect_left
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from ...core.rows import Entry
 from ...replica.entry import NEVER_MS, row_bytes
-from ...replica.store import Origin, Store
+from ...replica.store import Origin, Store, is_plain_tombstone
 from ...types import FullKey
-from .messages import BATCH_BYTES, START, Page, Position, Row
-from .rows import digest_of, for_leaf, rows_after
+from .messages import BATCH_BYTES, START, DamagedRow, Page, Position, Pull, Row
+from .rows import compared_rows, digest_of, for_leaf, read_range
 
 PAGE_ROWS = 512
 """The rows at which a page ends. A member reads them in one step, and a leaf fetches them all if it differs."""
 OVERSIZE = 4
 """How many times the usual size a page may have, so that it need not end among the rows of one key."""
+SPARSE_ORIGINS_MAX = 64
+"""The most origins whose new tombstones a sparse read looks for. Each adds a comparison for every tombstone."""
+SPARSE_TOMBSTONE_COST = 10
+"""The cost of a tombstone in a sparse read, in rows read. It may stand for many that were passed over."""
+
+StoredRows = list[tuple[Position, Entry | None]]
 
 
 class PageSummary(NamedTuple):
-    """The cached digest and end of a page.
+    """A cached page, without its rows.
 
     It answers a `Pull` without reading rows if the leaf's heads cover `max_seqs`, and is valid until a row expires.
     """
 
-    until: Position | None
-    digest: bytes
+    page: Page
     max_seqs: dict[Origin, int]
     valid_ms: range
 
@@ -46,20 +53,39 @@ class Pages:
         self._starts = [START]
         self._summaries: dict[Position, PageSummary] = {}
 
-    def page(self, after: Position, heads: Mapping[Origin, int] | None, time_ms: int) -> tuple[Page, int]:
-        """Return the page with its rows above `heads`, and the number of rows read. Raises `CorruptRow`."""
-        cached = self._summaries.get(after)
-        if cached is not None and heads is not None and cached.suffices(heads, time_ms):
-            return Page(cached.until, cached.digest, []), 0
-        rows, until = self._read(after)
-        summary = _summarize([entry for _, entry in rows], until, time_ms)
-        self._remember(after, summary)
+    def page(
+        self, pull: Pull, heads: Mapping[Origin, int], ahead: Mapping[Origin, int], time_ms: int
+    ) -> tuple[Page, int]:
+        """Return the page for a leaf with these `heads`, and the number of rows read.
+
+        `ahead` has the leaf's heads of the origins of which the store has later writes. Where most rows are deleted,
+        the page is sparse, and so extends over many tombstones.
+        """
+        cached = self._summaries.get(pull.after)
+        is_usable = cached is not None and not pull.is_whole and cached.page.is_sparse <= pull.may_be_sparse
+        if cached is not None and is_usable and cached.suffices(heads, time_ms):
+            return cached.page, 0
+        stored, until = self._read(pull.after, None)
+        cost, may_be_sparse = len(stored), pull.may_be_sparse and len(ahead) <= SPARSE_ORIGINS_MAX
+        if is_sparse := may_be_sparse and until is not None and 2 * _count_deleted(stored) > len(stored):
+            stored, until = self._read(pull.after, ahead)
+            cost += len(stored) + SPARSE_TOMBSTONE_COST * _count_tombstones(stored)
+        rows = [(position, for_leaf(entry)) for position, entry in stored if entry is not None]
+        compared = compared_rows(self._store, pull.keyspace, rows, is_sparse=is_sparse)
+        damaged = [DamagedRow(position) for position, entry in stored if entry is None]
+        page = Page(until, digest_of((it for _, it in compared), time_ms), [], is_sparse, damaged)
+        self._remember(
+            pull.after, _summarize(page, [it for _, it in rows], heads if is_sparse else {}, time_ms)
+        )
         wanted = [
-            Row.of((self._span[0], position[0]), entry)
+            Row.of((pull.keyspace, position[0]), entry)
             for position, entry in rows
-            if heads is None or entry.seq > heads.get(entry.origin, 0)
+            if pull.is_whole or entry.seq > heads.get(entry.origin, 0)
         ]
-        return Page(until, summary.digest, wanted), len(rows)
+        return replace(page, rows=wanted), cost
+
+    def clear(self) -> None:
+        self._summaries.clear()
 
     def invalidate(self, key: bytes) -> None:
         """Forget the digests of the pages that hold rows of a user key."""
@@ -68,15 +94,17 @@ class Pages:
             for start in self._starts[max(first - 1, 0) : end]:
                 self._summaries.pop(start, None)
 
-    def _read(self, after: Position) -> tuple[list[tuple[Position, Entry]], Position | None]:
-        rows: list[tuple[Position, Entry]] = []
+    def _read(
+        self, after: Position, heads: Mapping[Origin, int] | None
+    ) -> tuple[StoredRows, Position | None]:
+        rows: StoredRows = []
         size = 0
-        for position, entry in rows_after(self._store, self._span, after):
+        for position, entry in read_range(self._store, self._span, after, heads):
             factor = OVERSIZE if position[1] else 1
             if len(rows) >= factor * PAGE_ROWS or size >= factor * BATCH_BYTES:
                 return rows, rows[-1][0]
-            rows.append((position, for_leaf(entry)))
-            size += row_bytes(entry)
+            rows.append((position, entry))
+            size += row_bytes(entry) if entry else 0
         return rows, None
 
     def _remember(self, after: Position, summary: PageSummary) -> None:
@@ -84,17 +112,28 @@ class Pages:
         if self._starts[index - 1 : index] != [after]:
             return
         self._summaries[after] = summary
-        following = [] if summary.until is None else [summary.until]
+        following = [] if summary.page.until is None else [summary.page.until]
         if self._starts[index : index + 1] != following:
             for start in self._starts[index:]:
                 self._summaries.pop(start, None)
             self._starts[index:] = following
 
 
-def _summarize(entries: list[Entry], until: Position | None, time_ms: int) -> PageSummary:
-    max_seqs: dict[Origin, int] = {}
+def _count_tombstones(rows: StoredRows) -> int:
+    return sum(entry is not None and is_plain_tombstone(entry) for _, entry in rows)
+
+
+def _count_deleted(rows: StoredRows) -> int:
+    """Return the number of rows that are tombstones, or belong to a deleted key."""
+    deleted = {position for position, entry in rows if entry is not None and is_plain_tombstone(entry)}
+    return sum(position in deleted or (position[0], 0, b"") in deleted for position, _ in rows)
+
+
+def _summarize(page: Page, entries: list[Entry], unread: Mapping[Origin, int], time_ms: int) -> PageSummary:
+    """`unread` are the heads up to which the page has rows that are not among `entries`."""
+    max_seqs = dict(unread)
     for entry in entries:
         if entry.seq > max_seqs.get(origin := entry.origin, 0):
             max_seqs[origin] = entry.seq
     expiry_ms = min((it.expires_ms for it in entries if it.expires_ms > time_ms), default=NEVER_MS)
-    return PageSummary(until, digest_of(entries, time_ms), max_seqs, range(time_ms, expiry_ms))
+    return PageSummary(page, max_seqs, range(time_ms, expiry_ms))

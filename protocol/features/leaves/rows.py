@@ -5,8 +5,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from hashlib import blake2b
+from itertools import chain
 
 from msgspec.structs import replace
 
@@ -17,7 +18,7 @@ from ...kv.conflicts.siblings import version_prefix
 from ...kv.counters.layout import counter_prefix
 from ...kv.user_key_mapping import user_entry_of
 from ...replica.entry import client_order
-from ...replica.store import Store
+from ...replica.store import CorruptRow, Origin, Store, is_plain_tombstone
 from ...types import FullKey
 from .messages import Position, Row, encode
 from .ranges import is_local_key
@@ -57,25 +58,77 @@ def has_hidden_rows(entry: Entry) -> bool:
     return entry.is_counter or entry.is_versioned or collections.is_header(entry)
 
 
+def full_key_at(keyspace: int, position: Position) -> FullKey:
+    """Return the key under which the row at a position of a range in `keyspace` is stored."""
+    key, hidden_keyspace, hidden_key = position
+    return (hidden_keyspace, hidden_key) if hidden_keyspace else (keyspace, key)
+
+
 def rows_after(
-    store: Store, span: FullKey, after: Position, corrupt: list[bytes] | None = None
+    store: Store, span: FullKey, after: Position, corrupt: list[bytes]
 ) -> Iterator[tuple[Position, Entry]]:
-    """Yield the stored rows of a range that follow a position. Each user's entry precedes its hidden rows."""
+    return ((position, it) for position, it in read_range(store, span, after) if it is not None)
+
+
+def read_range(
+    store: Store, span: FullKey, after: Position, heads: Mapping[Origin, int] | None = None
+) -> Iterator[tuple[Position, Entry | None]]:
+    """Yield the stored rows of a range that follow a position, with None for a corrupt one.
+
+    Each user's entry precedes its hidden rows. `heads` makes it a sparse read, as for `Store.scan_sparse`.
+    """
     keyspace, prefix = span
     used = [it for it in HIDDEN_KEYSPACES if _has_any(store, it, keyspace)]
-    key, last_keyspace, last_key = after
-    may_have_more = used and key.startswith(prefix) and not is_local_key((keyspace, key))
-    first = next(iter(store.scan(keyspace, key, None, corrupt)), None) if may_have_more else None
-    if first is not None and first.key == key:
-        for hidden in (it for it in used if it >= last_keyspace):
-            start = last_key if hidden == last_keyspace else None
-            rows = store.scan(hidden, hidden_prefix(hidden, first), start, corrupt)
-            yield from (((key, hidden, row.key), row) for row in rows)
-    for entry in store.scan(keyspace, prefix, key or None, corrupt):
-        if not is_local_key((keyspace, entry.key)):
-            yield (entry.key, 0, b""), entry
-            for row in hidden_rows(store, entry, used, corrupt) if used else ():
-                yield (entry.key, row.keyspace, row.key), row
+
+    def hidden_after(
+        entry: Entry, first: int, start: bytes | None
+    ) -> Iterator[tuple[Position, Entry | None]]:
+        for hidden in (it for it in used if it >= first):
+            rows = _scan(
+                store, hidden, hidden_prefix(hidden, entry), start if hidden == first else None, heads
+            )
+            yield from (((entry.key, hidden, key), row) for key, row in rows)
+
+    last, last_keyspace, last_key = after
+    if used and last.startswith(prefix) and not is_local_key((keyspace, last)):
+        key, entry = next(_scan(store, keyspace, last, None, None), (None, None))
+        if entry is not None and key == last:
+            yield from hidden_after(entry, last_keyspace, last_key)
+    for key, entry in _scan(store, keyspace, prefix, last or None, heads):
+        if not is_local_key((keyspace, key)):
+            yield (key, 0, b""), entry
+            if used and entry is not None:
+                yield from hidden_after(entry, 0, None)
+
+
+def _scan(
+    store: Store, keyspace: int, prefix: bytes, after: bytes | None, heads: Mapping[Origin, int] | None
+) -> Iterator[tuple[bytes, Entry | None]]:
+    """Yield keys with their entries. Raises `CorruptRow` for a damaged key, which a rebuild of the store restores."""
+    corrupt: list[bytes] = []
+    if heads is None:
+        entries = store.scan(keyspace, prefix, after, corrupt)
+    else:
+        entries = store.scan_sparse(keyspace, prefix, after, heads, corrupt)
+    for entry in chain(entries, [None]):
+        while corrupt:
+            if type(key := corrupt.pop(0)) is not bytes or not key.startswith(prefix):
+                raise CorruptRow("the key of a row is damaged")
+            yield key, None
+        if entry is not None:
+            yield entry.key, entry
+
+
+def compared_rows(
+    store: Store, keyspace: int, rows: list[tuple[Position, Entry]], *, is_sparse: bool
+) -> list[tuple[Position, Entry]]:
+    """Return those rows of a page that its digest is made from. See `Page.is_sparse`."""
+    if not (is_sparse and rows):
+        return rows
+    _, first = next(_scan(store, keyspace, rows[0][0][0], None, None), (b"", None))  # it may precede the page
+    entries = [entry for position, entry in rows if not position[1]] + ([first] if first else [])
+    deleted = {entry.key for entry in entries if is_plain_tombstone(entry)}
+    return [(position, entry) for position, entry in rows if position[0] not in deleted]
 
 
 def _has_any(store: Store, hidden_keyspace: int, keyspace: int) -> bool:

@@ -10,7 +10,7 @@ from ...access.directory import User
 from ...core.blob_format import BlobRef
 from ...core.turn import Turn
 from ...replica.messages import as_heads
-from ...replica.store import Origin
+from ...replica.store import CorruptRow, Origin
 from ...types import FullKey, NodeId
 from ...wire.fields import Head
 from .link import LeafCloseReason, LeafConnected, SendLeafPayload
@@ -61,6 +61,10 @@ class Session:
         self.leaf_heads: dict[Origin, int] = {}
         self.sent_heads: dict[Origin, int] = {}
         """The origins that concern the leaf, each with the head that it was told last."""
+        self.knows_damage = False
+        """Whether the leaf understands the marks of a damaged page."""
+        self.has_damaged_page = False
+        """Whether a page of the leaf's latest round had such a mark."""
         self.is_compared = False
         self.missed = 0
         """How many updates have said, or will say, that rows were left out."""
@@ -92,17 +96,20 @@ class Session:
     def queue(self, rows: Iterable[Row] | None) -> None:
         """Queue changed rows for the next update.
 
-        If `rows` is None or the queue gets too large, all queued rows are dropped and the leaf is told to compare
-        again.
+        If `rows` is None or has a corrupt row, or if the queue gets too large, all queued rows are dropped and the
+        leaf is told to compare again.
         """
-        for row in rows or ():
-            if self.queued_bytes > QUEUED_BYTES_MAX:
-                break
-            if (replaced := self._rows.pop(full_key := row.full_key, None)) is not None:
-                self.queued_bytes -= replaced.size
-            if row.seq != self.uploaded.get(full_key):
-                self._rows[full_key] = row
-                self.queued_bytes += row.size
+        try:
+            for row in rows or ():
+                if self.queued_bytes > QUEUED_BYTES_MAX:
+                    break
+                if (replaced := self._rows.pop(full_key := row.full_key, None)) is not None:
+                    self.queued_bytes -= replaced.size
+                if row.seq != self.uploaded.get(full_key):
+                    self._rows[full_key] = row
+                    self.queued_bytes += row.size
+        except CorruptRow:
+            rows = None
         if rows is None or self.queued_bytes > QUEUED_BYTES_MAX:
             self._rows, self.queued_bytes = {}, 0
             self.missed += not self.has_missed
@@ -116,9 +123,10 @@ class Session:
         clock: ClockState | None,
         *,
         is_time_stale: bool,
+        is_doubtful: bool,
     ) -> None:
-        """Send all that waits as one update."""
-        rows = list(self._rows.values())
+        """Send all that waits as one update. A member whose store `is_doubtful` reports no row as absent."""
+        rows = [row for row in self._rows.values() if row.seq or not is_doubtful]
         for row in (*rows, *(self.page.rows if self.page else ())):
             if row.seq:
                 self.sent_heads.setdefault((NodeId(row.node), row.lineage), 0)

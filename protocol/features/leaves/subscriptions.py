@@ -115,7 +115,7 @@ class Subscriptions(MergeObserver):
                     return None
                 rows = {(it.keyspace, it.key): Row.of(owner, it) for it in earlier} | rows
         except CorruptRow:
-            return None
+            return [] if owner in self._store.corrupt_keys else None  # a round reports the key as damaged
         return list(rows.values())
 
     def _forget_notes(self, changes: dict[FullKey, dict[FullKey, Entry]]) -> None:

@@ -29,7 +29,7 @@ from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
 from peernode.protocol.limits import SCAN_EXPIRED_SAMPLE
 from peernode.protocol.replica.entry import dead_since_ms
 from peernode.protocol.replica.seq_ranges import NO_COVERAGE, Coverage
-from peernode.protocol.replica.store import Origin
+from peernode.protocol.replica.store import Origin, is_in_sparse_scan
 from peernode.protocol.types import ClusterId, FullKey, Grant, IssuerEdge, NodeId
 
 
@@ -202,6 +202,20 @@ class Disk:
             is_present = entry.value is not None or entry.is_versioned
             if is_present and not entry.is_deleted_counter and not is_skipped:
                 yield entry
+
+    def scan_sparse(
+        self,
+        keyspace: int,
+        prefix: bytes,
+        after: bytes | None,
+        heads: dict[Origin, int],
+        corrupt: list[bytes],
+    ) -> Iterator[Entry]:
+        return (it for it in self.scan(keyspace, prefix, after, corrupt) if is_in_sparse_scan(it, heads))
+
+    def dot_of(self, keyspace: int, key: bytes) -> tuple[Origin, int] | None:
+        entry = self.entries.get((keyspace, key))
+        return entry and (entry.origin, entry.seq)
 
     def member_rows(
         self,

@@ -1,0 +1,209 @@
+"""Decides what a leaf may conclude from a member's page, which may be damaged or sparse.
+
+The leaf keeps its own copy of a row that the member cannot read. If that copy is the version that the member had,
+and the leaf may write the key, it uploads the row again like any write of its own, so it gains no new right. A key
+of which it lacks such a row counts as lost (replica/lost_keys.py), so that no read finds it absent or incomplete.
+
+While the member cannot tell which rows it has lost, the leaf drops none. It uploads those that the member lacks or
+has an earlier write of, unless a purged delete could explain that.
+"""
+
+from __future__ import annotations
+
+from itertools import islice, takewhile
+
+import msgspec
+
+from ...clock import timestamp_ms
+from ...core.rows import Entry
+from ...core.stored_state import StoredState
+from ...core.turn import Turn
+from ...store_wiring import StoreComponents
+from ...types import FullKey, NodeId
+from .messages import DamagedRow, Page, Position, Row
+from .mirror import Mirror
+from .pages import OVERSIZE, PAGE_ROWS
+from .ranges import is_within
+from .rows import compared_rows, full_key_at, has_hidden_rows, read_range
+
+COMPARISON_META_KEY = "leaf_comparison"
+LOCAL_ROWS_MAX = 2 * OVERSIZE * PAGE_ROWS
+"""The local rows that are compared with one page. The leaf may have many that the member has purged."""
+DAMAGED_ROWS_MAX = 1024
+"""The damaged rows that a leaf remembers. With more, its rounds stay incomplete."""
+DENSE_INTERVAL_MS = 7 * 24 * 3600 * 1000
+"""How often a round asks for no sparse pages, in order to drop the hidden rows of keys that are long deleted."""
+DOUBT = "the member has lost rows, and cannot tell which"
+
+
+class Gap(msgspec.Struct, array_like=True):
+    """A row that the member cannot read.
+
+    `is_held` says that the leaf had received that version when it learned of the damage. This cannot be found out
+    later, because the leaf adopts the member's heads all the same.
+    """
+
+    keyspace: int
+    row: DamagedRow
+    is_held: bool
+    is_returned: bool = False
+
+    @property
+    def owner(self) -> FullKey:
+        return self.keyspace, self.row.position[0]
+
+    @property
+    def full_key(self) -> FullKey:
+        return full_key_at(self.keyspace, self.row.position)
+
+
+class ComparisonState(msgspec.Struct):
+    gaps: list[Gap] = []
+    dense_ms: int = 0
+    """When the last round without sparse pages ended."""
+
+
+class Comparison:
+    """Applies a member's rows around its damage, and selects the local rows that a page speaks for."""
+
+    def __init__(self, root: StoreComponents, mirror: Mirror) -> None:
+        self._root, self._replica, self._mirror = root, root.replica, mirror
+        stored = StoredState.decode(root.store.get_meta(COMPARISON_META_KEY), list[ComparisonState])
+        self._state = stored[0] if stored else ComparisonState()
+        self.stored = StoredState(COMPARISON_META_KEY)
+        self.is_doubtful = False
+        """Whether any row may be missing from the last page."""
+        self.may_be_sparse = False
+
+    @property
+    def problem(self) -> str:
+        """Why the member's damage may keep a change from this leaf, or an empty string."""
+        for gap in self._state.gaps:
+            entry = self._replica.newest(gap.full_key)
+            if not gap.is_held or (entry is not None and has_hidden_rows(entry)):
+                key, keyspace = (
+                    gap.owner[1].decode(errors="backslashreplace"),
+                    self._mirror.state.names[gap.keyspace],
+                )
+                return f"the key {key!r} of the keyspace {keyspace!r} is damaged on the member"
+        return DOUBT if self.is_doubtful else ""
+
+    def begin_round(self, turn: Turn) -> None:
+        self.may_be_sparse = abs(self._root.time.time_ms(turn.now) - self._state.dense_ms) < DENSE_INTERVAL_MS
+
+    def end_round(self, turn: Turn, *, is_current: bool) -> None:
+        """Only a leaf that `is_current` knows that a lost key which is no longer damaged does not exist."""
+        if gaps := self._state.gaps:
+            self._state.gaps = [it for it in gaps if self._mirror.ranges.may_read(it.owner)]
+            self.stored.is_outdated |= self._state.gaps != gaps
+        if is_current and not self.may_be_sparse:
+            self._state.dense_ms, self.stored.is_outdated = self._root.time.time_ms(turn.now), True
+        self._save(turn, set() if is_current else self._replica.lost_keys.keys)
+
+    def apply(self, turn: Turn, rows: list[Row]) -> None:
+        """Apply a member's rows, except those that would make a part of a lost key readable."""
+        partial = {it.owner for it in self._state.gaps if it.owner != it.full_key}
+        lost = {owner for owner in partial if self._replica.newest(owner) is None}
+        for row in rows if self.is_doubtful else ():
+            if (
+                local := self._replica.newest(row.full_key)
+            ) is not None and local.write_hlc > row.entry.write_hlc:
+                self._supply(turn, local)
+        self._mirror.apply(turn, [row for row in rows if row.owner not in lost] if lost else rows)
+
+    def drop_absent(self, turn: Turn, keyspace: int, local: list[tuple[Position, Entry]], page: Page) -> None:
+        """Act on the rows of `local_page` that a whole page lacks."""
+        present = {row.full_key for row in page.rows}
+        absent = [(key, it) for (key, _, _), it in local if (it.keyspace, it.key) not in present]
+        if not self.is_doubtful:
+            self._mirror.apply(
+                turn, [Row.absent((keyspace, key), (it.keyspace, it.key)) for key, it in absent]
+            )
+        elif page.is_doubtful:
+            for _, entry in absent:
+                if timestamp_ms(entry.hlc) > page.purged_ms and self._replica.is_newest(entry):
+                    self._supply(turn, entry)
+
+    def apply_page(self, turn: Turn, span: FullKey, after: Position, page: Page) -> None:
+        """Replace what is known about the damage within a page, and apply its rows."""
+
+        def is_on_page(gap: Gap) -> bool:
+            position = gap.row.position
+            return is_within(gap.owner, [span]) and after < position <= (page.until or position)
+
+        known = {it.row: it for it in self._state.gaps if is_on_page(it)}
+        found = [known.get(row) or Gap(span[0], row, self._holds(span[0], row)) for row in page.damaged]
+        gaps = [it for it in self._state.gaps if not is_on_page(it)] + found
+        self.is_doubtful = page.is_doubtful or len(gaps) > DAMAGED_ROWS_MAX
+        self._mirror.differs |= len(gaps) > DAMAGED_ROWS_MAX
+        for gap in found:
+            if gap.is_held and page.wants_damaged:
+                self._return(turn, gap)
+            elif all(self._lacks(it) for it in gaps if it.owner == gap.owner):
+                self._drop_incomplete(turn, gap.owner)
+        self.stored.is_outdated |= known.keys() != set(page.damaged)
+        self._mirror.differs |= any(self._lacks(known[it]) for it in known.keys() - set(page.damaged))
+        self._state.gaps = gaps[:DAMAGED_ROWS_MAX]
+        self.apply(turn, page.rows)
+        self._save(turn, self._replica.lost_keys.keys)
+
+    def local_page(
+        self, span: FullKey, after: Position, page: Page
+    ) -> tuple[list[tuple[Position, Entry]], Position | None]:
+        """Return the stored rows that a page speaks for, and their end, which is earlier if there are too many."""
+        store, until = self._root.store, page.until
+        stored = read_range(store, span, after, {} if page.is_sparse else None)
+        read = list(islice(takewhile(lambda it: until is None or it[0] <= until, stored), LOCAL_ROWS_MAX))
+        damaged = {it.row.position for it in self._state.gaps if it.keyspace == span[0]}
+        rows = [
+            (position, entry)
+            for position, entry in read
+            if entry is not None and position not in damaged and (position[0], 0, b"") not in damaged
+        ]
+        end = read[-1][0] if len(read) == LOCAL_ROWS_MAX else until
+        return compared_rows(store, span[0], rows, is_sparse=page.is_sparse), end
+
+    def _holds(self, keyspace: int, row: DamagedRow) -> bool:
+        """Return whether this leaf has received the version of a row that the member cannot read."""
+        if row.dot is None:
+            return False
+        (node, lineage, seq), entry = row.dot, self._replica.newest(full_key_at(keyspace, row.position))
+        if entry is None:
+            return False
+        is_filled = is_within((keyspace, row.position[0]), self._mirror.state.filled)
+        is_covered = is_filled and seq <= self._replica.versions.staged_head((NodeId(node), lineage))
+        return is_covered or (entry.node, entry.lineage, entry.seq) == row.dot
+
+    def _lacks(self, gap: Gap) -> bool:
+        return self._replica.newest(gap.full_key) is None
+
+    def _return(self, turn: Turn, gap: Gap) -> None:
+        """Put a damaged row into the outbox. Once is enough, even if the member does not take it."""
+        mirror, entry = self._mirror, self._replica.newest(gap.full_key)
+        if entry is None or gap.is_returned or self._root.disk.state.unwritable_reason:
+            return
+        is_allowed = mirror.ranges.may_write(gap.owner) and (entry.value is None or mirror.may_supply(entry))
+        if is_allowed and not mirror.outbox.is_waiting(entry):
+            mirror.outbox.requeue(turn, entry, is_unseen=True)
+            gap.is_returned = self.stored.is_outdated = True
+
+    def _supply(self, turn: Turn, entry: Entry) -> None:
+        """Put a live row into the outbox if the member has had it, and this leaf may write it."""
+        mirror, clock = self._mirror, self._root.clock
+        is_valid = entry.is_live_at(clock.time.time_ms(turn.now)) and not clock.is_ahead(entry.hlc, turn.now)
+        if is_valid and mirror.outbox.is_seen(entry) and mirror.may_supply(entry):
+            mirror.outbox.requeue(turn, entry, is_unseen=True)
+
+    def _drop_incomplete(self, turn: Turn, owner: FullKey) -> None:
+        """Drop a key that lacks a hidden row, if the member has had all its other rows."""
+        rows = self._mirror.outbox.rows_of(owner)
+        if rows and all(map(self._mirror.outbox.is_seen, rows)):
+            for row in rows:
+                self._replica.drop(turn, row)
+            self._replica.force_watch_resync(turn, owner[0])
+
+    def _save(self, turn: Turn, also_lost: set[FullKey]) -> None:
+        lost = {it.owner for it in self._state.gaps if self._replica.newest(it.owner) is None}
+        self._replica.lost_keys.replace(turn, lost | also_lost)
+        if self.stored.is_outdated and not self._root.disk.state.unwritable_reason:
+            self.stored.stage(turn, [self._state])

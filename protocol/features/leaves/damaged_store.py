@@ -1,0 +1,81 @@
+"""What a member tells its leaves about the damage of its store, so that it can go on serving the intact rows.
+
+A leaf takes the absence of a row for a delete. Each page therefore names its unreadable rows, and is marked as
+doubtful while the member may have lost rows whose keys it does not know. comparison.py has the leaf's side.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from ...core.completeness import Completeness
+from ...keyspaces.definitions import SYSTEM_KEYSPACE
+from ...store_wiring import StoreComponents
+from ...types import NodeId
+from .messages import DamagedRow, Page, Position, Pull
+from .ranges import is_local_key
+from .receipts import RECEIPT_PREFIX
+from .rows import HIDDEN_KEYSPACES, full_key_at
+
+
+class StoreDamage:
+    """Describes the corrupt, lost and vanished rows of a member's root store."""
+
+    def __init__(self, root: StoreComponents) -> None:
+        self._root, self._store, self._lost = root, root.store, root.replica.lost_keys
+        self._turned_away: set[NodeId] = set()
+        self._announced = 0, 0, False, False
+
+    @property
+    def is_doubtful(self) -> bool:
+        """Whether the store may lack rows of which it cannot name the user key."""
+        root, lost = self._root, self._lost
+        has_vanished = lost.vanished_rows.has_any or root.completeness.awaits_refetch
+        has_unnamed = lost.has_more or any(keyspace in HIDDEN_KEYSPACES for keyspace, _ in lost.keys)
+        return has_vanished or has_unnamed or root.disk.state.has_lost_commits
+
+    @property
+    def _wants_rows(self) -> bool:
+        """Whether a scrub has counted the corrupt rows. If one is replaced earlier, the scrub reports a loss."""
+        return bool(self._store.corrupt_keys) and self._root.scrubber.is_at_rest
+
+    def has_changed(self) -> bool:
+        """Return whether pages would now be marked differently than at the last call."""
+        corrupt = self._store.corrupt_keys
+        earlier = self._announced
+        self._announced = len(corrupt), len(self._lost.keys), self._wants_rows, self.is_doubtful
+        return self._announced != earlier
+
+    def turns_away(self, client: NodeId) -> bool:
+        """Return whether a leaf should try another member. It is told so once, because it may reach no other."""
+        cluster = self._root.cluster
+        if self._root.completeness.state is not Completeness.DAMAGED and not self.is_doubtful:
+            self._turned_away.clear()
+        elif client not in self._turned_away and any(map(cluster.is_alive, cluster.data_peers())):
+            self._turned_away.add(client)
+            return True
+        return False
+
+    def has_lost_receipt(self, client: NodeId) -> bool:
+        """Return whether a leaf's receipt is corrupt, and no other member can have it or the rows behind it."""
+        own_key = SYSTEM_KEYSPACE, RECEIPT_PREFIX + client + self._root.replica.origin[0]
+        return own_key in self._store.corrupt_keys and self._root.cluster.is_only_holder()
+
+    def marked(self, page: Page, pull: Pull) -> Page:
+        """Return a page with the dots of its corrupt rows, with its lost keys, and with the marks of the store."""
+        damaged = [self._describe(pull.keyspace, it.position) for it in page.damaged]
+        lost = self._lost.between(pull.keyspace, pull.prefix, pull.after[0], page.until and page.until[0])
+        damaged += [
+            DamagedRow((key, 0, b"")) for key in sorted(lost) if not is_local_key((pull.keyspace, key))
+        ]
+        page = replace(page, damaged=damaged, wants_damaged=bool(damaged) and self._wants_rows)
+        if not self.is_doubtful:
+            return page
+        horizons = map(self._root.replica.horizons.by_keyspace.get, (pull.keyspace, *HIDDEN_KEYSPACES))
+        return replace(
+            page, is_doubtful=True, purged_ms=max([0, *(it.dead_since_ms for it in horizons if it)])
+        )
+
+    def _describe(self, keyspace: int, position: Position) -> DamagedRow:
+        dot = self._store.dot_of(*full_key_at(keyspace, position))
+        return DamagedRow(position, dot and (*dot[0], dot[1]))
