@@ -497,6 +497,9 @@ TOMBSTONE_AGE_S = 600.0
 DELETED_KEYS_KEPT_MAX = 10_000
 """The newest deleted keys that are kept in each `fww` or `manual` keyspace, about 6 MB. Purging more brings back no
 value, but watchers and members that were away have to compare all keys."""
+DELETED_VERSION_ROWS_KEPT = 128
+"""The newest tombstones of version rows that one key keeps. Each start of a writer leaves one, and each read of
+the key has to pass them."""
 OVERWRITTEN_KEYS_MAX = 10_000
 """Keys with siblings whose overwritten values are waiting to be erased. A periodic scan finds any others."""
 HIDDEN_KEYS_MAX = 10_000

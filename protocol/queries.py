@@ -337,6 +337,12 @@ class NodeQueries:
     def known_leaves(self, now: Instant) -> list[KnownLeaf]:
         return self._components.presences.known_leaves(now)
 
+    def crowded_counters(self, now: Instant) -> list[tuple[str, bytes]]:
+        """Return the keyspace and key of each counter that has at least half of the rows that leaves may add."""
+        parts = self._components
+        found = parts.gateway.uploads.intake.crowded_counters.live_at(parts.time.time_ms(now))
+        return [(name, key) for keyspace, key in found if (name := parts.keyspaces.name_of(keyspace))]
+
     def is_known_leaf(self, client: NodeId) -> bool:
         return self._components.presences.has_any(client)
 

@@ -350,6 +350,7 @@ class StoreComponents(CollectionParts, SiblingRules, ABC):
             sharers,
         )
         orphan_rewriter = OrphanRewriter(replica, store, self.cluster, self.counter_reset.awaits_increments)
+        dead_keys = DeadKeyPurger(config, replica, self.keyspaces, store, self.cluster)
         tasks: tuple[GcTask, ...] = (
             self.purger,
             *([] if config.is_leaf else [orphan_rewriter]),
@@ -357,9 +358,15 @@ class StoreComponents(CollectionParts, SiblingRules, ABC):
             self.superseded_versions.counters,
             self.value_eraser,
             StrayCounterRowsTask(replica, store, self.counter_reset),
-            DeadKeyPurger(config, replica, self.keyspaces, store, self.cluster),
+            dead_keys,
             PlaceholderScan(
-                replica, self.keyspaces, store, self.cluster, self.sibling_repair, self.value_eraser
+                replica,
+                self.keyspaces,
+                store,
+                self.cluster,
+                self.sibling_repair,
+                self.value_eraser,
+                dead_keys,
             ),
             DeadEphemeralKeysTask(replica, store, self.ephemeral_owners),
             RepairScan(store, self.repair, self.collection_gate, config.tombstone_age_s),

@@ -65,6 +65,11 @@ class MemberClaims(NodeClaims):
     def findings(self) -> Iterator[NodeFinding]:
         if self.is_cut_off():
             yield problem("members", f"{self._node.config.name} alone", ISOLATED, is_public=True)
+        for keyspace, key in self._node.crowded_counters(self._api.now()):
+            counter = f"the counter {key.decode(errors='backslashreplace')!r} in the keyspace {keyspace!r}"
+            remedy = "use one counter for each site or each month, and then delete this one"
+            text = f"{counter} is at least half full, and will refuse the increments of leaves: {remedy}"
+            yield problem("keyspaces", counter, text)
 
     def completeness(self) -> tuple[str, str]:
         waiting = self._node.claims.first_sync_error

@@ -5,42 +5,40 @@ No timestamp is altered, because rows refer to each other's. A row from the futu
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from itertools import chain, islice, takewhile
+from contextlib import suppress
+from itertools import islice, takewhile
 
 from msgspec.structs import replace
 
 from ...clock import AHEAD_MAX_MS, COUNTER_BITS, timestamp_ms
-from ...collections.layout import is_converted, is_header, row_kind
+from ...collections import packed
+from ...collections.layout import is_converted, is_header, prefix_of, row_kind
 from ...core.rows import Entry
 from ...core.turn import Turn
-from ...gc.orphan_entry_rewrite import is_closed
+from ...expiry_encoding import EARLIEST_HLC
 from ...keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE, is_bridge_default
 from ...kv.conflicts import siblings
 from ...kv.conflicts.row_names import RowAuthors
 from ...kv.conflicts.version_rows import newest_rows
-from ...kv.counters.layout import COUNTER_PREFIX_BYTES, increment_key
+from ...kv.counters import layout as counters
 from ...kv.write_validation import record_keyspace_name
-from ...limits import CONTEXT_ROWS_MAX
-from ...replica.entry import outranks, row_bytes
+from ...replica.entry import outranks
 from ...replica.observers import AdoptedKey
 from ...replica.replica import LIFTED_REFRESH_STEP
+from ...replica.store import holds_keys
 from ...replica.write_provenance import pack_source, source_of
 from ...store_wiring import StoreComponents
 from ...types import FullKey
 from ...wire.fields import COUNTER_MAX
 from .bridge_values import bridge_objection
-from .link import PAYLOAD_BYTES_MAX
-from .messages import PUSH_ROWS, Row, Verdict
-from .ranges import Ranges
-from .rows import content, is_later
-from .shares import BYTES_PER_ROW
-from .validation import is_well_formed, latest_timestamp
+from .crowded_counters import CrowdedCounters
+from .messages import KEY_ROWS_MAX, PUSH_ROWS, Row, Verdict
+from .ranges import Ranges, was_dropped
+from .rows import content, has_hidden_rows, is_later
+from .shares import PACKED_MEMBER_COST
+from .validation import is_well_formed, latest_timestamp, with_limited_ttl
+from .version_intake import StoredVersions
 
-VERSION_NAMES_MAX = CONTEXT_ROWS_MAX - 64
-"""The most row names in the versions of a key. With more, a member's write could not supersede them all."""
-KEY_VERSIONS_BYTES_MAX = PAYLOAD_BYTES_MAX
-"""The total size of a key's version rows beyond which an upload may not enlarge them. Each read needs them all."""
 COUNTER_ROWS_MAX = 65_536
 """The rows of a counter beyond which no upload adds a writer. Each start of a leaf is a writer of its own."""
 COUNTER_FULL = "the counter has too many rows; use one counter for each site or each month"
@@ -54,6 +52,7 @@ class Intake:
     def __init__(self, root: StoreComponents) -> None:
         self._root, self._replica = root, root.replica
         self._authors = RowAuthors()
+        self.crowded_counters = CrowdedCounters(root.replica, root.store)
         self.read_cost = 0
         """The work of reading stored rows for the present push, in the unit of shares.py."""
         self._stale_lead_ms: int | None = None
@@ -84,8 +83,7 @@ class Intake:
         keyspace = ranges.definition(owner[0])
         if not all(is_well_formed(row, keyspace.rules.sibling_tag) for row in rows):
             return Verdict.REFUSED, "a row is malformed"
-        is_claim = is_bridge_default(keyspace.name) and not self._root.keyspaces.is_used(keyspace.name)
-        if is_claim and (keyspace.id, b"") not in ranges.writable:
+        if self._would_take_name(keyspace.id, ranges):
             return Verdict.WAITS, f"the keyspace {keyspace.name!r} must first be created on a member"
         entries = [row.entry for row in rows]
         versions = siblings.KeyVersions(it for it in entries if it.keyspace == SIBLINGS_KEYSPACE).all
@@ -97,17 +95,24 @@ class Intake:
             return Verdict.REFUSED, "a row refers to a write in the future"
         if latest > limit:
             return Verdict.EARLY, "a write has a timestamp that the member's clock has not reached"
-        is_lww = keyspace.rules.sibling_tag is None
-        return self._check_counter(entries) if is_lww else self._check_versions(owner, entries)
+        if keyspace.rules.sibling_tag is None:
+            self.read_cost += self._repair_cost(owner, entries)
+            return self._check_counter(owner, entries)
+        stored = StoredVersions(self._root, self._authors, owner)
+        self.read_cost += stored.cost
+        return stored.objection([it for it in entries if it.keyspace == SIBLINGS_KEYSPACE])
 
     def store(self, turn: Turn, rows: list[Row], ranges: Ranges) -> list[Row]:
         """Merge the rows of one key, and return those whose content this member does not hold afterwards."""
         root, owner = self._root, rows[0].owner
         keyspace = ranges.definition(owner[0])
         record_keyspace_name(turn, self._replica, root.keyspaces, keyspace)
+        if keyspace.rules.sibling_tag is not None:
+            StoredVersions(root, self._authors, owner).delete_obsolete(turn)
         for row in rows:
             if not _removes_version(row):
-                self._merge(turn, row)
+                self._merge(turn, with_limited_ttl(row))
+        self._add_missing_counter(turn, rows)
         if removals := list(filter(_removes_version, rows)):
             self._remove_superseded(turn, owner, removals)
         adopted = AdoptedKey(owner, keyspace.rules.sibling_tag, [row.entry for row in rows])
@@ -119,59 +124,75 @@ class Intake:
         """Complete the repairs of the keys that a push has stored, before any leaf is told of them."""
         for repair in self._root.repairs:
             repair.finish_adoption(turn)
+        self.crowded_counters.save(turn)
 
-    def _check_counter(self, entries: list[Entry]) -> Objection | None:
+    def _would_take_name(self, keyspace: int, ranges: Ranges) -> bool:
+        """Return whether an upload would make an `lww` keyspace of a name that is meant for another policy."""
+        keyspaces, name = self._root.keyspaces, ranges.definition(keyspace).name
+        if was_dropped(name, keyspaces):
+            return not holds_keys(self._root.store, keyspace)
+        is_partial = (keyspace, b"") not in ranges.writable
+        return is_partial and is_bridge_default(name) and not keyspaces.is_used(name)
+
+    def _repair_cost(self, owner: FullKey, uploaded: list[Entry]) -> int:
+        """Return the work that an upload to an `lww` key causes in proportion to what the key already holds.
+
+        The repairs unpack and convert a packed collection, and search a former counter for hidden increments. If
+        the type of the key changes, its rows are forwarded to the leaves again.
+        """
+        own = [it for it in uploaded if it.keyspace == owner[0]]
+        entries = [*filter(None, [self._replica.newest(owner)]), *own]
+        cost = PACKED_MEMBER_COST * sum(map(_packed_member_count, entries))
+        if not (AdoptedKey(owner, None, uploaded).may_hide_rows or any(map(has_hidden_rows, entries))):
+            return cost
+        prefixes = {counters.counter_prefix(it) for it in entries}
+        if len(prefixes) > 1 or not all(it.is_counter and not it.is_deleted_counter for it in entries):
+            cost += sum(self._count_rows(COUNTERS_KEYSPACE, it, 2 * COUNTER_ROWS_MAX) for it in prefixes)
+        if any(map(has_hidden_rows, own)) and not all(map(is_header, entries)):
+            cost += self._count_rows(MEMBERS_KEYSPACE, prefix_of(owner), KEY_ROWS_MAX)
+        return cost
+
+    def _check_counter(self, owner: FullKey, entries: list[Entry]) -> Objection | None:
         """Return an objection if an upload would add a writer to a counter that has `COUNTER_ROWS_MAX` rows.
 
         Each read of a counter adds up all its rows. The rows of known writers can still be changed and reset.
         """
-        keys = {increment_key(it.key) for it in entries if it.keyspace == COUNTERS_KEYSPACE}
+        keys = {counters.increment_key(it.key) for it in entries if it.keyspace == COUNTERS_KEYSPACE}
         added = [key for key in keys if self._replica.newest((COUNTERS_KEYSPACE, key)) is None]
-        stored = chain.from_iterable(map(self._counter_keys, {key[:COUNTER_PREFIX_BYTES] for key in added}))
-        self.read_cost += (count := sum(1 for _ in islice(stored, COUNTER_ROWS_MAX)))
+        count = 0
+        for prefix in sorted({key[: counters.COUNTER_PREFIX_BYTES] for key in added}):
+            count += self._count_rows(COUNTERS_KEYSPACE, prefix, COUNTER_ROWS_MAX - count)
+            if 2 * count >= COUNTER_ROWS_MAX:
+                self.crowded_counters.add(owner, prefix)
+        self.read_cost += count
         return (Verdict.REFUSED, COUNTER_FULL) if count == COUNTER_ROWS_MAX else None
 
-    def _counter_keys(self, prefix: bytes) -> Iterator[FullKey]:
-        following = self._root.store.full_keys_after((COUNTERS_KEYSPACE, prefix))
-        return takewhile(lambda it: it[1].startswith(prefix), following)
+    def _count_rows(self, keyspace: int, prefix: bytes, limit: int) -> int:
+        following = self._root.store.full_keys_after((keyspace, prefix))
+        keys = takewhile(lambda it: it[0] == keyspace and it[1].startswith(prefix), following)
+        return sum(1 for _ in islice(keys, limit))
 
-    def _check_versions(self, owner: FullKey, entries: list[Entry]) -> Objection | None:
-        """Return an objection if an upload would give a key too many versions, or too large ones.
+    def _add_missing_counter(self, turn: Turn, rows: list[Row]) -> None:
+        """Create the counter if increments were merged under a key without an entry, where no set could cancel them.
 
-        A member must remain able to read all versions of the key, and to supersede them with one write.
+        As for a client's first increment, the entry loses against any other. If the upload itself says that the
+        counter is deleted or has expired, the increments are deleted instead.
         """
-        rows = newest_rows(self._replica, self._root.store, siblings.version_prefix(owner), corrupt=[])
-        sizes = {it.key: row_bytes(it) for it in rows}
-        old_bytes, uploaded = sum(sizes.values()), [it for it in entries if it.keyspace == SIBLINGS_KEYSPACE]
-        self.read_cost += 2 * (len(rows) + old_bytes // BYTES_PER_ROW)  # `store` reads them again
-        for entry in uploaded:  # either row may win
-            sizes[entry.key] = max(sizes.get(entry.key, 0), row_bytes(entry))
-        if sum(sizes.values()) > max(KEY_VERSIONS_BYTES_MAX, old_bytes):
-            return Verdict.REFUSED, "the versions of the key are too large"
-        stored, versions = siblings.KeyVersions(rows), siblings.KeyVersions(uploaded).all
-        named = list[siblings.Dot]()
-        for version in versions:
-            named += (version.name, version.counter), *version.seen.items(), *filter(None, [version.original])
-        known = {*stored.superseded, *(it.name for it in stored.all)} - stored.deleted.keys()
-        added = ({name for name, _ in named} - stored.deleted.keys()).union(it.name for it in versions)
-        if len(known | added) > max(VERSION_NAMES_MAX, len(known)):
-            return Verdict.REFUSED, "the key has too many versions"
-        return self._check_context(named)
-
-    def _check_context(self, named: list[siblings.Dot]) -> Objection | None:
-        """Return an objection if the `named` dots include a member's write that this member does not have.
-
-        If that write has yet to be made, a context that names it would supersede it in advance.
-        """
-        replica = self._replica
-        for name, counter in named:
-            for origin in self._authors.of(name, replica.versions.vector):
-                is_unknown = counter > replica.versions.max_seq_of(origin)
-                if is_unknown and origin == replica.origin:
-                    return Verdict.REFUSED, "a write follows one that the member has not made"
-                if is_unknown and not is_closed(origin, replica, self._root.cluster):
-                    return Verdict.WAITS, "a write follows one that the member has not received yet"
-        return None
+        replica, owner = self._replica, rows[0].owner
+        keys = sorted(
+            {counters.increment_key(it.hidden_key) for it in rows if it.hidden_keyspace == COUNTERS_KEYSPACE}
+        )
+        if not keys or replica.newest_or_error(owner) is not None:
+            return
+        pairs = ((COUNTERS_KEYSPACE, key + suffix) for key in keys for suffix in (b"", counters.RESET_SUFFIX))
+        shares = counters.shares_in(filter(None, map(replica.newest, pairs)))
+        hidden = [share.row for share in shares if share.has_increments]
+        if not all(it.entry.is_live_at(replica.digests.swept_ms) for it in rows if not it.hidden_keyspace):
+            for row in hidden:
+                self._root.counter_reset.delete_row(turn, row)
+        elif hidden and (counter := counters.counter_of(hidden[0])):
+            fields = counters.counter_fields(0, counter.expires_ms, 0, EARLIEST_HLC, is_weak=True)
+            replica.put(turn, owner, *fields)
 
     def _remove_superseded(self, turn: Turn, owner: FullKey, removals: list[Row]) -> None:
         """Merge the uploaded removals of a key's version rows, except those of live versions.
@@ -242,6 +263,13 @@ class Intake:
 
 def _removes_version(row: Row) -> bool:
     return row.hidden_keyspace == SIBLINGS_KEYSPACE and row.value is None
+
+
+def _packed_member_count(entry: Entry) -> int:
+    if entry.value and packed.packed_kind(entry.value):
+        with suppress(packed.MalformedValue):
+            return len(packed.decode(entry.value))
+    return 0
 
 
 def _has_content(current: Entry | None, entry: Entry) -> bool:

@@ -52,6 +52,11 @@ def is_within(full_key: FullKey, spans: Iterable[FullKey]) -> bool:
     return any(keyspace == full_key[0] and full_key[1].startswith(prefix) for keyspace, prefix in spans)
 
 
+def was_dropped(name: str, keyspaces: Keyspaces) -> bool:
+    """Return whether a name means an implicit `lww` keyspace because a keyspace of another policy was dropped."""
+    return not keyspaces.by_name(name) and bool(keyspaces.other_ids_for(name))
+
+
 def resolve_grants(rights: Rights, keyspaces: Keyspaces) -> tuple[list[Range], list[str]]:
     """Return a user's ranges, and the grants on keys that a leaf cannot hold."""
     ranges, unreplicated = [], []
@@ -60,7 +65,8 @@ def resolve_grants(rights: Rights, keyspaces: Keyspaces) -> tuple[list[Range], l
             unreplicated.append(grant.arguments())
         elif grant.scope is Scope.KEYS and not is_local_keyspace(grant.keyspace):
             keyspace = keyspaces.resolve(grant.keyspace)
-            if isinstance(keyspace, RequestError) or keyspace.rules.has_voters:
+            is_gone = was_dropped(grant.keyspace, keyspaces) and not keyspaces.is_used(grant.keyspace)
+            if isinstance(keyspace, RequestError) or keyspace.rules.has_voters or is_gone:
                 unreplicated.append(grant.arguments())
             else:
                 is_created = keyspace.id != DEFAULT_ID and keyspace in keyspaces.by_name(keyspace.name)

@@ -22,6 +22,8 @@ LEAF_BURST_S = 2.0
 REQUEST_COST = 20
 UPLOADED_ROW_COST = 10
 """The cost of one uploaded row, in rows read. It limits a leaf to uploading 2,000 rows a second."""
+PACKED_MEMBER_COST = 5
+"""The cost of unpacking one member of a collection that is stored as one value, and of making it a row."""
 BYTES_PER_ROW = 256
 """The payload bytes that cost as much as reading one row. This limits a leaf to 5 MB a second."""
 

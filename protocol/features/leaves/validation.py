@@ -5,9 +5,11 @@ A hidden row names its key twice, by a hash in its own key and in its value, and
 
 from __future__ import annotations
 
-from math import isnan
+from msgspec.structs import replace
 
+from ...clock import timestamp_ms
 from ...collections import layout as collections
+from ...collections.index import score_of
 from ...collections.layout import CollectionKind
 from ...core.rows import Entry
 from ...expiry_encoding import COUNTER_REFRESHES_MIN, TIME_MS_MAX
@@ -15,7 +17,7 @@ from ...keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLIN
 from ...kv.conflicts import siblings
 from ...kv.conflicts.row_names import ROW_NAME_BYTES
 from ...kv.counters import layout as counters
-from ...limits import VALUE_BYTES_MAX, VERSION_BYTES_MAX
+from ...limits import TTL_MS_MAX, VALUE_BYTES_MAX, VERSION_BYTES_MAX
 from .messages import Row
 from .rows import owner_of
 
@@ -37,6 +39,25 @@ def is_well_formed(row: Row, sibling_tag: int | None) -> bool:
     if entry.keyspace == MEMBERS_KEYSPACE:
         return _is_collection_row(row, entry)
     return entry.keyspace == COUNTERS_KEYSPACE and _is_counter_row(entry)
+
+
+def with_limited_ttl(row: Row) -> Row:
+    """Return a well-formed row whose key expires at most `TTL_MS_MAX` after the row was written.
+
+    A longer TTL is shortened and not refused, because Redis clients of a leaf may set one. The fields of a hash have
+    no such limit.
+    """
+    entry, limit_ms = row.entry, timestamp_ms(row.hlc) + TTL_MS_MAX
+    if entry.keyspace == MEMBERS_KEYSPACE:
+        if collections.row_kind(entry.key) is not None or collections.deadline_of(entry) <= limit_ms:
+            return row
+        written, commanded = collections.written_of(entry), collections.command_timestamp_of(entry)
+        return replace(row, value=collections.encode_ttl(written, row.key, limit_ms, commanded))
+    if row.hidden_keyspace or counters.expiry_of(entry) <= limit_ms:
+        return row
+    if entry.is_deleted_counter:
+        return replace(row, value=b"%b %d" % ((row.value or b"").rpartition(b" ")[0], limit_ms))
+    return replace(row, expires_ms=limit_ms)
 
 
 def latest_timestamp(entry: Entry) -> int:
@@ -91,10 +112,18 @@ def _is_collection_row(row: Row, entry: Entry) -> bool:
         return entry.key.startswith(prefix) and len(entry.key) == collections.ROW_KEY_BYTES
     try:
         member = collections.decode_member(entry)
-        is_valid = kind is not CollectionKind.ZSET or not isnan(float(member.value))
-    except (collections.MalformedRow, ValueError):
+    except collections.MalformedRow:
         return False
-    return is_valid and entry.key == collections.member_key(prefix, kind, member.name)
+    return _is_member(member, kind) and entry.key == collections.member_key(prefix, kind, member.name)
+
+
+def _is_member(member: collections.CollectionMember, kind: CollectionKind) -> bool:
+    if len(member.name) + len(member.value) > VALUE_BYTES_MAX:
+        return False
+    if kind is CollectionKind.HASH:
+        return True
+    is_valid = not member.value if kind is CollectionKind.SET else score_of(member.value) is not None
+    return is_valid and not member.expires_ms
 
 
 def _is_counter_row(entry: Entry) -> bool:

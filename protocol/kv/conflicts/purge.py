@@ -25,12 +25,13 @@ from ...core.turn import Turn
 from ...gc.orphan_entry_rewrite import is_closed
 from ...keyspaces.definitions import SIBLINGS_KEYSPACE, SYSTEM_KEYSPACE
 from ...keyspaces.index import Keyspaces
-from ...limits import DELETED_KEYS_KEPT_MAX, GC_ROWS_MIN
+from ...limits import DELETED_KEYS_KEPT_MAX, DELETED_VERSION_ROWS_KEPT, GC_ROWS_MAX, GC_ROWS_MIN
 from ...membership.cluster_view import ClusterView
 from ...replica.entry import dead_since_ms
 from ...replica.gc_horizon import gc_flag_key
 from ...replica.replica import Replica
 from ...replica.store import CorruptRow, Origin, Store
+from ...types import FullKey
 from ...versions import PURGE_SINCE, SUPERSEDED_VERSIONS_SINCE
 from .erasure import ValueEraser
 from .row_names import RowAuthors
@@ -73,6 +74,25 @@ class DeadKeyPurger:
             self._remaining.pop()
         return not self._remaining
 
+    def purge_excess(self, turn: Turn, full_key: FullKey, versions: KeyVersions, cutoff_ms: int) -> None:
+        """Purge the old tombstones of a key's version rows beyond the newest `DELETED_VERSION_ROWS_KEPT`."""
+        deleted, replica, prefix = versions.deleted, self._replica, version_prefix(full_key)
+        oldest = sorted(deleted, key=lambda name: (deleted[name], name))[:-DELETED_VERSION_ROWS_KEPT]
+        unnamed = [name for name in oldest if name not in versions.superseded]
+        if not unnamed or not self._enable_gc(turn, SIBLINGS_KEYSPACE):
+            return
+        for name in unnamed[: max(0, GC_ROWS_MAX - len(turn.rows))]:
+            tombstone = replica.newest((SIBLINGS_KEYSPACE, prefix + name))
+            if tombstone and dead_since_ms(tombstone) <= cutoff_ms and self._is_unneeded(tombstone):
+                replica.drop(turn, tombstone)
+                replica.record_purged(turn, tombstone)
+
+    def _is_unneeded(self, tombstone: Entry) -> bool:
+        replica, full_key = self._replica, (tombstone.keyspace, tombstone.key)
+        if replica.is_staged(full_key) or not replica.is_durable(tombstone) or replica.must_keep(tombstone):
+            return False
+        return not any(scan.needs(tombstone) for scan in replica.scans.values())
+
     def _old_tombstones(self, keyspace: int, cutoff_ms: int, count: int) -> list[Entry]:
         swept_ms = self._replica.digests.swept_ms
         last_ms = self._store.nth_newest_tombstone_ms(keyspace, swept_ms, self._retained_count)
@@ -88,9 +108,7 @@ class DeadKeyPurger:
 
     def _try_purge(self, turn: Turn, tombstone: Entry, cutoff_ms: int) -> bool:
         replica, full_key = self._replica, (tombstone.keyspace, tombstone.key)
-        if replica.is_staged(full_key) or not replica.is_durable(tombstone) or replica.must_keep(tombstone):
-            return False
-        if any(scan.needs(tombstone) for scan in replica.scans.values()):
+        if not self._is_unneeded(tombstone):
             return False
         is_row = tombstone.keyspace == SIBLINGS_KEYSPACE
         prefix = tombstone.key[:ROW_PREFIX_BYTES] if is_row else version_prefix(full_key)
@@ -148,7 +166,7 @@ class DeadKeyPurger:
 
 
 class PlaceholderScan:
-    """Makes each placeholder show whether its key is live, and finds overwritten values that are not erased.
+    """Makes each placeholder show whether its key is live, and finds the values and tombstones that it can lose.
 
     Until all members support purging, a delete leaves a placeholder that is no ordinary tombstone. A placeholder can
     also be wrong after concurrent writes, or after a crash before `SiblingRepair` was allowed to write.
@@ -164,7 +182,9 @@ class PlaceholderScan:
         cluster: ClusterView,
         repair: SiblingRepair,
         eraser: ValueEraser,
+        purger: DeadKeyPurger,
     ) -> None:
+        self._purger = purger
         self._replica, self._keyspaces, self._store = replica, keyspaces, store
         self._cluster, self._repair, self._eraser = cluster, repair, eraser
         self._remaining: list[int] = []
@@ -199,8 +219,11 @@ class PlaceholderScan:
     def _correct(self, turn: Turn, entry: Entry, cutoff_ms: int) -> None:
         full_key = entry.keyspace, entry.key
         if self._replica.is_mirrored(full_key):
+            rows = newest_rows(self._replica, self._store, version_prefix(full_key))
+            self._purger.purge_excess(turn, full_key, KeyVersions(rows), cutoff_ms)
             return
         versions = self._repair.reveal_if_live(turn, full_key, entry.expires_ms)
+        self._purger.purge_excess(turn, full_key, versions, cutoff_ms)
         if versions.live:
             should_erase = entry.node == self._replica.origin[0] and versions.overwritten
             if should_erase and not self._eraser.schedule(full_key, entry.expires_ms):

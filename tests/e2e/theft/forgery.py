@@ -35,6 +35,20 @@ def version_row(
     return Row(*owner, hlc=hlc, value=body, hidden_keyspace=SIBLINGS_KEYSPACE, hidden_key=key)
 
 
+def increment_row(owner: FullKey, hlc: int, name: int, amount: int) -> Row:
+    counter = Entry(*owner, hlc, b"", 0, 0, b"0", counters.FIRST_GENERATION)
+    key = counters.counter_prefix(counter) + name.to_bytes(16)
+    value = b"%d %b" % (amount, counters.counter_id(counter))
+    return Row(*owner, 0, hlc, value, hidden_keyspace=COUNTERS_KEYSPACE, hidden_key=key)
+
+
+def member_row(owner: FullKey, hlc: int, kind: CollectionKind, value: bytes = b"") -> Row:
+    member = CollectionMember(b"name", value, order=collections.order_of(hlc, 0))
+    key = collections.member_key(collections.prefix_of(owner), kind, member.name)
+    body = collections.encode_member(hlc, owner[1], member)
+    return Row(*owner, 0, hlc, body, hidden_keyspace=MEMBERS_KEYSPACE, hidden_key=key)
+
+
 class Forger:
     """Makes uploads for a key, whose hidden rows may belong to another one."""
 

@@ -180,7 +180,7 @@ def test_removing_a_live_version_does_not_restart_the_watches_of_others(scene: S
 
 
 def test_extreme_rows_do_not_break_a_listing_of_all_sites(scene: Scene) -> None:
-    """The commands show a key from 1970 that expires in 36 million years."""
+    """The commands show a key from 1970 that asks to expire in 36 million years."""
     thief = scene.thief().open()
     row = Row(thief.keyspaces["sales"], b"shop1/\x1b[2J", hlc=1, value=b"\x1b[2J", expires_ms=TIME_MS_MAX)
     assert thief.push([row]).count == 1

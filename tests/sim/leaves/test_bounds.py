@@ -2,16 +2,28 @@
 
 import pytest
 
-from peernode.protocol.access.rights import Level
+from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.access.rows import AccessRow
 from peernode.protocol.clock import JUMP_HOLD_S
+from peernode.protocol.collections import packed
+from peernode.protocol.collections.layout import HEADERS, CollectionKind, CollectionMember
 from peernode.protocol.core.disk import DiskState
 from peernode.protocol.features.leaves import intake, presence, session
 from peernode.protocol.features.leaves.link import REFUSED_KEYSPACE
+from peernode.protocol.features.leaves.messages import Row
 from peernode.protocol.features.leaves.session import QUEUED_BYTES_MAX, WINDOW_BYTES
 from peernode.protocol.features.leaves.shares import LEAF_BURST_S, LEAF_ROWS_PER_S, UPLOADED_ROW_COST
-from peernode.protocol.inputs import DiskChecked, PutMany
+from peernode.protocol.inputs import (
+    CreateKeyspace,
+    Delete,
+    DiskChecked,
+    DropKeyspace,
+    Put,
+    PutMany,
+    WriteMembers,
+)
 
+from ...e2e.theft.forgery import increment_row
 from ..cluster.hosts import Host
 from .fleet import GC_AGE_S
 from .scripts import DATA, PRICE, SALE
@@ -167,3 +179,67 @@ def test_an_absence_counts_from_the_end_of_the_link_across_restarts(monkeypatch)
     leaf = known(world, world.a)
     assert (leaf.is_connected, leaf.is_orphaned) == (False, False)
     assert crashed_ms - 10_000 < leaf.last_contact_ms <= crashed_ms
+
+
+def test_an_increment_counts_on_a_member_that_lacks_its_counter():
+    """The counter has not arrived there yet. Once it has, the increment is added to it."""
+    world, key = World(members=2), ("data", b"a/c")
+    first, second = world.members
+    world.crash(second)
+    world.increment(first, key)
+    world.until(lambda: world.read(world.a, key) == {b"1"}, 2, "the leaf lacks the counter")
+    world.crash(first)
+    world.boot(second)
+    world.advance(15)
+    world.increment(world.a, key)
+    world.redials = True
+    world.redial(world.a)
+    world.until(lambda: world.read(second, key) == {b"1"}, 20, "the increment is invisible")
+    world.boot(first)
+    world.finish()
+    assert world.read(first, key) == {b"2"}
+
+
+@pytest.mark.parametrize("was_lww", [False, True])
+@pytest.mark.parametrize("policy", ["manual", "fww"])
+def test_a_leaf_does_not_take_the_name_of_a_dropped_keyspace(policy, was_lww):
+    """That also holds if the name had been an `lww` keyspace before it was created."""
+    world = World(members=1)
+    hub, key = world.members[0], ("scans", b"a/1")
+    if was_lww:
+        world.ask(hub, Put, *key, b"")
+        world.ask(hub, Delete, *key)
+    created = world.ask(hub, CreateKeyspace, "scans", policy).definition
+    world.on_sent = lambda *_: None  # it knows only the usual keyspaces
+    world.redials = True
+    world.change_access(AccessRow("a", False, Permission(Level.WRITE, Scope.KEYS, "scans", b"")))
+    world.until(lambda: world.may(world.a, Level.WRITE, key), 5, "the grant does not arrive")
+    world.ask(hub, DropKeyspace, "scans", created.id)
+    world.advance(2)
+    world.handle(world.a, Put(lambda _: None, *key, b"1"))
+    world.advance(2)
+    assert world.ask(hub, CreateKeyspace, "scans", policy).is_new
+    world.until(lambda: world.may(world.a, Level.WRITE, key), 5, "the grant does not return")
+
+
+@pytest.mark.parametrize("stored", ["packed set", "former counter", "former set"])
+def test_a_small_upload_pays_for_the_stored_rows_that_it_makes_the_member_read(stored):
+    """The member reads them after the push, to repair the key or to forward it."""
+    world, owner, count = World(members=1), (DATA, b"a/big"), 300
+    hub, names = world.members[0], [b"%d" % it for it in range(count)]
+    parts, hlc = hub.node.components, hub.node.components.clock.last
+    upload = Row(*owner, 0, hlc, HEADERS[CollectionKind.SET], refreshes=1)
+    if stored == "packed set":
+        value = packed.pack(CollectionKind.SET, [CollectionMember(it, b"") for it in names])
+        world.ask(hub, Put, "data", owner[1], value)
+    elif stored == "former counter":
+        hub.disk.apply(tuple(increment_row(owner, hlc, it, 1).entry for it in range(count)))
+        upload = Row(*owner, 0, hlc, None)
+    else:
+        world.ask(
+            hub, WriteMembers, "data", owner[1], CollectionKind.SET, tuple((it, b"", 0) for it in names)
+        )
+        world.ask(hub, Put, "data", owner[1], b"text")
+    judge = intake.Intake(parts)
+    assert judge.objection([upload], world.a.node.components.uplink.mirror.ranges, hlc) is None
+    assert judge.read_cost >= count

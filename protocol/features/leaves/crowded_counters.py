@@ -1,0 +1,40 @@
+"""Remembers the counters that uploads have found at least half full, so that `health` can warn in time."""
+
+from __future__ import annotations
+
+from ...core.stored_state import StoredState
+from ...core.turn import Turn
+from ...kv.counters.layout import counter_prefix
+from ...replica.replica import Replica
+from ...replica.store import Store
+from ...types import FullKey
+
+CROWDED_META_KEY = "crowded counters"
+CROWDED_COUNTERS_MAX = 16
+"""The counters that are remembered. One that is left out returns with its next new writer."""
+
+
+class CrowdedCounters:
+    """The most recently found of these counters, each with the prefix of the rows of that generation."""
+
+    def __init__(self, replica: Replica, store: Store) -> None:
+        self._replica, self._stored = replica, StoredState(CROWDED_META_KEY)
+        self._found = StoredState.decode(store.get_meta(CROWDED_META_KEY), list[tuple[FullKey, bytes]])
+
+    def add(self, owner: FullKey, prefix: bytes) -> None:
+        if (owner, prefix) not in self._found:
+            self._found = [*self._found, (owner, prefix)][-CROWDED_COUNTERS_MAX:]
+            self._stored.is_outdated = True
+
+    def save(self, turn: Turn) -> None:
+        if self._stored.is_outdated:
+            self._stored.stage(turn, self._found)
+
+    def live_at(self, time_ms: int) -> list[FullKey]:
+        """Return the keys of those that have not been deleted or replaced, and have not expired."""
+        entries = ((self._replica.newest(owner), prefix) for owner, prefix in self._found)
+        return [
+            (entry.keyspace, entry.key)
+            for entry, prefix in entries
+            if entry and entry.is_counter and entry.is_live_at(time_ms) and counter_prefix(entry) == prefix
+        ]

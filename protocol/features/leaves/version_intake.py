@@ -1,0 +1,128 @@
+"""Bounds the version rows that uploads add to a key of an `fww` or `manual` keyspace.
+
+Each start of a leaf writes a row of its own (see kv/conflicts/siblings.py). A member deletes the rows of its earlier
+starts itself, but a leaf cannot tell which rows were its own, so the member that takes an upload deletes them.
+"""
+
+from __future__ import annotations
+
+from ...core.rows import Entry
+from ...core.turn import Turn
+from ...expiry_encoding import EARLIEST_HLC
+from ...gc.orphan_entry_rewrite import is_closed
+from ...keyspaces.definitions import SIBLINGS_KEYSPACE
+from ...kv.conflicts.row_names import ROW_NAME_BYTES, RowAuthors
+from ...kv.conflicts.siblings import ROW_PREFIX_BYTES, Dot, KeyVersions, version_prefix
+from ...kv.conflicts.version_rows import delete_row, newest_rows
+from ...limits import CONTEXT_ROWS_MAX
+from ...replica.entry import row_bytes
+from ...store_wiring import StoreComponents
+from ...types import FullKey
+from .link import PAYLOAD_BYTES_MAX
+from .messages import Verdict
+from .shares import BYTES_PER_ROW
+
+VERSION_NAMES_MAX = CONTEXT_ROWS_MAX - 64
+"""The most row names in the versions of a key. With more, a member's write could not supersede them all."""
+KEY_VERSIONS_BYTES_MAX = PAYLOAD_BYTES_MAX
+"""The total size of a key's version rows beyond which an upload may not enlarge them. Each read needs them all."""
+SUPERSEDED_ROWS_KEPT = 24
+"""The newest superseded rows of leaves that a key keeps.
+
+A running leaf can write its row again, and a member that lags should get a later version before the delete.
+"""
+ABSENT_NAMES_MAX = 128
+"""How many names of leaves' rows the contexts of a key may have without those rows. A few may be on their way."""
+READS_PER_UPLOAD = 4
+"""How often an upload makes a member read the versions of its key: to check, store, repair and erase them."""
+
+
+class StoredVersions:
+    """The version rows of one key on a member, and the names among them that the next upload deletes."""
+
+    def __init__(self, root: StoreComponents, authors: RowAuthors, owner: FullKey) -> None:
+        self._root, self._replica, self._authors = root, root.replica, authors
+        self._prefix = version_prefix(owner)
+        rows = newest_rows(self._replica, root.store, self._prefix, corrupt=[])
+        self._rows = {row.key[ROW_PREFIX_BYTES:]: row for row in rows}
+        self._versions = KeyVersions(rows)
+        self._obsolete = self._obsolete_names() + self._absent_names()
+
+    @property
+    def cost(self) -> int:
+        """The work of reading these rows for one upload, in the unit of shares.py."""
+        size = sum(map(row_bytes, self._rows.values()))
+        return READS_PER_UPLOAD * (len(self._rows) + size // BYTES_PER_ROW)
+
+    def objection(self, uploaded: list[Entry]) -> tuple[Verdict, str] | None:
+        """Return an objection if the `uploaded` rows would give the key too many versions, or too large ones.
+
+        A member must remain able to read all versions of the key, and to supersede them with one write.
+        """
+        stored, gone = self._versions, {*self._versions.deleted, *self._obsolete}
+        sizes = {name: row_bytes(row) for name, row in self._rows.items()}
+        old_bytes = sum(sizes.values())
+        sizes |= dict.fromkeys(self._obsolete, 0)
+        for entry in uploaded:  # either row may win
+            name = entry.key[ROW_PREFIX_BYTES:]
+            sizes[name] = max(sizes.get(name, 0), row_bytes(entry))
+        if sum(sizes.values()) > max(KEY_VERSIONS_BYTES_MAX, old_bytes):
+            return Verdict.REFUSED, "the versions of the key are too large"
+        versions, named = KeyVersions(uploaded).all, list[Dot]()
+        for version in versions:
+            named += (version.name, version.counter), *version.seen.items(), *filter(None, [version.original])
+        known = {*stored.superseded, *(it.name for it in stored.all)} - gone
+        added = ({name for name, _ in named} - gone).union(it.name for it in versions)
+        if len(known | added) > max(VERSION_NAMES_MAX, len(known)):
+            return Verdict.REFUSED, "the key has too many versions"
+        return self._check_context(named)
+
+    def delete_obsolete(self, turn: Turn) -> None:
+        """Stage tombstones for the obsolete names, which later writes then leave out of their contexts.
+
+        Each tombstone loses against a later write to its row. That of an absent row loses against any write.
+        """
+        for name in self._obsolete:
+            full_key, row = (SIBLINGS_KEYSPACE, self._prefix + name), self._rows.get(name)
+            if self._replica.newest_or_error(full_key) != row:
+                continue
+            if row is None:
+                self._replica.put(turn, full_key, None, 0, EARLIEST_HLC)
+            else:
+                delete_row(self._replica, turn, row)
+
+    def _obsolete_names(self) -> list[bytes]:
+        """Return the superseded rows of leaves, except the newest ones and those with a later version on its way."""
+        superseded, is_retracted = self._versions.superseded, self._replica.retractions.is_retracted
+        ages = sorted(
+            (it.timestamp, it.name)
+            for it in self._versions.all
+            if it.counter == superseded.get(it.name) and self._is_of_leaf(it.name)
+        )
+        return [name for _, name in ages[:-SUPERSEDED_ROWS_KEPT] if not is_retracted(self._rows[name])]
+
+    def _absent_names(self) -> list[bytes]:
+        """Return the names that contexts have without a row, if there are too many.
+
+        A leaf that was away brings such names back after their tombstones were purged.
+        """
+        absent = [it for it in self._versions.superseded if it not in self._rows and self._is_of_leaf(it)]
+        return absent if len(absent) > ABSENT_NAMES_MAX else []
+
+    def _is_of_leaf(self, name: bytes) -> bool:
+        return len(name) == ROW_NAME_BYTES and not self._authors.of(name, self._replica.versions.vector)
+
+    def _check_context(self, named: list[Dot]) -> tuple[Verdict, str] | None:
+        """Return an objection if the `named` dots include a member's write that this member does not have.
+
+        If that write has yet to be made, a context that names it would supersede it in advance.
+        """
+        replica = self._replica
+        for name, counter in named:
+            for origin in self._authors.of(name, replica.versions.vector):
+                is_unknown = counter > replica.versions.max_seq_of(origin)
+                if is_unknown and origin == replica.origin:
+                    return Verdict.REFUSED, "a write follows one that the member has not made"
+                if is_unknown and not is_closed(origin, replica, self._root.cluster):
+                    return Verdict.WAITS, "a write follows one that the member has not received yet"
+        return None
