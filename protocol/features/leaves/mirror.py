@@ -53,6 +53,13 @@ class MirrorState(msgspec.Struct):
     refusal: str = ""
     """The reason for the most recent move of a write to `REFUSED_KEYSPACE`."""
     cluster: bytes = b""
+    member: bytes = b""
+    """The member that `reached` stems from."""
+    rolled_back: bytes = b""
+    """A member that has lost its own receipt, until this leaf has offered it its writes again.
+
+    It runs on an older disk, and its version vector may claim writes that it no longer has.
+    """
     is_moving: bool = False
     """Whether the stored rows are being erased because they stem from another cluster or user."""
     was_writable: list[FullKey] = []
@@ -105,6 +112,7 @@ class Mirror:
             self.state.is_erasing |= durable.is_erasing
             self.state.is_moving |= durable.is_moving
             self.state.is_regranted |= durable.is_regranted
+            self.state.rolled_back = self.state.rolled_back or durable.rolled_back
 
     def is_mirrored(self, full_key: FullKey) -> bool:
         """Return whether the members, and not this leaf, repair a user key."""

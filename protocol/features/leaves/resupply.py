@@ -9,6 +9,7 @@ from ...clock import COUNTER_BITS
 from ...core.turn import Turn
 from ...replica.store import Origin
 from ...store_wiring import StoreComponents
+from ...types import NodeId
 from .mirror import Mirror
 from .ranges import is_within
 from .refused import Refusal
@@ -40,8 +41,7 @@ class Resupply:
     @property
     def lost_origin(self) -> Origin | None:
         """An origin of which this leaf may have lost rows that it has not examined yet."""
-        ended = self._outbox.ended_heads
-        return next((it for it, head in ended.items() if self._examined(it) < head), None)
+        return next((it for it, last in self._lost_until().items() if self._examined(it) < last), None)
 
     @property
     def is_review_due(self) -> bool:
@@ -54,8 +54,10 @@ class Resupply:
         rows = list(islice(self._root.store.by_origin(origin, self._examined(origin), corrupt=[]), STEP_ROWS))
         for entry in rows:
             if self._root.replica.is_newest(entry) and self._mirror.may_supply(entry):
-                self._outbox.requeue(turn, entry)
-        self._supplied[origin] = rows[-1].seq if rows else self._outbox.ended_heads[origin]
+                self._outbox.requeue(turn, entry, is_unseen=True)
+        self._supplied[origin] = rows[-1].seq if rows else self._lost_until()[origin]
+        if self._state.rolled_back and self.lost_origin is None:
+            self._state.rolled_back, self._mirror.stored.is_outdated = b"", True
 
     def review_step(self, turn: Turn) -> None:
         """Retry the next refused writes, and forget those of an earlier enrollment that the cluster has."""
@@ -73,8 +75,15 @@ class Resupply:
             self._mirror.stored.is_outdated |= self._state.is_regranted
             self._state.is_regranted = False
 
+    def _lost_until(self) -> Mapping[Origin, int]:
+        if not (member := NodeId(self._state.rolled_back)):
+            return self._outbox.ended_heads
+        held = self._root.replica.versions.max_seqs_of(member)
+        return {**self._outbox.ended_heads, **{(member, lineage): seq for lineage, seq in held}}
+
     def _examined(self, origin: Origin) -> int:
-        return max(self._supplied.get(origin, 0), self._outbox.member_heads.get(origin, 0))
+        seen = 0 if origin[0] == self._state.rolled_back else self._outbox.member_heads.get(origin, 0)
+        return max(self._supplied.get(origin, 0), seen)
 
     def _may_retry(self, refusal: Refusal, time_ms: int) -> bool:
         """A write from before the GC horizon is not retried, because it could undo a delete that was purged."""

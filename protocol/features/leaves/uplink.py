@@ -200,6 +200,10 @@ class Uplink(Component):
             self._state.is_erasing or self._resupply.lost_origin is not None or self._resupply.is_review_due
         )
 
+    @property
+    def _may_make_requests(self) -> bool:
+        return not self._state.is_moving and self._resupply.lost_origin is None
+
     # Hooks
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
@@ -217,10 +221,9 @@ class Uplink(Component):
         if self._awaited.is_pending or connection is None or not connection.is_open:
             return inf
         step_at_s = self._step_at_s if self._has_local_work else inf
-        if self._state.is_moving:
+        if not self._may_make_requests:
             return step_at_s
         push_at_s = inf if connection.push else min(connection.push_at_s, self._waiting.retry_at_s)
-        push_at_s = push_at_s if self._resupply.lost_origin is None else inf
         return min(step_at_s, push_at_s, inf if connection.round else connection.round_at_s)
 
     def tick(self, turn: Turn) -> None:
@@ -322,7 +325,7 @@ class Uplink(Component):
             if now_s >= self._step_at_s and not self._awaited.is_pending and self._has_local_work:
                 self._step_at_s = now_s + STEP_S
                 self._work_locally(turn)
-            if len(turn.rows) == rows and not self._state.is_moving:
+            if len(turn.rows) == rows and self._may_make_requests:
                 self._make_requests(turn, connection)
         self._settle(turn, rows)
 
@@ -338,7 +341,7 @@ class Uplink(Component):
 
     def _make_requests(self, turn: Turn, connection: Connection) -> None:
         now_s = turn.now.mono_s
-        if connection.push is None and self._resupply.lost_origin is None:
+        if connection.push is None:
             if now_s >= self._waiting.retry_at_s and not self._awaited.is_pending:
                 self._waiting.retry(turn)
                 connection.push_at_s = now_s + STEP_S
@@ -436,6 +439,11 @@ class Uplink(Component):
         self.mirror.set_grants(opened, connection.cluster, is_other_cluster=is_other_cluster)
         self._resupply.begin(turn, opened.horizons)
         self._waiting.retry_soon(turn)
+        self._outbox.set_progress(opened.progress)
+        if connection.member == self._state.member and self._outbox.reached < self._state.reached:
+            self._state.rolled_back = connection.member
+        self.mirror.stored.is_outdated |= connection.member != self._state.member
+        self._state.member = connection.member
         self._set_progress(turn, opened.progress)
 
     def _follow_clock(self, turn: Turn, connection: Connection, update: Update) -> None:

@@ -129,3 +129,20 @@ def test_a_key_that_waits_delays_only_itself_and_its_commit(restarts):
     assert [it[:2] for it in status(world).waiting_keys] == [DOCUMENT]
     world.finish()
     assert (status(world).waiting_keys, world.read(second, DOCUMENT)) == ((), {edit})
+
+
+def test_a_hub_on_an_older_disk_gets_back_what_it_had_changed():
+    """Nothing tells the hub of the rollback, so its version vector soon claims the lost writes."""
+    world = World(members=1)
+    (hub,), leaf = world.members, world.a
+    disk, sale = hub.disk.copy(), world.put(leaf, SALE)
+    world.put(leaf, OTHER)
+    world.increment(hub, COUNTER)
+    world.advance(0.5)
+    world.touch(hub, SALE)
+    corrected = world.put(hub, OTHER)
+    world.increment(leaf, COUNTER)
+    world.advance(0.5)
+    world.restart(hub, disk)
+    world.finish()
+    assert [world.read(hub, key) for key in (SALE, OTHER, COUNTER)] == [{sale}, {corrected}, {b"2"}]
