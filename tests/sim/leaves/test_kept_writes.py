@@ -8,7 +8,7 @@ from peernode.protocol.features.leaves.link import REFUSED_KEYSPACE
 from peernode.protocol.inputs import Delete
 
 from .fleet import usual_grants
-from .scripts import OTHER, SALE, THIRD, cut, purge
+from .scripts import OTHER, PRICE, SALE, THIRD, cut, purge
 from .world import LONG_MS, World
 
 COUNTER, SET, DOCUMENT = ("data", b"a/c"), ("data", b"a/s"), ("both", b"a/1")
@@ -144,5 +144,8 @@ def test_a_hub_on_an_older_disk_gets_back_what_it_had_changed():
     world.increment(leaf, COUNTER)
     world.advance(0.5)
     world.restart(hub, disk)
+    world.advance(1)
+    for _ in range(30):
+        world.put(hub, PRICE)
     world.finish()
     assert [world.read(hub, key) for key in (SALE, OTHER, COUNTER)] == [{sale}, {corrected}, {b"2"}]
