@@ -78,7 +78,10 @@ class LeafClaims(NodeClaims):
         elif trouble := self._notes.member_trouble:
             text = f"this leaf may miss changes, because its member {member} {trouble}"
             yield problem("members", "uplink", text, f"on {member}: peernode health")
-        for text in self._unfilled_reasons() or [NOT_COMPARED] * self._is_comparing():
+        if status.damage:
+            remedy = f"write the key again, or start a member that has it; on {member}: peernode health"
+            yield problem("sync", "damage", status.damage, remedy)
+        for text in self._unfilled_reasons() or [NOT_COMPARED] * (self._is_comparing() and not status.damage):
             yield problem("sync", text, text, "wait, and see: peernode sync status")
         if status.upload_problem:
             text = f"the member accepts no uploads for now: {status.upload_problem}"
@@ -218,6 +221,8 @@ class LeafClaims(NodeClaims):
             return [self._cut_off_reason()]
         if standing.problem:
             return [f"the member {self._member_name} {standing.problem}"]
+        if damage := self._uplink.status().damage:
+            return [damage]
         return self._unfilled_reasons() or [NOT_COMPARED] * self._is_comparing()
 
     def _upload_reasons(self) -> list[str]:

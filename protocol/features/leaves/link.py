@@ -161,6 +161,7 @@ class UplinkStatus(msgspec.Struct, frozen=True):
     refusal: str = ""  # the reason for the most recent move of a write to `REFUSED_KEYSPACE`
     refused_keys: int = 0  # the keys in `REFUSED_KEYSPACE`, counted up to 10,000
     waiting_keys: tuple[tuple[str, bytes, str], ...] = ()  # some that are put off: (keyspace, key, reason)
+    damage: str = ""  # why damage on the member may keep a change from this leaf
 
 
 class KnownLeaf(msgspec.Struct, frozen=True):

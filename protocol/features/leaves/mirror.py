@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
-from itertools import islice, takewhile
+from itertools import islice
 
 import msgspec
 
@@ -22,16 +22,13 @@ from ...replica.custody import Custody
 from ...store_wiring import StoreComponents
 from ...types import FullKey
 from .bridge_values import bridge_objection
-from .messages import Opened, Position, Range, Row
+from .messages import Opened, Range, Row
 from .outbox import Dot, Outbox
-from .pages import OVERSIZE, PAGE_ROWS
 from .ranges import Ranges, is_local_key, is_within
 from .refused import RefusedWrites
-from .rows import HIDDEN_KEYSPACES, content, is_later, owner_of, rows_after
+from .rows import HIDDEN_KEYSPACES, content, is_later, owner_of
 
 MIRROR_META_KEY = "leaf"
-LOCAL_ROWS_MAX = 2 * OVERSIZE * PAGE_ROWS
-"""The local rows that are compared with one page. The leaf may have many that the member has purged."""
 ERASE_STEP_ROWS = 1024
 
 
@@ -211,14 +208,6 @@ class Mirror:
         for owner in owners:
             self._drop(turn, owner[0], by_owner[owner])
         return owners
-
-    def local_page(
-        self, span: FullKey, after: Position, until: Position | None
-    ) -> tuple[list[tuple[Position, Entry]], Position | None]:
-        """Return the stored rows of a page, and where they end. That is before `until` if there are too many."""
-        rows = takewhile(lambda it: until is None or it[0] <= until, rows_after(self._store, span, after, []))
-        page = list(islice(rows, LOCAL_ROWS_MAX))
-        return page, page[-1][0] if len(page) == LOCAL_ROWS_MAX else until
 
     # Grants
 

@@ -64,12 +64,6 @@ def full_key_at(keyspace: int, position: Position) -> FullKey:
     return (hidden_keyspace, hidden_key) if hidden_keyspace else (keyspace, key)
 
 
-def rows_after(
-    store: Store, span: FullKey, after: Position, corrupt: list[bytes]
-) -> Iterator[tuple[Position, Entry]]:
-    return ((position, it) for position, it in read_range(store, span, after) if it is not None)
-
-
 def read_range(
     store: Store, span: FullKey, after: Position, heads: Mapping[Origin, int] | None = None
 ) -> Iterator[tuple[Position, Entry | None]]:

@@ -23,6 +23,7 @@ from ...replica.store import Origin
 from ...store_wiring import StoreComponents
 from ...types import CommitNumber, FullKey, Instant, LinkId, NodeId
 from . import link as links
+from .comparison import Comparison
 from .link import CloseLeafLink, LeafCloseReason, LeafRange, SendLeafPayload, UplinkStatus
 from .messages import (
     START,
@@ -39,7 +40,6 @@ from .messages import (
     Push,
     Pushed,
     Request,
-    Row,
     Standing,
     Update,
     Verdict,
@@ -119,6 +119,7 @@ class Uplink(Component):
         self.mirror = Mirror(root)
         self._outbox, self._state = self.mirror.outbox, self.mirror.state
         self._waiting, self._resupply = WaitingKeys(root, self._outbox), Resupply(root, self.mirror)
+        self._comparison = Comparison(root, self.mirror)
         self._connection: Connection | None = None
         self._awaited = AwaitedCommit()
         """The last commit with rows of the mirror."""
@@ -147,13 +148,17 @@ class Uplink(Component):
 
     def status(self) -> UplinkStatus:
         connection = self._connection if self._connection and self._connection.is_open else None
+        damage = self._comparison.problem if connection else ""
         return UplinkStatus(
             user=self.user,
             member=self.member,
             ranges=self.ranges,
             unreplicated=tuple(self._state.unreplicated),
             waiting_rows=self._outbox.count(WAITING_COUNTED_MAX),
-            is_compared=bool(connection and self._is_current(connection) and not self._has_local_work),
+            is_compared=bool(
+                connection and self._is_current(connection) and not (self._has_local_work or damage)
+            ),
+            damage=damage,
             upload_problem=connection.upload_problem if connection else "",
             refusal=self._state.refusal,
             refused_keys=self.mirror.refused.count(WAITING_COUNTED_MAX),
@@ -247,6 +252,7 @@ class Uplink(Component):
         The link stays up, so that a leaf with a full disk still uploads.
         """
         self.mirror.stored.on_commit_failed()
+        self._comparison.stored.on_commit_failed()
         if self._root.clock.is_ahead(self._root.clock.last, turn.now):
             self._root.time.follow(None, turn.now)  # only `_repair_timestamps` may repeat a failed repair
         if self._awaited.is_pending:
@@ -270,7 +276,7 @@ class Uplink(Component):
     def _on_connected(self, turn: Turn, connected: links.UplinkConnected) -> None:
         self._connection = connection = Connection(connected.link, connected.member, connected.cluster)
         self._outbox.member_heads, self._outbox.ended_heads = {}, {}
-        self._send(turn, connection, Open(self._root.identity.lineage, self._origins()))
+        self._send(turn, connection, Open(self._root.identity.lineage, self._origins(), self._state.reached))
 
     def _on_down(self, turn: Turn, down: links.LeafLinkDown) -> None:
         if self._connection is not None and self._connection.link == down.link:
@@ -421,12 +427,13 @@ class Uplink(Component):
             self._on_pushed(turn, connection, connection.push, update.pushed, has_missed=update.has_missed)
         if update.time_ms:
             self._follow_clock(turn, connection, update)
-        self.mirror.apply(turn, update.rows)
+        self._comparison.apply(turn, update.rows)
         if update.standing is not None:
             connection.standing, connection.answered = update.standing, connection.asked
             self._ask(turn, connection)
-        if update.page is not None and connection.round is not None:
-            self.mirror.apply(turn, update.page.rows)
+        if update.page is not None and (round_ := connection.round) is not None:
+            self._comparison.apply_page(turn, round_.spans[0], round_.after, update.page)
+            round_.has_lost_rows |= self._comparison.is_doubtful
             connection.unchecked = update.page, update.time_ms
 
     def _on_opened(self, turn: Turn, connection: Connection, opened: Opened) -> None:
@@ -539,6 +546,7 @@ class Uplink(Component):
 
     def _begin_round(self, turn: Turn, connection: Connection) -> None:
         self.mirror.define_keyspaces(turn)
+        self._comparison.begin_round(turn)
         connection.is_complete &= not self.mirror.differs
         connection.compared = None
         connection.round, self.mirror.differs = Round(deque(self.mirror.ranges.spans)), False
@@ -548,8 +556,10 @@ class Uplink(Component):
         self, turn: Turn, connection: Connection, round_: Round, origins: HeldOrigins | None = None
     ) -> None:
         if round_.spans:
-            round_.is_whole |= not is_within(round_.spans[0], self._state.filled)
-            self._send(turn, connection, Pull(*round_.spans[0], round_.after, round_.is_whole, origins))
+            is_filled = is_within(span := round_.spans[0], self._state.filled)
+            round_.is_whole |= not is_filled
+            may_be_sparse = is_filled and self._comparison.may_be_sparse
+            self._send(turn, connection, Pull(*span, round_.after, round_.is_whole, origins, may_be_sparse))
         else:
             self._end_round(turn, connection, round_)
 
@@ -557,11 +567,9 @@ class Uplink(Component):
         round_, connection.unchecked = connection.round, None
         assert round_ is not None
         span = round_.spans[0]
-        local, until = self.mirror.local_page(span, round_.after, page.until)
+        local, until = self._comparison.local_page(span, round_.after, page)
         if round_.is_whole:
-            present = {row.full_key for row in page.rows}
-            rows = (Row.absent((span[0], position[0]), (it.keyspace, it.key)) for position, it in local)
-            self.mirror.apply(turn, [row for row in rows if row.full_key not in present])
+            self._comparison.drop_absent(turn, span[0], local, page)
         elif until != page.until or digest_of((it for _, it in local), time_ms) != page.digest:
             round_.is_whole = not round_.is_spoiled
             if round_.is_whole:
@@ -579,6 +587,7 @@ class Uplink(Component):
     def _end_round(self, turn: Turn, connection: Connection, round_: Round) -> None:
         connection.round, connection.is_complete = None, not round_.is_spoiled
         connection.round_at_s = turn.now.mono_s + ROUND_INTERVAL_S
+        self._comparison.end_round(turn, is_current=self._is_current(connection))
         if self._is_current(connection):
             connection.round_retry_s = ROUND_RETRY_S[0]
         else:

@@ -1,0 +1,357 @@
+"""A member with damaged rows serves the others, misleads no leaf, and gets rows back from leaves that may write them.
+
+- served: the intact keys travel in both directions.
+- kept:   a leaf drops no row because the member cannot read it.
+- claims: a leaf that may lack a version is not current, and finds no such key absent or incomplete.
+- mended: the member gets the version that it had, and no other.
+"""
+
+import pytest
+from msgspec.structs import replace
+
+from peernode.protocol.access.rights import Level
+from peernode.protocol.core.disk import DiskState
+from peernode.protocol.errors import RequestError
+from peernode.protocol.features.claims.overrides import AcknowledgeDamage
+from peernode.protocol.features.leaves import pages, uplink
+from peernode.protocol.features.leaves.comparison import Comparison
+from peernode.protocol.features.leaves.damaged_store import StoreDamage
+from peernode.protocol.features.leaves.messages import Open, decode_update
+from peernode.protocol.features.leaves.rows import hidden_rows
+from peernode.protocol.features.leaves.session import Session
+from peernode.protocol.inputs import DiskChecked, Put
+from peernode.protocol.keyspaces.definitions import define
+from peernode.protocol.replica.lost_keys import LostKeys
+
+from ..cluster.checks import require
+from ..cluster.fakes import Disk
+from ..mutation import caught_by, mutants_of, noop, planted, scripts_of, wrap
+from .corrupt_disk import corrupt
+from .fleet import KEYSPACES
+from .scripts import OTHER, PRICE, SALE, SHARED, purge
+from .world import World
+
+COUNTER, SET, MANUAL = ("data", b"shared/c"), ("data", b"shared/s"), ("both", b"shared/1")
+
+
+class DamagedWorld(World):
+    """The scripts check for rollbacks themselves, because reads may fail here."""
+
+    def _check_rollback(self, leaf):
+        pass
+
+    def shown(self, host, key):
+        """Return what `read` does, or None if the read fails."""
+        entry = host.node.queries.root_store.get(*key, self.instant(host))
+        return None if isinstance(entry, RequestError) else self.read(host, key)
+
+    def damage(self, hub, *full_keys):
+        """Corrupt rows while the hub is stopped, and give the leaves time to return."""
+        self.advance(0.5)
+        corrupt(hub.disk, *full_keys)
+        self.restart(hub)
+        self.redials = True
+        self.advance(5)
+
+    def go_away(self, leaf):
+        self.advance(0.5)
+        self.crash(leaf)
+
+    def come_back(self, leaf, *, is_new=False):
+        if is_new:
+            leaf.disk = Disk()
+        self.boot(leaf)
+        self.connect(leaf, self.members[0])
+        self.advance(5)
+
+    def require_service(self, hub):
+        sale, price = self.put(self.a, OTHER), self.put(hub, other_price := ("data", b"prices/2"))
+        self.advance(5)
+        is_served = (self.shown(hub, OTHER), self.shown(self.a, other_price)) == ({sale}, {price})
+        require(is_served, "served: intact keys do not travel")
+
+    def require_not_current(self, leaf):
+        hub = self.members[0]
+        known = {it.client: it for it in hub.node.queries.known_leaves(self.instant(hub))}
+        is_current = self.is_settled(leaf) or known[leaf.keys.node_id].is_current
+        require(not is_current, f"claims: {leaf.name} is current")
+
+
+def stored_as(key):
+    return define(key[0], KEYSPACES[key[0]]).id, key[1]
+
+
+def start(members=1):
+    world = DamagedWorld(members=members)
+    return world, *world.members
+
+
+def row_that_no_leaf_may_write():
+    """Also after the damage was acknowledged. A new leaf gets the key once it is written again."""
+    world, hub = start()
+    value = world.put(hub, PRICE)
+    world.go_away(world.b)
+    world.damage(hub, stored_as(PRICE))
+    world.ask(hub, AcknowledgeDamage)
+    world.come_back(world.b, is_new=True)
+    world.require_service(hub)
+    require(world.shown(world.a, PRICE) == {value}, "kept: the leaf has dropped its copy")
+    require(world.shown(hub, PRICE) is None, "mended: by a leaf that may only read")
+    require(world.may(world.b, Level.READ, PRICE), "served: the new leaf does not fill")
+    require(world.shown(world.b, PRICE) is None, "claims: a new leaf finds the key absent")
+    world.require_not_current(world.b)
+    assert world.is_settled(world.a)
+    world.ask(hub, Put, *PRICE, b"new", None)
+    world.history.pop(PRICE)
+    world.until(lambda: world.is_settled(world.b), 5, "claims: the leaf does not learn of the repair")
+    assert world.shown(world.b, PRICE) == {b"new"}
+    world.finish()
+
+
+def only_the_last_version_returns():
+    """The leaf that has missed it is not believed, not even after it has compared and restarted."""
+    world, hub = start()
+    old = world.put(world.a, SHARED)
+    world.go_away(world.a)
+    value = world.put(world.b, SHARED)
+    world.go_away(world.b)
+    world.damage(hub, stored_as(SHARED))
+    for _ in range(2):
+        world.come_back(world.a)
+        require(world.shown(hub, SHARED) is None, "mended: with an old version")
+        require(world.shown(world.a, SHARED) == {old}, "kept: the leaf has dropped its copy")
+        world.require_not_current(world.a)
+        world.go_away(world.a)
+    world.come_back(world.a)
+    world.come_back(world.b)
+    require(world.shown(hub, SHARED) == {value}, "mended: the row does not return")
+    world.finish()
+
+
+def write_keys_with_hidden_rows(world, hub):
+    for host in (hub, world.a, world.b):
+        world.increment(host, COUNTER)
+        world.add(host, SET)
+        world.put(host, MANUAL)
+    world.advance(1)
+    return {key: world.read(hub, key) for key in (COUNTER, SET, MANUAL)}
+
+
+def hidden_rows_return():
+    """Until then, a new leaf shows no part of their keys, even if a key extends over several pages."""
+    world, hub = start()
+    values = write_keys_with_hidden_rows(world, hub)
+    world.go_away(world.a)
+    world.go_away(world.b)
+    last_rows = [list(hidden_rows(hub.disk, hub.disk.get(*stored_as(it))))[-1] for it in values]
+    world.damage(hub, *((it.keyspace, it.key) for it in last_rows))
+    with planted(lambda patch: (patch.setattr(pages, "PAGE_ROWS", 2), patch.setattr(pages, "OVERSIZE", 1))):
+        world.come_back(world.b, is_new=True)
+    require(world.may(world.b, Level.READ, SET), "served: the new leaf does not fill")
+    require(all(world.shown(world.b, it) is None for it in values), "claims: a part of a key is shown")
+    world.come_back(world.a)
+    require({it: world.shown(hub, it) for it in values} == values, "mended: the rows do not return")
+    world.finish()
+
+
+def entries_of_hidden_rows_return():
+    """Meanwhile, a leaf has changed each key."""
+    world, hub = start()
+    values = write_keys_with_hidden_rows(world, hub)
+    world.disconnect(world.a)
+    world.increment(world.a, COUNTER)
+    world.add(world.a, SET)
+    world.put(world.a, MANUAL)
+    world.damage(hub, *map(stored_as, values))
+    world.finish()
+
+
+def uploads_meet_damaged_hidden_rows():
+    world, hub = start()
+    values = write_keys_with_hidden_rows(world, hub)
+    world.disconnect(world.a)
+    world.increment(world.a, COUNTER)
+    world.add(world.a, SET)
+    world.put(world.a, MANUAL)
+    rows = [row for key in values for row in hidden_rows(hub.disk, hub.disk.get(*stored_as(key)))]
+    world.damage(hub, *((it.keyspace, it.key) for it in rows))
+    world.finish()
+
+
+def receipt_and_presence():
+    """The leaf does not upload again what was deleted and purged while it was away."""
+    world, hub = start()
+    world.put(world.a, SALE)
+    world.go_away(world.a)
+    purge(world, hub, SALE)
+    world.damage(hub, *(it for it in hub.disk.entries if it[1].startswith(b"\0leaf-")))
+    world.come_back(world.a)
+    assert not hub.disk.unreadable
+    world.finish()
+
+
+def vanished_rows():
+    """Until the loss is accepted, no leaf drops a row, and a new leaf serves nothing. A purged delete stays."""
+    world, hub = start()
+    world.put(world.a, deleted := ("data", b"a/3"))
+    world.go_away(world.a)
+    purge(world, hub, deleted)
+    world.put(world.b, SHARED)
+    world.advance(0.3)
+    world.crash(world.b)
+    sale, price = world.put(hub, SHARED), world.put(hub, PRICE)
+    world.come_back(world.a)
+    world.go_away(world.a)
+    for key in (SHARED, PRICE):
+        hub.disk.lose(stored_as(key))
+    world.handle(hub, DiskChecked(DiskState(has_lost_commits=True)))
+    world.come_back(world.b)
+    world.come_back(world.a)
+    world.require_service(hub)
+    require(world.shown(world.a, PRICE) == {price}, "kept: the leaf has dropped its copy")
+    require(world.shown(hub, SHARED) == {sale}, "mended: the last version does not return")
+    world.require_not_current(world.a)
+    world.go_away(world.b)
+    world.come_back(world.b, is_new=True)
+    require(not world.may(world.b, Level.READ, PRICE), "claims: a new leaf finds the key absent")
+    world.handle(hub, DiskChecked(DiskState()))
+    world.history.pop(PRICE)
+    world.finish()
+
+
+def purged_delete_on_a_doubtful_member():
+    world, hub = start()
+    world.put(world.a, SALE)
+    world.go_away(world.a)
+    purge(world, hub, SALE)
+    world.handle(hub, DiskChecked(DiskState(has_lost_commits=True)))
+    world.come_back(world.a)
+    world.handle(hub, DiskChecked(DiskState()))
+    world.finish()
+
+
+def leaf_of_the_last_release():
+    """It ignores the marks of a page, and is served all the same."""
+    with planted(ignore_marks):
+        world, hub = start()
+        value = world.put(hub, PRICE)
+        world.damage(hub, stored_as(PRICE))
+        link = world.uplinks.get(world.a)
+        world.require_service(hub)
+        require(world.shown(world.a, PRICE) == {value}, "kept: the leaf has dropped its copy")
+        require(world.uplinks.get(world.a) is link, "served: the link is closed")
+        world.require_not_current(world.a)
+
+
+def ignore_marks(patch):
+    def decode(payload):
+        update = decode_update(payload)
+        return replace(update, page=update.page and replace(update.page, damaged=[], is_doubtful=False))
+
+    patch.setattr(uplink, "Open", lambda run, origins, *_: Open(run, origins))
+    patch.setattr(uplink, "decode_update", decode)
+
+
+def another_member_is_alive():
+    """A leaf is sent away once, and served if it comes back."""
+    world, hub, _ = start(2)
+    world.handle(hub, DiskChecked(DiskState(has_lost_commits=True)))
+    for is_served in (False, True):
+        link = world.connect(world.a, hub)
+        world.advance(1)
+        require(link.is_closed != is_served, f"served: {not is_served}")
+    world.handle(hub, DiskChecked(DiskState()))
+    world.finish()
+
+
+def unmarked(**fields):
+    return lambda marked, *arguments: replace(marked(*arguments), **fields)
+
+
+@caught_by(row_that_no_leaf_may_write, "kept")
+def damage_not_marked(patch):
+    "A page omits a corrupt row silently."
+    wrap(patch, StoreDamage, "marked", unmarked(damaged=[]))
+
+
+@caught_by(row_that_no_leaf_may_write, "claims")
+def no_lost_keys(patch):
+    "A leaf finds a key absent that its member cannot send."
+    patch.setattr(LostKeys, "replace", noop)
+
+
+@caught_by(row_that_no_leaf_may_write, "claims")
+def repair_not_announced(patch):
+    "A member does not say that its damage has changed."
+    patch.setattr(StoreDamage, "has_changed", noop)
+
+
+@caught_by(only_the_last_version_returns, "mended")
+def any_version_returns(patch):
+    "A leaf uploads whichever version it has."
+    patch.setattr(Comparison, "_holds", lambda *_: True)
+
+
+@caught_by(only_the_last_version_returns, "mended")
+def gaps_forgotten(patch):
+    "A leaf judges by the heads that it has adopted since it learned of the damage."
+    wrap(patch, Comparison, "begin_round", lambda begin, it, turn: (it._state.gaps.clear(), begin(it, turn)))
+
+
+@caught_by(hidden_rows_return, "mended")
+def nothing_returns(patch):
+    "A leaf keeps a damaged row to itself."
+    patch.setattr(Comparison, "_return", noop)
+
+
+@caught_by(hidden_rows_return, "claims")
+def incomplete_key_kept(patch):
+    "A leaf keeps the rows of a key that came before the damaged one."
+    patch.setattr(Comparison, "_drop_incomplete", noop)
+
+
+@caught_by(receipt_and_presence, "once")
+def corrupt_receipt_is_empty(patch):
+    "A leaf uploads everything again if its receipt is corrupt."
+    patch.setattr(StoreDamage, "has_lost_receipt", noop)
+
+
+@caught_by(vanished_rows, "kept")
+def no_doubt(patch):
+    "A member that has lost rows reports them as absent."
+    wrap(patch, StoreDamage, "marked", unmarked(is_doubtful=False))
+
+
+@caught_by(purged_delete_on_a_doubtful_member, "once")
+def purged_rows_return(patch):
+    "A leaf uploads every row that a doubtful member lacks."
+    wrap(patch, StoreDamage, "marked", unmarked(purged_ms=0))
+
+
+@caught_by(leaf_of_the_last_release, "kept")
+def all_leaves_know_marks(patch):
+    "A member sends marked pages to any leaf."
+    patch.setattr(Session, "knows_damage", property(lambda _: True, noop), raising=False)
+
+
+@caught_by(another_member_is_alive, "served")
+def no_preference(patch):
+    "A damaged member keeps its leaves although another one is alive."
+    patch.setattr(StoreDamage, "turns_away", noop)
+
+
+MUTANTS = mutants_of(__name__)
+SCRIPTS = [*scripts_of(MUTANTS), entries_of_hidden_rows_return, uploads_meet_damaged_hidden_rows]
+
+
+@pytest.mark.parametrize("script", SCRIPTS, ids=lambda it: it.__name__)
+def test_script(script):
+    """All invariants hold under each kind of damage."""
+    script()
+
+
+@pytest.mark.sampled(3)
+@pytest.mark.parametrize("mutant", MUTANTS, ids=str)
+def test_mutant(mutant):
+    """Each wrong rule violates the invariant that it should."""
+    mutant.assert_caught()
