@@ -19,7 +19,7 @@ from peernode.protocol.features.leaves.damaged_store import StoreDamage
 from peernode.protocol.features.leaves.messages import Open, decode_update
 from peernode.protocol.features.leaves.rows import hidden_rows
 from peernode.protocol.features.leaves.session import Session
-from peernode.protocol.inputs import DiskChecked, Put
+from peernode.protocol.inputs import DiskChecked, Increment, Put
 from peernode.protocol.keyspaces.definitions import define
 from peernode.protocol.replica.lost_keys import LostKeys
 
@@ -176,6 +176,34 @@ def uploads_meet_damaged_hidden_rows():
     rows = [row for key in values for row in hidden_rows(hub.disk, hub.disk.get(*stored_as(key)))]
     world.damage(hub, *((it.keyspace, it.key) for it in rows))
     world.finish()
+
+
+def increment_of_a_damaged_row():
+    """The hub has lost the row's dot, so no leaf can return it. The leaf's next total replaces it."""
+    world, hub = start()
+    world.increment(world.a, COUNTER)
+    world.advance(0.5)
+    row = next(hidden_rows(hub.disk, hub.disk.get(*stored_as(COUNTER))))
+    hub.disk.dot_of = noop
+    world.damage(hub, (row.keyspace, row.key))
+    world.increment(world.a, COUNTER)
+    world.advance(3)
+    require(world.shown(hub, COUNTER) == {b"2"}, "served: the increment is discarded")
+    world.finish()
+
+
+def increment_of_a_damaged_counter():
+    """The value that the counter was set to is not replaced by 0."""
+    world, hub = start()
+    world.ask(hub, Put, *COUNTER, b"100", None)
+    world.ask(hub, Increment, *COUNTER, 1, None)
+    world.advance(0.5)
+    world.disconnect(world.a)
+    world.ask(world.a, Increment, *COUNTER, 1, None)
+    world.go_away(world.b)
+    world.damage(hub, stored_as(COUNTER))
+    world.come_back(world.a)
+    require(world.shown(hub, COUNTER) == {b"102"}, f"mended: it counts {world.shown(hub, COUNTER)}")
 
 
 def receipt_and_presence():
@@ -341,7 +369,13 @@ def no_preference(patch):
 
 
 MUTANTS = mutants_of(__name__)
-SCRIPTS = [*scripts_of(MUTANTS), entries_of_hidden_rows_return, uploads_meet_damaged_hidden_rows]
+SCRIPTS = [
+    *scripts_of(MUTANTS),
+    entries_of_hidden_rows_return,
+    uploads_meet_damaged_hidden_rows,
+    increment_of_a_damaged_row,
+    increment_of_a_damaged_counter,
+]
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda it: it.__name__)
