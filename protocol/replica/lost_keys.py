@@ -77,8 +77,7 @@ class LostKeys:
     def replace(self, turn: Turn, reported: set[FullKey]) -> None:
         """On a leaf, set the keys that it lacks because its member cannot send them."""
         keys = reported - self.acknowledged
-        if keys != self.keys or self.has_more:
-            self._store(turn, keys, len(keys) > LOST_KEYS_MAX)
+        self._store(turn, keys, len(keys) > LOST_KEYS_MAX)
 
     def remove_arrived(self, turn: Turn) -> None:
         """Forget the keys that are stored by now."""

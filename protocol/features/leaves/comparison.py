@@ -22,6 +22,7 @@ from ...store_wiring import StoreComponents
 from ...types import FullKey, NodeId
 from .messages import DamagedRow, Page, Position, Row
 from .mirror import Mirror
+from .outbox import Dot
 from .pages import OVERSIZE, PAGE_ROWS
 from .ranges import is_within
 from .rows import compared_rows, full_key_at, has_hidden_rows, read_range
@@ -46,7 +47,8 @@ class Gap(msgspec.Struct, array_like=True):
     keyspace: int
     row: DamagedRow
     is_held: bool
-    is_returned: bool = False
+    returned: Dot = (0, 0)
+    """The dot under which the leaf has put the row into its outbox."""
 
     @property
     def owner(self) -> FullKey:
@@ -180,12 +182,13 @@ class Comparison:
     def _return(self, turn: Turn, gap: Gap) -> None:
         """Put a damaged row into the outbox. Once is enough, even if the member does not take it."""
         mirror, entry = self._mirror, self._replica.newest(gap.full_key)
-        if entry is None or gap.is_returned or self._root.disk.state.unwritable_reason:
+        if entry is None or (entry.lineage, entry.seq) == gap.returned:
             return
         is_allowed = mirror.ranges.may_write(gap.owner) and (entry.value is None or mirror.may_supply(entry))
-        if is_allowed and not mirror.outbox.is_waiting(entry):
+        if is_allowed and not (mirror.outbox.is_waiting(entry) or self._root.disk.state.unwritable_reason):
+            gap.returned = self._replica.origin[1], self._replica.versions.next_seq
             mirror.outbox.requeue(turn, entry, is_unseen=True)
-            gap.is_returned = self.stored.is_outdated = True
+            self.stored.is_outdated = True
 
     def _supply(self, turn: Turn, entry: Entry) -> None:
         """Put a live row into the outbox if the member has had it, and this leaf may write it."""
@@ -203,7 +206,9 @@ class Comparison:
             self._replica.force_watch_resync(turn, owner[0])
 
     def _save(self, turn: Turn, also_lost: set[FullKey]) -> None:
-        lost = {it.owner for it in self._state.gaps if self._replica.newest(it.owner) is None}
-        self._replica.lost_keys.replace(turn, lost | also_lost)
-        if self.stored.is_outdated and not self._root.disk.state.unwritable_reason:
+        lost = also_lost | {it.owner for it in self._state.gaps if self._replica.newest(it.owner) is None}
+        lost_keys = self._replica.lost_keys
+        self.stored.is_outdated |= lost - lost_keys.acknowledged != lost_keys.keys
+        if self.stored.is_outdated and (lost or not self._root.disk.state.unwritable_reason):
+            lost_keys.replace(turn, lost)
             self.stored.stage(turn, [self._state])

@@ -53,6 +53,7 @@ def start_shop(daemons: Daemons) -> tuple[Daemon, Daemon]:
     return hub, shop
 
 
+@pytest.mark.rotating
 def test_flipped_bits_delay_only_their_keys(daemons: Daemons) -> None:
     """The leaf returns what it may write. A new leaf names the other key, also after `health --seen`."""
     hub, shop = start_shop(daemons)
