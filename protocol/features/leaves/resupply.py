@@ -36,7 +36,8 @@ class Resupply:
         self.restart()
 
     def restart(self) -> None:
-        self._supplied, self._reviewed_until = {}, b"" if self._mirror.refused.may_have_records else None
+        needs_review = self._mirror.refused.may_have_records or self._state.is_moving  # a move will add some
+        self._supplied, self._reviewed_until = {}, b"" if needs_review else None
 
     @property
     def lost_origin(self) -> Origin | None:
