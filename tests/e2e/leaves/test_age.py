@@ -23,6 +23,11 @@ IMPORTS = "from peernode.protocol.features.leaves import intake, version_intake\
 FEW_VERSIONS = patched(
     f"{IMPORTS}version_intake.VERSION_NAMES_MAX = 3\nversion_intake.SUPERSEDED_ROWS_KEPT = 1"
 )
+NO_OWN_ROWS = patched(
+    "from peernode.protocol.kv.conflicts.resolution import SiblingWrites\n"
+    "SiblingWrites._delete_obsolete_rows = lambda *_: None"
+)
+"""Makes a leaf keep the rows of its earlier starts, as it does once a member has erased their values."""
 FEW_COUNTER_ROWS = patched(f"{IMPORTS}intake.COUNTER_ROWS_MAX = 2")
 
 
@@ -48,7 +53,7 @@ def test_a_file_and_a_row_sync_after_more_starts_than_a_key_has_versions(
                     )
                 )
             leaf.terminate()
-            await_in_sync(start_leaf(leaf))
+            await_in_sync(start_leaf(leaf, prefix=NO_OWN_ROWS))
     assert files_in(shop) == {"notes": b"day 4"}
 
 

@@ -36,6 +36,8 @@ class Theft:
 def theft(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Theft]:
     with daemons_in(tmp_path_factory.mktemp("limits")) as daemons:
         hub = daemons("hub").start()
+        with hub.connect() as owner:
+            owner.put("first", "1", keyspace="sales")
         (leaf := add_leaf(daemons, hub, "shop", "write sales")).terminate()
         with Thief(leaf.directory, hub) as thief:
             yield Theft(daemons, thief.open())

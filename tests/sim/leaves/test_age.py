@@ -13,6 +13,7 @@ from peernode.protocol.features.leaves.shares import Shares
 from peernode.protocol.inputs import Put
 from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE
 from peernode.protocol.kv.conflicts import purge, siblings
+from peernode.protocol.kv.conflicts.resolution import SiblingWrites
 from peernode.protocol.kv.conflicts.siblings import ROW_PREFIX_BYTES, KeyVersions
 from peernode.protocol.limits import TOMBSTONES_KEPT
 from peernode.protocol.replica.entry import row_bytes
@@ -66,7 +67,9 @@ def versions_on(host):
     return [KeyVersions(it) for _, it in groupby(rows, lambda row: row.key[:ROW_PREFIX_BYTES])]
 
 
-@pytest.mark.parametrize("starts", [40, pytest.param(1000, marks=pytest.mark.sampled(0))])
+@pytest.mark.parametrize(
+    "starts", [40, pytest.param(1000, marks=[pytest.mark.sampled(0), pytest.mark.timeout(600)])]
+)
 def test_rows_and_work_level_off(monkeypatch, starts):
     """They are as large after all starts as after half of them, on the hub and on the leaf."""
     if starts < 1000:
@@ -114,6 +117,7 @@ def test_a_key_that_leaves_share_keeps_syncing(monkeypatch, is_away):
     world.advance(0.5)
     if is_away:
         world.crash(world.members[2])
+        monkeypatch.setattr(SiblingWrites, "_delete_obsolete_rows", lambda *_: None)  # as if they were erased
     for day in range(18):
         start(world, leaf := world.leaves[day % 2], world.members[day // 3 % 2])
         value = write(world, leaf, SHARED)
