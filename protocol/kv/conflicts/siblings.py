@@ -167,13 +167,13 @@ class KeyVersions:
         """Return the row name and causal context for a new write that has seen the versions `seen`.
 
         The write never overwrites a row that holds a sibling it has not seen. Its context includes the row's
-        previous version and everything that version superseded.
+        previous version and what that version superseded, without the rows that `context_of` omits.
         """
         unseen = {it.name for it in self.siblings if it.counter > seen.get(it.name, 0)}
         own = (it for it in self.all if it.name not in unseen and row_names.is_own(it.name, origin))
         previous = next(own, None)
         name = previous.name if previous is not None else row_names.fresh(origin)
-        covered = previous.seen | {name: previous.counter} if previous is not None else {}
+        covered = self.context_of([previous]) | {name: previous.counter} if previous is not None else {}
         merge_context(covered, seen)
         names = sorted(covered, key=lambda it: (it != name, it))[:CONTEXT_ROWS_MAX]
         return name, {it: covered[it] for it in names}

@@ -129,6 +129,21 @@ def test_a_key_that_leaves_share_keeps_syncing(monkeypatch, is_away):
     assert [world.read(it, SHARED) for it in world.members] == 3 * [{value}]
 
 
+def test_a_writer_that_never_restarts_does_not_collect_the_names_of_the_others(monkeypatch):
+    """It reuses its row. A context that grew to its limit would lose names, so that old values became siblings."""
+    monkeypatch.setattr(siblings, "CONTEXT_ROWS_MAX", 8)
+    monkeypatch.setattr(siblings, "CONTEXT_DELETED_ROWS_MAX", 1)
+    monkeypatch.setattr(version_intake, "SUPERSEDED_ROWS_KEPT", 2)
+    world = World(members=1, tombstones_kept=TOMBSTONES_KEPT)
+    (hub,) = world.members
+    for _ in range(20):
+        start(world, world.a, hub)
+        for writer in (world.a, hub):
+            value = world.put(writer, SHARED)
+            world.advance(0.2)
+            assert world.read(hub, SHARED) == {value}
+
+
 def test_a_key_at_the_limit_syncs_again(monkeypatch):
     """Its rows come from a member that deleted none."""
     monkeypatch.setattr(version_intake, "VERSION_NAMES_MAX", 12)
