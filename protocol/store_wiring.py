@@ -124,7 +124,7 @@ class StoreComponents(CollectionParts, SiblingRules, ABC):
         self.time, self.cluster, self.ephemeral_owners = time, cluster, ephemeral_owners
         self.disk = disk
         self._me, self._rng = (node, identity.run), rng
-        self._writer_id = make_writer_id(node, identity.run, now)
+        self.writer_id = make_writer_id(node, identity.run, now)
         self.links: dict[LinkId, PeerLink] = {}
         """The established links to the peers that hold this store."""
         self._build_replica(memory, digest_history_max, custody)
@@ -249,13 +249,13 @@ class StoreComponents(CollectionParts, SiblingRules, ABC):
             replica,
             keyspaces,
             self.store,
-            self._writer_id,
+            self.writer_id,
             self.time,
             cluster,
             self.readiness,
             self.sync_receiver.peer_heads,
         )
-        self.counters = Counters(replica, keyspaces, self.counter_reset, self._writer_id, self.time, cluster)
+        self.counters = Counters(replica, keyspaces, self.counter_reset, self.writer_id, self.time, cluster)
 
     def _build_collections(self) -> None:
         replica, store, time = self.replica, self.store, self.time
@@ -300,7 +300,7 @@ class StoreComponents(CollectionParts, SiblingRules, ABC):
             replica,
             keyspaces,
             store,
-            self._writer_id,
+            self.writer_id,
             cluster,
             self.conflict_log,
             self.time,

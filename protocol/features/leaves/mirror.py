@@ -16,7 +16,8 @@ from ...keyspaces import definitions
 from ...keyspaces.definitions import COUNTERS_KEYSPACE, SYSTEM_KEYSPACE, define
 from ...keyspaces.policies import LWW
 from ...kv.conflicts.siblings import KeyVersions
-from ...kv.counters.layout import generation_of
+from ...kv.counters.layout import COUNTER_PREFIX_BYTES, generation_of
+from ...kv.counters.sums import SEQ_BYTES
 from ...kv.write_validation import record_keyspace_name
 from ...replica.custody import Custody
 from ...store_wiring import StoreComponents
@@ -147,7 +148,9 @@ class Mirror:
         )
         if local is not None and entry is not None and content(entry) == content(local):
             return
-        if local is not None and not self._yields(local, entry):
+        if local is not None and entry is not None and self._is_old_total(entry, local):
+            self._restate_total(turn, entry, local)
+        elif local is not None and not self._yields(local, entry):
             is_visible = local.value is not None or row.value is not None
             self.differs |= is_visible and not self.outbox.is_waiting(local)
         elif entry is None:
@@ -161,6 +164,21 @@ class Mirror:
                 self.differs |= generation_of(local) > generation_of(entry)
             replica.put_mirrored(turn, entry, local, row.keyspace)
             self.changed.add(row.keyspace)
+
+    def _is_old_total(self, entry: Entry, local: Entry) -> bool:
+        """Return whether `entry` would replace an increment row of this start with one of its earlier totals.
+
+        A member that repairs its timestamps gives such a total a new one, which may be later than the leaf's.
+        """
+        is_own = local.key[COUNTER_PREFIX_BYTES:-SEQ_BYTES] == self._root.writer_id
+        is_total = local.keyspace == COUNTERS_KEYSPACE and None not in (local.value, entry.value)
+        return is_own and is_total and entry.value != local.value and self._yields(local, entry)
+
+    def _restate_total(self, turn: Turn, old: Entry, local: Entry) -> None:
+        if self._root.clock.try_observe(old.hlc, turn.now):
+            self._replica.put(turn, (local.keyspace, local.key), local.value, 0)
+        else:
+            self.differs = True  # the member that wrote `old` has yet to repair it
 
     def _yields(self, local: Entry, entry: Entry | None) -> bool:
         return self._is_outdated(local) or (entry is not None and is_later(entry, local))
