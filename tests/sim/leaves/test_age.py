@@ -180,5 +180,5 @@ def test_names_that_return_after_their_purge_do_not_fill_a_key(monkeypatch):
         start(world, world.b, hub)
         assert offline in world.read(hub, key)
         context = hub.node.queries.root_store.get(*key, world.instant(hub)).context
-        world.ask(hub, Put, *key, b"resolved", context=context)
+        world.ask(world.b, Put, *key, b"resolved", context=context)
         world.advance(0.3)
