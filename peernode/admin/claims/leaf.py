@@ -87,7 +87,7 @@ class LeafClaims(NodeClaims):
             text = f"the member accepts no uploads for now: {status.upload_problem}"
             yield problem("sync", "uploads", text, f"on {member}: peernode health")
         for grant in status.unreplicated:
-            text = f"a leaf holds only named keyspaces without shards or voters, so this grant has no effect: {grant}"
+            text = f"this grant has no effect, because its keyspace is dropped, unnamed, sharded or voted: {grant}"
             yield problem(
                 "keyspaces", grant, text, f"on a member: peernode user ungrant {status.user} {grant}"
             )
