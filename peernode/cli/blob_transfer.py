@@ -11,6 +11,7 @@ from ..client import Client, Conflict, Item, NewItem, PeernodeError
 from ..client.blobs import STALL_S, BlobRef, Blobs, Upload, split_value
 from ..client.bulk import put_batches
 from ..client.calls.requests import RpcRequest, acks_wait_ms
+from ..client.limits import TTL_MS_MAX
 from ..client.transport.channel import Channel
 from ..text.progress import ProgressBar
 from .commands.conflicts import READ_ATTEMPTS_MAX, fetch_value
@@ -127,6 +128,11 @@ class KeyspaceSaver:
                 bar.update(bytes_done, ref.size)
 
     def _add_line(self, item: Item | CollectionPart | BlobChunk | BlobValue, read_ms: float | None) -> None:
+        if (item.expires_in_ms or 0) > TTL_MS_MAX:
+            # Such a line could not be loaded. The margin is for a cluster whose clock is behind this one's.
+            item = item._replace(expires_in_ms=TTL_MS_MAX - TTL_MS_MAX // 100)
+            if not isinstance(item, BlobChunk):
+                self._report.skip(Skipped(item.key, "its TTL beyond 99 years; the key itself is saved"))
         self._write(encode_item(item, self._line_keyspace, read_ms))
         self._report.add_one(item)
 

@@ -14,7 +14,7 @@ from ..client.bulk import BATCH_BYTES_MAX, BATCH_ITEMS_MAX, retry_delay_s
 from ..client.calls.requests import RpcRequest, acks_wait_ms
 from ..client.transport.channel import Channel
 from .formats.directory import Skipped
-from .formats.jsonl import CollectionPart, ExportedMember
+from .formats.jsonl import CollectionPart, ExportedMember, member_problem
 from .output import printable
 from .transfer_summary import TransferSummary
 
@@ -54,17 +54,25 @@ class CollectionSpool:
         rows = self._file.execute("SELECT name, value, expires_ms FROM member ORDER BY place, name")
         return starmap(ExportedMember, rows)
 
-    def parts(self) -> Iterator[CollectionPart]:
+    def parts(self, report: TransferSummary) -> Iterator[CollectionPart]:
         """Yield the members in parts that each fit into one request.
 
-        Each part carries the key's TTL as of the time when the part is yielded.
+        Each part carries the key's TTL as of the time when the part is yielded. Members that could not be
+        written again are left out, and reported.
         """
-        members = self.members()
+        members = self._writable_members(report)
         for number in count(1):
             if not (batch := _next_batch(members)):
                 return
             ttl_ms = None if self._expires_s is None else round((self._expires_s - time.monotonic()) * 1000)
             yield CollectionPart(self._key, self._type, number, batch, ttl_ms)
+
+    def _writable_members(self, report: TransferSummary) -> Iterator[ExportedMember]:
+        for member in self.members():
+            if problem := member_problem(self._type, member):
+                report.skip(Skipped(self._key, f"{problem}, so it was left out", is_failure=True))
+            else:
+                yield member
 
     def __enter__(self) -> CollectionSpool:
         return self
@@ -93,7 +101,7 @@ def read_parts(
                 raise
             report.skip(Skipped(key, "the key is damaged on the disk of this node", is_failure=True))
         else:
-            yield from snapshot.parts()
+            yield from snapshot.parts(report)
     return True
 
 

@@ -6,6 +6,8 @@ VALUE_BYTES_MAX = 256 * 1024
 """The size of a value. Larger data is stored as a blob."""
 TTL_MS_MAX = 100 * 365 * 24 * 3600 * 1000
 """The longest time to live, a hundred years."""
+TIME_MS_MAX = (1 << 60) - 1
+"""The latest time at which a field of a hash can expire."""
 REQUEST_BYTES_MAX = 1 << 20
 """The daemon's request size limit.
 

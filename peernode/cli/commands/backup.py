@@ -29,10 +29,10 @@ from ..catch_up import awaited_parts, catch_up, describe, report_gaps, require_a
 from ..formats.backup_file import (
     INCOMPLETE_BACKUP,
     BackupWriter,
-    has_valid_checksum,
     open_backup,
     open_target,
     read_backup,
+    verify,
 )
 from ..formats.directory import Skipped
 from ..formats.jsonl import (
@@ -296,6 +296,7 @@ def restore(
 
     FILE is verified first: if it is damaged or truncated, nothing is written. Input from a pipe is written as it
     arrives. FILE can be the output of `peernode backup` or `peernode kv export`, or lines selected from a backup.
+    A key that the cluster cannot store is skipped: its line is named, and the exit code is 1.
 
     With --identity, the command needs no daemon. Start the restored node with `peernode run` afterwards. That node
     does not know who was admitted or removed after the backup, unless it can learn that from another member.
@@ -322,12 +323,7 @@ def restore(
     with translate_os_errors(source), open_keys(source) as (file, rewind), context.connect() as node:
         time_ms, has_users = cluster_clock(node), store_info(node).get("has_users")
         if rewind is not None:
-            if not has_valid_checksum(file):
-                rewind()
-                # Raises an error that names the first invalid line.
-                for _ in read_backup(source, file, time_ms):
-                    pass
-            rewind()
+            verify(source, file, rewind, time_ms)
         selection = Selection(node, keyspace, prefix)
         await_replica(node, context, selection, stats)
         with (
@@ -335,7 +331,7 @@ def restore(
             report.printing_skipped(context.output),
             progress(context.output, "restoring", lambda: None) as step,
         ):
-            lines = read_backup(source, file, time_ms, trailer)
+            lines = read_backup(source, file, time_ms, trailer, report.skip)
             lines = apply_definitions(
                 lines if selection.is_everything else selection.filter(lines), node, stats
             )

@@ -18,10 +18,11 @@ from __future__ import annotations
 
 import gzip
 import json
+import os
 import sys
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from hashlib import sha256
 from io import BufferedWriter
 from pathlib import Path
@@ -33,6 +34,7 @@ from ...client.answers import Keyspace
 from ...client.bulk import limit_error
 from ...responses import StoreInfo
 from ..output import to_safe_json
+from .directory import Skipped
 from .jsonl import (
     LINE_BYTES_MAX,
     SHARDED,
@@ -199,14 +201,19 @@ def has_valid_checksum(file: BinaryIO) -> bool:
 
 
 def read_backup(
-    name: str, file: BinaryIO, time_ms: Callable[[], float], trailer: dict[str, Any] | None = None
+    name: str,
+    file: BinaryIO,
+    time_ms: Callable[[], float],
+    trailer: dict[str, Any] | None = None,
+    skip: Callable[[Skipped], object] | None = None,
 ) -> Iterator[ParsedLine]:
     """Yield the key and keyspace lines of a backup. Raises PeernodeError at the first invalid line.
 
-    The fields of the first and the last line are added to `trailer`.
+    The fields of the first and the last line are added to `trailer`. With `skip`, an invalid key line is passed to it
+    instead, unless the line suggests that the file has another format or is truncated.
     """
     line_number = keys = 0
-    is_backup = has_trailer = False
+    is_backup = has_trailer = has_skipped = False
     try:
         reader = ChecksumReader(file)
         for record in read_lines(reader, time_ms):
@@ -217,12 +224,17 @@ def read_backup(
                 trailer |= metadata
             if metadata.get("backup") == "end":
                 has_trailer = True
-                check_trailer(name, line_number, metadata, keys, reader.checksum())
+                check_trailer(name, line_number, metadata, None if has_skipped else keys, reader.checksum())
             elif "backup" in metadata:
                 is_backup = True
                 check_header(name, line_number, metadata)
             elif reason := rejection_reason(record):
                 is_truncated = is_backup and not reader.last_line.endswith(b"\n")
+                is_key_line = record.metadata is None and (line_number > 1 or record.item is not None)
+                if skip is not None and is_key_line and not is_truncated:
+                    has_skipped = True
+                    skip(Skipped(os.fsencode(f"{name}:{line_number}"), reason, is_failure=True))
+                    continue
                 raise corruption_error(
                     name,
                     line_number,
@@ -246,6 +258,19 @@ def read_backup(
         raise corruption_error(
             name, line_number + 1, "the backup is truncated here: the last line is missing"
         )
+
+
+def verify(name: str, file: BinaryIO, rewind: Callable[[], object], time_ms: Callable[[], float]) -> None:
+    """Raise PeernodeError if a file is damaged, naming the first invalid line. The file is rewound afterwards."""
+    if not has_valid_checksum(file):
+        rewind()
+        header: dict[str, Any] = {}
+        with suppress(PeernodeError):
+            next(read_backup(name, file, time_ms, header), None)
+        rewind()
+        for _ in read_backup(name, file, time_ms, skip=None if header else lambda _: None):
+            pass
+    rewind()
 
 
 def rejection_reason(record: ParsedLine) -> str:
@@ -277,8 +302,10 @@ def check_header(name: str, line_number: int, metadata: dict[str, Any]) -> None:
         )
 
 
-def check_trailer(name: str, line_number: int, metadata: dict[str, Any], keys: int, digest: str) -> None:
-    if metadata.get("keys") != keys:
+def check_trailer(
+    name: str, line_number: int, metadata: dict[str, Any], keys: int | None, digest: str
+) -> None:
+    if keys is not None and metadata.get("keys") != keys:
         raise corruption_error(
             name,
             line_number,

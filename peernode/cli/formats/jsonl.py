@@ -31,6 +31,7 @@ import time
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from math import isnan
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, Protocol
 
@@ -44,7 +45,7 @@ from ...client.blob_format import (
     reference_of,
     split_value,
 )
-from ...client.limits import CHUNK_BYTES_MAX
+from ...client.limits import CHUNK_BYTES_MAX, TIME_MS_MAX, VALUE_BYTES_MAX
 from ...system.atomic_files import replace_file, sync_directory
 from ...text.json_bytes import as_json
 from ..output import to_safe_json
@@ -339,7 +340,11 @@ def parse_part(fields: dict[str, object], key: bytes, ttl_ms: int | None) -> Col
         raise ValueError(f"part is {number!r}, not a positive whole number")
     if not isinstance(members, list) or not members:
         raise ValueError("members must be a list that is not empty")
-    return CollectionPart(key, kind, number, [parse_member(member) for member in members], ttl_ms)
+    part = CollectionPart(key, kind, number, [parse_member(member) for member in members], ttl_ms)
+    for member in part.members:
+        if problem := member_problem(kind, member):
+            raise ValueError(problem)
+    return part
 
 
 def parse_member(fields: object) -> ExportedMember:
@@ -355,6 +360,21 @@ def as_new_item(item: FileItem) -> NewItem:
     if isinstance(item, NewItem):
         return item
     return NewItem(item.key, item.value if isinstance(item, BlobValue) else b"", item.expires_in_ms)
+
+
+def member_problem(kind: str, member: ExportedMember) -> str:
+    """Return why a daemon would refuse a member of a collection of this type, or ""."""
+    if (size := len(member.name) + len(member.value)) > VALUE_BYTES_MAX:
+        return f"a member and its value have {size} bytes; the limit is {VALUE_BYTES_MAX}"
+    if not 0 <= member.expires_ms <= (TIME_MS_MAX if kind == "hash" else 0):
+        return f"a member of a {kind} cannot expire at {member.expires_ms}"
+    if kind == "set" and member.value:
+        return "a member of a set has a value"
+    try:
+        is_valid = kind != "zset" or not isnan(float(member.value))
+    except ValueError:
+        is_valid = False
+    return "" if is_valid else "the score of a member is not a number"
 
 
 def milliseconds_field(fields: dict[str, object], name: str) -> int | None:
