@@ -343,6 +343,9 @@ class NodeQueries:
         found = parts.gateway.uploads.intake.crowded_counters.live_at(parts.time.time_ms(now))
         return [(name, key) for keyspace, key in found if (name := parts.keyspaces.name_of(keyspace))]
 
+    def is_over_share(self, user: str, now: Instant) -> bool:
+        return self._components.gateway.uploads.space.is_over_share(user, now)
+
     def is_known_leaf(self, client: NodeId) -> bool:
         return self._components.presences.has_any(client)
 

@@ -181,6 +181,7 @@ class Components(StoreComponents):
         self._build_lifecycle(now)
         self._build_claims()
         self.gateway = Gateway(self, self.presences, self.login_gate, self.blobs.lacks_blob_of)
+        self.gateway.uploads.space.repeated_bytes = self.blobs.catalog.repeated_bytes
         self.garbage_collector.add(LeafRecordsTask(self))
         self.uplink = Uplink(self, now) if config.is_leaf else None
 

@@ -13,7 +13,7 @@ from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
-from peernode.protocol.core.disk import DiskState
+from peernode.protocol.core.disk import LOW_SPACE_DIVISOR, DiskState
 
 from ..limits import (
     DISK_ALERT_S,
@@ -41,11 +41,20 @@ class DiskSpace(NamedTuple):
     def is_exhausted(self) -> bool:
         return self.free < min(DISK_FREE_BYTES_MIN, self.total // 8) or not self.total
 
+    @property
+    def is_low(self) -> bool:
+        return self.free < self.total // LOW_SPACE_DIVISOR
+
     def room_bytes(self, free_page_bytes: int) -> int:
-        """Return the space that new shard replicas may take, rounded down so that the result rarely changes."""
+        """Return the space that new shard replicas may take."""
         room = max(0, self.free + free_page_bytes - min(REPLICA_MARGIN_BYTES, self.total // 8))
-        ignored_bits = max(0, room.bit_length() - 5)
-        return 0 if self.is_exhausted else room >> ignored_bits << ignored_bits
+        return 0 if self.is_exhausted else _rounded(room)
+
+
+def _rounded(size: int) -> int:
+    """Round a size down, so that the result rarely changes."""
+    ignored_bits = max(0, size.bit_length() - 5)
+    return size >> ignored_bits << ignored_bits
 
 
 class DiskHealth:
@@ -94,6 +103,8 @@ class DiskHealth:
             is_stuck=self._now_s() > self._waiting_since_s + DISK_STUCK_S,
             has_lost_commits=has_lost_commits,
             room_bytes=inf if free_page_bytes is None else space.room_bytes(free_page_bytes),
+            total_bytes=space.total,
+            free_bytes=_rounded(space.free + (free_page_bytes or 0)),
         )
 
     def clear_error_if_space_was_freed(self, free_page_bytes: int) -> None:

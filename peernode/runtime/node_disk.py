@@ -137,9 +137,8 @@ class NodeDisk:
     def report(self) -> None:
         """Tell the core if the state of the disk has changed, because it limits what the stores may claim."""
         reported = self._node.disk.state
-        free_page_bytes = (
-            self._free_page_bytes() if self._node.shards.placed or reported.unwritable_reason else None
-        )
+        counts_pages = self._node.shards.placed or reported.unwritable_reason or self.health.space().is_low
+        free_page_bytes = self._free_page_bytes() if counts_pages else None
         self.health.clear_error_if_space_was_freed(free_page_bytes or 0)
         state = self.measure(free_page_bytes)
         if state.needs_reserve and self.committer is not None:

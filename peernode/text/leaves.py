@@ -6,6 +6,7 @@ from typing import Literal, TypedDict
 
 LEAF_STATES = ("current", "behind", "away")
 CLONED = "two machines use this identity"
+OVER_SHARE = "over its share of the disk"
 EQUALITY = {True: "equal", False: "differs"}
 
 
@@ -31,6 +32,8 @@ class Leaf(TypedDict):
     current: bool
     """Whether the leaf is connected, and has been sent every change to its keys."""
     cloned: bool
+    over_share: bool
+    """Whether an upload of the user has had to wait today, because a member's disk is short of space."""
     last_contact_ms: int | None
     """When the leaf was last heard. For a connected leaf this is a lower bound, as a silent link is closed."""
     last_upload_ms: int | None
@@ -56,7 +59,7 @@ def leaf_state(leaf: Leaf) -> str:
 
 
 def leaf_remarks(leaf: Leaf) -> list[str]:
-    """Return the remarks on a leaf: a warning if it is cloned, its problems, and the states of its bridges.
+    """Return the remarks on a leaf: the members' warnings, its problems, and the states of its bridges.
 
     The problems and the descriptions of the bridges are untrusted text from the leaf.
     """
@@ -65,11 +68,18 @@ def leaf_remarks(leaf: Leaf) -> list[str]:
         for it in leaf["bridges"]
     ]
     more = ["and more"] * leaf["truncated"]
-    return [CLONED] * leaf["cloned"] + leaf["problems"] + bridges + more
+    warnings = [CLONED] * leaf["cloned"] + [OVER_SHARE] * leaf.get("over_share", False)  # 0.5 lacks the field
+    return warnings + leaf["problems"] + bridges + more
 
 
 def needs_attention(leaf: Leaf) -> bool:
     has_bad_bridge = any(
         it["state"] in ("stuck", "stopped") or it["equal"] is False for it in leaf["bridges"]
     )
-    return not leaf["current"] or leaf["cloned"] or leaf["healthy"] is False or has_bad_bridge
+    return (
+        not leaf["current"]
+        or leaf["cloned"]
+        or leaf["over_share"]
+        or leaf["healthy"] is False
+        or has_bad_bridge
+    )

@@ -10,6 +10,9 @@ from math import inf
 
 import msgspec
 
+LOW_SPACE_DIVISOR = 5
+"""With less than a fifth of the disk free, the uploads of leaves are limited."""
+
 
 class DiskState(msgspec.Struct, frozen=True, dict=True):
     """What is known about the disk at one moment, and the conditions that are derived from it.
@@ -39,6 +42,10 @@ class DiskState(msgspec.Struct, frozen=True, dict=True):
     """Whether acknowledged writes are gone from the disk, and neither a sync nor an operator has dealt with that."""
     room_bytes: float = inf
     """Roughly how much new shard replicas may still take. It is infinite if it was not measured."""
+    total_bytes: int = 0
+    """The size of the file system, or 0 if it was not measured."""
+    free_bytes: int = 0
+    """Roughly its free space. If that is low, it includes the unused part of the database."""
 
     @cached_property
     def unwritable_reason(self) -> str:

@@ -72,6 +72,7 @@ class BlobContext:
         self._bulk = bulk
         self.owner, self.rules, self.catalog = owner, owner.node.blobs, owner.node.blobs.catalog
         self.disk = ChunkDisk(ChunkFiles(owner.data_dir.path), owner.environment, owner.log)
+        self.catalog.bytes_stored = self.disk.bytes_stored
         self.holds = ChunkHolds(self.disk.files.root)
         self.in_use = trio.Event()
         """Set at the first use of a blob. Until then the service has no timers and no threads."""

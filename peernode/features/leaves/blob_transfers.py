@@ -15,8 +15,10 @@ from math import inf
 import trio
 
 from peernode.protocol.core.blob_format import BlobRef, Chunk
+from peernode.protocol.core.disk import LOW_SPACE_DIVISOR
 from peernode.protocol.features.blobs.catalog import ChunkLease, KeyspaceBlobs
 from peernode.protocol.features.blobs.delta import SimilarChunks
+from peernode.protocol.features.leaves.space import COPIES, FILE_BYTES
 from peernode.protocol.limits import BLOB_COLLECT_DELAY_S
 
 from ..blobs.context import BlobContext, LinkSource
@@ -82,7 +84,11 @@ class LeafTransfers:
         self._context.catalog[keyspace].schedule_collection(trio.current_time() + BLOB_COLLECT_DELAY_S)
         lost = set(await self._disk.missing(keyspace, [it for it in new if it.hash in known]))
         needed = [it for it in dict.fromkeys(new) if it.hash not in known or it in lost]
-        self._disk.require_space(sum(chunk.size for chunk in needed))
+        # A user's share covers one file, and the declared size several times, but not any number of tiny chunks.
+        is_fragmented = (len(needed) - 1) * FILE_BYTES > COPIES * ref.size
+        kept = self._context.owner.node.disk.state.total_bytes // LOW_SPACE_DIVISOR
+        overhead = len(needed) * FILE_BYTES + kept if is_fragmented else 0
+        self._disk.require_space(sum(chunk.size for chunk in needed) + overhead)
         if listed is not None:
             await self._disk.write(keyspace, ref.hash, listed)
         similar = await self._disk.run(lambda: SimilarChunks(old, new))

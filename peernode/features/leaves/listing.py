@@ -72,6 +72,7 @@ def leaf_views(api: Api, leaves: Iterable[KnownLeaf]) -> Iterator[Leaf]:
             "connected": leaf.is_connected,
             "current": leaf.is_current,
             "cloned": leaf.is_cloned,
+            "over_share": api.node.is_over_share(leaf.user, api.now()),
             "last_contact_ms": contact_ms or None,
             "last_upload_ms": leaf.last_upload_ms or None,
             "away_ms": 0 if leaf.is_connected else away_ms,

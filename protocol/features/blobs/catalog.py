@@ -6,6 +6,7 @@ counts as incomplete until its files have been checked. See docs/internals/blobs
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable
 from math import inf
 
@@ -69,6 +70,8 @@ class KeyspaceBlobs:
         self.referrers: dict[bytes, tuple[Blob, ...]] = {}
         self.wanted: dict[Blob, None] = {}
         self.named_count = 0
+        self.declared_bytes = 0
+        """The sum of the sizes that durable values give for their blobs."""
         self.unreadable_referrers: set[bytes] = set()
         self.leases: dict[bytes, ChunkLease] = {}
         self._unneeded_until_s: dict[Blob, float] = {}
@@ -88,6 +91,7 @@ class KeyspaceBlobs:
         for blobs, change in ((new, 1), (old, -1)):
             for blob in blobs:
                 self.named_count += bool(blob.entries + change) - bool(blob.entries)
+                self.declared_bytes += change * blob.size
                 blob.entries, blob.was_named = blob.entries + change, True
                 self._update(blob, now_s)
         return new
@@ -194,6 +198,14 @@ class KeyspaceBlobs:
 
 class BlobCatalog(dict[int, KeyspaceBlobs]):
     """The blobs of each keyspace, by its id. Indexing adds a missing keyspace."""
+
+    def __init__(self) -> None:
+        self.bytes_stored = Counter[int]()
+        """The size of each keyspace's chunk files, which the I/O layer keeps up to date."""
+
+    def repeated_bytes(self, keyspace: int) -> int:
+        """Return by how much the declared sizes of a keyspace's blobs exceed its chunks, which are stored once."""
+        return max(0, self[keyspace].declared_bytes - self.bytes_stored[keyspace]) if keyspace in self else 0
 
     def __missing__(self, keyspace: int) -> KeyspaceBlobs:
         return self.setdefault(keyspace, KeyspaceBlobs(keyspace))

@@ -24,7 +24,8 @@ from ...types import CommitNumber, Instant, NodeId
 from ..events.selected import LeafPlace
 from .link import KnownLeaf
 from .messages import Message, encode
-from .receipts import Receipts
+from .receipts import RECEIPT_PREFIX, Receipts
+from .space import ACCOUNT_PREFIX
 
 PRESENCE_PREFIX = b"\0leaf-presence"
 RUNS_KEPT = 4
@@ -154,10 +155,11 @@ class Presences(Component):
 
 
 class LeafRecordsTask:
-    """A `GcTask` for this member's own presence rows and receipts.
+    """A `GcTask` for the presence rows and receipts of this member and of former ones, and for users' accounts.
 
     It deletes those of leaves that have lost their access, which is final on a member that has once admitted them.
-    It also records the end of the links of earlier runs, if their leaves have not returned by then.
+    It also records the end of the links of earlier runs, if their leaves have not returned by then. A former
+    member's presence row stays only while it is the latest of its leaf, which would otherwise be unknown.
     """
 
     interval_ages = 0.1
@@ -166,34 +168,54 @@ class LeafRecordsTask:
         self._root, self._replica = root, root.replica
         self._stopped_ms = int.from_bytes(root.store.get_meta(RUNNING_META_KEY) or b"")
         self._after: bytes | None = None
-        self._scanned: int | None = None
-        """The value of `users.change_count` when the last pass began, or None if another pass is needed."""
+        self._receipts = Receipts(root)
+        self._scanned: tuple[int, set[NodeId]] | None = None
+        """`users.change_count` and the members when the last pass began, or None if another pass is needed."""
 
     def step(self, turn: Turn, cutoff_ms: int, rows_max: int) -> bool:
-        users = self._root.keyspaces.users
+        users, me = self._root.keyspaces.users, self._replica.origin[0]
+        members = {me, *self._root.cluster.lasting_data_peers()}
         if self._after is None:
-            if self._scanned == users.change_count or users.damaged:
+            if self._scanned == (users.change_count, members) or users.damaged:
                 return True
-            self._scanned = users.change_count
+            self._scanned = users.change_count, members
         rows = list(islice(self._root.store.scan(SYSTEM_KEYSPACE, b"\0leaf-", self._after, []), rows_max))
         for row in rows:
-            if row.value and row.key.endswith(self._replica.origin[0]) and self._replica.is_newest(row):
-                self._tidy(turn, row, cutoff_ms)
+            if not (row.value and self._replica.is_newest(row)):
+                continue
+            if row.key.startswith(ACCOUNT_PREFIX):
+                if users.user(row.key.removeprefix(ACCOUNT_PREFIX).decode()) is None:
+                    self._delete(turn, row, cutoff_ms)
+            elif row.key.endswith(me) or row.key[-32:] not in members:
+                self._tidy(turn, row, cutoff_ms, members)
         self._after = rows[-1].key if len(rows) == rows_max else None
         return self._after is None
 
-    def _tidy(self, turn: Turn, row: Entry, cutoff_ms: int) -> None:
+    def _tidy(self, turn: Turn, row: Entry, cutoff_ms: int, members: set[NodeId]) -> None:
         users, client, presence = self._root.keyspaces.users, client_of(row), decode_presence(row)
         if users.has_seen_credential(client) and not users.holders_of(client):
+            self._delete(turn, row, cutoff_ms)
+        elif row.key[-32:] not in members:
             self._scanned = None
-            if timestamp_ms(row.hlc) <= cutoff_ms:
-                self._replica.put(turn, (SYSTEM_KEYSPACE, row.key), None, 0)
+            if row.key.startswith(RECEIPT_PREFIX):
+                self._receipts.retire(turn, client, members)
+            elif not self._is_latest(row):
+                self._delete(turn, row, cutoff_ms)
         elif presence and presence.is_connected and presence.member_run != self._root.identity.run:
             self._scanned = None  # the commit may fail
             ended = replace(
                 presence, is_connected=False, contact_ms=max(presence.contact_ms, self._stopped_ms)
             )
             self._replica.put(turn, (SYSTEM_KEYSPACE, row.key), encode(ended), 0)
+
+    def _is_latest(self, row: Entry) -> bool:
+        link = _latest(self._root.store.scan(SYSTEM_KEYSPACE, PRESENCE_PREFIX + client_of(row), None, []))
+        return link is None or row.key.endswith(link[1])
+
+    def _delete(self, turn: Turn, row: Entry, cutoff_ms: int) -> None:
+        self._scanned = None
+        if timestamp_ms(row.hlc) <= cutoff_ms:
+            self._replica.put(turn, (SYSTEM_KEYSPACE, row.key), None, 0)
 
 
 def _latest(rows: Iterable[Entry]) -> tuple[Presence, NodeId] | None:

@@ -31,10 +31,14 @@ class Receipt(Message, frozen=True):
     """How far one member holds a leaf's outbox.
 
     `progress` is valid only on a member whose version vector covers `vector`. Its most recent lineage comes last.
+    `adopted` has the timestamps of former members' receipts that this one includes. `uploaded_ms` is the time of the
+    last upload, if that was not when this receipt was written.
     """
 
     progress: Progress
     vector: list[Head]
+    adopted: tuple[int, ...] = ()
+    uploaded_ms: int = 0
 
 
 class Receipts:
@@ -48,30 +52,40 @@ class Receipts:
 
         Returns None while a receipt stands for rows that have not arrived here yet, but still may.
         """
-        if self._replica.is_staged(self._own_key(client)):
-            return None
-        progress: Progress = {}
-        for entry in sorted(self._stored(client), key=lambda it: it.hlc):
-            receipt = _decode(entry)
-            missing = _missing(receipt, self._replica.versions.checkpoints.head_of)
-            if not missing:
-                progress = merged(progress, receipt.progress)
-            elif not all(map(self.has_ended, missing)):
-                return None
-        return progress
+        receipt = self._combined(client)
+        return None if receipt is None else receipt.progress
+
+    def retire(self, turn: Turn, client: NodeId, members: set[NodeId]) -> None:
+        """Take one step towards deleting a leaf's receipts that none of the present `members` has written.
+
+        Each member first adopts them into its own receipt. They are deleted once all have, so that no member depends
+        on the order in which it receives another's writes.
+        """
+        stored = {NodeId(it.key[-32:]): it for it in self._stored(client) if it.value}
+        former = [entry for member, entry in stored.items() if member not in members]
+        timestamps = {it.hlc for it in former}
+        lacking = {it for it in members if not timestamps.issubset(_decode(stored.get(it)).adopted)}
+        if not lacking:
+            for entry in filter(self._replica.is_newest, former):
+                self._replica.put(turn, (SYSTEM_KEYSPACE, entry.key), None, 0)
+        elif self._replica.origin[0] in lacking and (receipt := self._combined(client)) is not None:
+            uploaded_ms = max(map(_uploaded_ms, stored.values()))
+            receipt = Receipt(receipt.progress, receipt.vector, tuple(sorted(timestamps)), uploaded_ms)
+            self._replica.put(turn, self._own_key(client), encode(receipt), 0)
 
     def write(self, turn: Turn, client: NodeId, progress: Progress) -> None:
         """Stage this member's receipt. It keeps what another link of the same identity has uploaded."""
         versions, full_key = self._replica.versions, self._own_key(client)
         old = _decode(self._replica.newest(full_key))
-        if not _missing(old, lambda it: max(versions.staged_head(it), versions.checkpoints.head_of(it))):
-            progress = merged(old.progress, progress)
-        self._replica.put(turn, full_key, encode(Receipt(progress, as_heads(versions.staged_heads()))), 0)
+        if _missing(old, lambda it: max(versions.staged_head(it), versions.checkpoints.head_of(it))):
+            old = Receipt({}, [])
+        receipt = Receipt(merged(old.progress, progress), as_heads(versions.staged_heads()), old.adopted)
+        self._replica.put(turn, full_key, encode(receipt), 0)
 
     def last_uploads_ms(self) -> dict[bytes, int]:
-        """Return the time of each client's latest receipt."""
-        entries = sorted(self._stored(b""), key=lambda it: it.hlc)
-        return {it.key[len(RECEIPT_PREFIX) : -32]: timestamp_ms(it.hlc) for it in entries}
+        """Return the time of each client's latest upload."""
+        uploads = sorted((_uploaded_ms(it), it.key) for it in self._stored(b"") if it.value)
+        return {key[len(RECEIPT_PREFIX) : -32]: time_ms for time_ms, key in uploads}
 
     def has_ended(self, origin: Origin) -> bool:
         """Return whether the writes of an origin that this member lacks are lost for good."""
@@ -84,6 +98,22 @@ class Receipts:
             return all(map(cluster.is_alive, cluster.remaining_peers()))
         has_restarted = any(later > lineage for later, _ in self._replica.versions.max_seqs_of(node))
         return has_restarted and node in sync.compared and not sync.lag(node).behind
+
+    def _combined(self, client: NodeId) -> Receipt | None:
+        """Return one receipt for all that are valid here, or None if another one may yet become valid."""
+        if self._replica.is_staged(self._own_key(client)):
+            return None
+        progress: Progress = {}
+        vector: dict[Origin, int] = {}
+        for entry in sorted(self._stored(client), key=lambda it: it.hlc):
+            receipt = _decode(entry)
+            missing = _missing(receipt, self._replica.versions.checkpoints.head_of)
+            if not missing:
+                progress = merged(progress, receipt.progress)
+                vector |= {it: max(head, vector.get(it, 0)) for it, head in as_vector(receipt.vector).items()}
+            elif not all(map(self.has_ended, missing)):
+                return None
+        return Receipt(progress, as_heads(vector))
 
     def _stored(self, client: bytes) -> list[Entry]:
         return list(self._root.store.scan(SYSTEM_KEYSPACE, RECEIPT_PREFIX + client, None, corrupt=[]))
@@ -106,6 +136,10 @@ def merged(earlier: Progress, later: Progress) -> Progress:
 
 def _missing(receipt: Receipt, head_of: Callable[[Origin], int]) -> list[Origin]:
     return [origin for origin, head in as_vector(receipt.vector).items() if head_of(origin) < head]
+
+
+def _uploaded_ms(entry: Entry) -> int:
+    return _decode(entry).uploaded_ms or timestamp_ms(entry.hlc)
 
 
 def _decode(entry: Entry | None) -> Receipt:

@@ -20,6 +20,7 @@ from .receipts import Receipts, merged
 from .rows import stored_row, stored_rows
 from .session import QUEUED_BYTES_MAX, AwaitedBlob, LinkFault, Session
 from .shares import BYTES_PER_ROW, UPLOADED_ROW_COST
+from .space import OVER_SHARE, Bill, Space
 
 PUSH_READ_COST_MAX = 20_000
 """How much work one push may cause by reading stored rows, in the unit of shares.py.
@@ -46,6 +47,7 @@ class Uploads:
     ) -> None:
         self._root, self._replica, self._receipts, self._lacks_blob = root, root.replica, receipts, lacks_blob
         self.intake = Intake(root)
+        self.space = Space(root)
         self._staged: deque[StagedPush] = deque()
 
     def push(self, turn: Turn, session: Session, push: Push) -> int:
@@ -92,13 +94,15 @@ class Uploads:
         """
         limit, lost, count = self.intake.timestamp_limit(turn), list[Row](), 0
         while count < len(push.uploads) and self.intake.read_cost <= PUSH_READ_COST_MAX:
-            commit, objection = self._acceptable_commit(session, push.uploads, count, limit)
+            bill = Bill(session.user_name, session.ranges)
+            commit, objection = self._acceptable_commit(turn, session, bill, push.uploads, count, limit)
             if objection is not None and not count:
                 self._object(turn, session, push, *objection, limit)
                 return
             if not commit:
                 break
             session.supplied.clear()
+            self.space.charge(turn, bill)
             for upload in commit:
                 lost += self._store(turn, session, upload)
             count += len(commit)
@@ -112,7 +116,7 @@ class Uploads:
         self._staged.append(StagedPush(turn.commit_number, session, Pushed(session.progress, count), lost))
 
     def _acceptable_commit(
-        self, session: Session, uploads: list[Upload], first: int, limit: int
+        self, turn: Turn, session: Session, bill: Bill, uploads: list[Upload], first: int, limit: int
     ) -> tuple[list[Upload], tuple[int, Objection] | None]:
         """Return the uploads of one commit that can be stored now, or else the index of one that cannot, and why.
 
@@ -124,7 +128,7 @@ class Uploads:
             owner, is_spent = upload.rows[0].owner, self.intake.read_cost > PUSH_READ_COST_MAX
             if commit and (is_spent or owner in commit or not upload.is_joined):
                 break
-            if (objection := self._objection(session, upload, limit)) is None:
+            if (objection := self._objection(turn, session, bill, upload, limit)) is None:
                 commit[owner] = upload
             elif commit and objection[0] is Verdict.REFUSED:
                 break
@@ -132,9 +136,14 @@ class Uploads:
                 return [], (index, objection)
         return list(commit.values()), None
 
-    def _objection(self, session: Session, upload: Upload, limit: int) -> Objection | None:
-        objection = self.intake.objection(upload.rows, session.ranges, limit)
-        return objection or (self._missing_blob(session, upload.rows) and LACKS_BLOB)
+    def _objection(
+        self, turn: Turn, session: Session, bill: Bill, upload: Upload, limit: int
+    ) -> Objection | None:
+        if objection := self.intake.objection(upload.rows, session.ranges, limit):
+            return objection
+        if not self.space.admits(turn, bill, upload.rows):
+            return Verdict.WAITS, OVER_SHARE
+        return self._missing_blob(session, upload.rows) and LACKS_BLOB
 
     def _store(self, turn: Turn, session: Session, upload: Upload) -> list[Row]:
         """Merge the rows of one key, and return those that have lost."""
@@ -157,15 +166,18 @@ class Uploads:
         if verdict is Verdict.REFUSED:
             self._replace_refused(session, rows[0].owner)
         elif verdict is Verdict.WAITS:
-            verdict, waiting = Verdict.EARLY, [index, *self._also_waiting(session, push, index + 1, limit)]
+            verdict = Verdict.EARLY
+            waiting = [index, *self._also_waiting(turn, session, push, index + 1, limit)]
         session.pushed = Pushed(session.progress, 0, verdict, problem, waiting)
 
-    def _also_waiting(self, session: Session, push: Push, first: int, limit: int) -> Iterator[int]:
+    def _also_waiting(
+        self, turn: Turn, session: Session, push: Push, first: int, limit: int
+    ) -> Iterator[int]:
         """Yield the indexes of the further uploads that wait, so that the leaf need not ask for each in turn."""
         for index, upload in enumerate(push.uploads[first:], first):
             if self.intake.read_cost > PUSH_READ_COST_MAX:
                 break
-            objection = self._objection(session, upload, limit)
+            objection = self._objection(turn, session, Bill(session.user_name, session.ranges), upload, limit)
             if objection is not None and objection[0] is Verdict.WAITS:
                 yield index
 
@@ -188,6 +200,7 @@ class Uploads:
         if session.awaited_blob is not None or len(session.supplied) > KEY_ROWS_MAX:
             raise LinkFault("too many blobs at once", LeafCloseReason.PROTOCOL)
         session.awaited_blob = blob
+        self.space.charge_fetch(turn, Bill(session.user_name, session.ranges), blob.keyspace, blob.ref)
         turn.emit(FetchLeafBlob(session.link, owner[0], referrer_for(owner, session.ranges), blob.ref))
 
     def _unwritable_reason(self) -> str:

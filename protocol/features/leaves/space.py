@@ -1,0 +1,236 @@
+"""Divides a member's disk among the users of its leaves, so that none of them can fill it, or the disk of a backup.
+
+Uploads are unlimited while they leave a fifth of the disk free. Below that, each user has an equal daily share of the
+rest. What a user has spent is a replicated row, so a new link, a restart or another member gives no new share.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from itertools import filterfalse
+from math import exp
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from ...collections.layout import is_header
+from ...core.blob_format import BLOB_BYTES_MAX, BlobRef
+from ...core.disk import LOW_SPACE_DIVISOR
+from ...core.rows import Entry
+from ...core.turn import Turn
+from ...errors import DECODE_ERRORS
+from ...keyspaces.definitions import COUNTERS_KEYSPACE, SIBLINGS_KEYSPACE, SYSTEM_KEYSPACE
+from ...kv.conflicts import siblings
+from ...kv.conflicts.version_rows import newest_rows
+from ...kv.counters.layout import increment_key
+from ...store_wiring import StoreComponents
+from ...types import Instant
+from .blobs import blobs_named
+from .messages import KEY_ROWS_MAX, Message, Row, encode
+from .ranges import Ranges
+
+ACCOUNT_PREFIX = b"\0leaf-space"
+COPIES = 3
+"""How often an uploaded byte counts: for the store, for a bridge's copy, and for that bridge's history."""
+FILE_BYTES = 16 * 1024
+"""What the file of a chunk counts as, apart from its content. An ext4 disk has one inode for this much space."""
+KEPT_BYTES_MAX = 64 << 20
+"""The free space that belongs to no share. On a small disk it is a sixteenth of the size."""
+SETTLE_S = 60.0
+"""The time constant with which an upload and its copies are assumed to show in the measured free space."""
+DAY_MS = 24 * 3600 * 1000
+CONTEXT_SLACK_BYTES = 512
+"""How much larger than the stored versions of a key the delete that supersedes them may be."""
+OVER_SHARE = "the member's disk is short of space, and this write exceeds the user's daily share of it"
+
+
+class Price(NamedTuple):
+    """The bytes that uploads count as."""
+
+    total: int = 0
+    has_blobs: bool = False
+    only_removes: bool = True
+
+    def plus(self, other: Price) -> Price:
+        return Price(
+            self.total + other.total,
+            self.has_blobs or other.has_blobs,
+            self.only_removes and other.only_removes,
+        )
+
+
+class Account(Message, frozen=True):
+    """What a user has `spent` of the share of one day. `waiting` is the price of an upload that did not fit."""
+
+    day: int
+    spent: int = 0
+    waiting: Price | None = None
+
+
+class Bill:
+    """The price of the uploads of one commit, apart from the blobs that were `prepaid` when they were fetched."""
+
+    def __init__(self, user: str, ranges: Ranges) -> None:
+        self.user, self.ranges = user, ranges
+        self.price = Price()
+        self.prepaid: set[tuple[int, BlobRef]] = set()
+
+
+class Space:
+    """Prices uploads, and decides whether a user may store them now."""
+
+    def __init__(self, root: StoreComponents) -> None:
+        self._root, self._replica = root, root.replica
+        self.repeated_bytes: Callable[[int], int] = lambda _: 0
+        """Returns how much larger the blobs of a keyspace are in a backup or a copy than as chunks in the store."""
+        self._fetched = defaultdict[str, dict[tuple[int, BlobRef], int]](dict)
+        """The prices of the blobs that each user has paid for today, and that no stored upload has named yet."""
+        self._day = 0
+        self._unsettled_bytes = self._unsettled_s = 0.0
+        self._user_count = -1, 0
+
+    def admits(self, turn: Turn, bill: Bill, rows: list[Row]) -> bool:
+        """Add the rows of one key to a bill, and return whether its user may store all of it now."""
+        if (day := self._today(turn.now)) != self._day:
+            self._day = day
+            self._fetched.clear()
+        bill.price = price = bill.price.plus(self._price(bill, rows))
+        if not price.total or self._is_ample(turn.now, bill, price):
+            return True
+        account = self._account(bill.user, turn.now)
+        if self._is_within_share(account, bill, price):
+            return True
+        if account.waiting is None:
+            self._write(turn, bill.user, replace(account, waiting=price))
+        return False
+
+    def charge(self, turn: Turn, bill: Bill) -> None:
+        for blob in bill.prepaid:
+            self._fetched[bill.user].pop(blob)
+        price, now = bill.price, turn.now
+        if not (price.total and self._root.disk.state.total_bytes):
+            return
+        account = old = self._account(bill.user, now)
+        if (it := old.waiting) and (self._is_ample(now, bill, it) or self._is_within_share(old, bill, it)):
+            account = replace(account, waiting=None)
+        if not self._is_ample(now, bill, price):
+            account = replace(account, spent=account.spent + price.total)
+        self._unsettled_bytes, self._unsettled_s = self._unsettled(now) + price.total, now.mono_s
+        if account != old:
+            self._write(turn, bill.user, account)
+
+    def charge_fetch(self, turn: Turn, bill: Bill, keyspace: int, ref: BlobRef) -> None:
+        """Charge a blob before it is fetched, because its chunks take space even if no row ever names it."""
+        if (keyspace, ref) not in (fetched := self._fetched[bill.user]):
+            if len(fetched) > KEY_ROWS_MAX:
+                fetched.clear()
+            bill.price = _blob_price(ref)
+            self.charge(turn, bill)
+            fetched[keyspace, ref] = bill.price.total
+
+    def is_over_share(self, user: str, now: Instant) -> bool:
+        """Return whether an upload of a user has had to wait today, and is not known to fit by now."""
+        return self._account(user, now).waiting is not None
+
+    def _price(self, bill: Bill, rows: list[Row]) -> Price:
+        """Return the price of the rows of one key. Rows that only remove what the member holds are free."""
+        new = [
+            it for it in rows if (old := self._replica.newest(it.full_key)) is None or old.value != it.value
+        ]
+        price = self._versions_price(list(filter(_is_version, new)))
+        for row in filterfalse(_is_version, new):
+            price = price.plus(self._row_price(row))
+        for ref in blobs_named(new):
+            if (blob := (rows[0].keyspace, ref)) in self._fetched[bill.user] and blob not in bill.prepaid:
+                bill.prepaid.add(blob)
+            else:
+                price = price.plus(_blob_price(ref))
+        return price
+
+    def _row_price(self, row: Row) -> Price:
+        entry, old = row.entry, self._replica.newest(row.full_key)
+        is_reset = entry.keyspace == COUNTERS_KEYSPACE and entry.key != increment_key(entry.key)
+        if is_reset:
+            old = self._replica.newest((COUNTERS_KEYSPACE, increment_key(entry.key)))
+        is_removal = is_reset or _has_no_content(entry)
+        return (
+            Price() if is_removal and old is not None else Price(COPIES * row.size, only_removes=is_removal)
+        )
+
+    def _versions_price(self, rows: list[Row]) -> Price:
+        """Price version rows. They are free if they supersede live versions, and have at most half of their size.
+
+        That includes the deletes of bridges, which are short values.
+        """
+        if not rows:
+            return Price()
+        prefix, size = siblings.version_prefix(rows[0].owner), sum(row.size for row in rows)
+        stored = newest_rows(self._replica, self._root.store, prefix, corrupt=[])
+        before, uploaded = siblings.KeyVersions(stored), siblings.KeyVersions(row.entry for row in rows)
+        ended = [it for it in before.live if it.counter <= uploaded.superseded.get(it.name, 0)]
+        old_bytes, new_bytes = (
+            sum(len(it.entry.value or b"") for it in its) for its in (ended, uploaded.all)
+        )
+        size_max = (
+            sum(Row.of(rows[0].owner, it).size for it in stored) + CONTEXT_SLACK_BYTES + len(rows[0].key)
+        )
+        if ended and 2 * new_bytes <= old_bytes and size <= size_max and not blobs_named(rows):
+            return Price()
+        return Price(COPIES * size, only_removes=new_bytes < old_bytes or not uploaded.live)
+
+    def _is_ample(self, now: Instant, bill: Bill, price: Price) -> bool:
+        total = self._root.disk.state.total_bytes
+        left = self._free_bytes(bill, price) - self._unsettled(now) - price.total
+        return not total or left >= total // LOW_SPACE_DIVISOR
+
+    def _is_within_share(self, account: Account, bill: Bill, price: Price) -> bool:
+        """All shares together are half of the rest. The other half is for removals that are not free.
+
+        Those include the delete of a key that this member does not hold, which adds a tombstone.
+        """
+        users = self._root.keyspaces.users
+        if self._user_count[0] != users.change_count:
+            self._user_count = users.change_count, len(users.users())
+        rest = self._free_bytes(bill, price) - min(KEPT_BYTES_MAX, self._root.disk.state.total_bytes // 16)
+        share = rest // (2 * max(1, self._user_count[1]))
+        return account.spent + price.total <= (2 * share if price.only_removes else share)
+
+    def _free_bytes(self, bill: Bill, price: Price) -> int:
+        """For an upload with blobs, count the blobs beside it at their declared size, which a backup has to write."""
+        free = self._root.disk.state.free_bytes
+        if not price.has_blobs:
+            return free
+        repeated = sum(map(self.repeated_bytes, {keyspace for keyspace, _ in bill.ranges.writable}))
+        return free - COPIES * repeated - sum(self._fetched[bill.user].values())
+
+    def _unsettled(self, now: Instant) -> float:
+        return self._unsettled_bytes * exp(min(0.0, self._unsettled_s - now.mono_s) / SETTLE_S)
+
+    def _today(self, now: Instant) -> int:
+        return self._root.time.time_ms(now) // DAY_MS
+
+    def _account(self, user: str, now: Instant) -> Account:
+        entry, day = self._replica.newest((SYSTEM_KEYSPACE, ACCOUNT_PREFIX + user.encode())), self._today(now)
+        try:
+            account = msgspec.msgpack.decode((entry and entry.value) or b"", type=Account)
+        except DECODE_ERRORS:
+            return Account(day)
+        return account if account.day == day else Account(day)
+
+    def _write(self, turn: Turn, user: str, account: Account) -> None:
+        self._replica.put(turn, (SYSTEM_KEYSPACE, ACCOUNT_PREFIX + user.encode()), encode(account), 0)
+
+
+def _blob_price(ref: BlobRef) -> Price:
+    size = min(ref.size, BLOB_BYTES_MAX)  # a false size must not overflow an account
+    return Price(COPIES * size + 2 * FILE_BYTES, has_blobs=True, only_removes=False)
+
+
+def _is_version(row: Row) -> bool:
+    return row.hidden_keyspace == SIBLINGS_KEYSPACE and row.value is not None
+
+
+def _has_no_content(entry: Entry) -> bool:
+    return entry.value is None or entry.is_deleted_counter or entry.is_versioned or is_header(entry)
