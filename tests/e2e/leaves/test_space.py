@@ -199,7 +199,11 @@ def keys_of(node: Client) -> list[bytes]:
 
 def test_a_backup_can_be_restored_whatever_was_uploaded(daemons: Daemons, tmp_path: Path) -> None:
     """The hub has stored uploads that no client could have written, as version 0.5 did."""
-    lax = "from peernode.protocol.features.leaves.intake import Intake; Intake.objection = lambda *_, **__: None"
+    lax = (
+        "from peernode.protocol.features.leaves import intake, validation\n"
+        "intake.Intake.objection = lambda *_, **__: None\n"
+        "validation.TTL_MS_MAX = 1 << 50"
+    )
     hub, file = daemons("hub").start(prefix=patched(lax)), tmp_path / "all.jsonl"
     (stolen := add_leaf(daemons, hub, "stolen", "write sales")).terminate()
     new = daemons("new").start()
@@ -219,7 +223,7 @@ def test_a_backup_can_be_restored_whatever_was_uploaded(daemons: Daemons, tmp_pa
         )
         assert backup_and_restore() == (0, 0)
         assert keys_of(node) == [b"ancient", b"small", b"z"]
-        assert node.get("ancient", keyspace="sales").expires_in_ms > 98 * YEAR_MS
+        assert node.get("ancient", keyspace="sales").expires_in_ms // YEAR_MS == 98
         large = [CollectionMember(it * 100_000, b"", 0, order) for it in (b"a", b"b", b"c")]
         thief.push(set_rows(thief, b"large", odd + large))
         assert backup_and_restore() == (1, 0)
