@@ -89,7 +89,7 @@ class VersionStore:
                 raise PeernodeError(
                     "a key's concurrent versions changed while they were being read", retryable=True
                 ) from None
-            versions = [self._parse(it) for it in values]
+            versions = [self.parse(it) for it in values]
             contexts = {
                 it.change: sibling["version"]
                 for it, sibling in zip(versions, response.siblings, strict=True)
@@ -100,7 +100,7 @@ class VersionStore:
             if is_refusal_of_leaf(response):
                 return StoredVersions(doubt=self._refusal_text(response, "read"))
             raise response
-        version = self._parse(response["value"])
+        version = self.parse(response["value"])
         return StoredVersions((version,) if version else (), response["version"])
 
     def _refusal_text(self, error: PeernodeError, level: str) -> str:
@@ -112,7 +112,8 @@ class VersionStore:
             command = f"peernode user grant {error.details['leaf_of']} {grant}"
         return f"{text}; a member grants it with: {command}" if command else text
 
-    def _parse(self, value: bytes) -> ItemVersion | None:
+    def parse(self, value: bytes) -> ItemVersion | None:
+        """Decode a value. Return None unless it is a valid version for this store."""
         version = self._unpack(value)
         return version if version and self._is_valid(version.body) else None
 

@@ -123,6 +123,12 @@ class StoredVersions(NamedTuple):
         """The change ids of the stored versions and of the ancestors that they list."""
         return {change for it in self.versions for change in (it.change, *it.past) if not is_history(change)}
 
+    def includes(self, version: ItemVersion) -> bool:
+        """Whether the store certainly has this version or a successor of it."""
+        return version.change in self.changes or any(
+            version.history.precedes(it.history) for it in self.versions
+        )
+
     def conflict_won_by(self, change: bytes) -> WonConflict | None:
         """Return what a bridge records when it chooses this change among several, without storing that choice."""
         if change not in self.sibling_contexts:

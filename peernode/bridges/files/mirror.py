@@ -23,6 +23,7 @@ from ...limits import BRIDGE_BATCH_KEYS_MAX, DIRECTORY_PATHS_MAX
 from ...text.progress import ProgressBar
 from ..forgotten_deletes import HORIZON_KEY
 from ..main_loop import REPORT_INTERVAL_S, REPORT_REFRESH_S, Bridge
+from ..refused_writes import RefusedWrites
 from ..replica_freshness import require_caught_up
 from .comparison.convergence_check import FilesStatusResponder, path_fields, skipped_problem
 from .comparison.database_report import DatabaseReport
@@ -33,7 +34,7 @@ from .history.archive import Archive
 from .history.locations import HistoryHome
 from .ignore.rules import IGNORE_FILE, IgnoreRules, ignored_by_version_0_2
 from .large.large_files import LargeFiles
-from .large.large_format import unpack_file_version
+from .large.large_format import file_version_store, unpack_file_version
 from .merge import PathMerger
 from .merge_plan import write_order
 from .path_versions import (
@@ -100,6 +101,7 @@ class DirectoryMirror:
             is_read_only=bridge.is_read_only,
             is_on_leaf=bridge.is_on_leaf,
         )
+        self._refused = RefusedWrites(bridge)
         self._large = LargeFiles(bridge, directory, state_db)
         self._merger = PathMerger(
             directory,
@@ -163,6 +165,7 @@ class DirectoryMirror:
                     responder = FilesStatusResponder(bridge)
                 with responder.responding(self._report) if responder else nullcontext():
                     next_s = self._process_due()
+                self._refused.give_up_superseded(file_version_store(bridge.node, bridge.keyspace))
                 self._archive.step()
                 self._history_home.step()
                 bridge.warn("history", self._archive.problem)

@@ -26,6 +26,7 @@ from ...limits import (
 )
 from ...text.progress import size_text
 from ..main_loop import Bridge
+from ..refused_writes import RefusedWrites
 from ..replica_freshness import is_behind
 from .base_image import BaseImage, unshared_bytes
 from .history.reader import GAP_MS_MIN
@@ -45,6 +46,7 @@ from .sent_format import (
     log_budget,
     pack,
     pages_max,
+    position_of,
     record_key,
     record_pages_max,
 )
@@ -139,15 +141,22 @@ class Sender:
         return self._publish(latest, epochs)
 
     def _delete_obsolete(self, latest: Epoch, now_s: float) -> None:
-        """Once another node holds the image of `latest`, delete the epochs before it."""
+        """Once another node holds the image of `latest`, delete the epochs before it, also if they were refused."""
         if self._confirmed_fence == latest.fence or now_s < self._question_due_s:
             return
         first_s, longest_s = CONFIRMATION_DELAY_RANGE_S
         self._question_delay_s = min(max(first_s, 1.5 * self._question_delay_s), longest_s)
         self._question_due_s = now_s + self._question_delay_s
+
+        def is_obsolete(fence: int, count: int) -> bool:
+            return fence < latest.fence and self._state.may_replace(fence, count)
+
         if self._store.is_held_elsewhere(latest):
-            self._store.delete(
-                lambda fence, count: fence < latest.fence and self._state.may_replace(fence, count)
+            self._store.delete(is_obsolete)
+            RefusedWrites(self._bridge).give_up(
+                lambda batch: (
+                    it for it in batch if (at := position_of(it.key, it.value)) and is_obsolete(*at)
+                )
             )
             epochs = self._store.epochs()
             stored = {it.id for it in epochs} | {it.id for epoch in epochs for it in epoch.image.inherited}

@@ -21,6 +21,7 @@ from typing import Any
 from ...client import Changes, PeernodeError
 from ...limits import BRIDGE_BATCH_KEYS_MAX
 from ..main_loop import REPORT_INTERVAL_S, Bridge, invalid_error
+from ..refused_writes import RefusedWrites
 from ..sqlite_sharing import SharingGuard
 from ..version_store import VersionStore
 from .backend import Backend, SyncedTable
@@ -140,9 +141,11 @@ class DatabaseSyncer:
     def __init__(self, bridge: Bridge, backend: Backend, names: list[str], policy: str) -> None:
         self._bridge, self._backend, self._names = bridge, backend, names
         self._old_deletes = OldRowDeletes(backend, bridge.node, bridge.keyspace, policy)
+        self._store = VersionStore(bridge.node, bridge.keyspace, is_valid_body)
+        self._refused = RefusedWrites(bridge)
         self._merger = RowMerger(
             backend,
-            VersionStore(bridge.node, bridge.keyspace, is_valid_body),
+            self._store,
             self._old_deletes,
             bridge.name,
             bridge.id,
@@ -200,6 +203,7 @@ class DatabaseSyncer:
                 has_received = self._receive_changes(changes, wait_s)
                 for task in tasks if has_received or not wait_s else (*tasks, *idle_tasks):
                     task.advance()
+                self._refused.give_up_superseded(self._store)
                 self._log_revived()
                 bridge.report(self._report)
                 if self._pause_reasons and time.monotonic() > recheck_s:

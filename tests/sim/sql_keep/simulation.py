@@ -85,7 +85,7 @@ class Machine:
             raise Stuck
 
         clock = SimpleNamespace(now_ms=lambda: self.simulation.now_s * 1000)
-        names = {"name": self.node.name, "cluster_id": "c", "keyspace": KEYSPACE}
+        names = {"name": self.node.name, "cluster_id": "c", "keyspace": KEYSPACE, "is_on_leaf": False}
         logs = {"log": lambda _: None, "log_state": lambda _: None}
         return SimpleNamespace(node=self.node, clock=clock, wait=wait, is_stopped=False, **names, **logs)
 

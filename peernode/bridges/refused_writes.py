@@ -1,0 +1,62 @@
+"""Removes a bridge's obsolete keys from `local/refused`, where a leaf keeps the writes that no member has taken.
+
+The leaf itself removes a key that is written again. Only the bridge can tell that a version has a successor from
+another machine, or that a new base image has replaced a log. Until they are gone, the leaf counts them as unsent.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from itertools import islice
+
+from ..client import Conflict, Item, NotAllowed, NotFound
+from ..limits import BRIDGE_BATCH_KEYS_MAX
+from .forgotten_deletes import HORIZON_KEY
+from .main_loop import Bridge
+from .version_store import VersionStore
+
+REFUSED_KEYSPACE = "local/refused"
+SIBLING_SUFFIX = re.compile(rb"(?<=.)/\d+$")
+"""Follows the key of each refused sibling but the latest."""
+SWEEP_INTERVAL_S, SWEEP_REST = 2.0, 30
+"""The least pause after a search for superseded versions, in seconds and as a multiple of its duration."""
+
+
+class RefusedWrites:
+    """The refused writes to a bridge's keyspace. A member has none."""
+
+    def __init__(self, bridge: Bridge) -> None:
+        self._bridge, self._prefix = bridge, bridge.keyspace.encode() + b"/"
+        self._due_s = 0.0
+
+    def give_up(self, select: Callable[[list[Item]], Iterable[Item]]) -> None:
+        """Delete the writes that `select` picks from each batch. Their keys lack the name of the keyspace."""
+        if not self._bridge.is_on_leaf:
+            return
+        node, prefix = self._bridge.node, self._prefix
+        with suppress(NotAllowed):  # the bridge's user leaves them to the operator
+            refused = node.scan(prefix, keyspace=REFUSED_KEYSPACE, damaged=[])
+            items = (it._replace(key=it.key.removeprefix(prefix)) for it in refused if it.key != prefix)
+            while batch := list(islice(items, BRIDGE_BATCH_KEYS_MAX)):
+                for item in select(batch):
+                    with suppress(Conflict, NotFound):
+                        node.delete(prefix + item.key, keyspace=REFUSED_KEYSPACE, if_version=item.version)
+
+    def give_up_superseded(self, store: VersionStore) -> None:
+        """Delete the versions of files or rows that `store` includes. This is rate-limited."""
+        if (began_s := time.monotonic()) >= self._due_s:
+            self.give_up(lambda batch: _superseded(store, batch))
+            self._due_s = began_s + max(SWEEP_INTERVAL_S, SWEEP_REST * (time.monotonic() - began_s))
+
+
+def _superseded(store: VersionStore, batch: list[Item]) -> Iterable[Item]:
+    """Yield the versions that the store has or has replaced, and the horizon of an earlier cluster's deletes."""
+    owners = {item: {item.key, SIBLING_SUFFIX.sub(b"", item.key)} for item in batch}
+    stored = store.read({key for keys in owners.values() for key in keys})
+    for item, keys in owners.items():
+        version = store.parse(item.value)
+        if item.key == HORIZON_KEY or (version and any(stored[key].includes(version) for key in keys)):
+            yield item
