@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from peernode.client import Item, PeernodeError
+
 from ...waiting import wait_until
 from .daemons import Daemon, Daemons
 from .nat import Internet
+
+REFUSED = "local/refused"
 
 
 def invite_leaf(hub: Daemon, user: str, *grants: str) -> str:
@@ -13,10 +17,19 @@ def invite_leaf(hub: Daemon, user: str, *grants: str) -> str:
         if user not in {it["name"] for it in owner.call("user.list")}:
             owner.call("user.add", name=user)
         for grant in grants:
-            level, keyspace, *prefix = grant.split()
-            keys = {"keyspace": keyspace, "prefix": "".join(prefix).encode()}
-            owner.call("user.grant", name=user, level=level, scope="keys", **keys)
+            owner.call("user.grant", name=user, **grant_parameters(grant))
         return str(owner.call("ticket.create", client=True, user=user)["ticket"])
+
+
+def ungrant(hub: Daemon, user: str, *grants: str) -> None:
+    with hub.connect() as owner:
+        for grant in grants:
+            owner.call("user.ungrant", name=user, **grant_parameters(grant))
+
+
+def grant_parameters(grant: str) -> dict[str, str | bytes]:
+    level, keyspace, *prefix = grant.split()
+    return {"level": level, "scope": "keys", "keyspace": keyspace, "prefix": "".join(prefix).encode()}
 
 
 def start_leaf(leaf: Daemon, *options: str, prefix: tuple[str, ...] = ()) -> Daemon:
@@ -61,4 +74,43 @@ def await_uplink(leaf: Daemon, count: int = 1) -> None:
         wait_until(lambda: sum(" uplink.connected " in line for line in uplink_events(leaf)) >= count)
     except AssertionError as failure:
         failure.add_note(leaf.log.read_text())
+        raise
+
+
+def await_grants(leaf: Daemon, count: int) -> None:
+    """Wait until a leaf is connected, and knows of exactly `count` grants."""
+    with leaf.connect() as site:
+        wait_until(
+            lambda: (it := site.status()["leaf"])["member"] and len(it["grants"]) == count,
+            what=f"{leaf.name} to have {count} grants",
+        )
+
+
+def await_empty_outbox(leaf: Daemon) -> None:
+    """Wait until each write of a leaf has been uploaded or refused."""
+    with leaf.connect() as site:
+        wait_until(lambda: site.status()["leaf"]["waiting_rows"] == len(values_of(leaf, REFUSED)))
+
+
+def values_of(daemon: Daemon, keyspace: str) -> dict[str, bytes]:
+    """Return the values of a keyspace by key, once the daemon serves it."""
+
+    def listing() -> list[list[Item]]:
+        try:
+            with daemon.connect() as node:
+                return [list(node.scan(keyspace=keyspace))]
+        except PeernodeError as error:
+            if error.code not in ("unavailable", "not_allowed"):  # a grant may be on its way
+                raise
+            return []
+
+    return {it.key.decode(): it.value for it in wait_until(listing, what=f"{daemon.name} to list keys")[0]}
+
+
+def await_values(daemon: Daemon, keyspace: str, expected: dict[str, bytes]) -> None:
+    """Wait until a keyspace has exactly these keys and values."""
+    try:
+        wait_until(lambda: values_of(daemon, keyspace) == expected, what=f"{keyspace} on {daemon.name}")
+    except AssertionError as failure:
+        failure.add_note(f"it has {values_of(daemon, keyspace)}, and not {expected}")
         raise

@@ -19,7 +19,7 @@ from peernode.bridges.versions import DATE, ItemVersion, unpack_version
 from ...waiting import wait_until
 from ..bridges.running import BridgeProcess
 from ..harness.daemons import Daemon, Daemons, daemons_in
-from ..harness.leaves import add_leaf, invite_leaf
+from ..harness.leaves import add_leaf, await_empty_outbox, invite_leaf
 from ..harness.ordering import await_in_sync
 from ..harness.patched_daemon import patched
 
@@ -158,7 +158,7 @@ def test_files_of_a_leaf_are_untrusted(fleet: Fleet, tmp_path: Path) -> None:
             for content in (b"1", b"2"):
                 value = version(file._replace(content=content), **fields)
                 site.call("kv.put", key=f"odd{number}", value=value, keyspace="docs", context="")
-        await_in_sync(leaf)
+        await_empty_outbox(leaf)
         site.put("zz", version(file), keyspace="docs")
         refused = {it.key.decode().removeprefix("docs/") for it in site.scan(keyspace="local/refused")}
     fleet.wait_for(lambda: "zz" in files_in(root))
@@ -259,7 +259,7 @@ def test_sql_sync_on_prefixes(fleet: Fleet, tmp_path: Path) -> None:
         for _ in range(3):
             value = version(RowBody(None, "last", (b"",) * 100_000))
             site.call("kv.put", key='["sale","shop","y"]', value=value, keyspace="db", context="")
-    await_in_sync(leaf)
+    await_empty_outbox(leaf)
     query(shop, "INSERT INTO sale VALUES ('shop', '2', 'cake')")
     fleet.wait_for(
         lambda: query(office, "SELECT * FROM sale ORDER BY 1, 2") == [*sales, ("shop", "2", "cake")]

@@ -11,7 +11,7 @@ from peernode.client.blobs import Blobs
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons
-from ..harness.leaves import add_leaf, start_leaf
+from ..harness.leaves import REFUSED, add_leaf, start_leaf, ungrant, values_of
 from ..harness.ordering import await_in_sync
 from ..redis.resp import RespClient
 from ..redis.servers import free_port
@@ -28,9 +28,9 @@ def losing_grant(daemons: Daemons, keyspace: str, *options: str) -> Iterator[Dae
     hub.terminate()
     yield leaf
     leaf.terminate()
-    with hub.start(listen=hub.address).connect() as office:
-        office.call("user.ungrant", name="shop", level="write", scope="keys", keyspace=keyspace)
-    await_in_sync(start_leaf(leaf))
+    ungrant(hub.start(listen=hub.address), "shop", f"write {keyspace}")
+    start_leaf(leaf)
+    wait_until(lambda: values_of(leaf, REFUSED), what="the refusal")
 
 
 def test_a_refused_value_keeps_its_blob(daemons: Daemons) -> None:
