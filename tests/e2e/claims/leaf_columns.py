@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from .bridge_columns import claim
-from .columns import Claim, get_each, sample
+from .columns import Claim, get_each, leave, sample
 from .leaf_testbed import COUNTER, LEAF, SALES, LeafTestbed
 from .testbed import await_none, saved_keys
 
@@ -29,7 +29,9 @@ def check_ready(bed: LeafTestbed, name: str) -> None:
 
 def check_health(bed: LeafTestbed, name: str) -> None:
     def falsehood() -> object:
-        return bed.call(name, "node.health")["healthy"] and (not bed.serving or bed.lacks(name))
+        return bed.call(name, "node.health")["healthy"] and (
+            not bed.serving or bed.has_refused_writes or bed.lacks(name)
+        )
 
     if name in bed.truth.restarted and bed.call(name, "node.health")["healthy"]:
         assert not (lacking := bed.lacks(name)), f"it is healthy after its start, but lacks {lacking}"
@@ -53,8 +55,15 @@ def ok_to_stop(bed: LeafTestbed, name: str) -> object:
 
 def check_uploaded(bed: LeafTestbed) -> None:
     assert bed.serving, "no member can have answered"
+    assert not bed.has_refused_writes, "the leaf has the only copy of refused writes"
     held = set[str]().union(*(bed.listing(it, SALES) or () for it in bed.serving))
     assert bed.keys[SALES] <= held, f"no member has {sample(bed.keys[SALES] - held)}"
+
+
+def check_leave(bed: LeafTestbed, name: str) -> None:
+    """Ask only while the leaf has refused writes, because a leaf that has left would end the fault."""
+    if bed.has_refused_writes:
+        assert leave(bed, name, "1s"), "it has left with the only copy of refused writes"
 
 
 def backup(bed: LeafTestbed, name: str) -> object:
@@ -110,5 +119,6 @@ LEAF_CLAIMS = {
     "ok-to-stop": claim(ok_to_stop),
     "backup": claim(backup),
     "arrival": Claim(check_arrival, arrival_obstacle),
+    "leave": Claim(check_leave, lambda bed, name: leave(bed, name, "1m"), "final"),
     **LIST_CLAIM,
 }

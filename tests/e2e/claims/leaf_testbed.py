@@ -19,15 +19,25 @@ class LeafTestbed(Testbed):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        del self.nodes["c"]
-        self.truth.members.remove("c")
-        self.truth.down.remove("c")
+        self.omit("c")
         self.add(LEAF)
         self.nodes["b"].options = ["--seed", self.nodes["a"].address]
         self.keys: dict[str, set[str]] = {PRICES: set(), SALES: set()}
         self.settled: dict[str, set[str]] = {PRICES: set(), SALES: set()}
         """The keys that the leaf had before the fault began."""
         self.increments = 0
+        self.grants = [f"read {PRICES}", f"write {SALES}"]
+        """The grants with which the leaf is enrolled."""
+        self.has_refused_writes = False
+
+    def omit(self, name: str) -> None:
+        del self.nodes[name]
+        self.truth.members.remove(name)
+        self.truth.down.remove(name)
+
+    @property
+    def hubs(self) -> str:
+        return "".join(it for it in self.nodes if it != LEAF)
 
     @property
     def serving(self) -> set[str]:
@@ -39,15 +49,15 @@ class LeafTestbed(Testbed):
         self.start("a")
         self.await_ready("a")
         self.enroll()
-        self.start("b" + LEAF)
-        self.await_ready("b" + LEAF)
-        self.write("ab" + LEAF)
+        self.start(self.hubs[1:] + LEAF)
+        self.await_ready(self.hubs[1:] + LEAF)
+        self.write(self.hubs + LEAF * (f"write {SALES}" in self.grants))
         self.settle()
         await_none(self.unlisted, "the leaf to be listed as current")
         self.settled = {keyspace: {*keys} for keyspace, keys in self.keys.items()}
 
     def enroll(self) -> None:
-        ticket = invite_leaf(self.nodes["a"].daemon, "shop", f"read {PRICES}", f"write {SALES}")
+        ticket = invite_leaf(self.nodes["a"].daemon, "shop", *self.grants)
         self.nodes[LEAF].options = ["--leaf", "--ticket", ticket]
 
     def write(self, names: Iterable[str], *_: object, exceeds_small_disk: bool = False) -> None:
@@ -78,4 +88,4 @@ class LeafTestbed(Testbed):
         return any(it["current"] for it in self.insist(member, lambda it: it.call("leaf.list"))["items"])
 
     def unlisted(self) -> list[str]:
-        return [it for it in "ab" if not self.is_listed_as_current(it)]
+        return [it for it in self.hubs if not self.is_listed_as_current(it)]

@@ -1,5 +1,6 @@
 """Every claim of columns.py and bridge_columns.py under every fault of rows.py and hub_rows.py, through each member.
-A leaf has the claims of leaf_columns.py, and the faults of leaf_rows.py.
+A leaf has the claims of leaf_columns.py, and the faults of leaf_rows.py and wrong_hub_rows.py.
+Both also have faults in age_rows.py.
 
 By default, a sample of the faults runs. These commands run all of them, and one:
 
@@ -16,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from . import hub_rows  # noqa: F401 (adds its rows to FAULTS)
+from . import age_rows, hub_rows, wrong_hub_rows  # noqa: F401 (they add rows to FAULTS and LEAF_FAULTS)
 from .bridge_columns import BRIDGE_CLAIMS
 from .bridged_testbed import BridgedTestbed
 from .columns import CLAIMS, Claim
@@ -79,10 +80,12 @@ def test_leaf_claims(tmp_path: Path, fault: str) -> None:
     with open_testbed(tmp_path, LeafTestbed) as bed:
         for moment in LEAF_FAULTS[fault](bed):
             claims = LEAF_CLAIMS if LEAF in bed.truth.running else LIST_CLAIM
-            ask(bed, moment, check, ("active", "passive"), [LEAF], claims)
+            ask(bed, moment, check, ("active", "passive", "final"), [LEAF], claims)
         end_fault(bed)
+        bed.has_refused_writes = False
         bed.settle()
         ask(bed, "the fault has ended", await_claim, ("active", "passive"), [LEAF], LEAF_CLAIMS)
+        ask(bed, "the fault has ended", await_claim, ("final",), [LEAF], LEAF_CLAIMS)
 
 
 def end_fault(bed: Testbed) -> Truth:
