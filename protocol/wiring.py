@@ -180,8 +180,7 @@ class Components(StoreComponents):
         self.sharding = Sharding(self, self.membership, self.keyspace_admin, rng)
         self._build_lifecycle(now)
         self._build_claims()
-        self.gateway = Gateway(self, self.presences, self.login_gate, self.blobs.lacks_blob_of)
-        self.gateway.uploads.space.repeated_bytes = self.blobs.catalog.repeated_bytes
+        self.gateway = Gateway(self, self.presences, self.login_gate, self.blobs.catalog)
         self.garbage_collector.add(LeafRecordsTask(self))
         self.uplink = Uplink(self, now) if config.is_leaf else None
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from itertools import chain
 from math import inf
 from typing import assert_never
@@ -22,6 +22,7 @@ from ...lifecycle.login_gate import LoginGate
 from ...replica.store import CorruptRow
 from ...store_wiring import StoreComponents
 from ...types import CommitNumber, Instant, LinkId, NodeId
+from ..blobs.catalog import BlobCatalog
 from . import link as links
 from .damaged_store import StoreDamage
 from .link import CloseLeafLink, LeafCloseReason
@@ -61,11 +62,11 @@ class Gateway(Component):
         root: StoreComponents,
         presences: Presences,
         login_gate: LoginGate,
-        lacks_blob: Callable[[int, bytes | None], bool],
+        blobs: BlobCatalog,
     ) -> None:
         self._root, self._replica, self._login_gate = root, root.replica, login_gate
         self._receipts = Receipts(root)
-        self.uploads = Uploads(root, self._receipts, lacks_blob)
+        self.uploads = Uploads(root, self._receipts, blobs)
         self._presences = presences
         self._subscriptions = Subscriptions(root.replica, root.store)
         self._shares = Shares()

@@ -210,8 +210,8 @@ class Intake:
         replica, current = self._replica, self._replica.newest(row.full_key)
         entry = self._as_own(row, current)
         # An increment row has its writer's whole total, so it may replace a corrupt one.
-        mends = entry.keyspace == COUNTERS_KEYSPACE and row.full_key in self._root.store.corrupt_keys
-        if _has_content(current, entry) or (row.continues and not mends and _is_gone(entry, current)):
+        repairs = entry.keyspace == COUNTERS_KEYSPACE and row.full_key in self._root.store.corrupt_keys
+        if _has_content(current, entry) or (row.continues and not repairs and _is_gone(entry, current)):
             return
         if current is not None and not self._wins(turn, entry, current):
             for observer in replica.observers.outranked:

@@ -7,7 +7,6 @@ rest. What a user has spent is a replicated row, so a new link, a restart or ano
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
 from itertools import filterfalse
 from math import exp
 from typing import NamedTuple
@@ -27,6 +26,7 @@ from ...kv.conflicts.version_rows import newest_rows
 from ...kv.counters.layout import increment_key
 from ...store_wiring import StoreComponents
 from ...types import Instant
+from ..blobs.catalog import BlobCatalog
 from .blobs import blobs_named
 from .messages import KEY_ROWS_MAX, Message, Row, encode
 from .ranges import Ranges
@@ -81,10 +81,8 @@ class Bill:
 class Space:
     """Prices uploads, and decides whether a user may store them now."""
 
-    def __init__(self, root: StoreComponents) -> None:
-        self._root, self._replica = root, root.replica
-        self.repeated_bytes: Callable[[int], int] = lambda _: 0
-        """Returns how much larger the blobs of a keyspace are in a backup or a copy than as chunks in the store."""
+    def __init__(self, root: StoreComponents, blobs: BlobCatalog) -> None:
+        self._root, self._replica, self._blobs = root, root.replica, blobs
         self._fetched = defaultdict[str, dict[tuple[int, BlobRef], int]](dict)
         """The prices of the blobs that each user has paid for today, and that no stored upload has named yet."""
         self._day = 0
@@ -202,7 +200,7 @@ class Space:
         free = self._root.disk.state.free_bytes
         if not price.has_blobs:
             return free
-        repeated = sum(map(self.repeated_bytes, {keyspace for keyspace, _ in bill.ranges.writable}))
+        repeated = sum(map(self._blobs.repeated_bytes, {keyspace for keyspace, _ in bill.ranges.writable}))
         return free - COPIES * repeated - sum(self._fetched[bill.user].values())
 
     def _unsettled(self, now: Instant) -> float:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from ...core.blob_format import BlobRef
@@ -12,6 +12,7 @@ from ...replica.store import CorruptRow
 from ...store_wiring import StoreComponents
 from ...types import CommitNumber, FullKey
 from ...versions import LEAVES_SINCE
+from ..blobs.catalog import BlobCatalog
 from .blobs import blobs_named, referrer_for
 from .intake import Intake, Objection
 from .link import FetchLeafBlob, LeafCloseReason
@@ -42,12 +43,10 @@ class StagedPush(NamedTuple):
 class Uploads:
     """Stores the uploads of all leaves, each push in one commit with its receipt."""
 
-    def __init__(
-        self, root: StoreComponents, receipts: Receipts, lacks_blob: Callable[[int, bytes | None], bool]
-    ) -> None:
-        self._root, self._replica, self._receipts, self._lacks_blob = root, root.replica, receipts, lacks_blob
+    def __init__(self, root: StoreComponents, receipts: Receipts, blobs: BlobCatalog) -> None:
+        self._root, self._replica, self._receipts, self._blobs = root, root.replica, receipts, blobs
         self.intake = Intake(root)
-        self.space = Space(root)
+        self.space = Space(root, blobs)
         self._staged: deque[StagedPush] = deque()
 
     def push(self, turn: Turn, session: Session, push: Push) -> int:
@@ -192,7 +191,7 @@ class Uploads:
     def _missing_blob(self, session: Session, rows: list[Row]) -> BlobRef | None:
         keyspace = rows[0].keyspace
         for ref in blobs_named(rows):
-            if (keyspace, ref) not in session.supplied or self._lacks_blob(keyspace, ref.packed):
+            if (keyspace, ref) not in session.supplied or not self._blobs.is_complete(keyspace, ref):
                 return ref
         return None
 

@@ -3,7 +3,7 @@
 - served: the intact keys travel in both directions.
 - kept:   a leaf drops no row because the member cannot read it.
 - claims: a leaf that may lack a version is not current, and finds no such key absent or incomplete.
-- mended: the member gets the version that it had, and no other.
+- repaired: the member gets the version that it had, and no other.
 """
 
 import pytest
@@ -96,7 +96,7 @@ def row_that_no_leaf_may_write():
     world.come_back(world.b, is_new=True)
     world.require_service(hub)
     require(world.shown(world.a, PRICE) == {value}, "kept: the leaf has dropped its copy")
-    require(world.shown(hub, PRICE) is None, "mended: by a leaf that may only read")
+    require(world.shown(hub, PRICE) is None, "repaired: by a leaf that may only read")
     require(world.may(world.b, Level.READ, PRICE), "served: the new leaf does not fill")
     require(world.shown(world.b, PRICE) is None, "claims: a new leaf finds the key absent")
     world.require_not_current(world.b)
@@ -118,13 +118,13 @@ def only_the_last_version_returns():
     world.damage(hub, stored_as(SHARED))
     for _ in range(2):
         world.come_back(world.a)
-        require(world.shown(hub, SHARED) is None, "mended: with an old version")
+        require(world.shown(hub, SHARED) is None, "repaired: with an old version")
         require(world.shown(world.a, SHARED) == {old}, "kept: the leaf has dropped its copy")
         world.require_not_current(world.a)
         world.go_away(world.a)
     world.come_back(world.a)
     world.come_back(world.b)
-    require(world.shown(hub, SHARED) == {value}, "mended: the row does not return")
+    require(world.shown(hub, SHARED) == {value}, "repaired: the row does not return")
     world.finish()
 
 
@@ -150,7 +150,7 @@ def hidden_rows_return():
     require(world.may(world.b, Level.READ, SET), "served: the new leaf does not fill")
     require(all(world.shown(world.b, it) is None for it in values), "claims: a part of a key is shown")
     world.come_back(world.a)
-    require({it: world.shown(hub, it) for it in values} == values, "mended: the rows do not return")
+    require({it: world.shown(hub, it) for it in values} == values, "repaired: the rows do not return")
     world.finish()
 
 
@@ -203,7 +203,7 @@ def increment_of_a_damaged_counter():
     world.go_away(world.b)
     world.damage(hub, stored_as(COUNTER))
     world.come_back(world.a)
-    require(world.shown(hub, COUNTER) == {b"102"}, f"mended: it counts {world.shown(hub, COUNTER)}")
+    require(world.shown(hub, COUNTER) == {b"102"}, f"repaired: it counts {world.shown(hub, COUNTER)}")
 
 
 def receipt_and_presence():
@@ -237,7 +237,7 @@ def vanished_rows():
     world.come_back(world.a)
     world.require_service(hub)
     require(world.shown(world.a, PRICE) == {price}, "kept: the leaf has dropped its copy")
-    require(world.shown(hub, SHARED) == {sale}, "mended: the last version does not return")
+    require(world.shown(hub, SHARED) == {sale}, "repaired: the last version does not return")
     world.require_not_current(world.a)
     world.go_away(world.b)
     world.come_back(world.b, is_new=True)
@@ -314,19 +314,19 @@ def repair_not_announced(patch):
     patch.setattr(StoreDamage, "has_changed", noop)
 
 
-@caught_by(only_the_last_version_returns, "mended")
+@caught_by(only_the_last_version_returns, "repaired")
 def any_version_returns(patch):
     "A leaf uploads whichever version it has."
     patch.setattr(Comparison, "_holds", lambda *_: True)
 
 
-@caught_by(only_the_last_version_returns, "mended")
+@caught_by(only_the_last_version_returns, "repaired")
 def gaps_forgotten(patch):
     "A leaf judges by the heads that it has adopted since it learned of the damage."
     wrap(patch, Comparison, "begin_round", lambda begin, it, turn: (it._state.gaps.clear(), begin(it, turn)))
 
 
-@caught_by(hidden_rows_return, "mended")
+@caught_by(hidden_rows_return, "repaired")
 def nothing_returns(patch):
     "A leaf keeps a damaged row to itself."
     patch.setattr(Comparison, "_return", noop)
