@@ -75,6 +75,17 @@ class Outbox:
         self.reached = reached
         self.drained = max(((it, seq) for it, (_, seq) in own.items() if seq), default=(0, 0))
 
+    def passed_by_a_copy(self, progress: Progress, after: Dot) -> list[Entry]:
+        """Return the rows beyond `after` that count as seen, if the receipts also cover writes that this disk lacks.
+
+        The disk is then an older copy. The original may have set those rows aside instead of uploading them.
+        """
+        versions = self._replica.versions
+        if all(seq <= versions.staged_head((self._me, it)) for it, (seq, _) in progress.items()):
+            return []
+        passed = takewhile(self.is_seen, self._written_after(*after))
+        return [it for it in passed if self._needs_upload(it) and self._replica.is_newest(it)]
+
     def is_seen(self, entry: Entry) -> bool:
         """Return whether the member has had an entry, so that the member's state of that key is the newer one."""
         if entry.node == self._me:

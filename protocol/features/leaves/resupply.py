@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from itertools import islice
 
-from ...clock import COUNTER_BITS
+from ...clock import AHEAD_MAX_MS, COUNTER_BITS
+from ...core.rows import Entry
 from ...core.turn import Turn
 from ...replica.store import Origin
 from ...store_wiring import StoreComponents
@@ -59,6 +60,12 @@ class Resupply:
         self._supplied[origin] = rows[-1].seq if rows else self._lost_until()[origin]
         if self._state.rolled_back and self.lost_origin is None:
             self._state.rolled_back, self._mirror.stored.is_outdated = b"", True
+
+    def repeat(self, turn: Turn, rows: list[Entry], time_ms: int) -> None:
+        """Upload rows again that the members may have had, unless that could undo a delete or change their rank."""
+        for row in rows:
+            if self._horizon(row.keyspace, time_ms) < row.hlc <= time_ms + AHEAD_MAX_MS << COUNTER_BITS:
+                self._outbox.requeue(turn, row, is_unseen=True)
 
     def review_step(self, turn: Turn) -> None:
         """Retry the next refused writes, and forget those of an earlier enrollment that the cluster has."""

@@ -422,7 +422,7 @@ class Uplink(Component):
             connection.missed += 1
             self._lose_track(connection)
         if update.opened is not None:
-            self._on_opened(turn, connection, update.opened)
+            self._on_opened(turn, connection, update.opened, update.time_ms)
         if update.pushed is not None and connection.push is not None:
             self._on_pushed(turn, connection, connection.push, update.pushed, has_missed=update.has_missed)
         if update.time_ms:
@@ -436,7 +436,7 @@ class Uplink(Component):
             round_.has_lost_rows |= self._comparison.is_doubtful
             connection.unchecked = update.page, update.time_ms
 
-    def _on_opened(self, turn: Turn, connection: Connection, opened: Opened) -> None:
+    def _on_opened(self, turn: Turn, connection: Connection, opened: Opened, time_ms: int) -> None:
         connection.is_open = True
         if self._state.cluster:
             is_other_cluster = connection.cluster != self._state.cluster
@@ -447,6 +447,9 @@ class Uplink(Component):
         self._resupply.begin(turn, opened.horizons)
         self._waiting.retry_soon(turn)
         self._outbox.set_progress(opened.progress)
+        self._resupply.repeat(
+            turn, self._outbox.passed_by_a_copy(opened.progress, self._state.reached), time_ms
+        )
         if connection.member == self._state.member and self._outbox.reached < self._state.reached:
             self._state.rolled_back = connection.member
         self.mirror.stored.is_outdated |= connection.member != self._state.member
