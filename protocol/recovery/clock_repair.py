@@ -30,6 +30,7 @@ from ..core.turn import Turn
 from ..errors import RequestError
 from ..keyspaces.definitions import SYSTEM_KEYSPACE
 from ..keyspaces.index import Keyspaces
+from ..kv.conflicts.siblings import without_timestamp_after
 from ..limits import RETRACTIONS_MAX
 from ..membership.cluster_view import ClusterView
 from ..replica.replica import HLC_META_KEY, Replica
@@ -171,7 +172,7 @@ class ClockRepair(Component):
 
     def _rewrite(self, turn: Turn, entries: list[Entry], cutoff: int) -> None:
         restamper = TimestampRewriter(entries, cutoff, self._latest_ms)
-        for entry in sorted(entries, key=restamper.sort_key):
+        for entry in sorted((without_timestamp_after(it, cutoff) for it in entries), key=restamper.sort_key):
             full_key = (entry.keyspace, entry.key)
             refreshes = entry.refreshes if entry.refreshed_hlc <= cutoff else entry.refreshes_for(0)
             if entry.value is not None and entry.has_expiry and entry.expires_ms < timestamp_ms(entry.hlc):

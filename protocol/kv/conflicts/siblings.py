@@ -283,6 +283,15 @@ def decode(row: Entry) -> KeyVersion | None:
     )
 
 
+def without_timestamp_after(row: Entry, cutoff: int) -> Entry:
+    """Return a row whose version is ordered by the row's own timestamp, if it names one that is after `cutoff`."""
+    body = _decode_body(row) if row.keyspace == SIBLINGS_KEYSPACE else None
+    if body is None or body.timestamp <= cutoff:
+        return row
+    value = encode(body.policy_tag, body.key, body.value, body.counter, dict(body.seen), 0, body.original)
+    return msgspec.structs.replace(row, value=value)
+
+
 def user_entry_of_version(row: Entry) -> Entry | None:
     """Return an entry, without a value, for the user key that a version row belongs to.
 
