@@ -9,8 +9,9 @@ from peernode.protocol.inputs import Put
 
 from ..cluster.checks import require
 from ..cluster.hosts import Host
+from .history import Key
 from .scripts import OTHER, PRICE, SALE, SHARED, THIRD, script
-from .world import Key, World
+from .world import World
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
@@ -170,3 +171,30 @@ def members_retract_an_upload(world: World, first: Host, second: Host) -> None:
     world.advance(2)
     require_everywhere(world, {SALE: kept, SHARED: later, OTHER: unsent, counter: b"1"})
     require_exchange(world, first)
+
+
+@script(members=2)
+def member_repairs_an_old_total_last(world: World, first: Host, second: Host) -> None:
+    """The leaf repairs its new total before the first member rewrites the one that it was sent."""
+    reboot(world, DAY_MS)
+    world.increment(world.a, counter := ("data", b"a/c"))
+    world.advance(0.5)
+    world.crash(first)
+    world.increment(world.a, counter)
+    world.crash(second)
+    set_clocks(world, world.members, 0)
+    first.is_synchronized = second.is_synchronized = True
+    world.boot(second)
+    world.advance(3)
+    world.connect(world.a, second)
+    world.advance(1)
+
+
+@script()
+def first_write_is_deleted_while_ahead(world: World, hub: Host) -> None:
+    """The row of the erased value holds its timestamp, where the repair must replace it too."""
+    world.a.skew_ms = HOUR_MS
+    for write in (world.put, world.delete):
+        world.restart(world.a)
+        write(world.a, ("first", b"a/1"))
+        world.advance(3)

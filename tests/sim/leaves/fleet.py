@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.access.rows import AccessRow, CredentialKind, UserCredential
+from peernode.protocol.core.blob_format import BlobRef
 from peernode.protocol.core.effects import Effect, Stage
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
@@ -19,13 +20,13 @@ from peernode.protocol.features.leaves import link as links
 from peernode.protocol.inputs import CreateKeyspace
 from peernode.protocol.lifecycle.users import ChangeAccess
 from peernode.protocol.node import Node
-from peernode.protocol.types import LinkId
+from peernode.protocol.types import LinkId, NodeId
 from peernode.protocol.versions import PROTOCOL_MAX
 
 from ..cluster.checks import InvariantChecker, require
-from ..cluster.fakes import Disk, FakeKeys
+from ..cluster.fakes import Authority, Disk, FakeKeys
 from ..cluster.hosts import Host, Plan
-from ..cluster.scenarios.membership import start_cluster
+from ..cluster.scenarios.membership import all_alive, all_reached, start_cluster
 from ..cluster.simulation import Swarm
 
 GC_AGE_S = 3.0
@@ -47,6 +48,7 @@ class Link:
     leaf: Host
     member: Host
     member_boot: int
+    user: str
     up: deque[bytes] = field(default_factory=deque)
     down: deque[links.SendLeafPayload] = field(default_factory=deque)
     holds_up: bool = False
@@ -85,6 +87,8 @@ class Fleet(Swarm):
         self.watchers = self.subscribers = Absent()
         self.checks = TurnChecks(self.hosts)
         self.members = list(self.hosts.values())
+        for member in self.members:
+            member.data_dir_id = b"first machine"
         self.a, self.b, self.x = (Host(name, FakeKeys(self.authority, name), 0) for name in "abx")
         self.leaves = [self.a, self.b]
         self.by_id |= {leaf.keys.node_id: leaf for leaf in self.leaves}
@@ -92,6 +96,11 @@ class Fleet(Swarm):
         self.uplinks: dict[Host, Link] = {}
         self._unconfirmed_changes: set[AccessRow] = set()
         self.grants: dict[str, dict[bytes, Level]] = {}
+        self.logins = {it.name: (it.name, it.keys.node_id) for it in (*self.leaves, self.x)}
+        """The user and the client key of each leaf."""
+        self.stuck_blobs: set[BlobRef] = set()
+        """The blobs for which no member has room."""
+        self.supplied_blobs: set[BlobRef] = set()
         self.redials = False
         self._link_ids = count(1)
 
@@ -101,21 +110,44 @@ class Fleet(Swarm):
     def enroll(self) -> None:
         """Start all nodes, create the keyspaces and users, and let the leaves fill from the first member."""
         start_cluster(self)
+        self._set_up_cluster()
+        for leaf in self.leaves:
+            self.boot(leaf)
+            self.connect(leaf, self.members[0])
+        self.until(lambda: all(map(self.is_settled, self.leaves)), 5, "converges: the leaves do not fill")
+
+    def replace_cluster(self) -> None:
+        """Found an empty cluster on the members' machines, and enroll the leaves there. They do not connect yet."""
+        authority = Authority(self.rng.randbytes(8))
+        for member in self.members:
+            self.crash(member)
+            member.keys, member.disk = FakeKeys(authority, member.name), Disk()
+            member.seeds, member.known_peers = (), None
+            self.by_id[member.keys.node_id] = member
+        self.boot(self.members[0])
+        for member in self.members[1:]:
+            self.boot(member, *self.seeds_of(member))
+        self.until(lambda: all_alive(self) and all_reached(self), 10, "the new cluster does not form")
+        self.logins = {name: (name, NodeId(self.rng.randbytes(32))) for name in self.logins}
+        self._set_up_cluster()
+
+    def _set_up_cluster(self) -> None:
         completeness = self.members[0].node.components.replica.completeness
         self.until(lambda: completeness.outdated_error is None, 5, "the first member is not ready")
         for name, policy in KEYSPACES.items():
             if policy != "lww":
                 self.ask(self.members[0], CreateKeyspace, name, policy)
-        for leaf in (*self.leaves, self.x):
-            self.change_access(AccessRow(leaf.name))
-            credential = UserCredential(CredentialKind.CLIENT, leaf.keys.node_id)
-            self.change_access(AccessRow(leaf.name, credential=credential))
-            self.set_grants(leaf.name, usual_grants(leaf.name))
+        for name in self.logins:
+            self.add_user(name, usual_grants(name))
         self.advance(0.3)
-        for leaf in self.leaves:
-            self.boot(leaf)
-            self.connect(leaf, self.members[0])
-        self.until(lambda: all(map(self.is_settled, self.leaves)), 5, "converges: the leaves do not fill")
+
+    def add_user(self, name: str, grants: dict[bytes, Level]) -> None:
+        """Create the user that `logins` has for a leaf."""
+        user, client = self.logins[name]
+        self.change_access(AccessRow(user))
+        self.change_access(AccessRow(user, credential=UserCredential(CredentialKind.CLIENT, client)))
+        self.grants.pop(name, None)
+        self.set_grants(name, grants)
 
     def ask(self, host: Host, kind: type, *args: object, **fields: object) -> object:
         """Send a client's request, and return its successful outcome."""
@@ -142,14 +174,20 @@ class Fleet(Swarm):
         for is_removal, changed in ((False, wanted.items() - old), (True, old - wanted.items())):
             for prefix, level in sorted(changed):
                 for keyspace in KEYSPACES:
-                    self.change_access(
-                        AccessRow(name, is_removal, Permission(level, Scope.KEYS, keyspace, prefix))
-                    )
+                    permission = Permission(level, Scope.KEYS, keyspace, prefix)
+                    self.change_access(AccessRow(self.logins[name][0], is_removal, permission))
         self.until(lambda: not self._unconfirmed_changes, 10, "grants are not stored")
 
     def is_settled(self, leaf: Host) -> bool:
         status = leaf.node.components.uplink.status()
         return status.is_compared and not status.waiting_rows
+
+    def soon(self, condition: Callable[[], bool], within_s: float) -> bool:
+        """Advance time until `condition` holds, or at most by `within_s`, and return whether it does."""
+        until_s = self.now + within_s
+        while not (holds := condition()) and self.now < until_s:
+            self.advance(0.05)
+        return holds
 
     def step_until(self, condition: Callable[[], bool]) -> None:
         until_s = self.now + 10
@@ -176,6 +214,13 @@ class Fleet(Swarm):
                 self.close(link)
         self.disconnect(host)
 
+    def cut_off(self, member: Host) -> Callable[[], None]:
+        """Cut the paths between a member and all others, and return the function that heals them."""
+        others = [it.name for it in self.members if it is not member]
+        paths = [path for it in others for path in ((member.name, it), (it, member.name))]
+        self.block(*paths)
+        return lambda: self.unblock(*paths)
+
     def store(self, host: Host, stage: Stage) -> None:
         host.disk.apply(stage.rows)
         self.on_stored(host, [row for row in stage.rows if isinstance(row, Entry)])
@@ -187,10 +232,11 @@ class Fleet(Swarm):
 
     def connect(self, leaf: Host, member: Host) -> Link:
         self.disconnect(leaf)
-        link = self.uplinks[leaf] = Link(LinkId(next(self._link_ids)), leaf, member, member.boot_count)
+        user, client = self.logins[leaf.name[0]]
+        link = self.uplinks[leaf] = Link(LinkId(next(self._link_ids)), leaf, member, member.boot_count, user)
         self.links[link.id] = link
-        self.handle(member, links.LeafConnected(link.id, leaf.keys.node_id, leaf.name[0]))
-        self.handle(leaf, links.UplinkConnected(link.id, member.keys.node_id))
+        self.handle(member, links.LeafConnected(link.id, client, user))
+        self.handle(leaf, links.UplinkConnected(link.id, member.keys.node_id, member.keys.cluster_id))
         return link
 
     def disconnect(self, leaf: Host) -> None:
@@ -221,7 +267,7 @@ class Fleet(Swarm):
             self._deliver_later(link, is_up=False)
 
     def _perform(self, host: Host, effect: Effect) -> None:
-        if not isinstance(effect, links.SendLeafPayload | links.CloseLeafLink):
+        if not isinstance(effect, links.SendLeafPayload | links.CloseLeafLink | links.FetchLeafBlob):
             super()._perform(host, effect)
         elif (link := self.links.get(effect.link)) is None:
             return
@@ -229,6 +275,8 @@ class Fleet(Swarm):
             is_fault = effect.reason is links.LeafCloseReason.PROTOCOL and link.leaf is not self.x
             require(not is_fault, f"protocol: {host.name} closes an honest link: {effect.detail}")
             self.at(0.001, lambda: self.close(link))
+        elif isinstance(effect, links.FetchLeafBlob):
+            self.at(self.rng.uniform(0.01, 0.2), lambda: self._supply_blob(link, effect))
         elif host is link.leaf:
             link.up.append(effect.payload)
             self._deliver_later(link, is_up=True)
@@ -237,6 +285,17 @@ class Fleet(Swarm):
             link.down.append(effect)
             link.bytes_down += len(effect.payload)
             self._deliver_later(link, is_up=False)
+
+    def _supply_blob(self, link: Link, fetch: links.FetchLeafBlob) -> None:
+        """Stand in for the transfer of a blob's chunks."""
+        if link.is_closed or link.is_abandoned:
+            return
+        problem = "the member has no room for the blob" if fetch.ref in self.stuck_blobs else ""
+        if not problem:
+            blobs = link.member.node.components.blobs.catalog[fetch.keyspace]
+            blobs.set_complete(blobs.pin(fetch.ref, self.now))
+            self.supplied_blobs.add(fetch.ref)
+        self.handle(link.member, links.LeafBlobFetched(link.id, problem))
 
     def _deliver_later(self, link: Link, *, is_up: bool) -> None:
         self.at(

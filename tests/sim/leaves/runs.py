@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from math import inf
 
 from msgspec.structs import replace
 
 from peernode.protocol.access.rights import Level
+from peernode.protocol.clock import timestamp_ms
+from peernode.protocol.core.completeness import Completeness
 from peernode.protocol.features.leaves import messages
 from peernode.protocol.features.leaves.link import LeafPayloadReceived
 from peernode.protocol.features.leaves.messages import START, Open, Pull, Push, Row, Upload
 from peernode.protocol.features.leaves.rows import owner_of
 from peernode.protocol.inputs import WaitUntilWritable
+from peernode.protocol.wiring import Components
 
 from ..cluster.checks import Violation
 from ..cluster.hosts import Host
+from . import hub_faults
 from .fleet import GC_AGE_S, usual_grants
-from .world import FORBIDDEN, NAMES, Key, World
+from .history import Key, Values, is_plain
+from .world import FORBIDDEN, NAMES, World
 
 PREFIXES = (b"prices/", b"shared/", b"shared/", b"a/", b"b/")
 KINDS = (
@@ -30,10 +36,14 @@ KINDS = (
     ("first", b"1"),
     ("both", b"1"),
 )
+MEMBER_LEAD_MS = 600_000
+"""Less than the lead of a wrong leaf, so that no member may take that leaf's timestamps."""
 ACTIONS = {
     "write": 30, "connect": 5, "disconnect": 3, "hold": 2, "partition": 1, "restart_member": 0.5, "restart_leaf": 1,
     "copy_leaf": 1, "restore_leaf": 0.5, "wrong_clock": 0.7, "fill_disk": 0.3, "change_grants": 0.6, "lie": 2,
-    "wait_long": 0.4,
+    "wait_long": 0.3, "back_up_member": 0.8, "restore_member": 0.6, "members_ahead": 0.25, "correct_members": 0.4,
+    "lack_grant": 0.3, "lack_version": 0.3, "lack_room": 0.3, "change_cluster": 0.1, "change_user": 0.1,
+    "give_up": 0.3, "damage": 0.3,
 }  # fmt: skip
 
 
@@ -48,24 +58,34 @@ class RandomRun(World):
             weight * self.rng.choice((name == "write", 1, 1, 3)) for name, weight in ACTIONS.items()
         ]
         self._copies: dict[Host, tuple] = {}
+        self._backup: hub_faults.Backup | None = None
+        self._exported: dict[Key, Values] = {}
+        self._faults_end_s = 0.0
 
-    def play(self, steps: int = 120) -> None:
+    def play(self, steps: int = 100) -> None:
         for name in self.rng.choices(list(ACTIONS), self._weights, k=steps):
             getattr(self, f"do_{name}")()
             self.advance(self.rng.choice((0.001, 0.02, 0.12)))
+            self.is_calm()
+        self.do_correct_members()
+        if any(leaf.skew_ms > MEMBER_LEAD_MS for leaf in self.leaves) and self.lead_ms:
+            # Only a time service can convince a leaf whose own clock agrees with the members' wrong timestamps.
+            hub_faults.run_ahead(self, self.members, 0, is_synchronized=True)
         self.finish()
 
     def _difference(self) -> str:
-        """These runs lose no member, so every gap in a version vector must close."""
+        """Every gap in a version vector must close, and the members must repair what damage has made different."""
+        if not all(all(it.node.components.divergence.divergent_peers.values()) for it in self.members):
+            return "the members hold different rows"
         vectors = [member.node.components.replica.versions for member in self.members]
         has_gap = any(it.max_seq_of(at) > it.staged_head(at) for it in vectors for at in it.origins_ahead)
         return "a member holds entries beyond a gap" if has_gap else super()._difference()
 
     def do_write(self) -> None:
-        host, key = (
-            self.rng.choice((*self.leaves, self.rng.choice(self.members))),
-            self.rng.choice(self._keys),
-        )
+        self._write_on(self.rng.choice((*self.leaves, self.rng.choice(self.members))))
+
+    def _write_on(self, host: Host) -> None:
+        key = self.rng.choice(self._keys)
         if host in self.leaves and not self.may(host, Level.WRITE, key):
             return
         components = host.node.components
@@ -91,7 +111,7 @@ class RandomRun(World):
                 partial(self.write_field, expires_ms=self._true_ms + 1000),
             ],
         }
-        plain = [self.put, self.put, self.delete, *([self.touch] if key[0] == "data" else [])]
+        plain = [self.put, self.put, self.put_blob, self.delete, *([self.touch] if key[0] == "data" else [])]
         self.rng.choice(actions.get(key[1][-1:], plain))(host, key)
 
     def _expire(self, host: Host, key: Key) -> None:
@@ -109,14 +129,18 @@ class RandomRun(World):
     def do_hold(self) -> None:
         if (link := self.uplinks.get(self.rng.choice(self.leaves))) is not None:
             setattr(link, self.rng.choice(("holds_up", "holds_down")), True)
-            self.at(self.rng.uniform(0.1, 1), lambda: self.release(link))
+            self._end_soon(lambda: self.release(link))
+
+    def _end_soon(self, end_fault: Callable[[], None]) -> None:
+        self.at(delay_s := self.rng.uniform(0.1, 1), end_fault)
+        self._faults_end_s = max(self._faults_end_s, self.now + delay_s)
+
+    def _let_faults_end(self) -> None:
+        self.advance(max(0, self._faults_end_s - self.now) + 0.05)
 
     def do_partition(self) -> None:
         """It ends before any tombstone can be purged, as the rules for members assume elsewhere."""
-        one = self.rng.choice(self.members).name
-        paths = [path for other in self.hosts if other != one for path in ((one, other), (other, one))]
-        self.block(*paths)
-        self.at(self.rng.uniform(0.1, 1), lambda: self.unblock(*paths))
+        self._end_soon(self.cut_off(self.rng.choice(self.members)))
 
     def do_restart_member(self) -> None:
         self.restart(self.rng.choice(self.members))
@@ -131,9 +155,93 @@ class RandomRun(World):
     def do_restore_leaf(self) -> None:
         if (leaf := self.rng.choice(self.leaves)) in self._copies:
             disk, kept = self._copies[leaf]
-            for write in self.writes_of(leaf):
-                write.is_excused |= write not in kept
+            for write in self.writes:
+                is_only_here = write.host is leaf or (leaf in write.keepers and not write.is_spread)
+                write.is_excused |= is_only_here and write not in kept
             self.restart(leaf, disk)
+
+    def do_back_up_member(self) -> None:
+        self._backup = hub_faults.back_up(self, member := self.rng.choice(self.members))
+        if member.node.components.completeness.state is Completeness.CURRENT:
+            self._exported = hub_faults.contents(self, member)
+
+    def do_restore_member(self) -> None:
+        """The other members have all grants, and are not being restored themselves."""
+        parts = [member.node.components for member in self.members]
+        users = [[_grants_of(it, user) for user, _ in self.logins.values()] for it in parts]
+        is_filling = any(it.completeness.state.awaits_first_sync for it in parts)
+        if self._backup is not None and not is_filling and all(it == users[0] for it in users):
+            hub_faults.restore(self, self._backup)
+
+    def do_members_ahead(self) -> None:
+        members = self.rng.sample(self.members, self.rng.choice((1, len(self.members), len(self.members))))
+        hub_faults.run_ahead(self, members, MEMBER_LEAD_MS)
+
+    def do_correct_members(self) -> None:
+        if members := [it for it in self.members if it.skew_ms == MEMBER_LEAD_MS]:
+            hub_faults.run_ahead(self, members, 0, is_synchronized=self.rng.random() < 0.5)
+
+    def do_lack_grant(self) -> None:
+        def write() -> None:
+            for _ in range(8):
+                self._write_on(leaf)
+                self.advance(0.03)
+
+        if len(self.members) > 1 and (leaf := self._untroubled_leaf()):
+            hub_faults.lack_grant(self, leaf, self.rng.choice(self.members[1:]), write)
+
+    def do_lack_version(self) -> None:
+        if len(self.members) > 1 and (leaf := self._untroubled_leaf()):
+            key = "both", leaf.name.encode() + b"/1"
+            hub_faults.lack_version(self, leaf, key, *self.rng.sample(self.members, 2))
+
+    def do_lack_room(self) -> None:
+        if leaf := self._untroubled_leaf():
+            keyspace, own = self.rng.choice(("data", "both")), leaf.name.encode()
+            hub_faults.lack_room(self, leaf, (keyspace, own + b"/1"), (keyspace, own + b"/2"))
+
+    def do_damage(self) -> None:
+        """An operator can write only a plain key again, so any other must have a leaf that may."""
+        if leaf := self._untroubled_leaf():
+            member = self.rng.choice(self.members)
+            keys = [
+                key
+                for key in sorted(hub_faults.contents(self, member).keys() & set(self._keys))
+                if is_plain(key) or any(self.may(it, Level.WRITE, key) for it in self.leaves)
+            ]
+            if keys:
+                hub_faults.damage(self, leaf, member, self.rng.choice(keys))
+
+    def _untroubled_leaf(self) -> Host | None:
+        """Let the short faults end, and return a leaf that nothing should delay, if all nodes calm down."""
+        self._let_faults_end()
+        for leaf in (it for it in self.leaves if it not in self.uplinks):
+            self.connect(leaf, self.rng.choice(self.members))
+        leaf = self.rng.choice(self.leaves)
+        is_ready = self.soon(self.is_calm, 1) and self.may(
+            leaf, Level.WRITE, ("data", leaf.name.encode() + b"/")
+        )
+        parts = [host.node.components for host in (leaf, *self.members)]
+        is_early = timestamp_ms(parts[0].clock.last) > parts[0].time.time_ms(self.instant(leaf)) + 100
+        is_full = any(it.disk.state.unwritable_reason for it in parts)
+        is_current = all(it.completeness.state is Completeness.CURRENT for it in parts)
+        own = (("both", leaf.name.encode() + name) for name in (b"/1", b"/2"))
+        is_ready = is_ready and all(len(self.read(leaf, key)) < 2 for key in own)  # a conflict refuses writes
+        return leaf if is_ready and is_current and not (is_early or is_full) else None
+
+    def do_change_cluster(self) -> None:
+        self._let_faults_end()
+        self._copies, self._backup = {}, None
+        hub_faults.change_cluster(self, self._exported)
+
+    def do_change_user(self) -> None:
+        self._let_faults_end()
+        self._copies, self._backup = {}, None
+        hub_faults.change_user(self, self.rng.choice(self.leaves))
+
+    def do_give_up(self) -> None:
+        if keys := sorted(self.refused(leaf := self.rng.choice(self.leaves))):
+            self.give_up(leaf, self.rng.choice(keys))
 
     def do_wrong_clock(self) -> None:
         leaf = self.rng.choice(self.leaves)
@@ -143,7 +251,7 @@ class RandomRun(World):
     def do_fill_disk(self) -> None:
         host = self.rng.choice((*self.leaves, *self.members[1:]))
         host.full = True
-        self.at(self.rng.uniform(0.1, 1), lambda: setattr(host, "full", False))
+        self._end_soon(lambda: setattr(host, "full", False))
 
     def do_change_grants(self) -> None:
         name = self.rng.choice("ab")
@@ -188,6 +296,11 @@ class RandomRun(World):
             {"keyspace": 0, "key": own_key, "value": FORBIDDEN},
         ]
         return replace(row, **{"hlc": now - (100 << 16), **self.rng.choice(choices)})
+
+
+def _grants_of(member: Components, name: str) -> object:
+    user = member.keyspaces.users.user(name)
+    return user and user.rights.grants
 
 
 def play(seed: int) -> None:

@@ -15,7 +15,8 @@ from peernode.protocol.kv.write_validation import DISK_BACKLOGGED
 from ..cluster.checks import require
 from ..cluster.hosts import Host
 from .fleet import GC_AGE_S, usual_grants
-from .world import FORBIDDEN, Key, World
+from .history import Key
+from .world import FORBIDDEN, World
 
 DATA = define("data").id
 SALE, OTHER, THIRD = (("data", b"a/%d" % number) for number in (1, 2, 3))
@@ -59,8 +60,7 @@ def purge(world: World, member: Host, key: Key) -> None:
 
 
 def cut(world: World, member: Host) -> None:
-    others = [it.name for it in world.members if it is not member]
-    world.block(*(path for it in others for path in ((member.name, it), (it, member.name))))
+    world.cut_off(member)
 
 
 def deliver_only_receipts(world: World, source: Host, target: Host) -> None:

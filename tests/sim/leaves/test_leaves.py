@@ -20,7 +20,7 @@ from peernode.protocol.features.leaves.uplink import Uplink
 from peernode.protocol.recovery.clock_repair import ClockRepair
 
 from ..mutation import caught_by, during, mutants_of, noop, wrap
-from . import clock_scripts, scripts
+from . import clock_scripts, hub_scripts, scripts
 from .runs import play
 
 
@@ -214,6 +214,7 @@ def keeps_ungranted(patch):
 
 
 @caught_by(scripts.write_after_a_lost_grant, "last write|no rollback")
+@caught_by(hub_scripts.restored_hub_lacks_a_grant, "last write|no rollback")
 def silent_refusal(patch):
     "A leaf discards the writes that it may no longer upload."
     patch.setattr(Mirror, "_set_aside", noop)
@@ -265,6 +266,12 @@ def purges_by_unconfirmed_time(patch):
 def uploads_rewritten(patch):
     "A leaf also rewrites the timestamps of the rows that it has uploaded."
     patch.setattr(Outbox, "uploaded_after", lambda *_: [])
+
+
+@caught_by(clock_scripts.member_repairs_an_old_total_last, "last write")
+def old_total_taken(patch):
+    "A leaf takes back an earlier total of its own increments, because a member has given it a later timestamp."
+    patch.setattr(Mirror, "_is_old_total", noop)
 
 
 @caught_by(scripts.addition_to_an_emptied_set, "last write")
