@@ -5,7 +5,8 @@ and the leaf may write the key, it uploads the row again like any write of its o
 of which it lacks such a row counts as lost (replica/lost_keys.py), so that no read finds it absent or incomplete.
 
 While the member cannot tell which rows it has lost, the leaf drops none. It uploads those that the member lacks or
-has an earlier write of, unless a purged delete could explain that.
+has an earlier write of, unless a purged delete could explain that. Afterwards it still does so for
+the rows from before the damage, because it may have been away.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from .mirror import Mirror
 from .outbox import Dot
 from .pages import OVERSIZE, PAGE_ROWS
 from .ranges import is_within
-from .rows import compared_rows, full_key_at, has_hidden_rows, read_range
+from .rows import compared_rows, full_key_at, has_hidden_rows, is_later, read_range
 
 COMPARISON_META_KEY = "leaf_comparison"
 LOCAL_ROWS_MAX = 2 * OVERSIZE * PAGE_ROWS
@@ -117,14 +118,13 @@ class Comparison:
         """Act on the rows of `local_page` that a whole page lacks."""
         present = {row.full_key for row in page.rows}
         absent = [(key, it) for (key, _, _), it in local if (it.keyspace, it.key) not in present]
+        for _, entry in absent:
+            if _may_be_lost(entry, page) and self._replica.is_newest(entry):
+                self._supply(turn, entry)
         if not self.is_doubtful:
             self._mirror.apply(
                 turn, [Row.absent((keyspace, key), (it.keyspace, it.key)) for key, it in absent]
             )
-        elif page.is_doubtful:
-            for _, entry in absent:
-                if timestamp_ms(entry.hlc) > page.purged_ms and self._replica.is_newest(entry):
-                    self._supply(turn, entry)
 
     def apply_page(self, turn: Turn, span: FullKey, after: Position, page: Page) -> None:
         """Replace what is known about the damage within a page, and apply its rows."""
@@ -146,6 +146,10 @@ class Comparison:
         self.stored.is_outdated |= known.keys() != set(page.damaged)
         self._mirror.differs |= any(self._lacks(known[it]) for it in known.keys() - set(page.damaged))
         self._state.gaps = gaps[:DAMAGED_ROWS_MAX]
+        for row in page.rows if page.lost_ms else ():
+            local = self._replica.newest(row.full_key)
+            if local is not None and _may_be_lost(local, page) and is_later(local, row.entry):
+                self._supply(turn, local)
         self.apply(turn, page.rows)
         self._save(turn, self._replica.lost_keys.keys)
 
@@ -212,3 +216,9 @@ class Comparison:
         if self.stored.is_outdated and (lost or not self._root.disk.state.unwritable_reason):
             lost_keys.replace(turn, lost)
             self.stored.stage(turn, [self._state])
+
+
+def _may_be_lost(entry: Entry, page: Page) -> bool:
+    """Return whether damage, and no purged delete, can explain that a page lacks a write."""
+    written_ms = timestamp_ms(entry.hlc)
+    return written_ms > page.purged_ms and (page.is_doubtful or written_ms <= page.lost_ms)

@@ -9,6 +9,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from ...core.completeness import Completeness
+from ...core.stored_state import StoredState
+from ...core.turn import Turn
 from ...keyspaces.definitions import SYSTEM_KEYSPACE
 from ...store_wiring import StoreComponents
 from ...types import NodeId
@@ -16,6 +18,8 @@ from .messages import DamagedRow, Page, Position, Pull
 from .ranges import is_local_key
 from .receipts import RECEIPT_PREFIX
 from .rows import HIDDEN_KEYSPACES, full_key_at
+
+LOSS_META_KEY = "leaf_loss"
 
 
 class StoreDamage:
@@ -25,6 +29,19 @@ class StoreDamage:
         self._root, self._store, self._lost = root, root.store, root.replica.lost_keys
         self._turned_away: set[NodeId] = set()
         self._announced = 0, 0, False, False
+        self.stored = StoredState(LOSS_META_KEY)
+        (self._lost_ms,) = StoredState.decode(root.store.get_meta(LOSS_META_KEY), list[int]) or [0]
+        self._signs = 0
+
+    def note_loss(self, turn: Turn) -> None:
+        """Record when damage was last found, for the leaves that return after it was overwritten or accepted."""
+        disk = self._root.disk.state
+        signs = len(self._store.corrupt_keys) + self._lost.vanished_rows.has_any + disk.has_lost_commits
+        if signs > self._signs:
+            self._lost_ms, self.stored.is_outdated = self._root.time.time_ms(turn.now), True
+        self._signs = signs
+        if self.stored.is_outdated and not disk.unwritable_reason:
+            self.stored.stage(turn, [self._lost_ms])
 
     @property
     def is_doubtful(self) -> bool:
@@ -69,12 +86,11 @@ class StoreDamage:
             DamagedRow((key, 0, b"")) for key in sorted(lost) if not is_local_key((pull.keyspace, key))
         ]
         page = replace(page, damaged=damaged, wants_damaged=bool(damaged) and self._wants_rows)
-        if not self.is_doubtful:
+        if not (self.is_doubtful or self._lost_ms):
             return page
         horizons = map(self._root.replica.horizons.by_keyspace.get, (pull.keyspace, *HIDDEN_KEYSPACES))
-        return replace(
-            page, is_doubtful=True, purged_ms=max([0, *(it.dead_since_ms for it in horizons if it)])
-        )
+        purged_ms = max([0, *(it.dead_since_ms for it in horizons if it)])
+        return replace(page, is_doubtful=self.is_doubtful, purged_ms=purged_ms, lost_ms=self._lost_ms)
 
     def _describe(self, keyspace: int, position: Position) -> DamagedRow:
         dot = self._store.dot_of(*full_key_at(keyspace, position))

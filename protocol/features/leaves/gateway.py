@@ -114,12 +114,14 @@ class Gateway(Component):
             self._resume(turn, session)
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
+        self._damage.stored.on_commit_failed()
         for session in self.uploads.on_commit_failed():
             self._close(turn, session, LinkFault("the member's disk is full"))
         for sessions in self._by_client.values():
             self._note(sessions[-1])
 
     def end_turn(self, turn: Turn) -> None:
+        self._damage.note_loss(turn)
         if not self.sessions:
             return
         if self._damage.has_changed():

@@ -211,7 +211,8 @@ class Page(Message, frozen=True):
 
     The page says nothing of the `damaged` rows, nor of the hidden rows of a damaged user's entry. The member
     `wants_damaged` once it is ready to take them back. If the page `is_doubtful`, any row may be missing from it,
-    and no row that was written after `purged_ms` is missing because of a purge.
+    and no row that was written after `purged_ms` is missing because of a purge. Otherwise only the rows that were
+    written up to `lost_ms`, when the member last found damage, may be missing or replaced by earlier writes.
     """
 
     until: Position | None
@@ -222,6 +223,7 @@ class Page(Message, frozen=True):
     wants_damaged: bool = False
     is_doubtful: bool = False
     purged_ms: int = 0
+    lost_ms: int = 0
 
 
 class Verdict(IntEnum):
