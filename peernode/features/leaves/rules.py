@@ -142,9 +142,10 @@ class LeafRules:
         scope = replace(need, prefix=b"").arguments().partition(" ")[2]
         if any(f"{it} ".partition(" ")[2].startswith(f"{scope} ") for it in unreplicated):
             text = (
-                f"a leaf holds only keyspaces without shards or voters, so it cannot serve {need.keyspace!r}"
+                f"a leaf holds only existing keyspaces without shards or voters, and so not {need.keyspace!r}"
             )
-            return RequestError("not_allowed", text, "send the request to a member, or use another keyspace")
+            hint = "use a member or another keyspace, or create the dropped keyspace again on a member"
+            return RequestError("not_allowed", text, hint)
         grant = need if is_listing else suggested_grant(need, user)  # a listing names its prefix itself
         text = f"this node is a leaf of the user {user}, and lacks the grant: {grant.arguments()}"
         if unreplicated:
