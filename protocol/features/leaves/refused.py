@@ -95,12 +95,14 @@ class RefusedWrites:
         views = views_of(self._root, turn, rows, unsent)
         if rows[0].is_counter and all(_only_increments(it.entry) for it in kept.values()):
             views = views if rows[0].value is None else [view_of_increments(increments, views[0])]
-        self._save(turn, Refusal(owner, enrollment, [*kept.values()], b"", {}, 0, increments), views)
+        self._save(turn, Refusal(owner, enrollment, [*kept.values()], b"", {}, 0, increments), views, earlier)
 
     def keep_state(self, turn: Turn, owner: FullKey, rows: list[Entry]) -> None:
         """Show a key of an earlier enrollment, until it is known to be the same under the present one."""
         state = fingerprint(rows, self._root.time.time_ms(turn.now))
-        self._save(turn, Refusal(owner, b"", [], state, {}, 0, 0), views_of(self._root, turn, rows, rows))
+        self._save(
+            turn, Refusal(owner, b"", [], state, {}, 0, 0), views_of(self._root, turn, rows, rows), None
+        )
 
     def on_written(self, turn: Turn, entries: Iterable[Entry]) -> None:
         """Forget the refused writes that these durable local writes give up or replace."""
@@ -157,18 +159,27 @@ class RefusedWrites:
                 return replace(other, hlc=row.hlc, value=b"%d %b" % (total, counter_id))
         return row
 
-    def _save(self, turn: Turn, refusal: Refusal, views: list[View]) -> None:
+    def _save(self, turn: Turn, refusal: Refusal, views: list[View], earlier: Refusal | None) -> None:
+        """Store and show a refusal. `earlier` is the one that it continues, whose views it may replace."""
         record_keyspace_name(turn, self._replica, self._root.keyspaces, define(REFUSED_KEYSPACE))
         (keyspace, key), main_key = refusal.owner, self._shown_key(refusal.owner)
-        earlier = self._load(main_key, 0)
         shown = dict(earlier.shown) if earlier else {}
         for view in views:
             shown_key = self._shown_key((keyspace, key + view.suffix))
+            if shown_key not in shown:
+                self._move_away(turn, shown_key)
             self._root.lww_writer.put(turn, (REFUSED_ID, shown_key), view.value, view.expires_ms)
             shown[shown_key] = _checksum(view.value), view.row
         data = encode(replace(refusal, shown=shown, expires_ms=views[0].expires_ms))
         turn.stage(RecordRow(REFUSED_RECORD, main_key, _checksum(data) + data))
         self.may_have_records = True
+
+    def _move_away(self, turn: Turn, key: bytes) -> None:
+        """Copy what a key shows to `KEY/TIMESTAMP`, before an unrelated write takes its place. It is never retried."""
+        entry = self._replica.newest((REFUSED_ID, key))
+        if entry is not None and entry.is_live_at(self._root.time.time_ms(turn.now)):
+            copy = REFUSED_ID, _shortened(b"%b/%d" % (key, entry.hlc))
+            self._root.lww_writer.put(turn, copy, entry.value, entry.expires_ms if entry.has_expiry else 0)
 
     def _load(self, key: bytes, time_ms: int) -> Refusal | None:
         """Return the refusal that a key shows, unless it is damaged, or the key was deleted or changed since.
@@ -189,10 +200,13 @@ class RefusedWrites:
         )
 
     def _shown_key(self, owner: FullKey) -> bytes:
-        key = self._names[owner[0]].encode() + b"/" + owner[1]
-        if len(key) > KEY_BYTES_MAX:
-            key = key[: KEY_BYTES_MAX - 32] + blake2b(key, digest_size=16).hexdigest().encode()
-        return key
+        return _shortened(self._names[owner[0]].encode() + b"/" + owner[1])
+
+
+def _shortened(key: bytes) -> bytes:
+    if len(key) > KEY_BYTES_MAX:
+        key = key[: KEY_BYTES_MAX - 32] + blake2b(key, digest_size=16).hexdigest().encode()
+    return key
 
 
 def _checksum(data: bytes) -> bytes:
