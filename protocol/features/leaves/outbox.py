@@ -156,6 +156,10 @@ class Outbox:
         sources = self._replica.horizons.sources.unpack(self.with_source(entry).source, origins)
         return any(self._has_had(*dot) for dot in sources)
 
+    def unconfirmed(self) -> Iterator[Entry]:
+        """Yield this leaf's stored rows beyond the member's receipt, in the order of their upload."""
+        return self._written_after(*self._skipped)
+
     def count(self, limit: int) -> int:
         staged = self._replica.staging
         stored = (it for it in self._written_after(*self._skipped) if not staged.holds(it))

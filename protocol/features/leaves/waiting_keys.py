@@ -2,7 +2,8 @@
 
 A receipt is a single position in the outbox, so a row that an upload skipped would count as delivered. Such a row is
 therefore *parked*: it gets a dot in a lineage above the one in use, which no push reaches. It stays readable and
-unsent, and after a restart it is simply the oldest part of the outbox. To be retried, it gets a new dot at the end.
+unsent, and after a restart it is an ordinary part of the outbox. To be retried, it gets a new dot at the end.
+Either way it then follows later writes, so the deletes among those are parked in turn.
 """
 
 from __future__ import annotations
@@ -23,13 +24,16 @@ from ...store_wiring import StoreComponents
 from ...types import FullKey
 from .bridge_values import is_bridge_delete, is_bridge_write
 from .messages import PUSH_ROWS, Row, Upload
-from .outbox import Outbox
+from .outbox import Dot, Outbox
+from .rows import owner_of
 
 RETRY_S = (0.5, 30.0)
 """The first and the longest delay before parked rows are offered again."""
 PARKED_ROWS_MAX = 65_536
 """Beyond this, a key that waits holds up the later ones."""
 NAMED_KEYS_MAX = 8
+START_ROWS_MAX = 2 * PARKED_ROWS_MAX
+"""How much of the outbox a start searches for rows that were parked."""
 
 
 class Parked(NamedTuple):
@@ -49,6 +53,13 @@ class WaitingKeys:
         self._delay_s, self._is_retry_taken = RETRY_S[0], False
         self._parked: dict[FullKey, Parked] = {}
         self._commits, self._keyspaces = Counter[int](), Counter[int]()
+        self._returned: dict[FullKey, tuple[Parked, Dot]] = {}
+        """The writes of bridges that are in the outbox again, behind later writes."""
+        latest = 0
+        for entry in islice(outbox.unconfirmed(), START_ROWS_MAX):
+            if entry.hlc < latest and outbox.is_waiting(entry):
+                self._on_returned(entry, (entry.lineage, entry.seq))
+            latest = max(latest, entry.hlc)
 
     @property
     def has_any(self) -> bool:
@@ -66,7 +77,8 @@ class WaitingKeys:
 
     def hold_back(self, turn: Turn, uploads: list[Upload]) -> bool:
         """Park the uploads that share a commit with a parked row, or delete after it. Return whether any do."""
-        held = [upload for upload in uploads if self._must_wait(upload.rows)] if self._parked else []
+        self._returned = {key: it for key, it in self._returned.items() if it[1] > self._outbox.reached}
+        held = list(filter(self._must_wait, uploads)) if self._parked or self._returned else []
         self._park(turn, held)
         return bool(held)
 
@@ -85,6 +97,7 @@ class WaitingKeys:
         for entry in batch:
             self._forget((entry.keyspace, entry.key))
             if self._replica.is_newest(entry):
+                self._on_returned(entry, (self._replica.origin[1], self._replica.versions.next_seq))
                 self._outbox.requeue(turn, entry)
         self.retry_at_s = turn.now.mono_s + self._delay_s if batch else inf
         self._delay_s, self._is_retry_taken = min(2 * self._delay_s, RETRY_S[1]), bool(batch)
@@ -101,19 +114,24 @@ class WaitingKeys:
     def forget_uploaded(self) -> None:
         self.problems = {key: why for key, why in self.problems.items() if self._outbox.has_waiting_rows(key)}
 
-    def _must_wait(self, rows: list[Row]) -> bool:
-        if self._commits[_time_ms(rows)]:
+    def _must_wait(self, upload: Upload) -> bool:
+        rows, position = upload.rows, (upload.lineage, upload.seq)
+        keyspace, time_ms = rows[0].keyspace, _time_ms(rows)
+        if self._commits[time_ms]:
             return True
-        return bool(self._keyspaces[rows[0].keyspace]) and _is_delete(rows)
+        overtaken = (it for it, dot in self._returned.values() if dot > position and it.time_ms < time_ms)
+        return _is_delete(rows) and (
+            bool(self._keyspaces[keyspace]) or any(it.keyspace == keyspace for it in overtaken)
+        )
+
+    def _on_returned(self, entry: Entry, dot: Dot) -> None:
+        if (owner := owner_of(entry)) and (parked := _as_parked([Row.of(owner, entry)])).keyspace:
+            self._returned[entry.keyspace, entry.key] = parked, dot
 
     def _park(self, turn: Turn, uploads: Iterable[Upload]) -> None:
         origin, versions = self._outbox.parking_origin, self._replica.versions
         for upload in uploads:
-            rows = upload.rows
-            is_from_bridge = any(is_bridge_write(rows[0].key, it) for it in _values(rows))
-            parked = Parked(
-                _time_ms(rows), rows[0].keyspace if is_from_bridge and not _is_delete(rows) else 0
-            )
+            rows, parked = upload.rows, _as_parked(upload.rows)
             for entry in filter(None, (self._replica.newest(row.full_key) for row in rows)):
                 if entry.origin != origin and self._outbox.is_waiting(entry):
                     seq = versions.staged_head(origin) + 1
@@ -136,6 +154,11 @@ class WaitingKeys:
                 counts[key] -= 1
                 if not counts[key]:
                     del counts[key]
+
+
+def _as_parked(rows: list[Row]) -> Parked:
+    is_from_bridge = any(is_bridge_write(rows[0].key, it) for it in _values(rows))
+    return Parked(_time_ms(rows), rows[0].keyspace if is_from_bridge and not _is_delete(rows) else 0)
 
 
 def _time_ms(rows: list[Row]) -> int:
