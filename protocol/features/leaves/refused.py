@@ -99,7 +99,7 @@ class RefusedWrites:
 
     def keep_state(self, turn: Turn, owner: FullKey, rows: list[Entry]) -> None:
         """Show a key of an earlier enrollment, until it is known to be the same under the present one."""
-        state = fingerprint(rows, self._root.time.time_ms(turn.now))
+        state = fingerprint(self._root, rows, self._root.time.time_ms(turn.now))
         self._save(
             turn, Refusal(owner, b"", [], state, {}, 0, 0), views_of(self._root, turn, rows, rows), None
         )
@@ -175,7 +175,7 @@ class RefusedWrites:
         self.may_have_records = True
 
     def _move_away(self, turn: Turn, key: bytes) -> None:
-        """Copy what a key shows to `KEY/TIMESTAMP`, before an unrelated write takes its place. It is never retried."""
+        """Copy what a key shows to `KEY/TIMESTAMP`, before another write takes its place. It is never retried."""
         entry = self._replica.newest((REFUSED_ID, key))
         if entry is not None and entry.is_live_at(self._root.time.time_ms(turn.now)):
             copy = REFUSED_ID, _shortened(b"%b/%d" % (key, entry.hlc))

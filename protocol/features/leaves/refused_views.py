@@ -7,6 +7,7 @@ from contextlib import suppress
 from hashlib import blake2b
 from typing import NamedTuple
 
+from ...collections import packed
 from ...collections.layout import MalformedRow, decode_member, is_header, row_kind
 from ...core.rows import Entry
 from ...core.turn import Turn
@@ -51,17 +52,31 @@ def view_of_increments(amount: int, total: View) -> View:
     return View(b"(incremented by %d)" % amount, total.expires_ms)
 
 
-def fingerprint(rows: list[Entry], time_ms: int) -> bytes:
+def fingerprint(root: StoreComponents, rows: list[Entry], time_ms: int) -> bytes:
     """Return a digest of what clients read under a key with these rows, which no restore of a backup changes."""
     values: list[bytes] = []
+    if rows and is_header(rows[0]):  # a restore writes a small collection as one packed value
+        with suppress(CorruptRow):
+            rendered = root.renderer.render_staged(rows[0], time_ms)
+            rows = [rendered, *rows[1:]] if rendered else []
     if rows and rows[0].is_versioned:
         values = [it.entry.value or b"" for it in KeyVersions(_rows_in(SIBLINGS_KEYSPACE, rows)).distinct]
     elif rows and is_header(rows[0]):
         live = [it for it in _rows_in(MEMBERS_KEYSPACE, rows) if it.is_live_at(time_ms)]
         values = [encode((it.suffix, it.value)) for it in _views_of_members(live)]
     elif rows and (value := _value_of(rows, time_ms)) is not None:
-        values = [encode((value, rows[0].has_expiry))]
+        values = [encode((_without_write_times(value), rows[0].has_expiry))]
     return blake2b(encode(sorted(values)), digest_size=16).digest()
+
+
+def _without_write_times(value: bytes) -> object:
+    """Return the type and elements of a packed collection, and any other value as it is."""
+    if packed.packed_kind(value) is not None:
+        with suppress(packed.MalformedValue):
+            fields = sorted(packed.decode(value).items())
+            elements = [(name, it.value, bool(it.expires_ms)) for name, it in fields if it.value is not None]
+            return value[: packed.MAGIC_BYTES], elements
+    return value
 
 
 def _value_of(rows: list[Entry], time_ms: int) -> bytes | None:

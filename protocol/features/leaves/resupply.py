@@ -14,11 +14,13 @@ from ...types import NodeId
 from .mirror import Mirror
 from .ranges import is_within
 from .refused import Refusal
-from .refused_views import fingerprint
+from .refused_views import fingerprint, views_of
 
 STEP_ROWS = 1024
 RETRY_INTERVAL_S = 3600.0
 """How often a new link retries the writes that a member has refused although they have a grant."""
+RESTORED_TTL_ERROR_MS = 60_000
+"""How far a restore may shift an expiry time, because it sends the remaining TTL."""
 
 
 class Resupply:
@@ -73,7 +75,7 @@ class Resupply:
         refusals, self._reviewed_until = refused.after(turn, self._reviewed_until or b"")
         for refusal in refusals:
             if refusal.state and self._mirror.ranges.may_read(refusal.owner):
-                if refusal.state == fingerprint(self._outbox.rows_of(refusal.owner), time_ms):
+                if self._is_in_cluster(turn, refusal, time_ms):
                     refused.remove(turn, refusal)
             elif self._may_retry(refusal, time_ms):
                 refused.retry(turn, refusal)
@@ -82,6 +84,13 @@ class Resupply:
                 self._retry_all_at_s = turn.now.mono_s + RETRY_INTERVAL_S
             self._mirror.stored.is_outdated |= self._state.is_regranted
             self._state.is_regranted = False
+
+    def _is_in_cluster(self, turn: Turn, refusal: Refusal, time_ms: int) -> bool:
+        """Return whether a key of an earlier enrollment has the same value and expiry time under the present one."""
+        rows = self._outbox.rows_of(refusal.owner)
+        expires_ms = views_of(self._root, turn, rows, [])[0].expires_ms if rows else 0
+        is_same_ttl = abs(expires_ms - refusal.expires_ms) <= RESTORED_TTL_ERROR_MS
+        return is_same_ttl and refusal.state == fingerprint(self._root, rows, time_ms)
 
     def _lost_until(self) -> Mapping[Origin, int]:
         if not (member := NodeId(self._state.rolled_back)):

@@ -4,13 +4,15 @@ import msgspec
 import pytest
 
 from peernode.protocol.access.rights import Level
+from peernode.protocol.collections import packed
+from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.features.leaves import uploads
 from peernode.protocol.features.leaves.messages import Verdict
 from peernode.protocol.inputs import Put
 
 from .scripts import OTHER, SALE
-from .test_kept_writes import WITHOUT_OWN, regrant, shown
-from .world import World
+from .test_kept_writes import SET, WITHOUT_OWN, regrant, shown
+from .world import LONG_MS, World
 
 FILE = msgspec.msgpack.encode([0, 0, 0, 0, ["file"]])
 DELETE = msgspec.msgpack.encode([0, 0, 0, 0, []])
@@ -47,7 +49,7 @@ def test_a_delete_made_offline_does_not_overtake_a_write_that_waits(restarts, mo
 def test_a_change_of_user_keeps_a_write_that_was_refused_before():
     """The key has the member's value again by then, which is the same after the change."""
     world = World(members=1)
-    (hub,), leaf = world.members, world.a
+    leaf = world.a
     world.put(leaf, SALE)
     world.advance(0.5)
     world.disconnect(leaf)
@@ -57,8 +59,39 @@ def test_a_change_of_user_keeps_a_write_that_was_refused_before():
     assert shown(world) == {b"data/a/1": correction}
     world.disconnect(leaf)
     world.set_grants("a", WITHOUT_OWN | {b"a/": Level.WRITE})
-    world.advance(0.5)
-    leaf.node.components.uplink.mirror.state.user = "former"
-    world.connect(leaf, hub)
-    world.advance(2)
+    change_user(world)
     assert list(shown(world).values()) == [correction]
+
+
+def change_user(world: World) -> None:
+    world.advance(0.5)
+    world.a.node.components.uplink.mirror.state.user = "former"
+    world.connect(world.a, world.members[0])
+    world.advance(2)
+
+
+def test_a_change_of_user_finds_a_set_equal_to_its_restored_form():
+    """A restore writes it as one packed value."""
+    world = World(members=1)
+    (hub,), leaf = world.members, world.a
+    world.disconnect(leaf)
+    world.add(leaf, SET)
+    world.advance(0.1)
+    fields = {name: packed.PackedField(1, b"") for name in world.read(leaf, SET)}
+    world.ask(hub, Put, *SET, packed.encode(CollectionKind.SET, fields))
+    change_user(world)
+    assert shown(world) == {}
+
+
+def test_a_change_of_user_keeps_a_ttl_that_was_set_or_extended_offline():
+    world = World(members=1)
+    leaf = world.a
+    world.add(leaf, SET)
+    world.put(leaf, SALE, ttl_ms=LONG_MS)
+    world.put(leaf, OTHER, ttl_ms=LONG_MS)
+    world.advance(0.5)
+    world.disconnect(leaf)
+    world.touch(leaf, SET)
+    world.touch(leaf, SALE, 2 * LONG_MS)
+    change_user(world)
+    assert list(shown(world)) == [b"data/a/1", b"data/a/s"]
