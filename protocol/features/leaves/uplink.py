@@ -10,31 +10,27 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from math import inf
 
-import msgspec
-
-from ...clock import COUNTER_BITS, PLAUSIBLE_CLOCK_MIN_MS, timestamp_ms
 from ...core.component import Component, InputHandler
 from ...core.durability_queue import AwaitedCommit
 from ...core.turn import Turn
 from ...errors import DECODE_ERRORS, RequestError
 from ...limits import ORIGINS_MAX
 from ...replica.messages import as_vector
-from ...replica.store import Origin
 from ...store_wiring import StoreComponents
-from ...types import CommitNumber, FullKey, Instant, LinkId, NodeId
+from ...types import CommitNumber, FullKey, Instant, NodeId
 from . import link as links
 from .comparison import Comparison
+from .connection import PUSH_RETRY_S, ROUND_RETRY_S, Connection, Round
+from .leaf_time import LeafTime
 from .link import CloseLeafLink, LeafCloseReason, LeafRange, SendLeafPayload, UplinkStatus
 from .messages import (
     START,
     Ask,
-    ClockState,
     Compared,
     HeldOrigins,
     Open,
     Opened,
     Page,
-    Position,
     Progress,
     Pull,
     Push,
@@ -54,61 +50,11 @@ from .waiting_keys import WaitingKeys
 
 ROUND_INTERVAL_S = 24 * 3600.0
 """How often a connected leaf compares its ranges, because either disk may lose rows."""
-ROUND_RETRY_S = (0.5, 600.0)
-"""The first and the longest delay before another round, after one that has left a difference."""
-PUSH_RETRY_S = (0.05, 30.0)
 STEP_S = 0.005
 """The pause between two steps of local work."""
 INBOX_BYTES_MAX = 4 * links.PAYLOAD_BYTES_MAX
 """The updates that wait for a slow disk. Beyond this the link is closed."""
 WAITING_COUNTED_MAX = 10_000
-
-
-class Round(msgspec.Struct):
-    """One comparison of all ranges with the member.
-
-    It `is_spoiled` if changes were missed in the meantime, or a failed commit has lost rows.
-    """
-
-    spans: deque[FullKey]
-    after: Position = START
-    is_whole: bool = False
-    is_spoiled: bool = False
-    has_lost_rows: bool = False
-
-
-class Connection(msgspec.Struct):
-    """The state of one link. `is_complete` means that a round has ended, and no row was missed since."""
-
-    link: LinkId
-    member: NodeId
-    cluster: bytes
-    asked_s: dict[type, float] = {}
-    inbox: deque[bytes] = msgspec.field(default_factory=deque)
-    inbox_bytes: int = 0
-    is_open: bool = False
-    is_complete: bool = False
-    missed: int = 0
-    heads: dict[Origin, int] = {}
-    half_synced: list[int] = []
-    round: Round | None = None
-    unchecked: tuple[Page, int] | None = None
-    """The page that waits for its rows to become durable, and the time of its digest."""
-    round_at_s: float = 0.0
-    round_retry_s: float = ROUND_RETRY_S[0]
-    was_full: bool = False
-    push: Push | None = None
-    push_at_s: float = 0.0
-    push_tried_s: float = 0.0
-    push_retry_s: float = PUSH_RETRY_S[0]
-    upload_problem: str = ""
-    compared: Compared | None = None
-    """The last such message that was sent."""
-    wanted: int = 0
-    asked: int = 0
-    answered: int = 0
-    """The numbers of the last `AskMember`, of the last that was sent, and of the one that `standing` answers."""
-    standing: Standing | None = None
 
 
 class Uplink(Component):
@@ -124,9 +70,7 @@ class Uplink(Component):
         self._awaited = AwaitedCommit()
         """The last commit with rows of the mirror."""
         self._step_at_s = 0.0
-        self._is_clock_unset = now.wall_ms < PLAUSIBLE_CLOCK_MIN_MS < timestamp_ms(root.clock.last)
-        if self._is_clock_unset:  # otherwise every TTL that is set before the next link would end in 1970
-            root.time.follow(timestamp_ms(root.clock.last), now)
+        self._time = LeafTime(root, self.mirror, now)
 
     # Queries
 
@@ -232,9 +176,7 @@ class Uplink(Component):
         return min(step_at_s, push_at_s, inf if connection.round else connection.round_at_s)
 
     def tick(self, turn: Turn) -> None:
-        if self._is_clock_unset and turn.now.wall_ms >= PLAUSIBLE_CLOCK_MIN_MS:
-            self._is_clock_unset = False
-            self._root.time.follow(max(turn.now.wall_ms, self._root.time.time_ms(turn.now)), turn.now)
+        self._time.tick(turn)
         self._proceed(turn)
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
@@ -253,8 +195,7 @@ class Uplink(Component):
         """
         self.mirror.stored.on_commit_failed()
         self._comparison.stored.on_commit_failed()
-        if self._root.clock.is_ahead(self._root.clock.last, turn.now):
-            self._root.time.follow(None, turn.now)  # only `_repair_timestamps` may repeat a failed repair
+        self._time.on_commit_failed(turn)
         if self._awaited.is_pending:
             self._awaited.cancel()
             self._step_at_s = turn.now.mono_s + PUSH_RETRY_S[1]
@@ -457,37 +398,9 @@ class Uplink(Component):
         self._set_progress(turn, opened.progress)
 
     def _follow_clock(self, turn: Turn, connection: Connection, update: Update) -> None:
-        """Adopt the member's time, unless the delay of the response can explain the difference."""
-        root, now, self._is_clock_unset = self._root, turn.now, False
-        last_ms = timestamp_ms(root.clock.last) if update.is_time_stale else 0
-        state = update.clock or ClockState(last_ms, is_synchronized=False, is_confirmed=True)
-        if update.is_time_stale and _is_clock_behind(update.time_ms, state, root.time.steady_ms(now)):
-            root.time.follow(None, now)
-            return
         kind = Open if update.opened else Push if update.pushed else Pull
-        delay_ms = 1000 * (now.mono_s - connection.asked_s.get(kind, now.mono_s))
-        own_ms = root.time.time_ms(now)
-        is_plausible = update.time_ms <= own_ms <= update.time_ms + delay_ms
-        root.time.follow(own_ms if is_plausible else update.time_ms, now)
-        root.clock.member_last_ms = state.last_ms + 1
-        root.value_purger.is_member_unconfirmed = not state.is_confirmed
-        self._repair_timestamps(turn, connection)
-
-    def _repair_timestamps(self, turn: Turn, connection: Connection) -> None:
-        """Rewrite the waiting rows whose timestamps the member would not take.
-
-        `ClockRepair` gives them the present time. That is set to the member's highest timestamp meanwhile, if that is
-        later, so that each write still wins against the values that it has replaced.
-        """
-        clock, now = self._root.clock, turn.now
-        if not clock.is_ahead(clock.last, now):
-            return
-        cutoff_ms = max(time_ms := clock.time.time_ms(now), clock.member_last_ms)
-        for owner in self.mirror.drop_uploaded_after(turn, cutoff_ms << COUNTER_BITS):
+        for owner in self._time.follow(turn, update, connection.asked_s.get(kind, turn.now.mono_s)):
             self._refill(connection, owner)
-        clock.time.follow(cutoff_ms, now)
-        self._root.clock_repair.tick(turn)
-        clock.time.follow(time_ms, now)
 
     def _set_progress(self, turn: Turn, progress: Progress) -> None:
         self._outbox.set_progress(progress)
@@ -595,12 +508,3 @@ class Uplink(Component):
             connection.round_retry_s = ROUND_RETRY_S[0]
         else:
             connection.round_retry_s = min(2 * connection.round_retry_s, ROUND_RETRY_S[1])
-
-
-def _is_clock_behind(time_ms: int, state: ClockState, own_ms: int) -> bool:
-    """Return whether a member whose time is behind its timestamps is wrong now, and was right when it issued them.
-
-    It may as well have been ahead then. Without a time service, the leaf's own clock decides which is more likely.
-    """
-    is_outvoted = state.last_ms - own_ms < own_ms - time_ms
-    return not state.is_synchronized and (is_outvoted or time_ms < PLAUSIBLE_CLOCK_MIN_MS)

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from peernode.protocol import wiring
 from peernode.protocol.antientropy.pre_horizon import PreHorizonEntries
 from peernode.protocol.collections.urgent_header_repair import SupersededHeaders
-from peernode.protocol.features.leaves import mirror, receipts, uplink
+from peernode.protocol.features.leaves import leaf_time, mirror, receipts, uplink
 from peernode.protocol.features.leaves.gateway import Gateway
 from peernode.protocol.features.leaves.intake import Intake
 from peernode.protocol.features.leaves.mirror import Mirror
@@ -229,13 +229,13 @@ def no_clock_repair(patch):
 @caught_by(clock_scripts.hub_was_ahead, "one time|last write")
 def stale_time_ignored(patch):
     "A leaf never follows a time that is behind its member's timestamps."
-    patch.setattr(uplink, "_is_clock_behind", lambda *_: True)
+    patch.setattr(leaf_time, "_is_clock_behind", lambda *_: True)
 
 
 @caught_by(clock_scripts.hub_boots_behind, "last write|no rollback")
 def stale_time_followed(patch):
     "A leaf follows a member that its own clock shows to be behind."
-    patch.setattr(uplink, "_is_clock_behind", lambda *_: False)
+    patch.setattr(leaf_time, "_is_clock_behind", lambda *_: False)
 
 
 @caught_by(clock_scripts.hub_is_set_while_connected, "one time")
@@ -248,7 +248,7 @@ def jump_not_announced(patch):
 def repaired_below_the_member(patch):
     "A leaf rewrites its timestamps to the time, although the member's are later."
     wrap(patch, Gateway, "_clock_state", lambda state, *arguments: replace(state(*arguments), last_ms=0))
-    patch.setattr(uplink, "_is_clock_behind", lambda *_: False)
+    patch.setattr(leaf_time, "_is_clock_behind", lambda *_: False)
 
 
 @caught_by(clock_scripts.hub_is_ahead_of_a_ttl, "last write")

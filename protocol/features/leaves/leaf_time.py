@@ -1,0 +1,72 @@
+"""Keeps a leaf's time equal to its member's, and repairs the timestamps that it has issued under a fast clock."""
+
+from __future__ import annotations
+
+from ...clock import COUNTER_BITS, PLAUSIBLE_CLOCK_MIN_MS, timestamp_ms
+from ...core.turn import Turn
+from ...store_wiring import StoreComponents
+from ...types import FullKey, Instant
+from .messages import ClockState, Update
+from .mirror import Mirror
+
+
+class LeafTime:
+    """Sets a leaf's cluster time: from its member's responses, or after a boot in 1970 from its own timestamps."""
+
+    def __init__(self, root: StoreComponents, mirror: Mirror, now: Instant) -> None:
+        self._root, self._mirror = root, mirror
+        self._is_clock_unset = now.wall_ms < PLAUSIBLE_CLOCK_MIN_MS < timestamp_ms(root.clock.last)
+        if self._is_clock_unset:  # otherwise every TTL that is set before the next link would end in 1970
+            root.time.follow(timestamp_ms(root.clock.last), now)
+
+    def tick(self, turn: Turn) -> None:
+        if self._is_clock_unset and turn.now.wall_ms >= PLAUSIBLE_CLOCK_MIN_MS:
+            self._is_clock_unset = False
+            self._root.time.follow(max(turn.now.wall_ms, self._root.time.time_ms(turn.now)), turn.now)
+
+    def on_commit_failed(self, turn: Turn) -> None:
+        if self._root.clock.is_ahead(self._root.clock.last, turn.now):
+            self._root.time.follow(None, turn.now)  # only `_repair_timestamps` may repeat a failed repair
+
+    def follow(self, turn: Turn, update: Update, asked_s: float) -> list[FullKey]:
+        """Adopt the time of a response, unless its delay since `asked_s` can explain the difference.
+
+        Returns the keys that were dropped, and must be fetched again.
+        """
+        root, now, self._is_clock_unset = self._root, turn.now, False
+        last_ms = timestamp_ms(root.clock.last) if update.is_time_stale else 0
+        state = update.clock or ClockState(last_ms, is_synchronized=False, is_confirmed=True)
+        if update.is_time_stale and _is_clock_behind(update.time_ms, state, root.time.steady_ms(now)):
+            root.time.follow(None, now)
+            return []
+        own_ms = root.time.time_ms(now)
+        is_plausible = update.time_ms <= own_ms <= update.time_ms + 1000 * (now.mono_s - asked_s)
+        root.time.follow(own_ms if is_plausible else update.time_ms, now)
+        root.clock.member_last_ms = state.last_ms + 1
+        root.value_purger.is_member_unconfirmed = not state.is_confirmed
+        return self._repair_timestamps(turn)
+
+    def _repair_timestamps(self, turn: Turn) -> list[FullKey]:
+        """Rewrite the waiting rows whose timestamps the member would not take, and drop such uploaded rows.
+
+        `ClockRepair` gives them the present time. That is set to the member's highest timestamp meanwhile, if that is
+        later, so that each write still wins against the values that it has replaced.
+        """
+        clock, now = self._root.clock, turn.now
+        if not clock.is_ahead(clock.last, now):
+            return []
+        cutoff_ms = max(time_ms := clock.time.time_ms(now), clock.member_last_ms)
+        dropped = self._mirror.drop_uploaded_after(turn, cutoff_ms << COUNTER_BITS)
+        clock.time.follow(cutoff_ms, now)
+        self._root.clock_repair.tick(turn)
+        clock.time.follow(time_ms, now)
+        return dropped
+
+
+def _is_clock_behind(time_ms: int, state: ClockState, own_ms: int) -> bool:
+    """Return whether a member whose time is behind its timestamps is wrong now, and was right when it issued them.
+
+    It may as well have been ahead then. Without a time service, the leaf's own clock decides which is more likely.
+    """
+    is_outvoted = state.last_ms - own_ms < own_ms - time_ms
+    return not state.is_synchronized and (is_outvoted or time_ms < PLAUSIBLE_CLOCK_MIN_MS)
