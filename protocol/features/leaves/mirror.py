@@ -288,12 +288,19 @@ class Mirror:
             self.refused.keep_state(turn, owner, rows)
         self._drop(turn, owner[0], rows)
 
-    def refuse(self, turn: Turn, owner: FullKey, waiting: list[Entry], why: str) -> None:
-        """Drop a key whose `waiting` rows cannot be uploaded, and keep the write in `REFUSED_KEYSPACE`."""
+    def refuse(self, turn: Turn, owner: FullKey, waiting: list[Entry], why: str) -> bool:
+        """Drop a key whose `waiting` rows cannot be uploaded, and keep the write in `REFUSED_KEYSPACE`.
+
+        Returns whether the key must be fetched again. A counter need not be if it only loses rows that no member has.
+        """
         turn.log("leaf.write_refused", keyspace=self.state.names[owner[0]], why=why)
         rows = self.outbox.rows_of(owner)
         self._set_aside(turn, owner, rows, why)
-        self._drop(turn, owner[0], [*rows, *waiting])
+        unsent = [it for it in rows if self.outbox.is_waiting(it)]
+        is_rest_valid = bool(unsent) and all(map(self.refused.sent_amounts.is_new_increment, unsent))
+        is_rest_valid &= self.ranges.may_write(owner) and all(map(self.outbox.is_seen, rows[:1]))
+        self._drop(turn, owner[0], [*(unsent if is_rest_valid else rows), *waiting])
+        return not is_rest_valid
 
     def _set_aside(self, turn: Turn, owner: FullKey, rows: list[Entry], why: str) -> None:
         """Keep the rows of a key that the member has not had, because this leaf may have their only copy."""

@@ -38,11 +38,21 @@ class SentAmounts:
                 totals = [*self._delivered(entry.key), ((upload.lineage, upload.seq), amount_of(entry))]
                 turn.stage(RecordRow(SENT_RECORD, entry.key, encode(totals)), can_wait=True)
 
+    def on_rejected(self, turn: Turn, uploads: Iterable[Upload]) -> None:
+        """Forget the totals of a push that was not taken, because a later receipt may pass their dots."""
+        for entry in filter(_is_increment, (row.entry for upload in uploads for row in upload.rows)):
+            totals = self._delivered(entry.key)
+            turn.stage(RecordRow(SENT_RECORD, entry.key, encode(totals) if totals else None), can_wait=True)
+
     def unsent_amount(self, entry: Entry) -> int:
         """Return what a waiting row adds to its counter beyond what the members have, or 0 for other rows."""
         if not _is_increment(entry):
             return 0
         return amount_of(entry) - sum(total for _, total in self._delivered(entry.key))
+
+    def is_new_increment(self, entry: Entry) -> bool:
+        """Return whether an entry is an increment row of which no member has an earlier total."""
+        return _is_increment(entry) and not self._delivered(entry.key)
 
     def _delivered(self, key: bytes) -> list[tuple[Dot, int]]:
         totals = _decode(self._store.record(SENT_RECORD, key))

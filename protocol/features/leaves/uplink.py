@@ -437,6 +437,8 @@ class Uplink(Component):
         connection.push, connection.push_at_s, connection.upload_problem = None, turn.now.mono_s, ""
         if pushed.count or not pushed.problem:
             connection.push_retry_s = PUSH_RETRY_S[0]
+        if pushed.waiting or pushed.verdict is Verdict.REFUSED:
+            self.mirror.refused.sent_amounts.on_rejected(turn, push.uploads)
         waiting = [push.uploads[index] for index in pushed.waiting if 0 <= index < len(push.uploads)]
         if waiting and self._waiting.put_off(turn, waiting, pushed.problem):
             return
@@ -447,8 +449,7 @@ class Uplink(Component):
         elif pushed.verdict is Verdict.REFUSED:
             rows = push.uploads[0].rows
             entries = [entry for row in rows if (entry := self._replica.newest(row.full_key))]
-            self.mirror.refuse(turn, rows[0].owner, entries, pushed.problem)
-            if has_missed:
+            if self.mirror.refuse(turn, rows[0].owner, entries, pushed.problem) and has_missed:
                 self._refill(connection, rows[0].owner)
 
     def _refill(self, connection: Connection, owner: FullKey) -> None:

@@ -121,7 +121,7 @@ def test_a_ttl_that_is_set_after_a_boot_in_1970_lasts():
 
 @pytest.mark.parametrize("is_large", [False, True])
 def test_a_refused_key_never_reads_as_absent(monkeypatch, is_large):
-    """The member's rows come with the refusal. If they are too large for that, the range is unavailable meanwhile."""
+    """A full counter stays readable with its range, even if its rows are too large to accompany the refusal."""
     monkeypatch.setattr(intake, "COUNTER_ROWS_MAX", 2)
     world, key = World(members=1), ("data", b"shared/c")
     for host in (world.members[0], world.b, world.b):
@@ -133,10 +133,7 @@ def test_a_refused_key_never_reads_as_absent(monkeypatch, is_large):
         lambda: world.read(world.a, (REFUSED_KEYSPACE, b"data/shared/c")) == {b"(incremented by 1)"}
     )
     assert world.a.node.components.uplink.status().refusal == intake.COUNTER_FULL
-    if is_large:
-        assert not world.may(world.a, Level.READ, key)
-    else:
-        assert (world.may(world.a, Level.WRITE, key), world.read(world.a, key)) == (True, {b"3"})
+    assert (world.may(world.a, Level.WRITE, key), world.read(world.a, key)) == (True, {b"3"})
     world.finish()
 
 

@@ -101,6 +101,11 @@ def test_the_increments_that_a_full_counter_refuses_add_up_and_arrive_later(monk
         for _ in range(3):
             world.increment(leaf, COUNTER)
             world.advance(0.5)
+        world.put(leaf, SALE)
+        world.advance(0.5)
+        world.restart(leaf)
+        world.connect(leaf, hub)
+        world.advance(2)
     assert shown(world) == {b"data/a/c": b"(incremented by 3)"}
     world.restart(leaf)
     world.finish()
