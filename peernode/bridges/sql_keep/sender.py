@@ -145,6 +145,8 @@ class Sender:
         if self._confirmed_fence == latest.fence or now_s < self._question_due_s:
             return
         first_s, longest_s = CONFIRMATION_DELAY_RANGE_S
+        if self._bridge.is_on_leaf:  # which answers without traffic
+            longest_s = first_s
         self._question_delay_s = min(max(first_s, 1.5 * self._question_delay_s), longest_s)
         self._question_due_s = now_s + self._question_delay_s
 

@@ -12,8 +12,9 @@ from array import array
 from collections.abc import Callable, Iterator
 from itertools import islice
 
-from ...client import Changes, Client, PeernodeError
+from ...client import Changes, Client, NotAllowed, PeernodeError
 from ...limits import PAGES_COMMIT_KEYS_MAX, SENT_EPOCHS_READ_MAX, SENT_LOG_RECORDS_MAX
+from ..replica_freshness import is_behind
 from .base_image import BaseImage
 from .page_checksums import FileHead
 from .page_patch import PageChunk, PagePatch
@@ -182,16 +183,27 @@ class SentStore(PageStore):
             start, count = start + count, min(2 * count, READ_BATCH_MAX)
 
     def is_cut_off(self) -> bool:
-        """Return whether there are other members that store data, and none of them is alive. This sends nothing."""
+        """Return whether this node reaches no member that stores data, although there is one. This sends nothing.
+
+        The member list of a leaf has only the leaf, so its link decides.
+        """
         others = (it for it in self._node.members() if not it["self"] and "witness" not in it["roles"])
-        states = {it["state"] for it in others} - {"left"}
-        return bool(states) and "alive" not in states
+        if states := {it["state"] for it in others} - {"left"}:
+            return "alive" not in states
+        try:
+            uplink = self._node.status().get("leaf")
+        except NotAllowed:
+            return not self._node.roster()[0]["present"]
+        return uplink is not None and uplink["member"] is None
 
     def is_held_elsewhere(self, epoch: Epoch) -> bool:
         """Return whether another node has the record and the blob of an image, or there is no other node.
 
-        A daemon before version 0.5 tells only whether all members have them.
+        A daemon before version 0.5 tells only whether all members have them. A leaf answers from its receipts,
+        which count only once it has compared its keys with the member that it is connected to now.
         """
+        if self.is_cut_off() or is_behind(self._node, allows_lag=True):
+            return False
         key = IMAGE_PREFIX + epoch.id
         items = self._node.call("sync.keys", prefix=key, limit=1, keyspace=self._keyspace)["items"]
         return any(it["key"] == key and (it.get("holders") or it["state"] == "synced") for it in items)

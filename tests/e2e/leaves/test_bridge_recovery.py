@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import signal
 from pathlib import Path
 from random import Random
 
@@ -76,7 +78,11 @@ class Chain:
         self.expected = {name: it for name, it in (self.expected | items).items() if it is not None}
 
     def sell_offline(self) -> None:
-        """Change items while the hub is down, and stop the leaf when it has the changes of all three bridges."""
+        """Change items while the hub is silent, and stop both when the leaf has the changes of all three bridges.
+
+        A sender stores nothing once its leaf has noticed the outage.
+        """
+        os.kill(self.fleet.hub.pid, signal.SIGSTOP)
         before = {it: values_of(self.leaf, it) for it in ("docs", "db", "till")}
         self.sell(offline=b"2", corrected=b"2", void=None, large=b"2")
 
@@ -84,6 +90,7 @@ class Chain:
             return len(values_of(self.leaf, keyspace).items() - before[keyspace].items())
 
         self.fleet.wait_for(lambda: changes("docs") == changes("db") == 4 and changes("till"))
+        self.fleet.hub.kill()
         self.leaf.terminate()
 
     def await_items(self) -> None:
@@ -106,7 +113,6 @@ class Chain:
     def stop_office(self) -> None:
         for _ in range(3):
             self.fleet.bridges.pop().kill()
-        self.fleet.hub.kill()
 
     def move(self, backup: Path) -> Daemon:
         """Restore a backup into a new cluster, and enroll the stopped leaf there."""
@@ -124,7 +130,6 @@ def chain(fleet: Fleet) -> Chain:  # noqa: F811
 def test_bridges_recover_when_their_grants_return(chain: Chain) -> None:
     """A bridge that exits for lack of its grant is started again, as by its service."""
     hub = chain.fleet.hub
-    hub.terminate()
     chain.sell_offline()
     ungrant(hub.start(listen=hub.address), "shop", *GRANTS)
     start_leaf(chain.leaf)
@@ -167,6 +172,7 @@ def test_bridges_take_the_later_changes_of_a_new_cluster(chain: Chain) -> None:
     )
     run(chain.fleet.daemons, "--node", "hub", "backup", backup)
     chain.stop_office()
+    hub.kill()
     chain.move(backup)
     edited = {"same": b"1", "corrected": b"2", "large": b"1"}
     chain.fleet.wait_for(lambda: chain.shop.items() == [edited, edited, chain.expected])
