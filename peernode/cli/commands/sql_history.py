@@ -170,6 +170,8 @@ def recover_current(
             warnings += (it["reason"] for it in awaited_parts(caught_up))
             warnings += ["it reaches no other member"] * page_store.is_cut_off()
             absent = caught_up["unreachable"]
+            writers = {it.head.writer for it in page_store.epochs()[:1]}
+            warnings += (f"it cannot reach {it}" for it in absent if it not in writers)
             if (why := await_image(page_store, listener)) and not any(
                 map(page_store.has_image, page_store.epochs())
             ):
@@ -185,6 +187,12 @@ def recover_current(
                 raise
             warnings.append(error.message)
         if head is None or not head.is_whole:
+            if warnings:
+                raise PeernodeError(
+                    f"the database has not arrived on this node: {warnings[0]}",
+                    code="unavailable",
+                    hint="check `peernode sync status`, and try again",
+                )
             raise NotFound(
                 f"the keyspace {keyspace!r} has no complete database", hint="see `peernode sql status`"
             )
