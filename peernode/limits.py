@@ -380,7 +380,9 @@ FILE_HISTORY_BYTES_MAX = 1 << 30
 """The disk space of the history of one directory or database. Large files are dropped before small
 ones, oldest first."""
 FILE_HISTORY_FREE_BYTES = 1 << 30
-"""A history shrinks so that an eighth of its disk stays free, up to this much."""
+"""A history shrinks so that an eighth of its disk stays free, up to this much, and more than chunks leave free."""
+CHUNK_RESERVE_BYTES = 256 << 20
+"""Free disk space that chunks leave for the database, at most a quarter of the disk."""
 FILE_HISTORY_BYTES_MIN = 1 << 20
 """The size below which a history does not shrink for lack of free space, because that would help no other program."""
 RECENT_CHANGES_MAX = 10

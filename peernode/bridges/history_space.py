@@ -5,15 +5,27 @@ from __future__ import annotations
 import errno
 
 from ..limits import FILE_HISTORY_BYTES_MIN, FILE_HISTORY_FREE_BYTES
-from ..system.disk_usage import DiskUsage
+from ..system.disk_usage import DiskUsage, chunk_reserve_bytes
 
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
+HEADROOM_SHARE = 1 / 4
+"""How far a history stays above the free space at which the daemon stops receiving chunks, as a share of that."""
+
+
+class SpaceNeeded(OSError):
+    """An operation was not begun, because its disk has less than `needed` bytes free."""
+
+    def __init__(self, text: str, needed: int) -> None:
+        super().__init__(text)
+        self.errno, self.needed = errno.ENOSPC, needed
 
 
 def available_bytes(disk: DiskUsage, used: int, leaving: int) -> int:
     """Return the size to which a history that now has `used` bytes may grow.
 
-    The disk must keep a reserve of free space, and `leaving` further bytes.
+    The disk must keep a reserve of free space, and `leaving` further bytes. A copy is updated through the daemon's
+    chunks, so the reserve exceeds the daemon's own, and the history shrinks before those stop arriving.
     """
-    reserve = min(disk.total // 8, FILE_HISTORY_FREE_BYTES) + leaving
+    for_chunks = int(chunk_reserve_bytes(disk) * (1 + HEADROOM_SHARE))
+    reserve = max(min(disk.total // 8, FILE_HISTORY_FREE_BYTES), for_chunks) + leaving
     return max(used + disk.free - reserve, FILE_HISTORY_BYTES_MIN)

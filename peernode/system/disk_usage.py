@@ -6,6 +6,8 @@ import shutil
 from pathlib import Path
 from typing import NamedTuple
 
+from ..limits import CHUNK_RESERVE_BYTES
+
 UNLIMITED_BYTES = 1 << 62
 """Stands for the size and the free space of a file system that reports neither, such as ramfs and some of FUSE."""
 
@@ -24,3 +26,8 @@ def disk_usage(file: Path | int) -> DiskUsage:
     """
     total, _, free = shutil.disk_usage(file)
     return DiskUsage(total, free) if total else DiskUsage(UNLIMITED_BYTES, UNLIMITED_BYTES)
+
+
+def chunk_reserve_bytes(disk: DiskUsage) -> int:
+    """Return the free space at which a daemon stops storing the chunks of blobs."""
+    return min(CHUNK_RESERVE_BYTES, disk.total // 4)

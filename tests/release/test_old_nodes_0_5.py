@@ -183,7 +183,11 @@ def test_copy_continues_its_history_and_follows_the_page_log(
     def recover(*arguments: object) -> tuple[int, object]:
         target = office.directory / "recovered.db"
         target.unlink(missing_ok=True)
-        return sql("recover", *arguments, "--to", target)["at_ms"], dump(target)
+        words = ("--node", office.daemon.name, "sql", "recover", *arguments, "--to", target, "--json")
+        result = json.loads((done := daemons.command(*map(str, words))).stdout)
+        is_late = result.get("arrived_ms", 0) > result["at_ms"]
+        assert done.returncode == (8 if is_late else 0), done
+        return result["at_ms"], dump(target)
 
     def commit(script: str) -> None:
         """Change the till, and note the state that the page log and the copy then have."""

@@ -39,7 +39,7 @@ from .page_checksums import (
 )
 from .page_collections import PageMap, PageSet
 from .page_patch import PagePatch
-from .raw_file_writer import create, rename
+from .raw_file_writer import create, remove_logs, rename
 from .tamper_detection import QUIET_S, FileTampered, TruncationTripwire, is_same_file, lstat_or_none
 from .transfer import REPORTED_PAGES, ProgressListener, Transfer, ignore_progress, with_progress
 from .wal import DatabaseBusy, WalFiles, WalIndexHeader, prevent_checkpoint_on_close
@@ -406,6 +406,23 @@ class SqliteFile:
             rename(self.path, name)
         self._disconnect()
         return name
+
+    def delete(self) -> None:
+        """Delete and close the database, and make the next query of every open connection fail.
+
+        Those connections would otherwise show its last state forever. A header of zeros is committed to the deleted
+        WAL, so a transaction that is in progress keeps its snapshot.
+        """
+        self.use_wal()
+        assert self._wal is not None
+        with self._wal.write_lock() as end:
+            self.path.unlink()
+            remove_logs(self.path)
+            try:
+                self._wal.commit(end, (), bytes(self.page_bytes), len(self.checksums))
+            except OSError:  # a full disk must not keep the file from being closed
+                os.ftruncate(self._file, 0)
+        self._disconnect()
 
     @property
     def _has_adopted_wal(self) -> bool:

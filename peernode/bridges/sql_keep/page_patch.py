@@ -6,7 +6,6 @@ Content is spooled to disk, and only checksums and positions stay in memory.
 
 from __future__ import annotations
 
-import errno
 import os
 import tempfile
 import zlib
@@ -21,6 +20,7 @@ from typing import Self
 from ...limits import KEPT_FILE_FREE_BYTES_MIN
 from ...system.disk_usage import disk_usage
 from ...text.progress import size_text
+from ..history_space import SpaceNeeded
 from .base_image import unpack_chunk
 from .page_checksums import FileHead, PageChecksums, page_checksum
 from .page_collections import PageMap
@@ -135,9 +135,7 @@ class PagePatch:
             task = (
                 "updating the copy" if self._is_for_copy else "comparing the file with the cluster's version"
             )
-            error = OSError(f"{task} needs {size_text(needed)} of free space in {directory}")
-            error.errno = errno.ENOSPC
-            raise error
+            raise SpaceNeeded(f"{task} needs {size_text(needed)} of free space in {directory}", needed)
 
     def load_chunk(self, numbers: range, chunk: bytes) -> None:
         size, first = self._page_bytes, numbers.start - 1

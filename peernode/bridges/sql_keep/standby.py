@@ -66,7 +66,7 @@ class LocalCopy:
         is_receive_only: bool = False,
     ) -> None:
         self._bridge, self.file, self._page_store = bridge, file, page_store
-        self.history = HistoryRecorder(file, history_s, bridge.log)
+        self.history = HistoryRecorder(file, history_s, bridge.log, bridge.clock)
         self._writer_name = None if is_receive_only else bridge.name
         """The name under which this copy may have published versions."""
         self._sidecar = sidecar_path(file.path)
@@ -130,8 +130,8 @@ class LocalCopy:
             self.adopt_owner()
             self.history.step()
             self.problems.pop("history", None)
-            if self.history.problem:
-                self.problems["history"] = self.history.problem
+            if problem := self.history.problem or self.history.loss:
+                self.problems["history"] = problem
 
     def adopt_owner(self, *, quorum: bool = False) -> None:
         """If this standby's file is owned by root, chown it to the owner of the writer's file."""
@@ -455,16 +455,20 @@ class LocalCopy:
         return True
 
     def _discard_for_page_size(self, head: FileHead, *, is_received: bool) -> None:
-        """Move aside a file whose page size differs from the cluster's, which cannot be changed in WAL mode."""
+        """Take away a file whose page size differs from the cluster's, which cannot be changed in WAL mode."""
         self.history.save_image()
-        has_data, moved = self.file.has_data, self.file.move_aside()
-        if has_data and not is_received:
+        file = self.file
+        self._bridge.log(
+            f"{file.path.name} is replaced by a new file, because the page size has changed from {file.page_bytes} "
+            f"to {head.page_bytes}; programs that have it open must reopen it"
+        )
+        if file.has_data and not is_received:
             self._bridge.log(
-                f"saved the local database file, with its unreplicated changes, as {moved}: "
+                f"saved the local database file, with its unreplicated changes, as {file.move_aside()}: "
                 f"its page size differs from that of {head.writer}'s version"
             )
-        elif moved:
-            moved.unlink()
+        else:
+            file.delete()
 
     def _mark_caught_up(self, head: FileHead) -> None:
         self.history.mark(head)

@@ -13,8 +13,8 @@ import click
 
 from ...bridges.cluster_clock import ClusterClock
 from ...bridges.main_loop import invalid_error
-from ...bridges.sql_keep.history.reader import Period, open_history, periods
-from ...bridges.sql_keep.history.segments import history_path, list_segments
+from ...bridges.sql_keep.history.reader import GAP_MS_MIN, Period, State, open_history, periods
+from ...bridges.sql_keep.history.segments import history_path, list_pinned, list_segments
 from ...bridges.sql_keep.kept_files import keyspace_of_file
 from ...bridges.sql_keep.recovery import await_image, check_target, write_current, write_database
 from ...bridges.sql_keep.sender_state import SenderFiles, successor_state, write_sidecar
@@ -70,6 +70,11 @@ def history(context: Context, file: Path) -> None:
     help="Write the last state that FILE had before this time, such as 10m or 14:05. "
     "Default: the cluster's current version.",
 )
+@click.option(
+    "--arrived",
+    is_flag=True,
+    help="Compare --before with the time at which each state arrived here, and ignore the writer's clock.",
+)
 @click.option("--to", "target", metavar="NEW", type=FILE_NAME, required=True, help="The file to create.")
 @click.option(
     "--take-over",
@@ -82,6 +87,7 @@ def recover(
     file: Path | None,
     keyspace: str | None,
     before: str | None,
+    arrived: bool,
     target: Path,
     take_over: bool,
 ) -> int:
@@ -90,8 +96,8 @@ def recover(
     The command creates NEW as an ordinary SQLite database, verifies its checksum, and changes nothing else. With
     --before, it reads the history of FILE, which is this machine's copy, and needs no daemon.
 
-    It exits with code 3 if the requested state does not exist. It exits with code 8 if NEW may hold an older state
-    than the requested one, because that state is lost or this node may be behind.
+    It exits with code 3 if the requested state does not exist. It exits with code 8 if NEW may hold another state
+    than the requested one: that state is lost, this node may be behind, or only the writer's clock vouches for it.
 
     \b
     peernode sql recover app.db --before 14:05 --to before.db
@@ -99,6 +105,8 @@ def recover(
     """
     if before is not None and (file is None or keyspace):
         raise click.UsageError("--before reads the history of a local copy; give its FILE, and no --keyspace")
+    if arrived and before is None:
+        raise click.UsageError("--arrived needs --before")
     if file is None and not keyspace:
         raise click.UsageError("give FILE or --keyspace")
     if take_over and before is not None:
@@ -108,7 +116,9 @@ def recover(
     check_target(target)
     with file_access(context, target) as listener:
         if file is not None and before is not None:
-            result = recover_earlier(context, with_history(file), before, target, listener)
+            result = recover_earlier(
+                context, with_history(file), before, target, listener, by_arrival=arrived
+            )
         else:
             result = recover_current(context, file, keyspace, target, listener, take_over=take_over)
     if context.output.is_json:
@@ -121,7 +131,7 @@ def recover(
 
 
 def recover_earlier(
-    context: Context, file: Path, before: str, target: Path, listener: ProgressListener
+    context: Context, file: Path, before: str, target: Path, listener: ProgressListener, *, by_arrival: bool
 ) -> dict[str, Any]:
     try:
         with context.connect() as node:
@@ -130,7 +140,8 @@ def recover_earlier(
         now_ms = ClusterClock(None).now_ms()
     before_ms = read_time(context, "--before", before, now_ms)
     with open_history(file, listener) as reader:
-        state, lost = reader.last_before(before_ms)
+        arrived, lost = reader.last_arrived(before_ms)
+        state, lost = (arrived, lost) if by_arrival else reader.last_before(before_ms)
         if state is None:
             raise NotFound(
                 f"this machine cannot recover a state of {file} from before {format_time(before_ms)}",
@@ -140,10 +151,45 @@ def recover_earlier(
     warnings = []
     if lost is not None:
         warnings.append(f"the later state of {format_time(lost.mark.at_ms)} is lost; try another copy")
-    elif state.has_gap:
+    elif state.precedes_eviction:
+        warnings.append("later states were dropped for lack of space; try another copy")
+    if doubt := clock_warning(state, arrived, before_ms):
+        warnings.append(doubt)
+    is_degraded = bool(warnings)
+    if state.has_gap and lost is None:
         until = "" if state.next_ms is None else f", until {format_time(state.next_ms)}"
         warnings.append(f"this copy may have missed later states{until}; another copy may have them")
-    return {"at_ms": state.mark.at_ms, "degraded": lost is not None, "warnings": warnings}
+    return {
+        "at_ms": state.mark.at_ms,
+        "arrived_ms": state.mark.arrived_ms,
+        "last_arrived_at_ms": arrived and arrived.mark.at_ms,
+        "degraded": is_degraded,
+        "warnings": warnings,
+    }
+
+
+def clock_warning(chosen: State, arrived: State | None, before_ms: int) -> str:
+    """Return why `chosen` is right only if the writer's clock was, or an empty string.
+
+    `arrived` was the copy's state at `before_ms`. A writer's clock may be `GAP_MS_MIN` ahead without a warning.
+    """
+    if chosen.mark.arrived_ms >= before_ms:
+        doubt = f"this state arrived only at {format_time(chosen.mark.arrived_ms)}, "
+        doubt += "so the writer was offline or slow, or its clock was set back"
+    elif (
+        arrived
+        and arrived.position > chosen.position
+        and not 0 <= arrived.mark.at_ms - before_ms < GAP_MS_MIN
+    ):
+        doubt = "a later state had arrived by that time, so the writer's clock was wrong"
+    else:
+        return ""
+    if arrived is None:
+        return f"{doubt}; this history has no state that had arrived before {format_time(before_ms)}"
+    return (
+        f"{doubt}; the last state that had arrived is that of {format_time(arrived.mark.at_ms)}, "
+        "which --arrived writes"
+    )
 
 
 def recover_current(
@@ -210,7 +256,8 @@ def recover_current(
 
 def with_history(file: Path) -> Path:
     """Return the resolved path of a file that has a history. Raises NotFound."""
-    if not list_segments(directory := history_path(file := file.resolve())):
+    directory = history_path(file := file.resolve())
+    if not (list_segments(directory) or list_pinned(directory)):
         raise NotFound(
             f"there is no history of {file} in {directory.parent}",
             hint="only copies keep one; use the path, the Unix user and the PEERNODE_HOME of their `sql keep`",

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from peernode.bridges.cluster_clock import ClusterClock
 from peernode.bridges.files import merge as merge_module
 from peernode.bridges.files import mirror
 from peernode.bridges.files.comparison import verify
@@ -35,6 +36,7 @@ from peernode.bridges.sql_keep import (
     writer,
 )
 from peernode.bridges.sql_keep.database import SqliteFile
+from peernode.bridges.sql_keep.history import recorder, segments
 from peernode.bridges.sql_keep.transfer import Transfer
 from peernode.bridges.sql_sync import backend, merge, sqlite, syncer
 from peernode.bridges.sql_sync.syncer import DatabaseSyncer
@@ -292,6 +294,19 @@ def empty_directory_believed() -> None:
 def pause_not_stored() -> None:
     """Keep a pause out of the stored report, as if that were still on its way."""
     wrap_attribute(Bridge, "publish", lambda publish, it: it._report.get("paused") or publish(it))
+
+
+def small_history() -> None:
+    segments.FILE_HISTORY_BYTES_MAX = 1 << 20
+
+
+def prunes_often() -> None:
+    recorder.PRUNE_INTERVAL_S = standby.AUDIT_INTERVAL_S = 0.1
+
+
+def forges_the_time() -> None:
+    """Use the time in the environment variable `FORGED_MS` as cluster time."""
+    wrap_attribute(ClusterClock, "now_ms", lambda *_: int(os.environ["FORGED_MS"]))
 
 
 def clock_behind() -> None:

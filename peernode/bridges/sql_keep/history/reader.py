@@ -19,7 +19,7 @@ from ..page_collections import PageSet
 from ..transfer import ProgressListener
 from ..wal import write_all
 from .records import Mark, ReplacedPages, difference
-from .segments import history_path, list_segments, read_segment
+from .segments import history_path, list_pinned, list_segments, read_segment
 
 GAP_MS_MIN = 2000
 """The least time between two recorded states for which skipped states in between count as a gap.
@@ -34,7 +34,8 @@ Position = tuple[str, int]
 class State(NamedTuple):
     """A state that the copy has had. The next one was published at `next_ms`, which is None for the last one.
 
-    `has_gap` means that the database may have had other states in between, or since.
+    `has_gap` means that the database may have had other states in between, or since. `precedes_eviction` means that
+    the history has dropped the next states. `pinned` is the directory with all pages, if the log cannot supply them.
     """
 
     mark: Mark
@@ -42,6 +43,8 @@ class State(NamedTuple):
     is_recoverable: bool
     next_ms: int | None
     has_gap: bool
+    precedes_eviction: bool = False
+    pinned: Path | None = None
 
 
 class Period(NamedTuple):
@@ -87,6 +90,23 @@ class HistoryReader:
 
     def states(self) -> Iterator[State]:
         """Yield each state once, from the newest to the oldest."""
+        marks = ((pinned_mark(it), it) for it in list_pinned(self._directory))
+        pinned = {(mark.at_ms, mark.total): (mark, path) for mark, path in marks if mark}
+        later: Mark | None = None
+        for state in self.logged_states():
+            later = state.mark
+            if (found := pinned.pop((later.at_ms, later.total), None)) and not state.is_recoverable:
+                yield state._replace(is_recoverable=True, pinned=found[1])
+            else:
+                yield state
+        for mark, path in reversed(pinned.values()):
+            is_followed = is_next(mark, later) if later else mark.total == self._checksums.total
+            next_ms = later.at_ms if later else None
+            yield State(mark, ("", 0), True, next_ms, False, not is_followed, path)
+            later = mark
+
+    def logged_states(self) -> Iterator[State]:
+        """Yield the states that the log has marks for, as if none were pinned."""
         later: State | None = None
         for mark, position, is_recoverable in self._marks():
             if later is None:
@@ -115,11 +135,26 @@ class HistoryReader:
         last = max(best.values(), key=lambda it: (it.mark.at_ms, it.position), default=None)
         return best.get(True), None if last is best.get(True) else last
 
+    def last_arrived(self, before_ms: int) -> tuple[State | None, State | None]:
+        """Like `last_before`, for the states that had arrived by then. No clock of a writer affects the result."""
+        lost = None
+        for state in self.states():
+            if state.mark.arrived_ms < before_ms:
+                if state.is_recoverable:
+                    return state, lost
+                lost = lost or state
+        return None, lost
+
     def pages(self, state: State, directory: Path) -> Iterator[tuple[int, bytes]]:
         """Yield the numbers and contents of a state's pages, in any order. The caller must verify them.
 
         Pages that were saved as differences are rebuilt in a temporary file in `directory`.
         """
+        if state.pinned:
+            for name in list_segments(state.pinned):
+                for _, saved in read_segment(state.pinned, name):
+                    yield from saved.unpacked() if isinstance(saved, ReplacedPages) else ()
+            return
         found, chained = PageSet(), PageSet()
         for record in self._saved_after(state):
             wanted = {it for it in record.numbers if it <= state.mark.pages and it not in found}
@@ -190,16 +225,27 @@ class HistoryReader:
                     checksums[number - 1] = checksum
 
 
+def pinned_mark(directory: Path) -> Mark | None:
+    """Return the mark of a pinned state, or None if it is damaged."""
+    records = (
+        record for name in list(list_segments(directory))[:1] for _, record in read_segment(directory, name)
+    )
+    return next((it for it in records if isinstance(it, Mark)), None)
+
+
 def is_gap(mark: Mark, following: Mark | FileHead) -> bool:
-    """Return whether the database may have had other states between `mark` and `following`.
+    """Return whether the database may have had other states between `mark` and `following`, for a notable time."""
+    return not is_next(mark, following) and abs(following.at_ms - mark.at_ms) >= GAP_MS_MIN
+
+
+def is_next(mark: Mark, following: Mark | FileHead) -> bool:
+    """Return whether `following` is the direct successor of `mark`.
 
     A sender's version names its predecessor. With failover, the positions in the page log are compared instead.
     """
     if following.previous_ms is None:
-        is_next = (following.fence, following.end) == (mark.fence, mark.end + 1)
-    else:
-        is_next = following.previous_ms == mark.at_ms
-    return not is_next and abs(following.at_ms - mark.at_ms) >= GAP_MS_MIN
+        return (following.fence, following.end) == (mark.fence, mark.end + 1)
+    return following.previous_ms == mark.at_ms
 
 
 def periods(states: Iterable[State]) -> list[Period]:
@@ -208,8 +254,8 @@ def periods(states: Iterable[State]) -> list[Period]:
     for state in states:
         at_ms = state.mark.at_ms
         period = Period("recoverable" if state.is_recoverable else "lost", at_ms, at_ms, 1)
-        if state.has_gap:
-            found.append(Period("missed", at_ms, state.next_ms, 0))
+        if state.has_gap or state.precedes_eviction:
+            found.append(Period("missed" if state.has_gap else "lost", at_ms, state.next_ms, 0))
         if found and found[-1].status == period.status and at_ms <= found[-1].from_ms:
             found[-1] = found[-1]._replace(from_ms=at_ms, states=found[-1].states + 1)
         else:

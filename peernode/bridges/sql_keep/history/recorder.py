@@ -16,14 +16,18 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from itertools import chain, islice, pairwise, takewhile
 
+from ....client import PeernodeError
+from ....system.disk_usage import disk_usage
 from ....text.progress import size_text
-from ...history_space import NO_SPACE
+from ...cluster_clock import ClusterClock
+from ...history_space import NO_SPACE, SpaceNeeded
 from ..database import SqliteFile
 from ..page_checksums import FileHead, PageReader, page_checksum
 from ..page_collections import PageMap, PageSet
 from ..page_patch import PageChunk
 from ..page_store import PageStore, is_full
 from ..transfer import with_progress
+from .pinning import StatePinner, pinned_bytes
 from .reader import is_gap
 from .records import Mark, ReplacedPages, difference
 from .segments import SegmentLog, expire_others, history_path, read_segment
@@ -45,14 +49,20 @@ Damage to later records or to the file then does not affect the earlier states.
 
 
 class HistoryRecorder:
-    """Keeps the states of `file` for `age_s`. `problem` describes a failure other than a lack of space."""
+    """Keeps the states of `file` for `age_s`. `clock` dates their arrival.
 
-    def __init__(self, file: SqliteFile, age_s: float, log: Callable[[str], None]) -> None:
-        self._file, self._age_s, self._log = file, age_s, log
+    `problem` describes a failure other than a lack of space, and `loss` the recent loss of the oldest state.
+    """
+
+    def __init__(
+        self, file: SqliteFile, age_s: float, log: Callable[[str], None], clock: ClusterClock
+    ) -> None:
+        self._file, self._age_s, self._log, self._clock = file, age_s, log, clock
+        self._pinner = StatePinner(file, age_s, self._now_ms)
         self._directory = history_path(file.path)
         self._opened: SegmentLog | None = None
         self._mark: Mark | None = None
-        self.problem = self._last_logged = ""
+        self.problem = self.loss = self._last_logged = ""
         self._epoch_end_s = self._next_prune_s = self._next_expiry_s = -math.inf
         self._epoch_pages = 0
         """The size of the file when the epoch began. Earlier states need no page that was added since."""
@@ -70,10 +80,21 @@ class HistoryRecorder:
 
     def mark(self, head: FileHead) -> None:
         """Record that the file has the published state `head`."""
+        if not (self._age_s and head.is_whole):
+            return
+        last = self._current_mark()
+        arrived_ms = last.arrived_ms if last and last.at_ms == head.at_ms else self._now_ms()
         mark = Mark(
-            head.at_ms, head.fence, head.end, head.total, head.pages, head.page_bytes, head.previous_ms
+            head.at_ms,
+            head.fence,
+            head.end,
+            head.total,
+            head.pages,
+            head.page_bytes,
+            head.previous_ms,
+            arrived_ms,
         )
-        if self._age_s and head.is_whole and mark != self._mark:
+        if mark != self._mark:
             self._continue_image()
             with self._tolerating_failure():
                 segments, self._mark = self._segments(), mark
@@ -146,6 +167,8 @@ class HistoryRecorder:
                 (segments := self._segments()).prune()
                 if not segments.sizes and self._age_s:
                     self._repeat_mark(segments)
+                self._pinner.prune(segments)
+                self._report_loss(segments)
         if time.monotonic() >= self._next_expiry_s:
             self._next_expiry_s = time.monotonic() + EXPIRE_OTHERS_INTERVAL_S
             with suppress(OSError):
@@ -153,7 +176,10 @@ class HistoryRecorder:
 
     @contextmanager
     def giving_way(self) -> Iterator[None]:
-        """If the block fails because the history's disk is full, free some of it for the next attempt."""
+        """If the block fails because the history's disk is full, free some of it for the next attempt.
+
+        The history gives up nothing if the failure shows that all of it would not be enough.
+        """
         try:
             yield
         except (OSError, sqlite3.OperationalError) as error:
@@ -161,9 +187,36 @@ class HistoryRecorder:
             with suppress(OSError):
                 has_no_space = code == sqlite3.SQLITE_FULL or getattr(error, "errno", None) in NO_SPACE
                 is_shared = self._directory.stat().st_dev == self._file.path.parent.stat().st_dev
-                if has_no_space and is_shared and self._segments().sizes:
-                    self._segments().drop_oldest()
+                if has_no_space and is_shared:
+                    self._free(error.needed if isinstance(error, SpaceNeeded) else None)
             raise
+
+    def _free(self, needed: int | None) -> None:
+        """Drop states until the disk has `needed` bytes free, or drop as little as possible if that is unknown."""
+        segments = self._segments()
+        missing = 1 if needed is None else needed - disk_usage(self._directory).free
+        if 0 < missing <= sum(segments.sizes.values()) + pinned_bytes(self._directory):
+            if segments.sizes:
+                segments.evict(missing)
+            else:
+                self._pinner.drop_newest(segments)
+            self._report_loss(segments)
+
+    def _report_loss(self, segments: SegmentLog) -> None:
+        if not self._pinner.has_recent_loss(segments):
+            self.loss = ""
+        elif not self.loss:
+            self.loss = (
+                f"the history of {self._file.path.name} has lost its oldest states, and cannot go back a day, "
+                f"because {self._directory.parent} lacks space; check what has changed the file, and free some space"
+            )
+            self._log(self.loss)
+
+    def _now_ms(self) -> int:
+        try:
+            return self._clock.now_ms()
+        except PeernodeError:  # a state that was applied must be marked even without the daemon
+            return ClusterClock(None).now_ms()
 
     @property
     def _is_small(self) -> bool:
@@ -171,7 +224,7 @@ class HistoryRecorder:
 
     def _segments(self) -> SegmentLog:
         if self._opened is None:
-            self._opened = SegmentLog(self._directory, self._age_s)
+            self._opened = SegmentLog(self._directory, self._age_s, self._pinner)
             newest_first = (
                 record
                 for name in reversed(self._opened.sizes)
@@ -236,9 +289,11 @@ class HistoryRecorder:
             return
         with self._tolerating_failure():
             segments, count = self._segments(), len(numbers)
+            self._repeat_mark(segments)
             if (size := count * self._file.page_bytes) > RECORD_BYTES:
                 segments.prune(leaving=2 * size)  # for the WAL and the file
-            self._repeat_mark(segments)
+            if not segments.sizes:
+                self._repeat_mark(segments)
             saved_pages = saved_bytes = 0
             for record in records:
                 saved_pages += len(record.numbers)
@@ -248,6 +303,7 @@ class HistoryRecorder:
                         f"a change of {size_text(size)} does not fit into the history of {self._file.path.name}, "
                         "so earlier states may no longer be recoverable"
                     )
+                    self._pinner.before_eviction(segments, [])
                     return
                 segments.append(record)
                 yield
@@ -295,6 +351,9 @@ class HistoryRecorder:
             text += f" ({error.strerror or error})"
             if error.errno not in NO_SPACE:
                 self.problem = text = f"{text}; remove the cause, or pass --keep-history 0"
+            elif self._opened is not None:  # the earlier states need the pages that were not saved
+                with suppress(OSError):
+                    self._pinner.before_eviction(self._opened, [])
             if text != self._last_logged:
                 self._last_logged = text
                 self._log(text)

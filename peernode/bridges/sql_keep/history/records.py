@@ -2,6 +2,9 @@
 
 A record is `MAGIC`, the length and the CRC of its body, and the body in MessagePack. The CRC also covers the name of
 the segment, so that a page's content cannot pass for a record when a reader searches for the next one after damage.
+
+The arrival time of a mark is a record of its own, just before the mark. It has `ARRIVAL_MAGIC`, so that
+version 0.5 skips it.
 """
 
 from __future__ import annotations
@@ -13,12 +16,17 @@ from typing import NamedTuple
 
 import msgpack
 
-MAGIC = b"\xf5ph1"
+MAGIC, ARRIVAL_MAGIC = b"\xf5ph1", b"\xf5pa1"
+ARRIVAL = struct.Struct(">q")
 PREFIX = struct.Struct(">4sII")
 
 
 class Mark(NamedTuple):
-    """A published state that the copy has had. The fields are those of its head record."""
+    """A published state that the copy has had. All fields but the last are those of its head record.
+
+    `at_ms` is what the writer claims. `arrived_ms` is when the copy reached the state, by the clock of its own node.
+    Version 0.5 did not record that, so it equals `at_ms` in the marks of that version.
+    """
 
     at_ms: int
     fence: int
@@ -26,7 +34,8 @@ class Mark(NamedTuple):
     total: int
     pages: int
     page_bytes: int
-    previous_ms: int | None = None
+    previous_ms: int | None
+    arrived_ms: int
 
 
 class ReplacedPages(NamedTuple):
@@ -55,8 +64,17 @@ def difference(one: bytes, other: bytes) -> bytes:
 
 
 def encode(record: Record, segment: str) -> bytes:
-    body: bytes = msgpack.packb(record)
-    return PREFIX.pack(MAGIC, len(body), record_crc(body, segment)) + body
+    if isinstance(record, ReplacedPages):
+        return framed(MAGIC, msgpack.packb(record), segment)
+    return encode_arrival(record.arrived_ms, segment) + framed(MAGIC, msgpack.packb(record[:-1]), segment)
+
+
+def encode_arrival(arrived_ms: int, segment: str) -> bytes:
+    return framed(ARRIVAL_MAGIC, ARRIVAL.pack(arrived_ms), segment)
+
+
+def framed(magic: bytes, body: bytes, segment: str) -> bytes:
+    return PREFIX.pack(magic, len(body), record_crc(body, segment)) + body
 
 
 def decode(content: bytes, segment: str) -> Iterator[tuple[int, Record]]:
@@ -69,7 +87,12 @@ def decode(content: bytes, segment: str) -> Iterator[tuple[int, Record]]:
             offset += 1
             continue
         fields = msgpack.unpackb(body)
-        yield offset, Mark(*fields) if len(fields) == len(Mark._fields) else ReplacedPages(*fields)
+        if len(fields) == len(ReplacedPages._fields):
+            yield offset, ReplacedPages(*fields)
+        else:
+            arrived_ms = int.from_bytes(content[max(0, offset - ARRIVAL.size) : offset], signed=True)
+            has_arrival = content.endswith(encode_arrival(arrived_ms, segment), 0, offset)
+            yield offset, Mark._make([*fields, arrived_ms if has_arrival else fields[0]])
         offset += PREFIX.size + length
 
 

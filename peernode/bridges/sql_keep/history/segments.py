@@ -1,16 +1,20 @@
 """Stores the records of a history in a directory of append-only segment files, within an age and a size.
 
 A segment is named `START-AGE.undo`. START is its creation in microseconds of the history's `AgeClock`, and AGE is
-`--keep-history` in milliseconds, by which other bridges expire a history whose own bridge is gone.
+`--keep-history` in milliseconds, by which other bridges expire a history whose own bridge is gone. A
+subdirectory `START-AGE-OFFSET.pinned` has all pages of the state that was marked at that position, and expires when
+that segment would.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import shutil
 import time
 from contextlib import suppress
 from pathlib import Path
+from typing import Protocol
 
 from ....limits import FILE_HISTORY_BYTES_MAX
 from ....system.atomic_files import sync_directory
@@ -22,6 +26,8 @@ from ..wal import write_all
 from .records import Record, decode, encode
 
 SEGMENT_NAME = re.compile(r"(\d{20})-(\d+)\.undo")
+PINNED_S = 86400
+"""A history keeps a state that is at least this old, even if later changes exceed its size."""
 SEGMENT_BYTES = 4 << 20
 """The size at which a segment is closed. A reader holds one segment in memory."""
 SEGMENTS_MIN = 16
@@ -43,6 +49,11 @@ def list_segments(directory: Path) -> dict[str, int]:
     return sizes
 
 
+def list_pinned(directory: Path) -> list[Path]:
+    """Return the directories of the pinned states, oldest first."""
+    return sorted(directory.glob("*.pinned"))
+
+
 def read_segment(directory: Path, name: str) -> list[tuple[int, Record]]:
     """Return the intact records with their offsets. A segment that has expired or is unreadable has none."""
     try:
@@ -55,15 +66,25 @@ def expire_others(own: Path) -> None:
     """Expire old states in every history but `own`, each by its own age limit, since its bridge may be gone."""
     for directory in own.parent.glob("*.history"):
         with suppress(OSError):
-            if directory != own and (names := list(list_segments(directory))):
-                SegmentLog(directory, int(Path(names[-1]).stem.partition("-")[2]) / 1000).prune()
+            if directory != own and (names := [*list_pinned(directory), *list_segments(directory)]):
+                SegmentLog(directory, int(Path(names[-1]).stem.split("-")[1]) / 1000, None).prune()
+
+
+class EvictionListener(Protocol):
+    """Learns of the states that a `SegmentLog` is about to drop before they have expired."""
+
+    def before_eviction(self, log: SegmentLog, surviving: list[str]) -> None:
+        """Prepare for the loss of all segments but `surviving`."""
 
 
 class SegmentLog:
-    """Appends to the history in `directory`, and drops what is older than `age_s`. Methods raise OSError."""
+    """Appends to the history in `directory`, and drops what is older than `age_s`. Methods raise OSError.
 
-    def __init__(self, directory: Path, age_s: float) -> None:
-        self.directory, self._age_s = directory, age_s
+    Without a `listener`, nothing can pin a state, so the segments that reach back `PINNED_S` are dropped only by age.
+    """
+
+    def __init__(self, directory: Path, age_s: float, listener: EvictionListener | None) -> None:
+        self.directory, self._age_s, self._listener = directory, age_s, listener
         self.sizes = list_segments(directory)
         self.bytes_max = FILE_HISTORY_BYTES_MAX
         """The size that the history may have, as of the last `prune`."""
@@ -101,21 +122,45 @@ class SegmentLog:
             self.close()
         if not self.directory.exists():
             return
+        oldest_s = self.now_s() - self._age_s * (1 + 1 / SEGMENTS_MIN)
+        self._drop([it for it in self.sizes if start_s(it) <= oldest_s])
+        for pinned in list_pinned(self.directory):
+            if start_s(pinned.name) <= oldest_s:
+                shutil.rmtree(pinned)
         used = sum(self.sizes.values())
         self.bytes_max = min(
             available_bytes(disk_usage(self.directory), used, leaving), FILE_HISTORY_BYTES_MAX
         )
-        oldest_s = self._clock.now_s() - self._age_s * (1 + 1 / SEGMENTS_MIN)
-        while self.sizes and (used > self.bytes_max or start_s(next(iter(self.sizes))) <= oldest_s):
-            used -= self.drop_oldest()
+        self.evict(used - self.bytes_max)
         self._clock.save()
 
-    def drop_oldest(self) -> int:
-        """Delete the oldest segment, and return its size."""
-        if (name := next(iter(self.sizes))) == self._name:
-            self.close()
-        (self.directory / name).unlink(missing_ok=True)
-        return self.sizes.pop(name)
+    def evict(self, size: int) -> None:
+        """Drop the oldest segments that add up to at least `size` bytes."""
+        names, count = list(self.sizes), 0
+        while size > 0 and count < len(names):
+            size -= self.sizes[names[count]]
+            count += 1
+        if self._listener is None:
+            while count and not self.reaches_back(names[count:]):
+                count -= 1
+        elif count:
+            self._listener.before_eviction(self, names[count:])
+        self._drop(names[:count])
+
+    def reaches_back(self, names: list[str]) -> bool:
+        """Return whether the first of some consecutive segments was complete `PINNED_S` ago."""
+        return len(names) > 1 and start_s(names[1]) <= self.now_s() - PINNED_S
+
+    def now_s(self) -> float:
+        """Return the time of the history's `AgeClock`."""
+        return self._clock.now_s()
+
+    def _drop(self, names: list[str]) -> None:
+        for name in names:
+            if name == self._name:
+                self.close()
+            (self.directory / name).unlink(missing_ok=True)
+            del self.sizes[name]
 
     def _is_complete(self) -> bool:
         is_old = self._clock.now_s() > start_s(self._name) + self._age_s / SEGMENTS_MIN

@@ -1,0 +1,152 @@
+"""Keeps a state that is at least a day old when the log of a history cannot.
+
+A state in the undo log needs every later record, so a few large changes can displace all states. Before that happens,
+one state is *pinned*: all of its pages are saved, as a log of their own. Pinned states do not count toward the size
+limit of the history, and give way only to a full disk. There are at most two: one that is a day old, and a younger
+one that will succeed it.
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+import shutil
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+
+from ....system.atomic_files import sync_directory
+from ....system.disk_usage import disk_usage
+from ...history_space import available_bytes
+from ..database import SqliteFile
+from ..page_checksums import page_checksum
+from ..transfer import with_progress
+from .reader import HistoryReader, State, pinned_mark
+from .records import Record, ReplacedPages, encode
+from .segments import PINNED_S, SEGMENT_BYTES, SegmentLog, list_pinned, list_segments, start_s
+
+RETRY_S = 600.0
+"""How long no state is pinned after a failure, because each attempt may read the whole file."""
+LOSS_REPORTED_S = 86400
+
+
+class StatePinner:
+    """Pins states of `file`, whose history is kept for `age_s`. `now_ms` reads the clock of the arrival times.
+
+    A loss is recorded as an empty file `TIME-.loss`, which needs no space and outlasts a restart.
+    """
+
+    def __init__(self, file: SqliteFile, age_s: float, now_ms: Callable[[], int]) -> None:
+        self._file, self._is_enabled, self._now_ms = file, age_s >= PINNED_S, now_ms
+        self._retry_s = self._lost_s = -math.inf
+
+    def before_eviction(self, log: SegmentLog, surviving: list[str]) -> None:
+        """Pin a state if all segments but `surviving` are about to be lost, and no old state would remain."""
+        if not self._is_enabled or log.reaches_back(surviving):
+            return
+        pinned, old_ms = list_pinned(log.directory), self._now_ms() - PINNED_S * 1000
+        if pinned and (newest := pinned_mark(pinned[-1])) and newest.arrived_ms > old_ms:
+            return
+        if log.now_s() >= self._retry_s:
+            try:
+                self._pin_if_needed(log, surviving, pinned, old_ms)
+            except OSError:
+                self._retry_s = log.now_s() + RETRY_S
+        if log.now_s() < self._retry_s and not pinned:
+            self._record_loss(log)
+
+    def prune(self, log: SegmentLog) -> None:
+        """Drop the pinned states that the disk has no room for, even without the log."""
+        while (size := pinned_bytes(log.directory)) and size > self._bytes_max(log):
+            self.drop_newest(log)
+
+    def drop_newest(self, log: SegmentLog) -> None:
+        if pinned := list_pinned(log.directory):
+            shutil.rmtree(pinned.pop())
+            if not pinned:
+                self._record_loss(log)
+
+    def has_recent_loss(self, log: SegmentLog) -> bool:
+        """Return whether the oldest state had to be given up within `LOSS_REPORTED_S`."""
+        recorded = (start_s(it.name) for it in log.directory.glob("*.loss"))
+        return self._is_enabled and max([self._lost_s, *recorded]) > log.now_s() - LOSS_REPORTED_S
+
+    def _pin_if_needed(self, log: SegmentLog, surviving: list[str], pinned: list[Path], old_ms: int) -> None:
+        """Pin the newest state that had arrived by `old_ms`, unless it survives.
+
+        Without such a state, the oldest one will be the first to qualify. If a pinned state qualifies already, its
+        successor is the newest state, so that the next one is needed only in a day.
+        """
+        reader = HistoryReader(log.directory, self._file.checksums, self._file.read_page, ("", 0))
+        chosen = None
+        for state in reader.logged_states():
+            if state.is_recoverable and state.mark.arrived_ms <= old_ms:
+                chosen = state
+                break
+            if state.is_recoverable and not (pinned and chosen):
+                chosen = state
+        if chosen is None:
+            return
+        is_old = chosen.mark.arrived_ms <= old_ms
+        if chosen.position[0] in surviving and (is_old or not pinned):
+            return
+        segment, offset = chosen.position
+        if (target := log.directory / f"{Path(segment).stem}-{offset:012d}.pinned") not in pinned:
+            self._write(log, self._records(reader, chosen, log.directory), target)
+            for superseded in pinned if is_old else pinned[:-1]:
+                shutil.rmtree(superseded)
+
+    def _records(self, reader: HistoryReader, state: State, directory: Path) -> Iterator[Record]:
+        """Yield the mark of `state` and all of its pages. Raises OSError if they do not match."""
+        mark, total = state.mark, 0
+        yield mark
+        progress = with_progress(
+            range(mark.pages), mark.pages, mark.page_bytes, "reading", self._file.on_progress
+        )
+        pages = (page for _, page in zip(progress, reader.pages(state, directory), strict=False))
+        while batch := dict(sorted(islice(pages, SEGMENT_BYTES // mark.page_bytes))):
+            checksums = [page_checksum(*it) for it in batch.items()]
+            for checksum in checksums:
+                total ^= checksum
+            yield ReplacedPages(list(batch), checksums, zlib.compress(b"".join(batch.values()), 1))
+        if total != mark.total:
+            raise OSError("the file has changed")
+
+    def _write(self, log: SegmentLog, records: Iterator[Record], target: Path) -> None:
+        """Create `target` with one segment for each record, within half of the free space. Raises OSError."""
+        temporary = log.directory / "pinning"
+        shutil.rmtree(temporary, ignore_errors=True)
+        room = min(self._bytes_max(log) - pinned_bytes(log.directory), disk_usage(log.directory).free // 2)
+        try:
+            temporary.mkdir(0o700)
+            for number, record in enumerate(records):
+                encoded = encode(record, name := f"{number:020d}-0.undo")
+                if (room := room - len(encoded)) < 0:
+                    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+                with (temporary / name).open("xb") as file:
+                    file.write(encoded)
+                    file.flush()
+                    os.fsync(file)
+            sync_directory(temporary)
+            temporary.rename(target)
+            sync_directory(log.directory)
+        finally:
+            shutil.rmtree(temporary, ignore_errors=True)
+
+    def _bytes_max(self, log: SegmentLog) -> int:
+        used = pinned_bytes(log.directory) + sum(log.sizes.values())
+        return available_bytes(disk_usage(log.directory), used, 0)
+
+    def _record_loss(self, log: SegmentLog) -> None:
+        self._lost_s = log.now_s()
+        with suppress(OSError):
+            for earlier in list(log.directory.glob("*.loss")):
+                earlier.unlink()
+            (log.directory / f"{int(self._lost_s * 1e6):020d}-.loss").touch()
+
+
+def pinned_bytes(directory: Path) -> int:
+    return sum(sum(list_segments(it).values()) for it in list_pinned(directory))
