@@ -124,15 +124,15 @@ def test_history_of_version_0_4_opens_and_expires(machine, error_s):
 
 @pytest.mark.slow
 def test_history_gives_way_on_a_full_disk(tmp_path):
-    """The history leaves an eighth of the disk free, shrinks when the disk fills, and then only logs."""
+    """The history leaves more free than chunks do, shrinks when the disk fills, and then only logs."""
     with small_disk(disk := tmp_path / "disk", 64):
         archive = Archive(disk / "history", 3600, (log := []).append)
         for number in range(70):
             add(archive, str(number), 900_000)
-        assert 54 << 20 < disk_bytes(archive) <= 56 << 20
+        assert 42 << 20 < disk_bytes(archive) <= 44 << 20
         fill_up(disk / "ballast")
         archive.step()
-        assert disk_bytes(archive) <= 48 << 20 and listed(archive)["69"]
+        assert disk_bytes(archive) <= 24 << 20 and listed(archive)["69"]
         fill_up(disk / "ballast")
         assert not add(archive, "last", 10) and "No space left" in log[0] and not archive.problem
 
