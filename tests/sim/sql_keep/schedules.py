@@ -4,7 +4,7 @@ from functools import partial
 
 from peernode.client import PeernodeError
 
-from .nodes import Killed
+from .nodes import Killed, Leaf
 from .simulation import read, simulated
 
 STEPS = 120
@@ -38,10 +38,6 @@ def run_faults(simulation, steps):
         write(shop)
         shop.meanwhile = lambda: None
 
-    def toggle_link():
-        node = random.choice(simulation.cluster.nodes)
-        node.is_online = not node.is_online or random.random() < 0.5
-
     actions = {
         lambda: write(random.choice(simulation.shops)): 30,
         lambda: random.choice(simulation.shops).run(): 10,
@@ -53,7 +49,7 @@ def run_faults(simulation, steps):
         lambda: simulation.version_on(random.choice(simulation.offices)): 5,
         lambda: random.choice([shop, *simulation.offices]).kill(): 3,
         lambda: setattr(shop.node, "fault", partial(fail, random, random.choice((0, 0, 0.3)))): 4,
-        toggle_link: 4,
+        partial(toggle_link, simulation): 4,
         shop.cut_power: 1,
     }
     for action in random.choices(list(actions), list(actions.values()), k=steps):
@@ -61,6 +57,15 @@ def run_faults(simulation, steps):
         if len(simulation.shops) == 1:
             simulation.check_size()
             assert shop.refusal is None, f"newest: the only sender is refused: {shop.refusal}"
+
+
+def toggle_link(simulation):
+    """Cut a node off, or end its outage. A leaf may also move to another member."""
+    random = simulation.random
+    node = random.choice(simulation.cluster.nodes)
+    node.is_online = not node.is_online or random.random() < 0.5
+    if isinstance(node, Leaf) and node.member:
+        node.connect(random.choice([it for it in simulation.cluster.hubs if it.is_online]))
 
 
 def fail(random, probability, has_written):
@@ -138,8 +143,8 @@ def clone(simulation):
 def lost_node(simulation):
     """The sender's daemon loses its data directory, or starts from an old copy of it, while the bridge runs on."""
     node = simulation.shop.node
-    _, rows, chunks = simulation.random.choice((simulation.shop.image(), (None, {}, {})))
+    disks = simulation.random.choice(([node.disk()], []))
     advance(simulation)
-    node.rows, node.chunks_held = rows, chunks
+    node.boot(*disks)
     run_faults(simulation, 40)
     simulation.end()

@@ -4,6 +4,7 @@
 |---|---|
 | `application` | No write of a sender's application fails, and only that application changes its directory. |
 | `whole` | Once a node other than a sender's has held a whole version, one of them always does. |
+| `kept` | A state that an office has held stays recoverable, or its loss is reported. See ledger.py. |
 | `committed` | A copy, and the version on any node, is a state that an application has committed. |
 | `forward` | A copy does not go back to an earlier state of the same file. |
 | `bounded` | A sender's rows, tombstones included, stay within a multiple of the file's size. |
@@ -16,14 +17,15 @@ import shutil
 import sqlite3
 import tempfile
 import zlib
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
+from copy import deepcopy
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 
 from pytest import MonkeyPatch
 
-from peernode.bridges.sql_keep import base_image, sent_format
+from peernode.bridges.sql_keep import base_image, recovery, sent_format
 from peernode.bridges.sql_keep.database import SqliteFile
 from peernode.bridges.sql_keep.fixed_roles import update_copy
 from peernode.bridges.sql_keep.page_checksums import ROLLBACK_MODE, PageChecksums, with_header
@@ -36,11 +38,14 @@ from peernode.bridges.sql_keep.passive.reader import PassiveFile
 from peernode.bridges.sql_keep.sender import Sender
 from peernode.bridges.sql_keep.sender_state import SenderFiles
 from peernode.bridges.sql_keep.sent_store import SentStore
-from peernode.bridges.sql_keep.standby import LocalCopy
+from peernode.bridges.sql_keep.standby import LocalCopy, sidecar_path
 from peernode.bridges.sql_keep.succession import SendingRefused
+from peernode.bridges.sql_keep.transfer import ignore_progress
+from peernode.cli.commands import sql_history
 from peernode.client import PeernodeError
 
-from .nodes import KEYSPACE, Cluster, Killed
+from .ledger import Ledger
+from .nodes import KEYSPACE, Cluster, Killed, Leaf
 
 PAGE_BYTES, LOG_BYTES_MIN = 512, 4096
 SCHEMA = (
@@ -69,8 +74,8 @@ def read(path):
 class Machine:
     """A node, a database file and the process of a bridge."""
 
-    def __init__(self, simulation, name, clock=0):
-        self.simulation, self.node = simulation, simulation.cluster.add(name, clock)
+    def __init__(self, simulation, name, clock=0, *, is_leaf=False):
+        self.simulation, self.node = simulation, simulation.cluster.add(name, clock, is_leaf=is_leaf)
         self.path = simulation.home / name / "till.db"
         self.path.parent.mkdir()
         self.file = self.role = None
@@ -85,7 +90,8 @@ class Machine:
             raise Stuck
 
         clock = SimpleNamespace(now_ms=lambda: self.simulation.now_s * 1000)
-        names = {"name": self.node.name, "cluster_id": "c", "keyspace": KEYSPACE, "is_on_leaf": False}
+        names = {"name": self.node.name, "cluster_id": "c", "keyspace": KEYSPACE}
+        names["is_on_leaf"] = isinstance(self.node, Leaf)
         logs = {"log": lambda _: None, "log_state": lambda _: None}
         return SimpleNamespace(node=self.node, clock=clock, wait=wait, is_stopped=False, **names, **logs)
 
@@ -94,7 +100,8 @@ class Shop(Machine):
     """A machine with an application and a sender. `refusal` is the error of the sender's last step, if any."""
 
     def __init__(self, simulation, name, clock=0):
-        super().__init__(simulation, name, clock)
+        super().__init__(simulation, name, clock, is_leaf=simulation.has_leaves)
+        self._is_recovered = False
         self.refusal, self._content, self._durable = None, None, None
         self.files, self.journal_mode = SenderFiles(self.path), simulation.random.choice(("DELETE", "WAL"))
         self.meanwhile = lambda: None
@@ -142,6 +149,7 @@ class Shop(Machine):
         self.file.refresh()
         assert self.file.obstacle is None, f"newest: the file cannot be read: {self.file.obstacle}"
         assert self._directory() == before, "application: reading has changed its files"
+        self.simulation.ledger.states[self.file.checksums.total] = self._content
         self.meanwhile()
         before = self._directory()
         try:
@@ -153,14 +161,42 @@ class Shop(Machine):
         except Killed:
             self.kill()
         assert self._directory() == before, "application: sending has changed its files"
+        if self._content is not None:  # otherwise a test writes the file by itself
+            self._note_outcome()
+
+    def recover(self):
+        """Run `sql recover --take-over`, and return its result, or None if it has failed."""
+        context = SimpleNamespace(connect=lambda: nullcontext(self.node), output=None)
+        try:
+            result = sql_history.recover_current(
+                context, None, KEYSPACE, self.path, ignore_progress, take_over=True
+            )
+        except PeernodeError:
+            assert not self.path.exists(), "committed: a failed recovery has left a file"
+            return None
+        self._is_recovered, self._content, self._durable = True, read(self.path), self.backup()
+        assert self._content in self.simulation.committed, "committed: a recovered file is mixed"
+        return result
+
+    @property
+    def problems(self):
+        """What `health` reports about the sender."""
+        return [*(self.role.problems if self.role else ()), *([self.refusal.message] if self.refusal else ())]
+
+    def _note_outcome(self):
+        ledger = self.simulation.ledger
+        for path in (*self.files.directory.glob("*.lost-*"), *self.files.directory.glob("previous.db")):
+            ledger.note_saved(path, read)
+        if self.role:
+            ledger.note_problems(self.role.problems)
 
     def image(self):
         """Return a copy of the whole disk."""
-        return (self.backup(), self.files.load()), dict(self.node.rows), dict(self.node.chunks_held)
+        return (self.backup(), self.files.load()), self.node.disk()
 
     def restore(self, image):
-        (files, state), rows, chunks = image
-        self.node.rows, self.node.chunks_held = dict(rows), dict(chunks)
+        (files, state), disk = deepcopy(image[0]), image[1]
+        self.node.boot(disk)
         self.replace_database(files)
         self.files.forget()
         if state is not None:
@@ -191,7 +227,8 @@ class Shop(Machine):
         return self.path.read_bytes() if self.path.exists() else None
 
     def _directory(self):
-        return {it.name: it.read_bytes() for it in self.path.parent.iterdir()}
+        own = sidecar_path(self.path) if self._is_recovered else None
+        return {it.name: it.read_bytes() for it in self.path.parent.iterdir() if it != own}
 
     def _page_count(self):
         with closing(sqlite3.connect(self.path)) as database:
@@ -232,14 +269,21 @@ class Office(Machine):
 class Simulation:
     """A shop and two offices. `committed` maps each state that an application has committed to its shop."""
 
+    has_leaves = False
+    """Whether the shops are leaves."""
+
     def __init__(self, home, seed):
-        self.home, self.random, self.cluster = home, Random(seed), Cluster()
+        self.home, self.random, self.cluster = home, Random(seed), Cluster(self)
         self.committed, self.now_s, self.largest, self.starts = {}, 1, 0, 0
         self.origins = {}
         """For each committed state, the one before it and the time of its commit."""
         self.history_s, self.may_go_back, self._had_whole = 0, False, False
+        self.offices = [Office(self, "hq"), Office(self, "lab")]
+        self.cluster.hubs = [it.node for it in self.offices]
+        self.ledger = Ledger(self.cluster.hubs, self.origins)
         self.shop = Shop(self, "shop", clock=self.random.choice((0, 10**9)))
-        self.shops, self.offices = [self.shop], [Office(self, "hq"), Office(self, "lab")]
+        self.shops = [self.shop]
+        self.sync()
 
     def add_shop(self, name):
         self.shops.append(Shop(self, name, clock=self.random.choice((0, 10**12))))
@@ -247,14 +291,20 @@ class Simulation:
 
     def deliver(self, source, target, select=list):
         """Transfer the rows and chunks that `select` picks from the missing ones. Return whether there were any."""
-        if not (source.node.is_online and target.node.is_online):
-            return False
-        missing = target.node.missing_from(source.node)
-        for what in select(missing):
-            target.node.receive(source.node, what)
-            if not isinstance(what, bytes) or what.startswith(b"image/"):
-                self._check_whole()
-        return bool(missing)
+        return self.cluster.deliver(source.node, target.node, select)
+
+    def before_row(self, node, key, row):
+        self.ledger.before_row(node, key, row)
+
+    def after_arrival(self, node, what):
+        self.ledger.after_arrival(node)
+        if node in self.cluster.hubs and (not isinstance(what, bytes) or what.startswith(b"image/")):
+            self._check_whole()
+
+    def delete_record(self, office, key, junk=None):
+        """Run `peernode del` on an office, or overwrite the key with `junk`."""
+        self.ledger.note_deleted_by_hand(office.node, key)
+        office.node.put(key, junk, KEYSPACE)
 
     def deliver_some(self):
         source, target = self.random.sample([*self.shops, *self.offices], 2)
@@ -284,6 +334,8 @@ class Simulation:
         self.settle(shop)
         assert shop.refusal is None, f"newest: the sender is refused: {shop.refusal}"
         self.check_copies(read(shop.path))
+        for office in self.offices:
+            assert self.ledger.current(office.node) == office.content, "newest: the cluster has another state"
         before = shop.node.writes, shop.node.questions
         self.settle(shop)
         assert (shop.node.writes, shop.node.questions) == before, "idle: the sender is not silent"
@@ -320,10 +372,10 @@ class Simulation:
         return content
 
     def _check_whole(self):
-        heads = (SentStore(it.node, KEYSPACE).head() for it in self.offices)
-        has_whole = any(it and it.is_whole for it in heads)
-        is_backed = len(self.shops) > 1 and any(self.version_on(it) for it in self.shops[1:])
-        assert has_whole or is_backed or not self._had_whole, "whole: no version would outlive the sender"
+        has_whole = any(self.ledger.whole_epochs(it.node) for it in self.offices)
+        if self._had_whole and not (has_whole or self.ledger.is_image_deleted_by_hand):
+            members = [] if self.has_leaves or len(self.shops) == 1 else self.shops
+            assert any(map(self.version_on, members[1:])), "whole: no version would outlive the sender"
         self._had_whole = has_whole
 
 
@@ -335,7 +387,7 @@ def exact_stamp(file):
 
 @contextmanager
 def simulated(seed=0):
-    """Yield a simulation in which small files have several chunks, records and epochs."""
+    """Yield a simulation in which small files have several chunks, records and epochs. Odd seeds have leaves."""
     home = Path(tempfile.mkdtemp())
     with MonkeyPatch.context() as patch:
         patch.setenv("PEERNODE_HOME", str(home))
@@ -347,6 +399,10 @@ def simulated(seed=0):
         patch.setattr(sent_format, "SENT_PAGE_CACHE_BYTES", 4 * PAGE_BYTES)
         patch.setattr(recent_pages, "RECENT_BYTES_MAX", 3 * PAGE_BYTES)
         patch.setattr(file_scan, "BLOCK_BYTES", 2 * PAGE_BYTES)
+        patch.setattr(Simulation, "has_leaves", Simulation.has_leaves or seed % 2 == 1)
+        patch.setattr(sql_history, "catch_up", lambda node, *_: node.catch_up())
+        patch.setattr(recovery, "CATCH_UP_S", -1)
+        patch.setattr(recovery, "ARRIVAL_STALL_S", -1)
         patch.setattr(Stamp, "of", exact_stamp)
         patch.setattr(Stamp, "is_settled", True)
         simulation = Simulation(home, seed)

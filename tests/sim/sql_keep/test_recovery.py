@@ -11,6 +11,7 @@ from peernode.bridges.sql_keep.sender import Sender
 from peernode.bridges.sql_keep.transfer import ignore_progress
 
 from ..mutation import Seeded, after_init, caught_by, mutants_of, noop, wrap
+from .conftest import on_member_and_leaf
 from .schedules import play
 from .simulation import Office, Simulation, read, simulated
 
@@ -65,6 +66,7 @@ def gaps_after(prepare, size):
         simulation.settle()
         shop.write(size=size)
         shop.node.is_online = True
+        simulation.sync()
         shop.run()
         simulation.end()
         office.kill()
@@ -96,6 +98,7 @@ def write_while_offline(shop):
     ("prepare", "gaps"),
     [(noop, 0), (stop, 0), (disconnect, 0), (write_while_stopped, 1), (write_while_offline, 1)],
 )
+@on_member_and_leaf
 def test_only_changes_that_were_held_back_leave_a_gap(prepare, gaps, size):
     """A restart of the sender, an idle outage and a large change leave none."""
     assert gaps_after(prepare, size) == gaps

@@ -9,9 +9,10 @@ import pytest
 from peernode.bridges.sql_keep import sent_format, succession
 from peernode.bridges.sql_keep.passive import wal_reader
 
+from .conftest import on_member_and_leaf
 from .simulation import simulated
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.fast, on_member_and_leaf]
 
 SCHEMA = """
     CREATE TABLE ledger (total); INSERT INTO ledger VALUES (0);

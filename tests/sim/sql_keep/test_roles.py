@@ -27,6 +27,7 @@ from peernode.bridges.sql_keep.succession import Succession
 
 from ..mutation import Seeded, after_init, caught_by, mutants_of, noop, scripts_of, wrap
 from . import scripts
+from .conftest import on_member_and_leaf
 from .nodes import KEYSPACE, Node
 from .schedules import play
 from .simulation import PAGE_BYTES, read, simulated
@@ -87,6 +88,7 @@ def forged(name):
 
 
 @pytest.mark.parametrize("name", FORGERIES)
+@on_member_and_leaf
 def test_a_forged_record_leaves_the_copies_alone(name):
     """The copies keep their last version."""
     forged(name)
@@ -295,6 +297,7 @@ MUTANTS = mutants_of(__name__)
 @pytest.mark.parametrize(
     "script", [it for it in scripts_of(MUTANTS) if not isinstance(it, partial)], ids=lambda it: it.__name__
 )
+@on_member_and_leaf
 def test_script(script):
     """The scripts that catch the mutants pass on the real code."""
     script()

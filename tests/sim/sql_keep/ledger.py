@@ -1,0 +1,90 @@
+"""The invariant `kept`: what has reached an office is never lost without a word.
+
+A state is *included* in itself, and in each state that an application has made from it. Each state that an office has
+held in any whole epoch must be included in one of these:
+
+- the cluster's current version,
+- a version that a sender has saved,
+- a state that was in no office's epochs any more when a sender reported a loss,
+- a state that the operator has destroyed by deleting one of its records.
+
+Neither a copy's history nor the file of a replaced sender counts, because both may be gone.
+"""
+
+from peernode.bridges.sql_keep.sent_format import IMAGE_PREFIX
+from peernode.bridges.sql_keep.sent_store import SentStore
+
+from .nodes import KEYSPACE
+
+
+class Ledger:
+    """Follows the versions on the `hubs`. `origins` has the predecessor of each state."""
+
+    def __init__(self, hubs, origins):
+        self._stores, self._origins = {it: SentStore(it, KEYSPACE) for it in hubs}, origins
+        self.states = {}
+        """The state with each file checksum that a sender has read."""
+        self.is_image_deleted_by_hand = False
+        self._held, self._accounted, self._changed = set(), set(), set()
+        self._saved_files, self._deleted_by_hand = set(), set()
+
+    def before_row(self, node, key, row):
+        if node not in self._stores:
+            return
+        if (key, row.timestamp) in self._deleted_by_hand:
+            self._note_destroyed(node, key)
+        elif key in node.rows and node.rows[key].value and node in self._changed:
+            self.whole_epochs(node)
+
+    def after_arrival(self, node):
+        self._changed.add(node)
+
+    def note_deleted_by_hand(self, node, key):
+        self._deleted_by_hand.add((key, (node.clock + 1, node.name)))
+        self.is_image_deleted_by_hand |= key.startswith(IMAGE_PREFIX)
+        self._note_destroyed(node, key)
+
+    def note_saved(self, path, read):
+        if (identity := (path, hash(path.read_bytes()))) not in self._saved_files:
+            self._saved_files.add(identity)
+            self._accounted |= self._included(read(path))
+
+    def note_problems(self, problems):
+        """A problem that names a saved version accounts only for that version."""
+        if any("is saved in" not in it for it in problems):
+            stored = self._stored()
+            self._accounted |= self._held - stored
+
+    def current(self, node):
+        """Return the state that `sql recover` would write on an office, or None."""
+        return next((self.states.get(it.head.total) for it in self.whole_epochs(node)), None)
+
+    def check(self, *, is_disputed=False):
+        """Check the offices, which are in sync. While a rival is reported, its versions need only be stored."""
+        kept = self._stored() if is_disputed else self._included(*map(self.current, self._stores))
+        lost = self._held - kept - self._accounted
+        assert not lost, f"kept: the transactions {sorted(it[0] for it in lost)} are lost without a report"
+
+    def _note_destroyed(self, node, key):
+        for epoch in self.whole_epochs(node):
+            if key in (IMAGE_PREFIX + epoch.id, *map(epoch.key, range(epoch.records))):
+                self._accounted |= self._included(self.states[epoch.head.total])
+
+    def _stored(self):
+        epochs = (epoch for node in self._stores for epoch in self.whole_epochs(node))
+        return self._included(*(self.states.get(it.head.total) for it in epochs))
+
+    def whole_epochs(self, node):
+        store = self._stores[node]
+        epochs = [it for it in store.epochs() if store.has_image(it)]
+        self._held.update(self.states[it.head.total] for it in epochs if it.head.total in self.states)
+        self._changed.discard(node)
+        return epochs
+
+    def _included(self, *states):
+        found = set()
+        for state in states:
+            while state is not None and state not in found:
+                found.add(state)
+                state = self._origins.get(state, [None])[0]
+        return found
