@@ -24,8 +24,7 @@ from peernode.protocol.core.blob_format import chunk_of
 from peernode.protocol.limits import CHUNK_BYTES_MAX
 
 from ...system.atomic_files import sync_directory
-from ...system.disk_usage import disk_usage
-from .limits import CHUNK_RESERVE_BYTES
+from ...system.disk_usage import chunk_reserve_bytes, disk_usage
 
 CHUNKS_DIRECTORY = "chunks"
 NO_SPACE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
@@ -54,8 +53,8 @@ class ChunkFiles:
 
     def available_bytes(self) -> int:
         """Return how much chunks may still take. The last free space is reserved for the database."""
-        total, free = disk_usage(self._data_dir)
-        return max(0, free - min(CHUNK_RESERVE_BYTES, total // 4))
+        disk = disk_usage(self._data_dir)
+        return max(0, disk.free - chunk_reserve_bytes(disk))
 
     def size(self, keyspace: int, chunk_hash: bytes) -> int | None:
         """Return the size of a chunk's file without verifying its content, or None if there is no such file."""

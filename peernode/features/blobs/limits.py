@@ -66,5 +66,3 @@ BLOB_SCRUB_REST = 20
 """The pause after verifying a chunk in the background, as a multiple of the time that it took."""
 CHUNK_WINDOW = 4
 """Chunks of one blob that are requested or being stored at the same time."""
-CHUNK_RESERVE_BYTES = 256 << 20
-"""Free disk space that chunks leave for the database, at most a quarter of the disk."""
