@@ -461,7 +461,7 @@ SENT_RECORD_BYTES_MAX = 192 << 10
 SENT_PAGE_CACHE_BYTES = 4 << 20
 """Recently changed pages of which a sender stores only the differences. This is part of the stored format."""
 SENT_SEGMENTS_MAX = 64
-"""Restarts of a sender that continue one log. Each adds about 30 bytes to the record of its image."""
+"""Epochs that continue one log, up to two for each start of a sender. Each adds about 30 bytes to its image."""
 SENT_VERSIONS_SAVED_MAX = 3
 """Versions that a sender keeps because its file may have been older. Each has the file's size."""
 SENT_EPOCHS_READ_MAX = 16

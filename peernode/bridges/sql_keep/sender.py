@@ -5,16 +5,17 @@ keeps a whole version in the cluster: an *epoch*, which is a base image with its
 after another node has confirmed a later image. A new image waits for that confirmation too, so at most two epochs
 exist. Until then, only page numbers accumulate.
 
-Each process writes under new ids, because it cannot know whether it has started from an old copy of its disk. It
-alternates between two of them, so that its tombstones do not accumulate. Its first epoch inherits the image and the
-log of the previous process, so a restart costs one small row.
+A process begins under a random id, because it may have started from an old copy of its disk, or have a clone. Once
+another node holds that epoch and the cluster has no other, any other sender will be refused. The process then moves
+on to the few ids of its term, whose keys are written again and again, so that tombstones do not accumulate. An epoch
+can inherit the image and the log of its predecessor, so neither a restart nor that move stores any page again.
 """
 
 from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from itertools import chain, islice
+from itertools import chain, count, islice
 from random import Random
 
 from ...client import PeernodeError
@@ -38,6 +39,7 @@ from .sender_state import SenderFiles
 from .sent_format import (
     IMAGE_PREFIX,
     RANDOM_BITS,
+    TERM_SHIFT,
     Commit,
     ImageRecord,
     LogRecord,
@@ -57,6 +59,8 @@ from .transfer import with_progress
 
 CONFIRMATION_DELAY_RANGE_S = 0.2, 300.0
 """The first and the longest pause between checks of whether another node holds an image. Each costs a round trip."""
+AUDIT_INTERVAL_S = 5.0
+"""The shortest pause between two searches for damage in the stored log."""
 IMAGE_COST_RATIO = 4
 """A large change becomes a new image if the chunks that it touches are at most this many times its size."""
 
@@ -83,9 +87,10 @@ class Sender:
         self._succession = Succession(bridge, file, store, self._spool, may_take_over=may_take_over)
         self._state = self._succession.state
         self._log: OpenLog | None = None
-        self._own_ids: list[bytes] = []
-        """The ids of the last two epochs of this process."""
-        self._spare_id: bytes | None = None
+        self._id_prefix = self._private_prefix = random.randbytes(5).hex().encode()
+        self._verified: Epoch | None = None
+        """The last epoch that was found whole although this process is not writing its log."""
+        self._audit_due_s = -math.inf
         self._confirmed_fence = 0
         self._question_due_s, self._question_delay_s = -math.inf, 0.0
         self._published: Commit | FileHead | None = None
@@ -119,6 +124,9 @@ class Sender:
             )
         if file.is_suspect:
             self._log = None
+        if now_s >= self._audit_due_s:
+            self._log = self._log if self._store.audit() else None
+            self._audit_due_s = now_s + AUDIT_INTERVAL_S + self._store.audit_rest_s
         epochs = self._store.epochs()
         if not self._succession.check(epochs):
             return f"an application to write to {file.path.name}"
@@ -130,7 +138,7 @@ class Sender:
             self._question_due_s, self._question_delay_s = now_s, 0.0
         elif latest is not None:
             self._delete_obsolete(latest, now_s)
-        if latest is not None and latest.head.total == file.checksums.total:
+        if latest is not None and latest.head.total == file.checksums.total and self._is_whole(latest):
             self._succession.may_take_over = False
             self._published, self._matched_s = latest.head, self._step_s
             self._spool.close()
@@ -139,6 +147,19 @@ class Sender:
             self._spool.close()
             return "a connection to another member"
         return self._publish(latest, epochs)
+
+    def _open_log(self, epoch: Epoch | None) -> OpenLog | None:
+        """Return the log that this process writes, if `epoch` has all of it."""
+        log = self._log
+        return log if epoch and log and (log.fence, log.records) == (epoch.fence, epoch.records) else None
+
+    def _is_whole(self, epoch: Epoch) -> bool:
+        """Return whether the records of `epoch` yield its last version, and none is stranded after a gap."""
+        if self._open_log(epoch) or epoch is self._verified:
+            return True
+        with self._succession.fetched(epoch.head, self._file.checksums) as patch:
+            self._verified = epoch if patch is not None and not self._store.gap() else None
+        return epoch is self._verified
 
     def _delete_obsolete(self, latest: Epoch, now_s: float) -> None:
         """Once another node holds the image of `latest`, delete the epochs before it, also if they were refused."""
@@ -160,22 +181,22 @@ class Sender:
                     it for it in batch if (at := position_of(it.key, it.value)) and is_obsolete(*at)
                 )
             )
-            epochs = self._store.epochs()
-            stored = {it.id for it in epochs} | {it.id for epoch in epochs for it in epoch.image.inherited}
-            self._spare_id = next((it for it in self._own_ids if it not in stored), None)
             self._confirmed_fence, self._question_due_s, self._question_delay_s = latest.fence, now_s, 0.0
 
     def _publish(self, latest: Epoch | None, epochs: list[Epoch]) -> str:
-        log = self._log
-        is_open = latest and log and (log.fence, log.records) == (latest.fence, latest.records)
-        if latest and log and is_open and self._suits_log(latest):
+        log = self._open_log(latest)
+        if latest and log:
+            self._adopt_term_ids(latest, epochs)
+        if latest and log and log.id.startswith(self._id_prefix) and self._suits_log(latest):
             self._append(log, self._spool.hold(self._file.changed))
             return ""
         if latest is not None and self._confirmed_fence != latest.fence:
             return "another member to store the last base image"
         if is_behind(self._bridge.node, allows_lag=True):
             return "this node to catch up with the cluster"
-        cache = self._prepare_to_inherit(latest) if latest and not is_open else None
+        cache = None
+        if latest and len(latest.image.inherited) < SENT_SEGMENTS_MAX:
+            cache = log.cache if log else self._prepare_to_inherit(latest)
         if latest and cache and self._suits_log(latest):
             inherited = *latest.image.inherited, Segment(latest.id, latest.fence, latest.records)
             image = latest.image._replace(inherited=inherited)
@@ -185,6 +206,31 @@ class Sender:
             self._store_image(epochs)
         return ""
 
+    def _adopt_term_ids(self, latest: Epoch, epochs: list[Epoch]) -> None:
+        """Use the ids of the term from now on, if the own epoch `latest` is confirmed and the only one.
+
+        The cluster is asked after the confirmation, so of two clones at least one sees the epoch of the other.
+        """
+        is_due = self._id_prefix == self._private_prefix and self._confirmed_fence == latest.fence
+        if (
+            is_due
+            and epochs == [latest]
+            and not is_behind(self._bridge.node)
+            and self._store.epochs() == epochs
+        ):
+            self._id_prefix = b"t%x-" % (latest.fence >> TERM_SHIFT)
+
+    def _free_id(self, epochs: list[Epoch], image: ImageRecord) -> bytes:
+        """Return the first id under which the epoch of `image` overwrites no row that is needed.
+
+        An id that the same log has used earlier is free, because the indexes continue. That of the previous process
+        is not, in case that process is still running on a clone.
+        """
+        earlier = {it.fence for it in image.inherited[:-2]}
+        taken = {it.id for it in epochs}
+        taken |= {it.id for epoch in epochs for it in epoch.image.inherited if it.fence not in earlier}
+        return next(it for number in count() if (it := b"%b%x" % (self._id_prefix, number)) not in taken)
+
     def _prepare_to_inherit(self, epoch: Epoch) -> PageCache | None:
         """Prepare to continue the log of `epoch`, and return its page cache, or None if the log cannot be continued.
 
@@ -192,10 +238,9 @@ class Sender:
         is missing on this node, because a copy may have applied that record.
         """
         file, head = self._file, epoch.head
-        if (
-            self._state.sent[epoch.fence] != head.end
-            or len(epoch.image.inherited) >= SENT_SEGMENTS_MAX
-            or (head.page_bytes, head.writer) != (file.page_bytes, self._bridge.name)
+        if self._state.sent[epoch.fence] != head.end or (head.page_bytes, head.writer) != (
+            file.page_bytes,
+            self._bridge.name,
         ):
             return None
         with self._succession.fetched(head, file.checksums) as patch:
@@ -209,11 +254,11 @@ class Sender:
 
     def _suits_log(self, epoch: Epoch) -> bool:
         file = self._file
-        count, changed_bytes = len(file.changed), len(file.changed) * file.page_bytes
+        changed_bytes = len(file.changed) * file.page_bytes
         if (
             file.page_bytes != epoch.head.page_bytes
             or epoch.log_bytes + changed_bytes > log_budget(epoch.head)
-            or epoch.records + count // record_pages_max(file.page_bytes) >= SENT_LOG_RECORDS_MAX
+            or epoch.records + len(file.changed) // record_pages_max(file.page_bytes) >= SENT_LOG_RECORDS_MAX
             or len(file.checksums) > pages_max(epoch.head)
         ):
             return False
@@ -266,10 +311,8 @@ class Sender:
         fence = self._state.add_epoch(self._random.getrandbits(RANDOM_BITS), stored)
         self._state.sent[fence] = records = image.inherited[-1].end if image.inherited else 0
         self._succession.save_state()
-        epoch_id = self._spare_id or self._random.randbytes(6).hex().encode()
-        self._spare_id, self._log = None, None
+        epoch_id, self._log = self._free_id(epochs, image), None
         self._store.put(IMAGE_PREFIX + epoch_id, base.ref.packed + pack(image._replace(fence=fence)))
-        self._own_ids = [*self._own_ids[-1:], epoch_id]
         self._log = OpenLog(epoch_id, fence, cache, records)
         self._succession.is_admitted, self._succession.may_take_over = True, False
         return self._log

@@ -10,9 +10,10 @@ import heapq
 import zlib
 from array import array
 from collections.abc import Callable, Iterator
+from functools import reduce
 from itertools import islice
 
-from ...client import Changes, Client, NotAllowed, PeernodeError
+from ...client import Changes, Client, Item, NotAllowed, PeernodeError
 from ...limits import PAGES_COMMIT_KEYS_MAX, SENT_EPOCHS_READ_MAX, SENT_LOG_RECORDS_MAX
 from ..replica_freshness import is_behind
 from .base_image import BaseImage
@@ -21,10 +22,12 @@ from .page_patch import PageChunk, PagePatch
 from .page_store import PageStore
 from .sent_format import (
     IMAGE_PREFIX,
+    RECORD_PREFIX,
     ROW_OVERHEAD_BYTES,
     ImageRecord,
     LogRecord,
     PageCache,
+    Segment,
     is_database_header,
     log_budget,
     pages_max,
@@ -38,6 +41,8 @@ from .sent_format import (
 
 READ_BATCH_MAX = 64
 """Records that are requested at once."""
+AUDITED_RECORDS_PER_S, AUDITED_BYTES_PER_S = 100, 100_000
+"""The average rate at which a log is read again to find damage. It takes less than 1% of a core."""
 
 
 def open_page_store(node: Client, keyspace: str) -> PageStore:
@@ -57,6 +62,7 @@ class Epoch:
         self.fences = {image.fence, *(it.fence for it in image.inherited)}
         """The fences of all epochs that have written a part of the log."""
         self.last_value: bytes | None = None
+        self.log_crc = 0
         self.totals = array("Q", [head.total])
         """The file checksum of each version."""
         self.previous: FileHead | None = None
@@ -64,7 +70,12 @@ class Epoch:
 
     def key(self, index: int) -> bytes:
         """Return the key of a record of the log."""
-        return record_key(next((it.id for it in self.image.inherited if index < it.end), self.id), index)
+        return record_key(self.segment_of(index).id, index)
+
+    def segment_of(self, index: int) -> Segment:
+        """Return the epoch that writes the record with this index."""
+        own = Segment(self.id, self.fence, SENT_LOG_RECORDS_MAX)
+        return next((it for it in self.image.inherited if index < it.end), own)
 
     def parse(self, value: bytes) -> LogRecord | None:
         """Decode a record, unless it is invalid, or was left under the same key by an earlier epoch."""
@@ -80,7 +91,10 @@ class Epoch:
         is_full = self.records >= SENT_LOG_RECORDS_MAX or self.log_bytes > 2 * log_budget(self.head)
         if is_full or (record := self.parse(value)) is None:
             return False
+        if self.image.inherited and record.fence != self.segment_of(self.records).fence:
+            return False  # a clone has continued an inherited segment, whose id is in use again
         self.records, self.last_value = self.records + 1, value
+        self.log_crc = zlib.crc32(value, self.log_crc)
         self.log_bytes += len(value) + ROW_OVERHEAD_BYTES
         if record.commit is not None:
             self.previous, self.head = self.head, with_commit(self.head, record.commit, self.records)
@@ -119,6 +133,44 @@ class SentStore(PageStore):
         if whole := next(filter(self.has_image, epochs), None):
             return whole.head
         return epochs[0].head._replace(is_whole=False) if epochs else None
+
+    def audit(self) -> bool:
+        """Read the known logs again, and forget the epochs in which a record has changed. Return False if any has."""
+
+        def is_intact(epoch: Epoch) -> bool:
+            values = self.values(epoch, 0, epoch.records)
+            return reduce(lambda crc, value: zlib.crc32(value, crc), values, 0) == epoch.log_crc
+
+        known, self._epochs = self._epochs, list(filter(is_intact, self._epochs))
+        return known == self._epochs
+
+    @property
+    def audit_rest_s(self) -> float:
+        """The pause that should follow `audit` or `gap`, which both read every record."""
+        return sum(
+            it.records / AUDITED_RECORDS_PER_S + it.log_bytes / AUDITED_BYTES_PER_S for it in self._epochs
+        )
+
+    def gap(self) -> str:
+        """Describe the records that are later than the current version but cannot be applied, or return "".
+
+        A row before them is missing or damaged. The scan comes first, so that rows which arrive in order are no gap.
+        """
+        damaged, ends = list[bytes](), dict[int, int]()
+        for item in self._node.scan(RECORD_PREFIX, keyspace=self._keyspace, damaged=damaged):
+            if position := position_of(item.key, item.value or b""):
+                ends[position[0]] = max(position[1], ends.get(position[0], 0))
+            else:
+                damaged.append(item.key)
+        epochs = self.epochs()
+        if (current := next(filter(self.has_image, epochs), None)) is None:
+            return ""
+        if any(fence > current.fence and all(fence not in it.fences for it in epochs) for fence in ends):
+            return "the base image of a later version is missing or damaged"
+        end = max([ends.get(current.fence, 0), *(it.end for it in current.image.inherited)])
+        if (key := current.key(current.records)) in damaged or current.records < end:
+            return f"the record {key.decode(errors='replace')!r} of the log is missing or damaged"
+        return ""
 
     def has_image(self, epoch: Epoch) -> bool:
         return self.blobs().state(epoch.base.ref).is_complete
@@ -172,11 +224,11 @@ class SentStore(PageStore):
         return self._decoded[2] if self._decoded and self._decoded[:2] == (epoch, epoch.records) else None
 
     def values(self, epoch: Epoch, start: int, end: int) -> Iterator[bytes]:
-        """Yield the values under the keys of the records from `start` up to `end`, until one is missing."""
+        """Yield the values under the keys of the records from `start` up to `end`, until one cannot be read."""
         count = 2
         while start < end:
             keys = [epoch.key(it) for it in range(start, min(start + count, end))]
-            for item in list(self._node.get_many(keys, keyspace=self._keyspace)):
+            for item in self._get_intact(keys):
                 if item is None:
                     return
                 yield item.value
@@ -215,19 +267,31 @@ class SentStore(PageStore):
         """Delete each record for which `is_obsolete` holds, given its fence and the length of the log up to it."""
         kept = [it for it in self.epochs() if not is_obsolete(it.fence, it.records)]
         images, logs = {it.fence for it in kept}, {fence for it in kept for fence in it.fences}
-        keys = (
-            item.key
-            for item in self._node.scan(keyspace=self._keyspace, damaged=[])
-            if (position := position_of(item.key, item.value or b""))
-            and position[0] not in (logs if position[1] else images)
-            and is_obsolete(*position)
-        )
+
+        def is_unneeded(key: bytes, value: bytes) -> bool:
+            if (position := position_of(key, value)) is None:
+                return key.startswith(RECORD_PREFIX)  # it would look like a gap when its id is used again
+            return position[0] not in (logs if position[1] else images) and is_obsolete(*position)
+
+        items = self._node.scan(keyspace=self._keyspace, damaged=[])
+        keys = (it.key for it in items if is_unneeded(it.key, it.value or b""))
         while batch := list(islice(keys, PAGES_COMMIT_KEYS_MAX)):
             for result in self._node.call_many(
                 [("kv.delete", {"key": it, "keyspace": self._keyspace}) for it in batch]
             ):
                 if isinstance(result, PeernodeError):
                     raise result
+
+    def _get_intact(self, keys: list[bytes]) -> list[Item | None]:
+        """Read keys, and take a row that fails its checksum for a missing one. Only a scan names such rows."""
+        try:
+            return list(self._node.get_many(keys, keyspace=self._keyspace))
+        except PeernodeError as error:
+            if error.code != "internal":
+                raise
+        found = self._node.scan(RECORD_PREFIX, keyspace=self._keyspace, damaged=[])
+        items = {it.key: it for it in found if it.key in keys}
+        return [items.get(it) for it in keys]
 
     def _is_unchanged(self, epoch: Epoch) -> bool:
         """Return whether the last record that was read still exists. The node may have started from an old copy."""

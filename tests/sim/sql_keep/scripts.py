@@ -86,8 +86,9 @@ def deletes_overtake(simulation):
 def image_overtakes(simulation):
     """One office gets the images, but not the deletes of the log that an earlier epoch had under the same id."""
     shop, (hq, lab) = simulation.shop, simulation.offices
+    sell(shop, 12, simulation.sync)
+    shop.write("UPDATE sale SET item = ? WHERE id = 1", 3000)
     shop.write()
-    simulation.end()
     for _ in range(12):
         sell(shop, 1, partial(simulation.sync, shop, hq))
         for _ in ("rows", "chunks"):
@@ -325,6 +326,8 @@ old_disk, lost_machine = scripted(schedules.old_disk), scripted(schedules.lost_m
 @scripted
 def old_disk_within_an_epoch(simulation):
     """The disk is only one record behind the cluster."""
+    simulation.shop.write()
+    simulation.end()
     shop, image = simulation.shop, simulation.shop.image()
     shop.write()
     simulation.end()

@@ -107,6 +107,7 @@ def test_a_doubtful_file_is_sent_and_reported_without_room_for_the_old_version(m
     monkeypatch.setattr(succession, "PRECAUTION_ROOM", 1 << 60)
     with simulated() as simulation:
         till = Till(simulation, "DELETE", BOOK)
+        simulation.sync()
         till.shop.kill()
         till.sell(1, is_watched=True)
         assert till.shop.role.step(simulation.now_s) == "" and not till.shop.file.changed

@@ -136,7 +136,7 @@ def logs_while_offline(patch):
 @caught_by(scripts.long_run, "bounded")
 def never_reuses_keys(patch):
     """Each epoch has a new id, and leaves its own tombstones."""
-    patch.setattr(Sender, "_spare_id", property(noop, noop), raising=False)
+    patch.setattr(Sender, "_free_id", lambda it, *_: it._id_prefix + it._random.randbytes(6).hex().encode())
 
 
 @caught_by(scripts.image_overtakes, "whole|committed")
@@ -253,7 +253,7 @@ def stores_an_image_at_each_start(patch):
     patch.setattr(Sender, "_prepare_to_inherit", noop)
 
 
-@caught_by(scripts.restarts, "whole|newest")
+@caught_by(scripts.restarts, "whole|newest|bounded")
 def deletes_an_inherited_log(patch):
     """The records of an obsolete epoch are deleted although the next one has inherited them."""
     patch.setattr(sent_store, "position_of", lambda *row: (it := position_of(*row)) and (it[0], 0))

@@ -1,0 +1,127 @@
+"""Restarts leave few tombstones, and a sender repairs a version from which rows have vanished."""
+
+import pytest
+
+from peernode.bridges.sql_keep import sent_format
+from peernode.bridges.sql_keep.sent_format import ROW_OVERHEAD_BYTES
+from peernode.bridges.sql_keep.sent_store import SentStore
+from peernode.client import PeernodeError
+
+from .nodes import KEYSPACE
+from .simulation import read, simulated
+
+SALE = "UPDATE sale SET item = ? WHERE id = 1"
+
+
+def sell(simulation, count, shop=None):
+    shop = shop or simulation.shop
+    for _ in range(count):
+        shop.write(SALE, 5)
+        shop.run()
+        simulation.sync()
+
+
+def started(simulation, monkeypatch):
+    """Send a file and eight sales, and return the epoch that holds them all."""
+    monkeypatch.setattr(sent_format, "SENT_LOG_BYTES_MIN", 1 << 16)
+    simulation.shop.write(size=5)
+    simulation.end()
+    sell(simulation, 8)
+    simulation.end()
+    (epoch,) = SentStore(simulation.shop.node, KEYSPACE).epochs()
+    return epoch
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("starts", [40, 365])
+def test_restarts_leave_two_rows_each_and_none_for_a_sale(starts):
+    """No tombstone is ever purged. Each start is followed by ten sales."""
+    with simulated() as simulation:
+        shop = simulation.shop
+        shop.write(size=5)
+        shop.write(size=12_000)
+        for _ in range(starts):
+            shop.kill()
+            shop.run()
+            sell(simulation, 10)
+        simulation.end()
+        unit = simulation.largest
+        for node in shop.node, simulation.offices[0].node:
+            values = sum(len(it.value or b"") for it in node.rows.values())
+            size = values + sum(map(len, node.chunks_held.values()))
+            print(f"{node.name}: {len(node.rows)} rows and {size} bytes for a file of {unit}")
+            assert len(node.rows) <= 2 * starts + 3 * unit // ROW_OVERHEAD_BYTES
+            assert size <= 3 * unit
+
+
+@pytest.mark.parametrize("is_clone_first", [False, True])
+def test_clones_that_start_together_overwrite_no_row_of_each_other(monkeypatch, is_clone_first):
+    """Both sell before they hear of each other, so both versions must reach the office."""
+    with simulated() as simulation:
+        started(simulation, monkeypatch)
+        shop, clone = simulation.shop, simulation.add_shop("clone")
+        shop.kill()
+        clone.restore(shop.image())
+        clone.node.clock = shop.node.clock + (-5 if is_clone_first else 5)
+        before, written = dict(shop.node.rows), []
+        for machine in shop, clone:
+            machine.run()
+            for _ in range(4):
+                machine.write(SALE, 5)
+                machine.run()
+            written.append(
+                {key for key, row in machine.node.rows.items() if row.value and row != before.get(key)}
+            )
+        assert len(written[0]) == 5 and written[1] and not written[0] & written[1]
+
+
+DAMAGES = {
+    "hole": lambda epoch, _: (epoch.key(3), None),
+    "first record": lambda epoch, _: (epoch.key(0), None),
+    "junk": lambda epoch, _: (epoch.key(3), b"junk"),
+    "junk at the end": lambda epoch, _: (epoch.key(epoch.records - 1), b"junk"),
+    "last record": lambda epoch, _: (epoch.key(epoch.records - 1), None),
+    "other record": lambda epoch, rows: (epoch.key(3), rows[epoch.key(4)].value),
+    "image": lambda epoch, _: (b"image/" + epoch.id, None),
+    "junk image": lambda epoch, _: (b"image/" + epoch.id, b"junk"),
+}
+GAPS = "hole", "first record", "junk", "junk at the end"
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+@pytest.mark.parametrize("name", DAMAGES)
+def test_a_sender_repairs_its_version(monkeypatch, name, is_restarted):
+    """The file does not change meanwhile."""
+    with simulated() as simulation:
+        epoch, shop, office = started(simulation, monkeypatch), simulation.shop, simulation.offices[0]
+        assert not SentStore(office.node, KEYSPACE).gap()
+        simulation.delete_record(office, *DAMAGES[name](epoch, office.node.rows))
+        assert bool(SentStore(office.node, KEYSPACE).gap()) == (name in GAPS)
+        simulation.sync()
+        if is_restarted:
+            shop.kill()
+        simulation.end()
+        assert simulation.version_on(office) == read(shop.path)
+        assert not SentStore(office.node, KEYSPACE).gap()
+
+
+def test_a_row_that_fails_its_checksum_is_a_gap(monkeypatch):
+    """The daemon refuses any batch that has the row, and a scan names it."""
+    with simulated() as simulation:
+        epoch, node = started(simulation, monkeypatch), simulation.shop.node
+        bad, get_many = epoch.key(3), node.get_many
+
+        def refusing(keys, keyspace):
+            if bad in keys:
+                raise PeernodeError("the stored entry is damaged", code="internal")
+            return get_many(keys, keyspace)
+
+        def scan(prefix=b"", *, keyspace, damaged):
+            damaged.extend([bad] * bad.startswith(prefix))
+            keys = sorted(it for it in node.rows if it.startswith(prefix) and it != bad)
+            return filter(None, get_many(keys, keyspace))
+
+        node.get_many, node.scan = refusing, scan
+        assert bad.decode() in SentStore(node, KEYSPACE).gap()
+        simulation.end()
+        assert SentStore(node, KEYSPACE).epochs()[0].head.fence > epoch.fence
