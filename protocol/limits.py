@@ -609,6 +609,10 @@ BLOB_BATCH_MAX = 256
 """Chunks or blobs that one request to another member lists."""
 DELTA_BASES_MAX = 3
 """Old chunks against which one new chunk is encoded. Each costs about 1 kB of checksums."""
+DELTA_INDEXED_CHUNKS_MAX = 64
+"""Old chunks, evenly spaced, in which a transfer searches for shifted content. Each costs about 10 ms and 40 kB."""
+DELTA_SHIFT_PIECES = 16
+"""The last recognized pieces of a new chunk, which decide where the next chunk is expected in the old blob."""
 DELTA_MISSES_MAX = 2
 """Chunks in a row that share nothing with their old ones, after which a transfer stops sending checksums."""
 DELTA_PROBE_INTERVAL = 16
@@ -623,7 +627,4 @@ UNKNOWN_BLOBS_MAX = 1024
 BLOB_RESUME_S = 30.0
 """How long the chunks of an interrupted upload stay, so that another upload can resume it."""
 BLOB_LIST_WAIT_S = 120.0
-"""How long garbage collection waits for a new blob's chunk list, which may share chunks with the replaced blob.
-
-A replaced blob is kept equally long as the base of a transfer that is stuck.
-"""
+"""How long garbage collection waits for a new blob's chunk list, which may share chunks with the replaced blob."""

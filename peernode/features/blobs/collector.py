@@ -128,7 +128,7 @@ class Collector:
         for other in catalog.keys() if keyspace == refused else catalog.keys() & {refused}:
             pending.update(blob.ref for blob in catalog[other].wanted)
         if self._context.has_remote_members:
-            pending |= space.bases_in_use(trio.current_time())
+            pending |= space.bases_in_use()
         blobs = space.begin_collection(sorted(pending), trio.current_time())
         self._disk.claimed = set[bytes]().union(*(lease.hashes for lease in space.leases.values()))
         try:

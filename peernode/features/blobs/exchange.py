@@ -7,6 +7,7 @@ that the receiver has in similar chunks (see protocol/features/blobs/delta.py).
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 
 from peernode.protocol.core.blob_format import Chunk, chunk_of
 from peernode.protocol.features.blobs.catalog import Blob
@@ -102,14 +103,20 @@ class ChunkExchange:
             return None
         if basis.checksums:
             similar.on_decoded(decoded)
+        if similar.should_locate(chunk_hash, len(encoded)):
+            for old_hash, offset in similar.take_unindexed():
+                await self._disk.run(partial(similar.index, await self._read_old(keyspace, old_hash), offset))
+            await self._disk.run(partial(similar.locate, chunk_hash, decoded.data))
         return decoded.data
 
     async def _read_basis(self, keyspace: int, hashes: list[bytes]) -> Basis:
-        chunks = []
-        for chunk_hash in hashes:
-            with suppress(BlobError):  # a chunk that cannot be read only saves no traffic
-                chunks.append(await self._disk.read(keyspace, chunk_hash) or b"")
+        chunks = [await self._read_old(keyspace, chunk_hash) for chunk_hash in hashes]
         return await self._disk.run(lambda: Basis(chunks)) if chunks else Basis()
+
+    async def _read_old(self, keyspace: int, chunk_hash: bytes) -> bytes:
+        with suppress(BlobError):  # a chunk that cannot be read only saves no traffic
+            return await self._disk.read(keyspace, chunk_hash) or b""
+        return b""
 
     async def _ask(self, peer: Source, request: GetChunk | GetDelta) -> bytes:
         if isinstance(peer, bytes):

@@ -30,6 +30,7 @@ from peernode.protocol.versions import DELTAS_SINCE
 
 from ...limits import CHUNK_DOWNLOADS_MAX
 from ...net.bulk_connection import BulkError
+from .base_records import BaseRecords
 from .context import BlobContext, Source, batches
 from .exchange import ChunkExchange
 from .limits import (
@@ -63,6 +64,7 @@ class Fetcher:
         self._downloads: dict[tuple[int, bytes], trio.Event] = {}
         self._buffers = trio.Semaphore(CHUNK_DOWNLOADS_MAX)
         self.exchange = ChunkExchange(context)
+        self.bases = BaseRecords(context)
         self._linked_s = self._stored_s = -inf
         """When a link last came up, and when a chunk of any blob last arrived."""
         context.serve(IsFetching, self._serve_is_fetching)
@@ -71,6 +73,7 @@ class Fetcher:
     def want(self, blob: Blob, source: NodeId | None = None) -> None:
         """Fetch a blob in its turn, unless it is complete."""
         self._context.in_use.set()
+        self.bases.update(blob)
         if blob.is_wanted and blob not in self.running:
             self._ready.setdefault(blob, source)
             self._sleep.cancel()
@@ -118,15 +121,16 @@ class Fetcher:
         """Fetch chunks in order, while `on_stored` returns true. Raises `BlobError` or `BulkError` at a failure."""
         queue, errors = list(reversed(chunks)), list[BlobError | BulkError]()
 
-        async def work() -> None:
+        async def work(should_continue: Callable[[], bool] = lambda: True) -> None:
             try:
-                while queue and not errors:
+                while queue and not errors and should_continue():
                     chunk = queue.pop()
                     if await self._download_chunk(peer, keyspace, *chunk, similar) and not on_stored(chunk):
                         queue.clear()
             except (BlobError, BulkError) as error:
                 errors.append(error)
 
+        await work(lambda: similar.is_sequential)
         async with trio.open_nursery() as nursery:
             for _ in chunks[:CHUNK_WINDOW]:
                 nursery.start_soon(work)
@@ -138,6 +142,8 @@ class Fetcher:
         if blob.is_wanted:
             self.running.add(blob)
             self._context.owner.nursery.start_soon(self._attempt, blob, source)
+        else:
+            self.bases.update(blob)
 
     async def _attempt(self, blob: Blob, source: NodeId | None) -> None:
         try:
@@ -147,6 +153,7 @@ class Fetcher:
             reason, is_stuck = str(error), True
             blob.base = None  # a full disk may need its space
         self.running.remove(blob)
+        self.bases.update(blob)
         if blob.is_wanted and reason is None:
             self._schedule_retry(blob, BLOB_POLL_S)
         elif blob.is_wanted and reason:

@@ -77,6 +77,7 @@ class BlobService:
             nursery.start_soon(self.context.abandon_silent_members)
             await self._auditor.check_at_startup()
             self.handoff.is_checked = True
+            nursery.start_soon(self._fetcher.bases.run)
             nursery.start_soon(self._promises.run)
             nursery.start_soon(self._auditor.audit_periodically)
             nursery.start_soon(self._auditor.scrub_periodically)
@@ -193,6 +194,7 @@ class BlobService:
             self.files.remove_temporary_files()
         try:
             self._promises.load()
+            self._fetcher.bases.load()
             self._collector.is_recovering = context.holds.exists(HOLD_ALL)
             for keyspace in self.files.keyspaces():
                 self._catalog[keyspace].schedule_collection(trio.current_time() + BLOB_RESUME_S)

@@ -141,17 +141,9 @@ class KeyspaceBlobs:
             not blob.has_list and now_s < blob.progressed_s + BLOB_LIST_WAIT_S for blob in self.wanted
         )
 
-    def bases_in_use(self, now_s: float) -> set[BlobRef]:
-        """Return the earlier blobs against which wanted blobs are being fetched as differences.
-
-        The base of a transfer that has been failing for `BLOB_LIST_WAIT_S` is left out.
-        """
-        return {
-            blob.base
-            for blob in self.wanted
-            if blob.base and blob.base.packed in self.blobs
-            if not blob.error or now_s < blob.progressed_s + BLOB_LIST_WAIT_S
-        }
+    def bases_in_use(self) -> set[BlobRef]:
+        """Return the earlier blobs against which wanted blobs are fetched as differences, however long that takes."""
+        return {blob.base for blob in self.wanted if blob.base}
 
     def begin_collection(self, pending: Collection[BlobRef], now_s: float) -> list[Blob]:
         """Forget the blobs that are no longer needed, and return those whose chunks must stay.

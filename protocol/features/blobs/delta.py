@@ -13,13 +13,21 @@ from __future__ import annotations
 import re
 import zlib
 from bisect import bisect_left, bisect_right
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, islice
 from struct import Struct
 from typing import NamedTuple
 
 from ...core.blob_format import Chunk
-from ...limits import CHUNK_BYTES_MAX, DELTA_BASES_MAX, DELTA_MISSES_MAX, DELTA_PROBE_INTERVAL
+from ...limits import (
+    CHUNK_BYTES_MAX,
+    DELTA_BASES_MAX,
+    DELTA_INDEXED_CHUNKS_MAX,
+    DELTA_MISSES_MAX,
+    DELTA_PROBE_INTERVAL,
+    DELTA_SHIFT_PIECES,
+)
 
 SMALLEST_PIECE_BYTES, LARGEST_PIECE_BYTES = 1024, 16384
 SEPARATORS, SEPARATORS_EXAMINED = re.compile(rb"[\0\n,]+"), 128
@@ -88,8 +96,12 @@ class Basis:
 class SimilarChunks:
     """Chooses the chunks of an old blob that each chunk of a new one probably resembles.
 
-    It picks the old chunks at the same offset, where offsets leave out the chunks that both blobs share. Checksums
-    are wasted on unrelated blobs, so after a few chunks without a common piece, only occasional ones are tried.
+    It picks the old chunks at the same offset, where offsets leave out the chunks that both blobs share. An insertion
+    or a cut shifts all later content, so the pieces of a chunk that was expensive to fetch are looked up in the old
+    blob, and the shift that they show applies to the following chunks.
+
+    Checksums are wasted on unrelated blobs, so after a few chunks without a common piece, only occasional ones are
+    tried.
     """
 
     def __init__(self, old: Sequence[Chunk] = (), new: Sequence[Chunk] = ()) -> None:
@@ -98,20 +110,56 @@ class SimilarChunks:
         self._ends = list(accumulate(chunk.size for chunk in self._replaced))
         ends = accumulate(chunk.size for chunk in added)
         self._spans = {chunk.hash: (end - chunk.size, end) for chunk, end in zip(added, ends, strict=True)}
+        self._followed = {chunk.hash for chunk in added[:-1]} if self._replaced else set()
+        self._unindexed = range(0, len(self._replaced), len(self._replaced) // DELTA_INDEXED_CHUNKS_MAX + 1)
+        self._offsets: dict[bytes, int | None] = {}
+        """The offset of each indexed old piece by its checksum, or None if the piece occurs more than once."""
+        self._shift = 0
         self._misses = 0
+
+    @property
+    def is_sequential(self) -> bool:
+        """Whether to fetch one chunk at a time, because each may show where the next one is in the old blob."""
+        return bool(self._followed) and self._misses < DELTA_PROBE_INTERVAL
 
     def bases_of(self, chunk_hash: bytes) -> list[bytes]:
         """Return the hashes of the chunks from which to build the `Basis` for a new chunk."""
-        if self._misses >= DELTA_MISSES_MAX and self._misses % DELTA_PROBE_INTERVAL:
-            self._misses += 1
-            return []
         if (span := self._spans.get(chunk_hash)) is None:
             return []
-        first, last = bisect_right(self._ends, span[0]), bisect_left(self._ends, span[1])
-        return [chunk.hash for chunk in self._replaced[first : min(last + 1, first + DELTA_BASES_MAX)]]
+        first = bisect_right(self._ends, span[0] + self._shift)
+        last = bisect_left(self._ends, span[1] + self._shift)
+        bases = self._replaced[first : min(last + 1, first + DELTA_BASES_MAX)]
+        if not bases or (self._misses >= DELTA_MISSES_MAX and self._misses % DELTA_PROBE_INTERVAL):
+            self._misses += 1
+            return []
+        return [chunk.hash for chunk in bases]
 
     def on_decoded(self, decoded: Decoded) -> None:
         self._misses = 0 if decoded.has_old_pieces else self._misses + 1
+
+    def should_locate(self, chunk_hash: bytes, encoded_bytes: int) -> bool:
+        """Return whether a chunk has cost more than a small edit does, and others follow that could cost less."""
+        return encoded_bytes > LARGEST_PIECE_BYTES and chunk_hash in self._followed
+
+    def take_unindexed(self) -> list[tuple[bytes, int]]:
+        """Return, only once, the hash and offset of each old chunk to pass to `index` before the first `locate`."""
+        numbers, self._unindexed = self._unindexed, range(0)
+        return [(self._replaced[at].hash, self._ends[at] - self._replaced[at].size) for at in numbers]
+
+    def index(self, old_chunk: bytes, offset: int) -> None:
+        for checksum, at in checksums_with_offsets(old_chunk, offset):
+            self._offsets[checksum] = None if checksum in self._offsets else at
+
+    def locate(self, chunk_hash: bytes, data: bytes) -> None:
+        """Adopt the shift on which the last known pieces of a new chunk agree. A single piece may just have moved."""
+        shifts = [
+            old_at - at
+            for checksum, at in checksums_with_offsets(data, self._spans[chunk_hash][0])
+            if (old_at := self._offsets.get(checksum)) is not None
+        ]
+        for shift, votes in Counter(shifts[-DELTA_SHIFT_PIECES:]).most_common(1):
+            if votes > 1:
+                self._shift, self._misses = shift, 0
 
 
 def encode(chunk: bytes, checksums: bytes, *, may_compress: bool) -> bytes:
@@ -149,6 +197,12 @@ def pieces_of(chunk: bytes) -> Iterator[memoryview]:
         end = piece_end(view, start)
         yield view[start:end]
         start = end
+
+
+def checksums_with_offsets(chunk: bytes, offset: int) -> Iterator[tuple[bytes, int]]:
+    for piece in pieces_of(chunk):
+        yield checksum_of(piece), offset
+        offset += len(piece)
 
 
 def piece_end(view: memoryview, start: int) -> int:

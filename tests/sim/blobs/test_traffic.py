@@ -13,6 +13,7 @@ from peernode.features.blobs.fetcher import Fetcher
 from peernode.protocol.features.blobs import delta
 from peernode.protocol.features.blobs.catalog import KeyspaceBlobs
 from peernode.protocol.features.blobs.messages import GetDelta, IsFetching
+from peernode.protocol.limits import BLOB_LIST_WAIT_S
 from peernode.protocol.network_profile import Network
 
 from ..daemon.simulation import simulate
@@ -80,6 +81,23 @@ async def slow_link(cluster):
     await cost(cluster, site, [hub], OLD)
     with slow_requests(GetDelta, 4), mock.patch("peernode.features.blobs.fetcher.CHUNK_WINDOW", 1):
         assert await cost(cluster, site, [hub], NEW) < SIZE / 8, "an edit traveled whole"
+    await cluster.delete(hub)
+    await cluster.until_empty()
+
+
+async def long_outage(cluster):
+    """The replaced blob outlasts a restart and a long time without a source, and its space returns afterwards."""
+    site, hub = await start(cluster, "as")
+    await cost(cluster, hub, [site], OLD)
+    before = hub.runtime.blobs.counters.bytes_sent
+    with mock.patch.object(BlobContext, "sources", lambda _: []):
+        await cluster.write(hub, NEW)
+        await trio.sleep(5)
+        await site.kill()
+        await site.start()
+        await trio.sleep(BLOB_LIST_WAIT_S + 30)
+    await cluster.until_held(site, pieces=NEW)
+    assert hub.runtime.blobs.counters.bytes_sent - before < SIZE / 8, "an edit traveled whole"
     await cluster.delete(hub)
     await cluster.until_empty()
 
@@ -176,6 +194,7 @@ SCENARIOS = (
     differences,
     lan,
     slow_link,
+    long_outage,
     bad_bases,
     room_for_one_version,
     one_upload,
