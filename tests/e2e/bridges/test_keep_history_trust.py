@@ -1,6 +1,5 @@
 """The history of a copy after a theft, on a disk that fills up, and across a new page size, with real daemons."""
 
-import shutil
 import sqlite3
 from contextlib import ExitStack, closing, suppress
 
@@ -89,8 +88,10 @@ def test_the_history_yields_before_the_daemon_refuses_chunks(daemons, tmp_path, 
     disk, till, copy = daemons.home / "dev/hq", tmp_path / "till.db", tmp_path / "copy.db"
 
     def fill_to_the_reserve():
+        """Leave so little that the collection of old images does not make room for chunks."""
+        free = chunk_reserve_bytes(disk_usage(disk)) - (5 << 20)
         with (disk / "ballast").open("ab") as file:
-            file.write(bytes(max(0, shutil.disk_usage(disk).free - chunk_reserve_bytes(disk_usage(disk)))))
+            file.write(bytes(max(0, disk_usage(disk).free - free)))
 
     def has_reported():
         fill_to_the_reserve()
@@ -105,8 +106,8 @@ def test_the_history_yields_before_the_daemon_refuses_chunks(daemons, tmp_path, 
         for node, path, role in (("shop", till, "--send-only"), ("hq", copy, "--receive-only")):
             words = ["sql", "keep", str(path), "-k", "till", role]
             stack.callback(BridgeProcess(tmp_path / f"{node}.log", node, words, ("prunes_often",)).kill)
-        for number in range(6):
+        for number in range(8):
             rewrite(till, copy, number)
         fill_to_the_reserve()
-        rewrite(till, copy, 6)
+        rewrite(till, copy, 8)
         wait_until(has_reported, TIMEOUT_S, "a report of the loss")

@@ -360,6 +360,16 @@ def test_a_pinned_state_is_followed_by_a_lost_period_and_expires():
             assert copy.recover(DAY_S * 1000) == expected
 
 
+def test_a_state_that_was_being_pinned_during_a_crash_is_removed():
+    """Its pages would otherwise stay beyond the age of the history."""
+    with copy_on_disk() as copy:
+        (temporary := copy.path / pinning.TEMPORARY_NAME).mkdir()
+        (temporary / "pages").touch()
+        copy.restart()
+        wait(copy)
+        assert not temporary.exists()
+
+
 @caught_by(Seeded(play_floods, range(5)), "evicted")
 def pins_nothing(patch):
     """The log drops its oldest segments without a replacement."""

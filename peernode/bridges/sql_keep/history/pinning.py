@@ -31,6 +31,7 @@ from .segments import PINNED_S, SEGMENT_BYTES, SegmentLog, list_pinned, list_seg
 RETRY_S = 600.0
 """How long no state is pinned after a failure, because each attempt may read the whole file."""
 LOSS_REPORTED_S = 86400
+TEMPORARY_NAME = "pinning"
 
 
 class StatePinner:
@@ -59,7 +60,8 @@ class StatePinner:
             self._record_loss(log)
 
     def prune(self, log: SegmentLog) -> None:
-        """Drop the pinned states that the disk has no room for, even without the log."""
+        """Drop the pinned states that the disk has no room for even without the log, and an incomplete one."""
+        shutil.rmtree(log.directory / TEMPORARY_NAME, ignore_errors=True)
         while (size := pinned_bytes(log.directory)) and size > self._bytes_max(log):
             self.drop_newest(log)
 
@@ -117,7 +119,7 @@ class StatePinner:
 
     def _write(self, log: SegmentLog, records: Iterator[Record], target: Path) -> None:
         """Create `target` with one segment for each record, within half of the free space. Raises OSError."""
-        temporary = log.directory / "pinning"
+        temporary = log.directory / TEMPORARY_NAME
         shutil.rmtree(temporary, ignore_errors=True)
         room = min(self._bytes_max(log) - pinned_bytes(log.directory), disk_usage(log.directory).free // 2)
         try:
