@@ -232,7 +232,7 @@ DASHBOARD_EPHEMERAL_KEYS_MAX = 2000
 DASHBOARD_BRIDGES_MAX = 512
 """Bridges that the dashboard lists and remembers: eight on each member of the largest cluster with relays."""
 STOPPED_BRIDGE_KEPT_S = 7 * 86400
-"""How long a stopped bridge of a live member or a leaf stays listed. After that, it is assumed to be retired."""
+"""How long a stopped bridge of a live member stays on the dashboard. After that, it is assumed to be retired."""
 WATCH_BYTES_PER_DAY = 750_000
 """The daily traffic of a metered member for answering all dashboards and `top` commands in the cluster.
 
@@ -423,6 +423,10 @@ BRIDGE_PROBLEMS_SHOWN_MAX = 20
 """The problems of all bridges of a node that `health` shows. The rest are only counted."""
 BRIDGE_RETRY_S = 10.0
 """How long a bridge may retry after errors before `health` reports that."""
+BRIDGE_ANSWER_S = 6.0
+"""How long `ok-to-stop` waits for the bridges to send their changes. An idle one notices the question within 3 s."""
+EXPECTED_BRIDGES_MAX = 2048
+"""The bridges that a node remembers across restarts. Beyond that it forgets the oldest, and senders last."""
 BRIDGE_SILENT_S = 30.0
 """How long a bridge may send no request before `health` reports it as stuck. An idle one sends one every 2 s."""
 KEPT_FILE_BYTES_MAX = 4 << 30

@@ -168,6 +168,8 @@ METHOD_TABLE = {
     "bridge.heartbeat": NODE_LOCAL.handled_by(
         "admin.bridge_heartbeat.heartbeat", http_alternative=USE_SOCKET
     ),
+    "bridge.state": NODE_LOCAL.handled_by("admin.claims.bridges.state", http_alternative=USE_SOCKET),
+    "bridge.dismiss": ADMIN.handled_by("admin.claims.bridges.dismiss", is_node_local=True),
     "ticket.create": ADMIN.handled_by("admin.ticket.create"),
     "ticket.list": ADMIN_QUERY.handled_by("admin.ticket.list_all"),
     "ticket.revoke": ADMIN.handled_by("admin.ticket.revoke"),

@@ -13,14 +13,12 @@ from typing import Annotated
 import msgspec
 
 from ..api.api import Api, FeatureState
+from ..api.expected_bridges import BoundedText
 from ..api.findings import bridge_problem
 from ..api.rpc_types import EmptyResponse, Params, Responder
 from ..api.subscriptions import NotificationSink
-from ..limits import BRIDGE_PROBLEM_CHARS_MAX, BRIDGE_PROBLEMS_MAX, BRIDGE_SILENT_S
+from ..limits import BRIDGE_PROBLEMS_MAX, BRIDGE_SILENT_S
 from ..responses import NodeFinding
-
-BoundedText = Annotated[str, msgspec.Meta(max_length=BRIDGE_PROBLEM_CHARS_MAX)]
-
 
 BRIDGES: FeatureState[dict[NotificationSink, RunningBridge]] = FeatureState(lambda _: {})
 """The `files` and `sql` commands that are connected, by connection."""

@@ -38,12 +38,14 @@ from ..api.rpc_types import EmptyResponse, Params, Responder, Seeds
 from ..features.access.replication import confirm_revocations
 from ..features.access.user import WaitMs
 from ..features.blobs.service import blob_service
+from ..features.leaves.rules import NOT_UPLOADED
 from ..features.surveys import settled_survey
 from ..limits import CLOSE_WAIT_S, LEAVE_DRAIN_S, SEED_PROBE_S, USER_CHANGE_WAIT_MS
 from ..net.address import STREAM_ERRORS, DialError, connect, join_address, split_address
 from ..net.tls_stream import TlsStream
 from ..runtime.data_dir import DataDirError, read_key
 from ..runtime.outbound import ForeignListener, identify_foreign_listener
+from .claims.bridges import ask_bridges
 from .keyspace import replace_voters
 
 ONLY_STOPPED = RequestError(
@@ -200,10 +202,13 @@ def leave(api: Api, params: ClusterLeave, respond: Responder[EmptyResponse]) -> 
         api.dispatch(CancelHandoff(lambda outcome: respond({} if isinstance(outcome, Done) else outcome)))
         return
     handoff = blob_service(api.runtime).handoff
-    own, refusal = api.node.own_reports(), api.node.stop_check.leave_refusal
+    refusal = api.node.stop_check.leave_refusal
 
     async def wait_for_copies() -> None:
-        error = refusal(own, await settled_survey(api, own, refusal))
+        error = await _bridge_refusal(api)
+        if error is None:
+            own = api.node.own_reports()
+            error = refusal(own, await settled_survey(api, own, refusal))
         if error is None and blob_service(api.runtime).is_in_use:
             error = await handoff.wait_for_copies()
         if error is None:
@@ -218,6 +223,15 @@ def leave(api: Api, params: ClusterLeave, respond: Responder[EmptyResponse]) -> 
         hand_off_shards(api, params, respond)
     else:
         api.runtime.start_task(wait_for_copies)
+
+
+async def _bridge_refusal(api: Api) -> RequestError | None:
+    """Return the refusal of `leave` if a bridge holds changes back, or if a leaf has not uploaded its last ones."""
+    uplink = api.node.uplink
+    if reasons := (await ask_bridges(api, counts_stopped=uplink is not None))[0]:
+        return RequestError(NOT_UPLOADED.code, reasons[0], "see `peernode ok-to-stop`, or pass --force")
+    status = uplink.status() if uplink else None
+    return NOT_UPLOADED if status and (status.waiting_rows or status.refused_keys) else None
 
 
 def hand_off_shards(api: Api, params: ClusterLeave, respond: Responder[EmptyResponse]) -> None:

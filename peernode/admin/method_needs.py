@@ -225,4 +225,5 @@ METHOD_NEEDS: dict[str, NeedsRule] = {
     "cache.stats": _always(READ_STATUS),
     "cache.subscribe": lambda api, params: _cached(READ, _literal_prefix(params.pattern)),
     "bridge.heartbeat": _always(Permission(WRITE, Scope.KEYS, REPORTS_KEYSPACE)),
+    "bridge.state": _always(Permission(WRITE, Scope.KEYS, REPORTS_KEYSPACE)),
 }

@@ -28,6 +28,7 @@ from ..api.rpc_types import EmptyResponse, NoParams, Params, Responder
 from ..features.blobs.service import blob_service
 from ..features.surveys import survey_stores, unconfirmed_peers, with_indirect_peers
 from ..responses import SyncPeer, SyncStatus
+from .claims.bridges import ask_bridges
 from .claims.interface import Comparison, KeyCopies
 from .claims.methods import CLAIMS
 from .diagnostics.transfers import NamedBlob, TransferReport, own_transfers, survey_peers
@@ -40,9 +41,11 @@ class SyncStatusParams(Params, frozen=True):
     """Parameters of `sync.status`.
 
     With `passive`, no member is surveyed if that would use a metered link, or keep relayed links open.
+    With `bridges`, a leaf first asks its bridges whether they hold changes back.
     """
 
     passive: bool = False
+    bridges: bool = False
 
 
 class SyncKeys(Params, frozen=True):
@@ -67,9 +70,11 @@ class SyncKeysResponse(TypedDict):
 def status(api: Api, params: SyncStatusParams, respond: Responder[SyncStatus]) -> None:
     """Report how many writes this node is behind and ahead of each member, including superseded writes."""
 
+    unsent: list[str] = []
+
     def report(comparison: Comparison) -> None:
         own, has_blobs = own_transfers(api.runtime), blob_service(api.runtime).progress().blobs > 0
-        views, reasons = comparison.peers, comparison.reasons
+        views, reasons = comparison.peers, comparison.reasons + unsent
         members = [(node, api.node.members[node]) for node in views if node is not None]
         holders = [
             node for node, it in members if not it.record.witness and views[node].get("compared", True)
@@ -96,7 +101,15 @@ def status(api: Api, params: SyncStatusParams, respond: Responder[SyncStatus]) -
         else:
             respond_with({})
 
-    CLAIMS.get(api).compare(report, is_passive=params.passive)
+    async def ask_and_compare() -> None:
+        unsent.extend((await ask_bridges(api))[0])
+        CLAIMS.get(api).compare(report, is_passive=params.passive)
+        api.runtime.flush_clients()
+
+    if params.bridges and api.node.config.is_leaf:
+        api.runtime.start_task(ask_and_compare)
+    else:
+        CLAIMS.get(api).compare(report, is_passive=params.passive)
 
 
 def add_transfers(view: SyncPeer, report: TransferReport | None) -> None:

@@ -14,6 +14,7 @@ from peernode.protocol.features.claims.overrides import AcknowledgeDamage
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE, SYSTEM_KEYSPACE
 
 from ..api.api import Api
+from ..api.expected_bridges import EXPECTED_BRIDGES
 from ..api.findings import CORRUPT_ENTRIES
 from ..api.rpc_types import EmptyResponse, NoParams, Params, Responder
 from ..features.sharding.shard_api import replica_of
@@ -114,8 +115,9 @@ def incomplete_listing_error(listing: str, reason: str, next_step: str) -> Reque
 
 
 def seen(api: Api, _: NoParams, respond: Responder[StoreSeenResponse]) -> None:
-    """Acknowledge the current reports of lost or corrupt data, which removes them from `node.health`."""
+    """Acknowledge the current reports of lost or corrupt data, and dismiss the bridges that have stopped."""
     problems = [it.text for it in store_problems(api)]
+    problems += (f"`{it.command}` has stopped" for it in EXPECTED_BRIDGES.get(api).dismiss(lambda _: True))
     api.runtime.losses.acknowledge()
     api.runtime.disk.report()
     api.dispatch(AcknowledgeDamage(lambda _: respond({"seen": problems})))

@@ -18,11 +18,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from hashlib import blake2b
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 from ..bridge_reports import (
     COMMANDS,
+    RECEIVES,
     REPORTS_KEYSPACE,
+    SENDS,
     Report,
     decode_replies,
     decode_report,
@@ -35,6 +37,7 @@ from ..text.url_passwords import without_passwords
 from .child_command import TERMINATION_SIGNALS
 from .cluster_clock import ClusterClock
 from .report_pacing import ReportPacer
+from .state_reporter import StateReporter
 from .version_store import is_refusal_of_leaf
 
 UNUSED_KEYSPACE_HINT = "pass an unused name to --keyspace; the keyspace is created automatically"
@@ -73,7 +76,8 @@ class Bridge:
 
     The bridge synchronizes `location`, a resolved path or a database URL, with `keyspace`. `kind` is "files",
     "keep" or "sync". `path` is the path as the user gave it, before symbolic links were resolved, or None for a
-    database server. A bridge that `is_read_only` also runs for a user who may not report: see `may_report`.
+    database server. A bridge that `is_read_only` also runs for a user who may not report: see `may_report`. Any other
+    has the `role` "sends", "receives" or "failover". As a context manager, it tells the daemon why it exits.
     """
 
     def __init__(
@@ -86,6 +90,7 @@ class Bridge:
         path: Path | None = None,
         *,
         is_read_only: bool = False,
+        role: str = SENDS,
     ) -> None:
         self.node, self.location, self.keyspace, self.log = node, location, keyspace, log
         self.clock = ClusterClock(node)
@@ -108,6 +113,10 @@ class Bridge:
         """The problems in the last heartbeat, and when it was sent."""
         self.is_read_only, self.may_report = is_read_only, True
         self.is_on_leaf = False
+        self._role = RECEIVES if is_read_only else role
+        self._place = location if location.startswith("/") else without_passwords(location)
+        names = {"kind": kind, "place": self._place, "keyspace": keyspace, "role": self._role}
+        self.state = StateReporter(node, {name: shortened(it) for name, it in names.items()}, self.wake)
         identity = None
         while identity is None:
             with self.tolerating():
@@ -118,6 +127,21 @@ class Bridge:
         for signum in TERMINATION_SIGNALS:
             if signal.getsignal(signum) is not signal.SIG_IGN:
                 signal.signal(signum, self._stop)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        if not self.may_report:
+            return
+        if isinstance(error, PeernodeError):
+            why = error.message
+        elif error is not None:
+            why = f"{type(error).__name__}: {error}"
+        else:
+            why = f"it got {signal.Signals(self._signal).name}" if self._signal else "its command has ended"
+        is_retired = error is None and (self._role != SENDS or self.state.is_drained)
+        self.state.send_exit(shortened(without_passwords(why)), is_retired=is_retired)
 
     def _introduce(self) -> tuple[str, str]:
         """Send the first heartbeat. Return the node's name, and the id of its cluster if the user may read it."""
@@ -215,6 +239,7 @@ class Bridge:
 
     def _send_heartbeat(self, problems: list[str]) -> None:
         """Tell the daemon that this bridge is running, and which problems `health` should show for it."""
+        self.state.send()
         sent, sent_s = self._heartbeat
         if problems == sent and time.monotonic() < sent_s + REPORT_REFRESH_S:
             return
@@ -308,8 +333,8 @@ class Bridge:
         if self._error_streak is not None and time.monotonic() > self._error_streak.last_s + RECOVERED_S:
             self._error_streak = None
         self.warn("link", self._link_problem())
-        place = self.location if self.location.startswith("/") else without_passwords(self.location)
-        self._report = {"node": self.name, "place": place, "keyspace": self.keyspace, **fields()}
+        self._report = {"node": self.name, "place": self._place, "keyspace": self.keyspace, **fields()}
+        self.state.has_started = True
         self.publish()
 
     def _link_problem(self) -> str:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from typing import TypeVar
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
 
 from ..client import Client, NotAllowed, PeernodeError
-from ..responses import SyncPeer
+from ..responses import LeafStatus, SyncPeer, SyncStatus
 
 CATCH_UP_S = 2.0
 """How long to wait for a daemon to catch up with its peers, and for a running bridge to make progress."""
+SILENT_MEMBER_S = 5.0
+"""How long a leaf waits for the answer of its member."""
 POLL_S = 0.05
 CATCHING_UP = "this node is still catching up with the cluster"
 
@@ -19,7 +21,7 @@ T = TypeVar("T")
 
 def staleness_reasons(node: Client) -> list[str]:
     """Return the reasons why the daemon may lack other members' writes, after waiting briefly for it."""
-    return _await_none(lambda: list(filter(None, map(_staleness_reason, node.sync_status()["peers"]))))
+    return _await_none(lambda: list(filter(None, map(_staleness_reason, _sync_status(node)["peers"]))))
 
 
 def becomes_current(node: Client) -> bool:
@@ -30,6 +32,15 @@ def becomes_current(node: Client) -> bool:
     return not _await_none(
         lambda: node.status().get("completeness", "current") != "current" or is_catching_up(node)
     )
+
+
+def _sync_status(node: Client) -> SyncStatus:
+    """Return the result of `sync.status`, which a leaf gives late if its member does not answer."""
+    timeout_s, node.timeout_s = node.timeout_s, node.timeout_s + SILENT_MEMBER_S
+    try:
+        return node.sync_status()
+    finally:
+        node.timeout_s = timeout_s
 
 
 def _await_none(find_obstacles: Callable[[], T]) -> T:
@@ -86,6 +97,40 @@ def require_caught_up(node: Client, *, allows_lag: bool = False) -> None:
 
 
 def reaches_majority(node: Client) -> bool:
-    """Whether more than half of the members, this one included, are alive."""
+    """Whether more than half of the members, this one included, are alive. A leaf needs a link to a member."""
+    if uplink := uplink_of(node):
+        return uplink["member"] is not None
     states = [member["state"] for member in node.members() if member["state"] != "left"]
     return 2 * states.count("alive") > len(states)
+
+
+def leaf_doubts(node: Client) -> list[str]:
+    """Return why a leaf's keys may differ from the cluster's, or nothing on a member.
+
+    A leaf sees no reports of other nodes' bridges, so the agreement of its own proves nothing about the cluster.
+    """
+    return _sync_status(node).get("reasons", []) if uplink_of(node) else []
+
+
+def uplink_of(node: Client) -> LeafStatus | None:
+    """Return the state of a leaf's link, or None on a member and for a user who may not read the status."""
+    try:
+        return node.status().get("leaf")
+    except NotAllowed:
+        return None
+
+
+def keys_only_here(node: Client, keyspace: str) -> int:
+    """Count the keys of a keyspace that no other node holds, after waiting briefly. A sole member has none."""
+
+    def unconfirmed() -> Iterator[tuple[bytes, str]]:
+        page: dict[str, Any] = {"next": None}
+        while True:
+            page = node.call("sync.keys", keyspace=keyspace, after=page["next"])
+            lacking = (it for it in page["items"] if not it.get("holders") and it["state"] != "synced")
+            yield from ((it["key"], it["version"]) for it in lacking)
+            if page["next"] is None:
+                return
+
+    first = set(unconfirmed())
+    return len(_await_none(lambda: first and first.intersection(unconfirmed())))

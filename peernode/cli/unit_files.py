@@ -1,4 +1,4 @@
-"""Installs the unit that `peernode service` has made, and starts it with systemctl."""
+"""Installs and removes the unit that `peernode service` has made, and starts and stops it with systemctl."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from peernode.protocol.identity import tickets
 
-from ..client.errors import PeernodeError
+from ..client.errors import NotFound, PeernodeError
 from ..client.tunnel.private_files import write_atomically
 
 DIRECTORY = Path("/etc/systemd/system")
@@ -30,22 +30,41 @@ def install(name: str, unit: str, ticket: str | None) -> None:
     file = DIRECTORY / f"{name}.service"
     if ticket is not None and not isinstance(parsed := tickets.parse(ticket), tickets.Ticket):
         raise PeernodeError(parsed.message, code="invalid", hint=parsed.hint)
+    _check_changeable(file, "--install", "without --install, the command prints a unit for this user")
+    if ticket is not None:
+        write_atomically(ticket_file(name), os.fsencode(f"PEERNODE_TICKET={shlex.quote(ticket)}\n"))
+    write_atomically(file, os.fsencode(unit))
+    file.chmod(0o644)
+    _systemctl(name, "enable", file.name)
+    _systemctl(name, "restart", file.name)
+
+
+def uninstall(name: str) -> None:
+    """Stop and disable a unit, and remove it with its ticket. Raises `PeernodeError` or `OSError`."""
+    file = DIRECTORY / f"{name}.service"
+    if not os.path.lexists(file):
+        raise NotFound(f"{file} does not exist", hint="give the same arguments as for --install, or --unit")
+    _check_changeable(file, "--uninstall", "try sudo")
+    _systemctl(name, "disable", "--now", file.name)
+    ticket_file(name).unlink(missing_ok=True)
+    file.unlink()
+    _systemctl(name, "daemon-reload")
+
+
+def _check_changeable(file: Path, option: str, advice: str) -> None:
     if not os.access(DIRECTORY, os.W_OK):
         raise PeernodeError(
-            f"--install cannot write to {DIRECTORY}",
-            hint="it needs systemd and root; without --install, the command prints a unit for this user",
+            f"{option} cannot write to {DIRECTORY}", hint=f"it needs systemd and root; {advice}"
         )
     if os.path.lexists(file) and not file.read_bytes().startswith(HEADER_START):
         raise PeernodeError(
             f"{file} exists, and was not made by `peernode service`",
             hint="remove it, or choose another name with --unit",
         )
-    if ticket is not None:
-        write_atomically(ticket_file(name), os.fsencode(f"PEERNODE_TICKET={shlex.quote(ticket)}\n"))
-    write_atomically(file, os.fsencode(unit))
-    file.chmod(0o644)
-    for action in ("enable", "restart"):
-        done = subprocess.run(("systemctl", action, file.name), capture_output=True, text=True, check=False)
-        if done.returncode != 0:
-            why = done.stderr.partition("\n")[0]
-            raise PeernodeError(f"systemctl {action} failed: {why}", hint=f"see: journalctl -u {name}")
+
+
+def _systemctl(name: str, action: str, *arguments: str) -> None:
+    done = subprocess.run(("systemctl", action, *arguments), capture_output=True, text=True, check=False)
+    if done.returncode != 0:
+        why = done.stderr.partition("\n")[0]
+        raise PeernodeError(f"systemctl {action} failed: {why}", hint=f"see: journalctl -u {name}")

@@ -11,6 +11,7 @@
     leaf            only on a leaf: the tickets that it has used, the current one last
     uplink/         only on a leaf: its key and certificate for the last ticket, and revocations
     losses          incidents of data loss, until an operator acknowledges them
+    own-bridges     the bridges that this node expects to be running
     leases          since when each held lock is known (features/locks/lease_file.py)
     address         the port that the daemon last listened on
     lock            locked while a daemon uses the directory
@@ -261,6 +262,13 @@ class DataDir:
 
     def save_known_bridges(self, content: bytes) -> None:
         self._write("bridges", content)
+
+    def expected_bridges(self) -> bytes:
+        """Return what the node remembers of its own bridges. Raises `OSError`."""
+        return (self.path / "own-bridges").read_bytes()
+
+    def save_expected_bridges(self, content: bytes) -> None:
+        self._write("own-bridges", content)
 
     def location_id(self) -> bytes:
         """Return an identifier that distinguishes this data directory from any copy of it.

@@ -14,6 +14,7 @@ from ...features.blobs.service import blob_service
 from ...features.sharding.sync_wait import wait_for_shards
 from ...limits import SYNC_WAIT_MS_MAX
 from ...responses import CaughtUp, MissingData, OkToStop
+from .bridges import ask_bridges
 from .interface import NodeClaims
 from .leaf import LeafClaims
 from .member import MemberClaims
@@ -32,10 +33,11 @@ class SyncWait(Params, frozen=True):
 
 def ok_to_stop(api: Api, _: NoParams, respond: Responder[OkToStop]) -> None:
     """Report whether everything stays available without this node, with all writes that were acknowledged so far."""
-    own = api.node.own_reports()
 
     async def judge() -> None:
-        reasons, warnings = await CLAIMS.get(api).stop_verdict(own)
+        reasons, warnings = await ask_bridges(api)  # first, because their changes become writes of this node
+        verdict = await CLAIMS.get(api).stop_verdict(api.node.own_reports())
+        reasons, warnings = verdict.reasons + reasons, verdict.warnings + warnings
         if (
             not reasons
             and blob_service(api.runtime).is_in_use

@@ -13,8 +13,9 @@ from ...bridge_reports import SENDS, WRITER_ROLES, Report, refreshed
 from ...client import Client, PeernodeError
 from ..cluster_clock import ClusterClock
 from ..main_loop import RESPONSE_TIMEOUT_S, request_reports, survey_reports
+from ..replica_freshness import leaf_doubts
 from .page_checksums import FileHead
-from .sent_store import open_page_store
+from .sent_store import SentStore, open_page_store
 from .transfer import Transfer
 
 
@@ -83,12 +84,16 @@ def ready_applications(reports: list[Report], keyspace: str) -> list[Report]:
 def head_of(node: Client, keyspace: str, reports: list[Report]) -> FileHead | None:
     """Return the cluster's current version of a file, or None if it is unknown.
 
-    In a keyspace of `--send-only`, which has no voters, it counts as known only while the sender is running.
+    In a keyspace of `--send-only`, which has no voters, it counts as known only while the sender is running, and
+    this node is neither cut off nor a leaf that is out of sync.
     """
     with suppress(PeernodeError):
         store = open_page_store(node, keyspace)
-        if not store.has_sender or any(it["keyspace"] == keyspace and it["role"] == SENDS for it in reports):
+        if not isinstance(store, SentStore):
             return store.head(quorum=True)
+        is_sent = any(it["keyspace"] == keyspace and it["role"] == SENDS for it in reports)
+        if is_sent and not (store.is_cut_off() or leaf_doubts(node)):
+            return store.head()
     return None
 
 

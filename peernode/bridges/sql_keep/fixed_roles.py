@@ -14,7 +14,7 @@ from ...bridge_reports import RECEIVES, SENDS, Report
 from ...client import Changes, PeernodeError
 from ...text.progress import ProgressBar
 from ..database_lock import locked_for_sending
-from ..main_loop import Bridge, invalid_error, read_reports
+from ..main_loop import Bridge, invalid_error, read_reports, shortened
 from ..replica_freshness import is_behind
 from .database import SqliteFile
 from .failover import exclusive_use
@@ -137,14 +137,24 @@ class SendingLoop:
             suppress(TransferCancelled),
         ):
             while not self._bridge.is_stopped:
-                with self._bridge.tolerating(OSError):
+                with self._bridge.tolerating(OSError), self._bridge.state.answering(self._unsent):
                     self._step()
                 with self._bridge.tolerating():
                     self._reporter.publish()
                 self._bridge.wait(BUSY_POLL_S if self._file.awaits_pause else POLL_S)
             with suppress(OSError, NoSnapshot, PeernodeError):
                 if self._has_keyspace and self._file.await_snapshot(LAST_READ_S):
-                    self._sender.step(time.monotonic())
+                    awaited = self._sender.step(time.monotonic())
+                    self._bridge.state.is_drained = not (awaited and self._file.has_data)
+
+    def _unsent(self) -> str:
+        """Return why the step that has just ended has not published the file's last commit, or ""."""
+        awaited = self._file.obstacle or self._awaited
+        if awaited is None:
+            return "it cannot send; see: peernode health"
+        if isinstance(awaited, Obstacle):
+            awaited = awaited.awaited(self._file.path.name)
+        return awaited and shortened(f"they wait for {awaited}")
 
     def _step(self) -> None:
         file = self._file
@@ -158,9 +168,12 @@ class SendingLoop:
         file.refresh()
         if file.obstacle == Obstacle.NO_DATABASE and not self._has_started:
             raise invalid_error(f"{file.path} is not a SQLite database", file.obstacle.remedy(file.path.name))
+        is_asked = self._bridge.state.is_asked
         is_retry = file.obstacle is None and self._awaited == Obstacle.BUSY
         try:
-            if file.has_snapshot and (is_due or is_retry or file.checksums.total != self._stepped_total):
+            if file.has_snapshot and (
+                is_due or is_retry or is_asked or file.checksums.total != self._stepped_total
+            ):
                 self._stepped_total = file.checksums.total
                 self._send()
         finally:

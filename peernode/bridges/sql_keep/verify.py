@@ -8,9 +8,10 @@ from contextlib import closing, suppress
 from itertools import islice
 from pathlib import Path
 
-from ...client import Client
+from ...client import Client, NotAllowed
 from ..database_lock import is_replicating
 from ..main_loop import invalid_error
+from ..replica_freshness import keys_only_here, staleness_reasons
 from .kept_files import keyspace_of_file, running_sender
 from .page_checksums import FileHead, FileSnapshot
 from .page_collections import PageSet
@@ -43,6 +44,7 @@ def differences(node: Client, path: Path, listener: ProgressListener, *, repair:
     if keyspace is None:
         raise invalid_error(f"{path} is not replicated in this cluster", "check --node and --cluster")
     page_store = open_page_store(node, keyspace)
+    doubts = download_doubts(node) if page_store.has_sender else []
     messages = compare(page_store, path, listener)
     sender = running_sender(node, path)
     if messages and repair and not (sender or SenderFiles(path).load()):
@@ -54,7 +56,17 @@ def differences(node: Client, path: Path, listener: ProgressListener, *, repair:
             messages = compare(page_store, path, listener)
     if messages and not (sender or is_replicating(path)):
         messages.append("`sql keep` is not running for this file; start it to bring the file up to date")
-    return messages
+    if page_store.has_sender and not (messages or doubts) and (count := keys_only_here(node, keyspace)):
+        doubts.append(f"no other node has confirmed {count} of the database's keys")
+    return messages + [f"the cluster's version may differ from this node's: {it}" for it in doubts]
+
+
+def download_doubts(node: Client) -> list[str]:
+    """Return why the node may lack a sender's last version, which no voters can confirm."""
+    try:
+        return staleness_reasons(node)
+    except NotAllowed:
+        return ["the user lacks `read --status`, which is needed to check that"]
 
 
 def compare(page_store: PageStore, path: Path, listener: ProgressListener) -> list[str]:

@@ -191,7 +191,9 @@ class DatabaseSyncer:
             paused = "".join(f"; paused table {reason}" for reason in self._pause_reasons)
             sent_s, recheck_s = time.monotonic(), time.monotonic() + PAUSED_RECHECK_S
             while not bridge.is_stopped:
-                if self._merger.send():
+                with bridge.state.answering(self._unsent):
+                    has_sent = self._merger.send()
+                if has_sent:
                     sent_s, wait_s = time.monotonic(), 0.0
                 else:
                     wait_s = POLL_S if time.monotonic() < sent_s + IDLE_S else IDLE_POLL_S
@@ -210,6 +212,17 @@ class DatabaseSyncer:
                     recheck_s = time.monotonic() + PAUSED_RECHECK_S
                     if self._describe_tables()[1] != self._pause_reasons:
                         raise DatabaseChanged
+            with suppress(*self._backend.transient_errors):
+                bridge.state.is_drained = not self._unsent()
+
+    def _unsent(self) -> str:
+        """Return why the database may have changes that the keyspace lacks, or ""."""
+        if self._pause_reasons:
+            return "a table is paused; see: peernode health"
+        with self._transaction(False):
+            if self._backend.pending(self._merger.tables, 1):
+                return "rows wait to be sent"
+            return "rows are held back; see: peernode health" if self._backend.held_keys(b"") else ""
 
     def _log_revived(self) -> None:
         while self._merger.revived:

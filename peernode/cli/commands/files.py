@@ -119,14 +119,15 @@ def keep(
             folder,
             is_read_only=receive_only,
         )
-        return mirror(
-            bridge,
-            command,
-            has_explicit_keyspace=keyspace is not None,
-            file_bytes_max=max_file_size or SYNCED_FILE_DEFAULT_BYTES,
-            history_s=keep_deleted / 1000,
-            bar=bar,
-        )
+        with bridge:
+            return mirror(
+                bridge,
+                command,
+                has_explicit_keyspace=keyspace is not None,
+                file_bytes_max=max_file_size or SYNCED_FILE_DEFAULT_BYTES,
+                history_s=keep_deleted / 1000,
+                bar=bar,
+            )
 
 
 @client_command("status")

@@ -81,7 +81,8 @@ def sync(context: Context, database: str, tables: tuple[str, ...], policy: str, 
             context.output.notice,
             path,
         )
-        return sync_tables(bridge, database, names, policy, has_explicit_keyspace=bool(keyspace))
+        with bridge:
+            return sync_tables(bridge, database, names, policy, has_explicit_keyspace=bool(keyspace))
 
 
 @client_command("status")

@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from ...bridge_reports import WRITER_ROLES
+from ...bridge_reports import RECEIVES, SENDS, WRITER_ROLES
 from ...bridges.database_lock import lock_path
 from ...bridges.main_loop import Bridge
 from ...bridges.sql_keep.failover import keep as keep_file
@@ -127,25 +127,33 @@ def keep(
         raise click.BadParameter(
             "must be at least 1s, because a shorter lease would keep expiring", param_hint="--ttl"
         )
+    role = SENDS if send_only else RECEIVES if receive_only else "failover"
     bar = progress_bar(context)
     context = with_timestamps(context, bar)
     with bar, context.connect_persistent() as node:
         bridge = Bridge(
-            node, "keep", str(file.resolve()), keyspace or f"sql/{file.name}", context.output.notice, file
+            node,
+            "keep",
+            str(file.resolve()),
+            keyspace or f"sql/{file.name}",
+            context.output.notice,
+            file,
+            role=role,
         )
-        if send_only:
-            return send(bridge, bar, may_take_over=take_over)
-        if receive_only:
-            return receive(bridge, bar, may_discard=discard, history_s=keep_history / 1000)
-        return keep_file(
-            bridge,
-            command,
-            ttl and ttl / 1000,
-            stop_timeout / 1000,
-            bar,
-            may_discard=discard,
-            history_s=keep_history / 1000,
-        )
+        with bridge:
+            if send_only:
+                return send(bridge, bar, may_take_over=take_over)
+            if receive_only:
+                return receive(bridge, bar, may_discard=discard, history_s=keep_history / 1000)
+            return keep_file(
+                bridge,
+                command,
+                ttl and ttl / 1000,
+                stop_timeout / 1000,
+                bar,
+                may_discard=discard,
+                history_s=keep_history / 1000,
+            )
 
 
 def progress_bar(context: Context) -> ProgressBar:

@@ -15,8 +15,8 @@ from ..output import format_age, one_line, profile_text
 from .status_all import collect_rows, key_count_text, show_health, show_status
 
 RECHECK_S = 0.25
-CHECK_TIMEOUT_S = 15.0
-"""Covers the surveys of the members that one check makes, if some member does not answer."""
+CHECK_TIMEOUT_S = 21.0
+"""Covers the wait for the bridges and the surveys of the members in one check, if some do not answer."""
 
 ALL = click.option("--all", "of_all", is_flag=True, help="Query every member, not only this node.")
 
@@ -126,7 +126,8 @@ def deferred_text(clock: Clock) -> str:
 @click.option(
     "--seen",
     is_flag=True,
-    help="Acknowledge past data loss on this node's disk, so that it is no longer reported.",
+    help="Acknowledge past data loss on this node's disk, and dismiss the `files` and `sql` commands that have "
+    "stopped.",
 )
 @ALL
 def health(context: Context, seen: bool, of_all: bool) -> int:
@@ -166,6 +167,7 @@ def ok_to_stop(context: Context, wait: int | None) -> int:
 
     The exit code is 0 if every keyspace, shard and majority of voters would stay available, and another member has
     every write that was acknowledged before the command began. Otherwise it is 8, and the reasons are listed.
+    That includes the changes that a `files`, `sql sync` or `sql keep --send-only` on this node has yet to send.
     What was configured without redundancy, such as a keyspace with one replica, only causes a warning.
 
     The command reserves nothing, so stop one node at a time, and check again before the next one.

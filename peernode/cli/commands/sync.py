@@ -14,6 +14,8 @@ import click
 
 from ...client import Client
 from ...client.answers import SyncPeer
+from ...limits import BRIDGE_ANSWER_S
+from ...responses import SyncStatus
 from ...text.json_bytes import jsonable
 from ...text.progress import progress_text, size_text
 from ..completion import KEYS
@@ -59,7 +61,11 @@ def status(context: Context, of_keys: bool, prefix: str, keyspace: str | None) -
         show_keys(context, encoded(prefix), keyspace)
         return
     with context.connect() as node:
-        report = node.sync_status()
+        if "bridge.state" in node.info()["methods"]:
+            node.timeout_s += 0 if context.has_timeout else 2 * BRIDGE_ANSWER_S  # the member is asked next
+            report: SyncStatus = node.call("sync.status", bridges=True)
+        else:
+            report = node.sync_status()
     output, remaining = context.output, report.get("bytes_remaining", 0)
     is_receiving = bool(remaining or report.get("pending_blobs"))
     if output.form == "json":

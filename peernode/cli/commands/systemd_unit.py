@@ -15,7 +15,9 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from ...bridges.main_loop import shortened
 from ...bridges.sql_sync import operator_commands
+from ...client import Client, PeernodeError, find_socket
 from ...client.transport.login import PASSWORD_FILE_VARIABLE, password_file
 from ...system import daemon_registry
 from ...text.file_names import path_variable
@@ -126,6 +128,13 @@ def checked_unit_name(context: click.Context, parameter: click.Parameter, name: 
     help="As root: save the unit, enable it and start it. A --ticket goes into a file that only root can read.",
 )
 @click.option(
+    "--uninstall",
+    "uninstalls",
+    is_flag=True,
+    help="As root: stop and remove the unit that --install has made with the same arguments. The node then no longer "
+    "expects its `files` or `sql` command.",
+)
+@click.option(
     "--unit",
     "name",
     metavar="NAME",
@@ -135,7 +144,12 @@ def checked_unit_name(context: click.Context, parameter: click.Parameter, name: 
 @click.argument("words", nargs=-1, metavar="[COMMAND [ITS OPTIONS]]")
 @click.pass_context
 def service(
-    context: click.Context, words: tuple[str, ...], installs: bool, name: str | None, output: str | None
+    context: click.Context,
+    words: tuple[str, ...],
+    installs: bool,
+    uninstalls: bool,
+    name: str | None,
+    output: str | None,
 ) -> None:
     """Print a systemd unit for `run`, or for another long-running command.
 
@@ -151,7 +165,13 @@ def service(
     """
     words = words or ("run",)
     parsed = parse_command(context, words)
-    name, ticket = name or unit_name(words[0], parsed), given_ticket(parsed, installs)
+    name, form = name or unit_name(words[0], parsed), Output(output or "table")
+    if uninstalls:
+        if installs:
+            raise click.UsageError("--install and --uninstall exclude each other")
+        uninstall(name, parsed, form)
+        return
+    ticket = given_ticket(parsed, installs)
     kind = DAEMON_SETTINGS if words[0] == "run" else client_settings(words, parsed.params)
     if ticket is not None:
         words, kind = without_ticket(words), f"EnvironmentFile=-{unit_files.ticket_file(name)}\n{kind}"
@@ -167,7 +187,6 @@ def service(
         directory=working_directory(context),
         kind=kind,
     )
-    form = Output(output or "table")
     if installs:
         form.notice(f"installing and starting {name}; to see its log: journalctl -u {name}")
         unit_files.install(name, unit, ticket)
@@ -177,6 +196,30 @@ def service(
         form.document({"name": f"{name}.service", "unit": unit})
     else:
         print(f"{name}.service\n" if installs else unit, end="")
+
+
+def uninstall(name: str, parsed: click.Context, form: Output) -> None:
+    """Remove a unit. If it has run a bridge, tell the daemon not to expect that any more."""
+    unit_files.uninstall(name)
+    options = parsed.params
+    if parsed.info_name in ("files", "sql"):
+        place = operator_commands.location_of(str(next(filter(None, map(options.get, LOCATION_PARAMETERS)))))
+        try:
+            with Client(
+                find_socket(options["socket"], node=options["node"], cluster=options["cluster"])
+            ) as node:
+                node.call("bridge.dismiss", place=shortened(place))
+        except PeernodeError as error:
+            if error.code != "unknown_method":  # a daemon before version 0.6 expects no bridge
+                raise PeernodeError(
+                    f"{name} is removed, but the node may still expect its command: {error.message}",
+                    code=error.code,
+                    hint="when the daemon is running, run as its user: peernode health --seen",
+                ) from None
+    if form.is_json:
+        form.document({"name": f"{name}.service"})
+    else:
+        print(f"{name}.service")
 
 
 def unit_name(command: str, parsed: click.Context) -> str:

@@ -86,9 +86,6 @@ class LeafRules:
         """Return the refusal of an RPC request, or None if the leaf serves it."""
         if method == "cluster.join" or (method == "ticket.create" and not _is_for_client(params)):
             return NO_MEMBERS
-        if method == "cluster.leave" and not getattr(params, "force", False):
-            status = self._uplink.status()
-            return NOT_UPLOADED if status.waiting_rows or status.refused_keys else None
         if method.startswith("kv.") and getattr(params, "acks", None):
             return NO_ACKS
         shared = [it for it in needs or () if not _is_local(it)]

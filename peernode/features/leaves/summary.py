@@ -15,16 +15,16 @@ import msgspec
 from peernode.protocol.errors import DECODE_ERRORS
 from peernode.protocol.features.leaves.link import SUMMARY_BYTES_MAX
 
-from ...api.api import Api, FeatureState
+from ...api.api import Api
+from ...api.expected_bridges import EXPECTED_BRIDGES, BridgeIdentity
 from ...bridge_reports import COMMANDS, OUT_OF_SYNC_FIELDS, REPORTS_KEYSPACE, SENDS, Report, decode_report
-from ...limits import STOPPED_BRIDGE_KEPT_S
 from ...responses import NodeFinding
 from .token_bucket import TokenBucket
 
 TEXT_CHARS_MAX = 200
 """The length of each text in a summary. The leaf's own `health` has the whole text."""
 ITEMS_MAX = 32
-"""The most stopped bridges that a leaf remembers. A list in an oversized summary is also first cut to this length."""
+"""A list in an oversized summary is first cut to this length."""
 SUMMARY_BURST = 5
 """The summaries that may follow each other without a pause, as when a leaf and its bridges start."""
 SUMMARY_INTERVAL_S, METERED_SUMMARY_INTERVAL_S = 60.0, 600.0
@@ -34,14 +34,19 @@ A metered leaf uses the shorter one for a new checksum, which tells the operator
 """
 
 
-class BridgeSummary(msgspec.Struct, frozen=True, array_like=True):
-    """One bridge. `total` is the checksum of a directory's versions, or of a copy of a database."""
+class BridgeSummary(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """One bridge. `total` is the checksum of a directory's versions, or of a copy of a database.
+
+    `role` is given for a bridge that has stopped or not yet started. Why it has exited is among the summary's
+    problems, because that text may name a key.
+    """
 
     command: str
     place: str
     keyspace: str
     state: Literal["idle", "busy", "stuck", "stopped"]
     total: str = ""
+    role: str = ""
 
 
 class Summary(msgspec.Struct, frozen=True, array_like=True):
@@ -77,52 +82,33 @@ class SummarySchedule:
         return encoded
 
 
-class SeenBridges:
-    """Remembers the bridges that have run on this leaf since the daemon started, to report those that have stopped.
-
-    A bridge's own status report cannot show that, because the report is deleted when the bridge exits.
-    """
-
-    def __init__(self) -> None:
-        self._seen_s: dict[BridgeSummary, float] = {}
-        """Maps each bridge's summary, with the state "stopped", to when it was last seen running, latest first."""
-
-    def observe(self, running: list[BridgeSummary], now_s: float) -> list[BridgeSummary]:
-        """Note the running bridges, and return the stopped ones.
-
-        A stopped bridge is forgotten after `STOPPED_BRIDGE_KEPT_S`, or when a new bridge starts on the same
-        directory, database or keyspace.
-        """
-        current = {BridgeSummary(it.command, it.place, it.keyspace, "stopped"): now_s for it in running}
-        started = current.keys() - self._seen_s.keys()
-        stopped = [
-            bridge
-            for bridge, seen_s in self._seen_s.items()
-            if bridge not in current
-            and now_s < seen_s + STOPPED_BRIDGE_KEPT_S
-            and not any(it.place == bridge.place or it.keyspace == bridge.keyspace for it in started)
-        ][:ITEMS_MAX]
-        self._seen_s = current | {it: self._seen_s[it] for it in stopped}
-        return stopped
-
-
-SEEN_BRIDGES = FeatureState(lambda _: SeenBridges())
-
-
 def summarize(api: Api, findings: list[NodeFinding]) -> Summary:
     """Describe this leaf. The numbers in its problems become `#`, because most of them change all the time."""
     troubled = {it["bridge"] for it in findings if "bridge" in it}
     problems = [_short(re.sub(r"(?<![\w./-])\d[\d.]*(?![\w/-])", "#", it["text"])) for it in findings]
-    bridges = observe_bridges(api, troubled)
+    stopped = EXPECTED_BRIDGES.get(api).stopped()
+    problems += (_short(f"`{bridge.command}` has exited: {why}") for bridge, why in stopped.items() if why)
+    bridges = _bridge_summaries(api, troubled)
     bridges.sort(key=lambda it: (it.state not in ("stuck", "stopped"), it.command, it.place))
     config = api.node.config
     return Summary(config.name, config.software, not findings, dict(api.node.record.tags), problems, bridges)
 
 
-def observe_bridges(api: Api, troubled: set[str]) -> list[BridgeSummary]:
+def _bridge_summaries(api: Api, troubled: set[str]) -> list[BridgeSummary]:
     """Return this leaf's running and stopped bridges. `troubled` names those for which `health` has a problem."""
-    running = [_bridge_summary(kind, report, troubled) for kind, report in bridge_reports(api)]
-    return running + SEEN_BRIDGES.get(api).observe(running, api.now().mono_s)
+    expected = EXPECTED_BRIDGES.get(api)
+    unreported = (it.identity for it in expected.running.values() if not it.has_started)
+    return [
+        *(_bridge_summary(kind, report, troubled) for kind, report in bridge_reports(api)),
+        *(_expected_summary(it, "stuck" if it.command in troubled else "busy") for it in unreported),
+        *(_expected_summary(it, "stopped") for it in expected.stopped()),
+    ]
+
+
+def _expected_summary(bridge: BridgeIdentity, state: Literal["busy", "stuck", "stopped"]) -> BridgeSummary:
+    return BridgeSummary(
+        COMMANDS[bridge.kind], _short(bridge.place), _short(bridge.keyspace), state, role=_short(bridge.role)
+    )
 
 
 def encode_summary(summary: Summary) -> bytes:

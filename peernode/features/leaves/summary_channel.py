@@ -19,7 +19,6 @@ from .summary import (
     SUMMARY_INTERVAL_S,
     TEXT_CHARS_MAX,
     SummarySchedule,
-    observe_bridges,
     summarize,
 )
 from .switchboard import SWITCHBOARD, ChannelHandler
@@ -109,7 +108,6 @@ class SummarySender(ChannelHandler):
         self._api, self._channel, self._notes = api, channel, UPLINK_NOTES.get(api)
         self._check_health = check_health
         self._patience_s = PATIENCE_S[0]
-        api.runtime.start_task(self._observe_bridges)
 
     def on_up(self, link: LeafLink) -> None:
         self._notes.silent_s = lambda: trio.current_time() - link.received_s
@@ -121,12 +119,6 @@ class SummarySender(ChannelHandler):
 
     def on_down(self, link: LeafLink) -> None:
         self._notes.member_name, self._notes.cut_off_s = "", self._api.now().mono_s
-
-    async def _observe_bridges(self) -> None:
-        """Record the running bridges periodically, so that one that starts and stops offline is reported too."""
-        while True:
-            await trio.sleep(SUMMARY_CHECK_S)
-            observe_bridges(self._api, set())
 
     async def _watch(self, link: LeafLink) -> None:
         schedule = SummarySchedule(is_metered=self._api.node.record.is_metered)

@@ -47,6 +47,7 @@ OWNER_ONLY_METHODS = {
     "node.tags",
     "store.copy",
     "store.seen",
+    "bridge.dismiss",
     "secret.retire",
     "sync.skip",
     "ticket.create",

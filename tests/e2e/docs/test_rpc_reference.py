@@ -123,6 +123,8 @@ def sample_responses(call: Any) -> Iterator[tuple[str, object]]:
         "cache.delete": {"key": "k"},
         "cache.invalidate": {"key": "k"},
         "bridge.heartbeat": {"name": "files /etc", "pid": 1},
+        "bridge.state": {"bridge": {"kind": "files", "place": "/etc", "keyspace": "k", "role": "receives"}},
+        "bridge.dismiss": {"place": "/etc"},
         "ticket.revoke": {"id": ticket["id"]},
         "user.add": {"name": "u"},
         "user.grant": {"name": "u", "level": "read", "scope": "status"},

@@ -5,17 +5,14 @@ from __future__ import annotations
 import pytest
 
 from peernode.features.leaves.summary import (
-    ITEMS_MAX,
     SUMMARY_BURST,
     BridgeSummary,
-    SeenBridges,
     Summary,
     SummarySchedule,
     decode_summary,
     encode_summary,
 )
 from peernode.features.leaves.token_bucket import TokenBucket
-from peernode.limits import STOPPED_BRIDGE_KEPT_S
 from peernode.protocol.features.leaves.link import SUMMARY_BYTES_MAX
 
 
@@ -56,20 +53,3 @@ def test_a_metered_leaf_reports_a_new_checksum_without_the_long_pause() -> None:
     assert sum(is_sent("idle", "old", second) for second in range(3500)) == 1 + SUMMARY_BURST + 5
     assert [is_sent("busy", "new", 3500), is_sent("idle", "new", 3502)] == [False, True]
     assert sum(is_sent("idle", str(second), second) for second in range(3600, 7200)) <= SUMMARY_BURST + 60
-
-
-def test_a_stopped_bridge_is_listed_until_it_is_replaced_or_old() -> None:
-    """A bridge that already ran beside it on the same keyspace is no replacement."""
-
-    def stopped(now_s: float, *running: tuple[str, str]) -> list[str]:
-        bridges = [BridgeSummary("files", place, keyspace, "idle", "7") for place, keyspace in running]
-        return [it.place for it in seen.observe(bridges, now_s)]
-
-    seen = SeenBridges()
-    assert stopped(0, ("/a", "one"), ("/b", "one"), ("/c", "two"), ("/d", "three")) == []
-    assert stopped(1, ("/b", "one")) == ["/a", "/c", "/d"]
-    assert stopped(2, ("/a", "one"), ("/b", "one"), ("/moved", "two"), ("/d", "other")) == []
-    assert stopped(3, ("/a", "one")) == ["/b", "/moved", "/d"]
-    assert stopped(2.5 + STOPPED_BRIDGE_KEPT_S) == ["/a"]
-    stopped(4 + STOPPED_BRIDGE_KEPT_S, *((f"/{it}", str(it)) for it in range(500)))
-    assert len(stopped(5 + STOPPED_BRIDGE_KEPT_S)) == ITEMS_MAX

@@ -1,0 +1,77 @@
+"""Tells the daemon that a bridge exists, whether it holds changes back, and why it exits.
+
+`ok-to-stop` needs an answer from after its own start. See admin/claims/bridges.py for the daemon's side.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+
+from ..client import Client, PeernodeError
+
+STATE_INTERVAL_S = 1.0
+"""The least time between two calls that only look for a question."""
+EXIT_TIMEOUT_S = 2.0
+"""How long a bridge that exits waits for its daemon."""
+
+
+class StateReporter:
+    """The caller of `bridge.state` in one bridge. `wake` interrupts the bridge's sleep when a question arrives."""
+
+    def __init__(self, node: Client, identity: dict[str, str], wake: Callable[[], None]) -> None:
+        self._node, self._identity, self._wake = node, identity, wake
+        self.has_started = False
+        self.is_drained = False
+        """Set by a bridge that is stopping, if its last look has found nothing unsent."""
+        self.asked_s = -math.inf
+        """When the latest question arrived."""
+        self._question: int | None = None
+        self._answered, self._unsent = 0, ""
+        self._sent: dict[str, object] = {}
+        self._due_s = -math.inf
+
+    @property
+    def is_asked(self) -> bool:
+        """Whether someone waits for this bridge to have sent all its changes."""
+        return self._question is not None and (self._answered, self._unsent) != (self._question, "")
+
+    @contextmanager
+    def answering(self, find_unsent: Callable[[], str]) -> Iterator[None]:
+        """Answer a question that has arrived before the block, in which the bridge looks for changes and sends them.
+
+        `find_unsent` says what is left, or returns "". Its text must not name a file or a row, which are keys.
+        """
+        question = self._question if self.is_asked else None
+        yield
+        if question is not None:
+            self._answered, self._unsent = question, find_unsent()
+            self.send()
+
+    def send(self) -> None:
+        """Send the state if it has changed or is due again. Raises PeernodeError."""
+        state = {"has_started": self.has_started, "answered": self._answered, "unsent": self._unsent}
+        if state == self._sent and time.monotonic() < self._due_s:
+            return
+        question = self._call(**state)
+        self._sent, self._due_s = state, time.monotonic() + STATE_INTERVAL_S
+        if question not in (None, self._question):
+            self.asked_s = time.monotonic()
+            self._wake()
+        self._question = question
+
+    def send_exit(self, why: str, *, is_retired: bool) -> None:
+        with suppress(PeernodeError):  # the daemon then knows only that the bridge is gone
+            self._node.timeout_s = min(self._node.timeout_s, EXIT_TIMEOUT_S)
+            self._call(exit=why, is_retired=is_retired)
+
+    def _call(self, **state: object) -> int | None:
+        try:
+            response: dict[str, int | None] = self._node.call("bridge.state", bridge=self._identity, **state)
+        except PeernodeError as error:
+            if error.code != "unknown_method":  # a daemon of version 0.5 or earlier
+                raise
+            return None
+        return response.get("question")
