@@ -14,7 +14,7 @@ import stat
 import threading
 import time
 from collections.abc import Iterable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from typing import Any
 
 from ...client import Changes, PeernodeError
@@ -145,7 +145,7 @@ class DirectoryMirror:
         """For each path that must be examined, the monotonic time at which it is due: infinity during a transfer."""
         self._debouncing: dict[bytes, tuple[StatSignature, float]] = {}
         """For each locally changed path, its latest stat signature and when that was first seen."""
-        self._last_scan_s = self._earliest_scan_s = -math.inf
+        self._scan_began_s = self._last_scan_s = self._earliest_scan_s = -math.inf
         self._scan_interval_s = SCAN_INTERVAL_RANGE_S[0]
         self._missed_by_inotify: set[bytes] = set()
         """Changed paths that a periodic scan has found, and that inotify has not reported so far."""
@@ -163,7 +163,10 @@ class DirectoryMirror:
                     raise self._failure
                 if bridge.may_report and not responder:
                     responder = FilesStatusResponder(bridge)
-                with responder.responding(self._report) if responder else nullcontext():
+                with (
+                    responder.responding(self._report) if responder else nullcontext(),
+                    bridge.state.answering(lambda: self._unsent(bridge.state.asked_s)),
+                ):
                     next_s = self._process_due()
                 self._refused.give_up_superseded(file_version_store(bridge.node, bridge.keyspace))
                 self._archive.step()
@@ -182,6 +185,21 @@ class DirectoryMirror:
                 is_changing = bridge.is_report_deferred or self._large.is_busy
                 report_interval_s = REPORT_INTERVAL_S if is_changing else REPORT_REFRESH_S
                 bridge.wait(min(next_s - time.monotonic(), report_interval_s))
+        stopped_s = time.monotonic()
+        if changes and self._watcher.inotify_error and not self._root.pause_reason:
+            with suppress(OSError, sqlite3.OperationalError, PeernodeError):
+                self._scan(stopped_s)
+        bridge.state.is_drained = not self._unsent(stopped_s)
+
+    def _unsent(self, since_s: float) -> str:
+        """Return why the keyspace may lack a change that was made before the monotonic time `since_s`, or ""."""
+        watcher = self._watcher
+        watcher.collect()
+        if self._root.pause_reason or self._merger.blocked or watcher.unreadable or self._volumes.blocked:
+            return "it is paused, or skips paths; see: peernode files status"
+        if watcher.needs_full_scan or (watcher.inotify_error and self._scan_began_s < since_s):
+            return "the directory has yet to be scanned"
+        return "paths wait to be synchronized" if self._due or watcher.changed_paths else ""
 
     def _start_watch(self) -> Changes:
         bridge = self._bridge
@@ -454,7 +472,7 @@ class DirectoryMirror:
             self._bridge.log(
                 f"{self._watcher.inotify_error}; scanning the directory every {FALLBACK_SCAN_INTERVAL_S:g} s"
             )
-        self._last_scan_s = time.monotonic()
+        self._scan_began_s, self._last_scan_s = now_s, time.monotonic()
         duration_s = self._last_scan_s - now_s
         self._earliest_scan_s = self._last_scan_s + 4 * duration_s
         shortest_s, longest_s = SCAN_INTERVAL_RANGE_S

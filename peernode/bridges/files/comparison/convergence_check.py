@@ -24,7 +24,7 @@ from ....client import Client, PeernodeError
 from ....client.answers import Event
 from ....limits import REPORTED_NAMES_MAX
 from ...main_loop import Bridge, request_reports, survey_reports
-from ...replica_freshness import reaches_majority
+from ...replica_freshness import leaf_doubts, reaches_majority
 from ...report_pacing import is_working
 from ..ignore.rules import IGNORE_FILE
 from ..path_versions import display_path
@@ -41,6 +41,7 @@ def directory_statuses(node: Client, keyspace: str | None) -> list[Report]:
     """
     has_majority = reaches_majority(node)
     reports, unreadable = survey_reports(node, "files")
+    out_of_sync = leaf_doubts(node) if has_majority and reports else []
     groups: dict[str, list[Report]] = {}
     for report in reports:
         if keyspace in (None, report["keyspace"]):
@@ -55,6 +56,7 @@ def directory_statuses(node: Client, keyspace: str | None) -> list[Report]:
                 old if new.get("no_response") and (is_working("files", old) or old.get("problems")) else new
                 for old, new in zip(stored, current, strict=True)
             ]
+        doubts = doubts + out_of_sync
         verdict = {"equal": has_majority and not doubts and reports_agree(group), "doubts": doubts}
         for report in group:
             if not has_majority:
