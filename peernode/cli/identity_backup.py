@@ -20,6 +20,7 @@ from typing import BinaryIO
 from peernode.protocol.core.blob_format import BlobRef, unpack_chunk_list
 from peernode.protocol.replica.store import CorruptRow
 
+from ..bridges.sql_keep.sent_format import IMAGE_PREFIX, unpack_image
 from ..client import PeernodeError
 from ..client.calls.requests import RpcRequest
 from ..client.transport.channel import Channel
@@ -152,15 +153,18 @@ def add_chunks(
 ) -> None:
     """Add all intact chunks to the archive, and report the keys whose blobs are incomplete.
 
-    Chunks that no entry names are included, because an undecided transaction may need them.
+    Chunks that no entry names are included, because an undecided transaction may need them. A base image of
+    `sql keep --send-only` that has not arrived is no failure if the node has another, which `sql recover` then uses.
     """
-    saved: set[tuple[int, bytes]] = set()
+    saved, damaged = set[tuple[int, bytes]](), set[int]()
     for keyspace in files.keyspaces():
         for chunk_hash in files.hashes(keyspace):
-            with suppress(CorruptChunk):  # it is reported below if a key needs it
+            try:
                 if (data := files.read(keyspace, chunk_hash)) is not None:
                     archive.add_bytes(f"chunks/{keyspace}/{chunk_hash.hex()}", data)
                     saved.add((keyspace, chunk_hash))
+            except CorruptChunk:  # it is reported below if a key needs it
+                damaged.add(keyspace)
 
     def is_saved(keyspace: int, ref: BlobRef) -> bool:
         with suppress(CorruptChunk, ValueError):
@@ -168,10 +172,27 @@ def add_chunks(
                 return all((keyspace, chunk.hash) in saved for chunk in unpack_chunk_list(listed))
         return False
 
+    incomplete, databases = list[tuple[int, bytes]](), set[int]()
     for (keyspace, key), refs in read_referrers(reader):
         if not all(is_saved(keyspace, ref) for ref in refs or ()):
+            incomplete.append((keyspace, key))
+        elif refs and is_base_image(reader, keyspace, key):
+            databases.add(keyspace)
+    for keyspace, key in incomplete:
+        if keyspace in databases and keyspace not in damaged and is_base_image(reader, keyspace, key):
+            name = key.decode(errors="replace")
+            report.notes.append(
+                f"the base image {name!r} has not arrived, so its database may be an earlier version"
+            )
+        else:
             reason = "its large value is damaged, or has not reached this node yet"
             report.skip(Skipped(key, reason, is_failure=True))
+
+
+def is_base_image(reader: StoreReader, keyspace: int, key: bytes) -> bool:
+    """Return whether a key is the record of an epoch of `sql keep --send-only`."""
+    entry = reader.get(keyspace, key) if key.startswith(IMAGE_PREFIX) else None
+    return entry is not None and unpack_image(entry.value or b"") is not None
 
 
 def restore_node(context: Context, source: str, data_dir: Path | None) -> int:

@@ -75,6 +75,9 @@ def save_sent_database(node: Client, keyspace: str, saver: KeyspaceSaver, report
             saver.add(Item(epoch.key(count), value, ""))
             count += 1
         if count == epoch.head.end:
+            if gap := store.gap():
+                text = f"only an earlier version of the database is saved, because {gap}"
+                report.skip(Skipped(keyspace.encode(), text, is_failure=True))
             return True
     text = "this node lacks a part of the database's current version; check `peernode sync status`"
     report.skip(Skipped(keyspace.encode(), text, is_failure=True))

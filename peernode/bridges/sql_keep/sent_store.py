@@ -7,6 +7,7 @@ as a head record, a base image and a page log, so that copies are fetched and up
 from __future__ import annotations
 
 import heapq
+import math
 import zlib
 from array import array
 from collections.abc import Callable, Iterator
@@ -43,6 +44,8 @@ READ_BATCH_MAX = 64
 """Records that are requested at once."""
 AUDITED_RECORDS_PER_S, AUDITED_BYTES_PER_S = 100, 100_000
 """The average rate at which a log is read again to find damage. It takes less than 1% of a core."""
+GAP_INTERVAL_S, GAP_LASTING_S = 60.0, 2.0
+"""How often a copy looks for a gap in the log, and how soon it looks again when it has found one."""
 
 
 def open_page_store(node: Client, keyspace: str) -> PageStore:
@@ -112,6 +115,8 @@ class SentStore(PageStore):
         self._epochs: list[Epoch] = []
         self._decoded: tuple[Epoch, int, PageCache] | None = None
         """Where `read_log` has stopped, so that it can continue from there."""
+        self._gaps, self._gap_due_s = ("", ""), -math.inf
+        """The last two results of `gap` in `lasting_gap`, and when it looks again."""
 
     def epochs(self) -> list[Epoch]:
         """Read what has changed, and return the stored epochs, the one with the highest fence first."""
@@ -171,6 +176,13 @@ class SentStore(PageStore):
         if (key := current.key(current.records)) in damaged or current.records < end:
             return f"the record {key.decode(errors='replace')!r} of the log is missing or damaged"
         return ""
+
+    def lasting_gap(self, now_s: float) -> str:
+        """Return a `gap` that was found twice in a row, and so is no mere reordering. This is rate-limited."""
+        if now_s >= self._gap_due_s:
+            self._gaps = self._gaps[1], self.gap()
+            self._gap_due_s = now_s + self.audit_rest_s + (GAP_LASTING_S if self._gaps[1] else GAP_INTERVAL_S)
+        return self._gaps[0] if self._gaps[0] == self._gaps[1] else ""
 
     def has_image(self, epoch: Epoch) -> bool:
         return self.blobs().state(epoch.base.ref).is_complete
