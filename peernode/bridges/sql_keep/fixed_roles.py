@@ -267,10 +267,18 @@ class ReceivingLoop:
                 ):
                     while not self._bridge.is_stopped:
                         self._bridge.log_state(update_copy(self._local, self._store))
+                        self._report_gap()
                         self._await_change(changes)
             with suppress(OSError, sqlite3.DatabaseError, FileTampered, PeernodeError):
                 self._local.refresh()
                 self._local.file.set_read_only(False)  # leave an ordinary, writable database behind
+
+    def _report_gap(self) -> None:
+        gap = self._store.lasting_gap(time.monotonic()) if isinstance(self._store, SentStore) else ""
+        problem = (
+            f"{self._local.file.path.name} may be outdated, because {gap}; a running sender repairs that"
+        )
+        self._bridge.warn("gap", problem if gap else "")
 
     def _await_change(self, changes: Changes) -> None:
         until_s = time.monotonic() + CHECK_INTERVAL_S

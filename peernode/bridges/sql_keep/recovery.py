@@ -7,6 +7,7 @@ import tempfile
 import time
 from collections.abc import Iterable
 from functools import reduce
+from itertools import takewhile
 from operator import xor
 from pathlib import Path
 
@@ -108,18 +109,20 @@ def write_database(
 def await_image(store: SentStore, listener: ProgressListener) -> str:
     """Wait until this node has the sender's latest base image, which is a full copy of the database.
 
-    Returns the reason if the transfer stalls, and an empty string if the image is complete or there is none.
+    Returns the reason if the transfer stalls, and an empty string if the image is complete or there is none. An
+    earlier image that is still arriving is awaited even then, because the latest may be lost with its sender.
     """
     bytes_held, progress_s = 0, time.monotonic()
     while epochs := store.epochs():
-        state = store.blobs().state(epochs[0].base.ref, wait_s=5 * POLL_S)
-        if state.is_complete:
+        states = (store.blobs().state(it.base.ref, wait_s=2 * POLL_S) for it in epochs)
+        if not (awaited := list(takewhile(lambda it: not it.is_complete, states))):
             break
-        if state.bytes_held != bytes_held:
-            bytes_held, progress_s = state.bytes_held, time.monotonic()
+        if (held := sum(it.bytes_held for it in awaited)) != bytes_held:
+            bytes_held, progress_s = held, time.monotonic()
+        state = next((it for it in awaited if not it.error), awaited[0])
         if time.monotonic() - progress_s > (CATCH_UP_S if state.error else ARRIVAL_STALL_S):
             return state.error or "its transfer makes no progress"
-        listener(Transfer("receiving", bytes_held, state.size - bytes_held))
+        listener(Transfer("receiving", state.bytes_held, state.size - state.bytes_held))
     return ""
 
 

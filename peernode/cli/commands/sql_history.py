@@ -210,7 +210,7 @@ def recover_current(
         page_store, warnings = open_page_store(node, keyspace), list[str]()
         if take_over and not page_store.has_sender:
             raise invalid_error(f"the keyspace {keyspace!r} has failover, and no sender", "omit --take-over")
-        absent: list[str] = []
+        absent, notes = list[str](), list[str]()
         if isinstance(page_store, SentStore):  # there are no voters to ask
             caught_up = catch_up(node, context.output, [])
             warnings += (it["reason"] for it in awaited_parts(caught_up))
@@ -226,6 +226,8 @@ def recover_current(
                     code="unavailable",
                     hint="check `peernode sync status`, and try again",
                 )
+            notes += [f"a later version has not arrived: {why}"] * bool(why)
+            warnings += filter(None, [page_store.gap()])
         try:
             head = page_store.head(quorum=True)
         except PeernodeError as error:
@@ -248,7 +250,7 @@ def recover_current(
             write_sidecar(target, successor_state(node.status()["cluster_id"], keyspace, head))
             SenderFiles(target.resolve()).forget()
     warnings = [f"the cluster may have a later version than this node: {it}" for it in warnings]
-    notes = [f"the sender {head.writer} cannot be reached, and may have later changes"] * (
+    notes += [f"the sender {head.writer} cannot be reached, and may have later changes"] * (
         head.writer in absent
     )
     return {"at_ms": head.at_ms, "degraded": bool(warnings), "warnings": warnings + notes}
