@@ -152,7 +152,7 @@ def damage(world: World, leaf: Host, member: Host, key: Key) -> None:
     require(all(world.read(it, key) == held[it] for it in held), f"only copy: a leaf has dropped {key}")
     if writers:
         world.until(lambda: row not in member.disk.unreadable, 20, f"only copy: {key} stays damaged")
-        require(world.read(member, key) == values, f"only copy: {key} is mended with another version")
+        require(world.read(member, key) == values, f"only copy: {key} is repaired with another version")
     else:
         world.put(member, key, seen=values)
         world.until(lambda: row not in member.disk.unreadable, 20, f"converges: {key} stays damaged")
