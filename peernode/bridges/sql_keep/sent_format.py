@@ -38,6 +38,8 @@ RANDOM_BITS, TERM_SHIFT, FENCE_LIMIT = 24, 52, 1 << 63
 From its highest bits down, a fence has a term that each takeover raises, a counter of epochs, and a random number
 that distinguishes the epochs of two clones.
 """
+FENCE_CEILING = FENCE_LIMIT - (1 << 48)
+"""Too few fences are left above this one, so a successor deletes such epochs before it begins its own."""
 
 TIME_LIMIT_MS, WORD_LIMIT, CHECKSUM_LIMIT, WRITER_CHARS_MAX = 1 << 45, 1 << 32, 1 << 64, 256
 

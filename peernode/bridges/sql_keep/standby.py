@@ -26,6 +26,7 @@ from .page_fetcher import PageFetcher
 from .page_patch import PagePatch
 from .page_store import PageStore
 from .raw_file_writer import rename
+from .sent_format import FENCE_CEILING
 from .tamper_detection import FileTampered, QuietPeriod
 from .transfer import Transfer, TransferCancelled
 
@@ -276,7 +277,11 @@ class LocalCopy:
         It can be older if the deletes of an old epoch have arrived before the new image.
         """
         received = self._find_ancestor(head) if self._page_store.has_sender else None
-        if received is None or received[:2] <= head.snapshot[:2]:
+        if (
+            received is None
+            or received[:2] <= head.snapshot[:2]
+            or received.fence >= FENCE_CEILING > head.fence
+        ):
             self._ahead_since_s = None
             self.problems.pop("ahead", None)
             return False
