@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import json
 import os
+import time
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import count
 from pathlib import Path
 
 from ...limits import SENT_VERSIONS_SAVED_MAX, WRITER_TERMS_KEPT
@@ -21,13 +23,19 @@ from ..database_lock import sender_directory
 from ..sqlite_sharing import saved_copy_path
 from .page_checksums import FileHead
 from .passive.file_mark import FileMark
-from .sent_format import RANDOM_BITS, TERM_SHIFT
+from .sent_format import FENCE_CEILING, FENCE_LIMIT, RANDOM_BITS, TERM_SHIFT
 from .standby import sidecar_path
 from .wal import write_all
 
 SECTOR_BYTES = 512
 SAVED_NAME_CHARS_MAX = 50
 TEMPORARY_PREFIX = ".temporary-"
+LARGER_SUFFIX = "-larger"
+"""Ends the name of a saved version that was merely larger than the file which replaced it."""
+NOTICE_S = 86_400
+"""How long such a version is reported, and one that could not be saved."""
+TAKEOVERS_LEFT_MIN = 256
+"""A takeover skips to the next term, unless that leaves too few fences for this many more such steps."""
 
 
 @dataclass
@@ -48,19 +56,40 @@ class SenderState:
     saved_total: int | None = None
     """The checksum of the cluster's version that was last saved."""
     saved_names: list[str] = field(default_factory=list)
+    term_start: int = 0
+    """The offset of the first own fence within `term`. It is 0 unless the terms are used up."""
+    seen: dict[int, int] = field(default_factory=dict)
+    """For the fence of each epoch that was taken over, the number of records that were recovered or saved."""
+
+    @property
+    def floor(self) -> int:
+        """The fence below which all epochs have been taken over."""
+        return (self.term << TERM_SHIFT) + self.term_start
+
+    def begin_term(self, fence: int) -> None:
+        """Take over the epochs up to `fence`. The floor becomes `FENCE_LIMIT` if too few fences are left."""
+        floor = min(
+            (fence >> TERM_SHIFT) + 1 << TERM_SHIFT, fence + (FENCE_LIMIT - fence) // TAKEOVERS_LEFT_MIN
+        )
+        self.term, self.term_start = divmod(floor if fence < FENCE_CEILING else FENCE_LIMIT, 1 << TERM_SHIFT)
+
+    def has_seen(self, fence: int, records: int) -> bool:
+        """Return whether this sender has written, recovered or saved an epoch up to this many records."""
+        return records <= max(self.sent.get(fence, -1), self.seen.get(fence, -1))
 
     def may_replace(self, fence: int, records: int) -> bool:
         """Return whether an epoch with this many records is this sender's own, or one that it has taken over."""
-        return fence >> TERM_SHIFT < self.term or records <= self.sent.get(fence, -1)
+        return fence < self.floor or records <= self.sent.get(fence, -1)
 
     def owns(self, fence: int) -> bool:
-        return fence in self.sent and fence >> TERM_SHIFT >= self.term
+        return fence in self.sent and fence >= self.floor
 
     def add_epoch(self, random_bits: int, stored: set[int]) -> int:
         """Return the fence of a new epoch. Old ones are forgotten unless they are still `stored`."""
-        fence = (max([self.term << TERM_SHIFT, *self.sent]) >> RANDOM_BITS) + 1 << RANDOM_BITS | random_bits
+        fence = (max([self.floor, *self.sent]) >> RANDOM_BITS) + 1 << RANDOM_BITS | random_bits
         kept = stored.union(sorted(self.sent)[-WRITER_TERMS_KEPT:])
         self.sent = {it: records for it, records in self.sent.items() if it in kept} | {fence: 0}
+        self.seen = {it: records for it, records in self.seen.items() if it in stored}
         return fence
 
 
@@ -96,7 +125,9 @@ class SenderFiles:
     def load(self) -> SenderState | None:
         """Return the state of a database that has been sent, or None for any other."""
         states = filter(None, map(_read_state, (self._state_path, self._sidecar)))
-        return max(states, key=lambda it: (it.term, max(it.sent.items(), default=())), default=None)
+        return max(
+            states, key=lambda it: (it.floor % FENCE_LIMIT, max(it.sent.items(), default=())), default=None
+        )
 
     def load_for(self, owner: str) -> SenderState | None:
         """Return the state for the keyspace `owner`, or that of a database which was moved to this path."""
@@ -123,41 +154,89 @@ class SenderFiles:
             write_sidecar(self._database, state)
         else:
             self.create_directory()
-            _write_state(self._state_path, vars(state))
+            _write_state(self._state_path, _fields_of(state))
 
     def saved_paths(self, state: SenderState) -> list[Path]:
         """Return the saved versions that the operator has not removed. Version 0.5 put them next to the database."""
         places = self.directory, self._database.parent
         return [path for name in state.saved_names for it in places if os.access(path := it / name, os.F_OK)]
 
-    def new_saved_path(self) -> Path:
-        return saved_copy_path(self.directory / self._database.name[-SAVED_NAME_CHARS_MAX:])
+    def reported_paths(self, state: SenderState) -> list[Path]:
+        """Return the saved versions that the operator should still look at."""
+        return [it for it in self.saved_paths(state) if not it.name.endswith(LARGER_SUFFIX) or _is_recent(it)]
+
+    @property
+    def has_unsaved(self) -> bool:
+        """Whether a version was replaced within `NOTICE_S` that should have been saved."""
+        return _is_recent(self.directory / "unsaved")
+
+    def note_unsaved(self) -> None:
+        (self.directory / "unsaved").touch()
 
     @property
     def previous_path(self) -> Path:
         """The latest version that was replaced without a sign of trouble, but also without proof of succession."""
         return self.directory / "previous.db"
 
-    def add_saved(self, state: SenderState, path: Path) -> None:
-        """Record that a version was saved at `path`.
+    def has_place(self, state: SenderState) -> bool:
+        """Return whether one more version can be saved at the cost of none, or of one that was merely larger."""
+        return (
+            sum(not it.name.endswith(LARGER_SUFFIX) for it in self.saved_paths(state))
+            < SENT_VERSIONS_SAVED_MAX
+        )
 
-        If `SENT_VERSIONS_SAVED_MAX` exist already, the latest of them is deleted, to spare the disk.
+    def add_saved(self, state: SenderState, version: Path, *, is_larger: bool) -> Path:
+        """Give a temporary version its lasting name, and return that.
+
+        If `SENT_VERSIONS_SAVED_MAX` exist already, the least important one is deleted, to spare the disk: one that is
+        no longer reported, or else one that was merely larger, or else the latest.
         """
-        earlier = [it for it in self.saved_paths(state) if it != path]
-        if len(earlier) >= SENT_VERSIONS_SAVED_MAX and os.access(earlier[-1].parent, os.W_OK):
-            earlier.pop().unlink()
+        earlier, reported = self.saved_paths(state), self.reported_paths(state)
+        if len(earlier) >= SENT_VERSIONS_SAVED_MAX:
+            spare = min(
+                reversed(earlier), key=lambda it: (it in reported, not it.name.endswith(LARGER_SUFFIX))
+            )
+            if os.access(spare.parent, os.W_OK):
+                spare.unlink()
+                earlier.remove(spare)
+        path = saved_copy_path(self.directory / self._database.name[-SAVED_NAME_CHARS_MAX:])
+        if is_larger:
+            names = (Path(f"{path}-{it}{LARGER_SUFFIX}") for it in count(1))
+            path = next(it for it in names if not it.exists())
+        version.rename(path)
+        sync_directory(self.directory)
         state.saved_names = [it.name for it in (*earlier, path)]
+        return path
 
 
 def write_sidecar(database: Path, state: SenderState) -> None:
     """Store the state next to the database, without the fields that version 0.5 rejects. Raises OSError."""
-    fields = {name: it for name, it in vars(state).items() if name not in ("mark", "was_missing")}
+    fields = {name: it for name, it in _fields_of(state).items() if name not in ("mark", "was_missing")}
     _write_state(sidecar_path(database), fields)
 
 
-def successor_state(cluster_id: str, keyspace: str, head: FileHead) -> SenderState:
-    """Return the state of a file that was recovered from the version `head`, and takes over from its sender."""
-    return SenderState(f"{cluster_id} {keyspace}", (head.fence >> TERM_SHIFT) + 1, {}, saved_total=head.total)
+def successor_state(cluster_id: str, keyspace: str, head: FileHead, fence: int = 0) -> SenderState:
+    """Return the state of a file that was recovered from the version `head`, and takes over from its sender.
+
+    `fence` is the highest one in the keyspace, which may belong to a restart or to an unfinished upload.
+    """
+    state = SenderState(f"{cluster_id} {keyspace}", 0, {}, saved_total=head.total)
+    state.begin_term(max(fence, head.fence))
+    return state
+
+
+def _is_recent(path: Path) -> bool:
+    with suppress(FileNotFoundError):
+        return abs(time.time() - path.stat().st_mtime) < NOTICE_S
+    return False
+
+
+def _fields_of(state: SenderState) -> dict[str, object]:
+    """Return the stored form. Version 0.5 rejects new fields, so two are kept in `sent` under keys below 1."""
+    extras = {-fence: records for fence, records in state.seen.items()}
+    extras |= {0: state.term_start} if state.term_start else {}
+    fields = {name: it for name, it in vars(state).items() if name not in ("seen", "term_start")}
+    return fields | {"sent": extras | state.sent}
 
 
 def _read_state(path: Path) -> SenderState | None:
@@ -165,7 +244,10 @@ def _read_state(path: Path) -> SenderState | None:
         return None
     with suppress(FileNotFoundError, ValueError, TypeError, AttributeError):
         state = SenderState(**json.loads(path.read_bytes()))
-        state.sent = {int(fence): int(records) for fence, records in state.sent.items()}
+        counts = {int(fence): int(records) for fence, records in state.sent.items()}
+        state.sent = {fence: records for fence, records in counts.items() if fence > 0}
+        state.seen = {-fence: records for fence, records in counts.items() if fence < 0}
+        state.term_start = counts.get(0, 0)
         state.mark = FileMark(*state.mark) if state.mark else None
         return state
     return None

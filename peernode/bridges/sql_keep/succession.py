@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from enum import Enum, auto
 from pathlib import Path
 
-from ...client import PeernodeError
+from ...client import NotAllowed, PeernodeError
 from ...system.disk_usage import disk_usage
 from ..history_space import NO_SPACE
 from ..main_loop import Bridge
@@ -25,11 +26,12 @@ from .page_checksums import SCHEMA_COOKIE_OFFSET, FileHead, PageChecksums, heade
 from .page_collections import PageSet
 from .page_fetcher import PageFetcher
 from .page_patch import PagePatch
+from .passive.file_mark import FileMark
 from .passive.reader import PassiveFile
-from .passive.spool import Spool
+from .passive.spool import SparingPatch, Spool, check_room
 from .recovery import ordinary_header
 from .sender_state import SenderFiles, SenderState
-from .sent_format import RANDOM_BITS, TERM_SHIFT
+from .sent_format import FENCE_CEILING, FENCE_LIMIT, RANDOM_BITS, TERM_SHIFT
 from .sent_store import Epoch, SentStore
 
 DAMAGE_CHECK_REST = 20
@@ -38,10 +40,30 @@ PRECAUTION_ROOM = 4
 """A version is kept as a mere precaution only if the disk has this many times its size free."""
 
 
+class Sign(Enum):
+    """What suggests that a file is older than the cluster's version."""
+
+    SMALLER = auto()
+    """It has fewer pages or rows, as it also has after an ordinary delete."""
+    GONE_BACK = auto()
+    """It equals an earlier version, has another page size, or has other rows in place of the last ones."""
+
+
 class SendingRefused(PeernodeError):
     """The file must not replace the cluster's version until the operator has decided."""
 
     code = "conflict"
+
+
+class EpochStore(SentStore):
+    """Presents one epoch as the current one, so that its version can be read after another has superseded it."""
+
+    def __init__(self, bridge: Bridge, epoch: Epoch) -> None:
+        super().__init__(bridge.node, bridge.keyspace)
+        self._epochs = [epoch]
+
+    def epochs(self) -> list[Epoch]:
+        return self._epochs
 
 
 class Succession:
@@ -56,7 +78,12 @@ class Succession:
         self.state = self._files.load_for(owner) or SenderState(owner, 0, {})
         self._may_have_lost_state = True
         file.mark = self.state.mark
-        self._rival, self._is_unsaved = "", False
+        self._rival = self._unsaved = ""
+        self._was_current = False
+        self._saved: dict[int, Path] = {}
+        """By the fence of an epoch that was taken over, the version of it that this process has saved."""
+        self._outdated: FileMark | None = None
+        """The file that was last found to lack rows of the cluster's version."""
         self._intact_total: int | None = None
         self._damaged_total: int | None = None
         self._check_due_s = 0.0
@@ -67,13 +94,13 @@ class Succession:
         saved = [
             f"{self._file.path.name} may be older than the cluster's version, which it has replaced; "
             f"that version is saved in {it}: delete that file if you do not need it"
-            for it in self._files.saved_paths(self.state)
+            for it in self._files.reported_paths(self.state)
         ]
         unsaved = (
             f"{self._file.path.name} may be older than the cluster's version, which it has replaced and which could "
-            "not be saved; if you need that version, use `sql recover --before` on a copy; then restart this command"
+            "not be saved; if you need that version, use `sql recover --before` on a copy"
         )
-        return [it for it in (self._rival, *saved, unsaved * self._is_unsaved) if it]
+        return [it for it in (self._rival, self._unsaved, *saved, unsaved * self._files.has_unsaved) if it]
 
     def save_state(self) -> None:
         self._files.save(self.state)
@@ -84,28 +111,124 @@ class Succession:
         Raises `SendingRefused` if it may not.
         """
         self._check_rivals(epochs)
-        return (self.is_admitted and not self._file.is_suspect) or self._admit(epochs)
+        if not ((self.is_admitted and not self._file.is_suspect) or self._admit(epochs)):
+            return False
+        if self.state.floor >= FENCE_LIMIT:
+            self._reclaim_fences(epochs)
+        self._unsaved = ""
+        if any(map(self._store.has_image, self._unseen(epochs))) and self._has_current_view():
+            self._save_unseen(self._store.epochs())
+        return True
+
+    def prepare_deletion(self) -> bool:
+        """Save the versions that were taken over unseen. Return False if this node may lack some, so none may go.
+
+        Afterwards, `SenderState.has_seen` tells which epochs may be deleted. Those of this process need no new view.
+        """
+        if not self._was_current or any(not self.state.owns(it.fence) for it in self._store.epochs()):
+            if not self._has_current_view():
+                return False
+            self._save_unseen(self._store.epochs())
+        self._was_current = True
+        return True
 
     @contextmanager
-    def fetched(self, head: FileHead, local: PageChecksums) -> Iterator[PagePatch | None]:
-        """Yield the pages in which a version differs from `local`, or None if this node cannot supply them."""
+    def fetched(
+        self, head: FileHead, local: PageChecksums, store: SentStore | None = None
+    ) -> Iterator[PagePatch | None]:
+        """Yield the pages in which a version differs from `local`, or None if they are missing or have no room."""
         with (
-            PagePatch(local, self._files.temporary("version"), is_for_copy=False) as patch,
-            PageFetcher(self._store, patch, self._file.on_progress) as fetcher,
+            SparingPatch(local, self._files.temporary("version")) as patch,
+            PageFetcher(store or self._store, patch, self._file.on_progress) as fetcher,
         ):
-            yield patch if fetcher.fetch(head) else None
+            matched = None
+            with _unless_full():
+                matched = fetcher.fetch(head)
+            yield patch if matched else None
+
+    def _has_current_view(self) -> bool:
+        """Return whether this node has compared its keys with a member that it reaches, and lacks none."""
+        node = self._bridge.node
+        if self._store.is_cut_off() or is_behind(node, allows_lag=True):
+            return False
+        try:
+            peers = [it for it in node.sync_status()["peers"] if it["state"] == "alive"]
+        except NotAllowed:
+            return True
+        is_compared = not peers or any(it.get("compared", True) for it in peers)
+        return is_compared and not any(it["behind"] for it in peers)
+
+    def _unseen(self, epochs: list[Epoch]) -> list[Epoch]:
+        state = self.state
+        return [it for it in epochs if it.fence < state.floor and not state.has_seen(it.fence, it.records)]
+
+    def _save_unseen(self, epochs: list[Epoch]) -> None:
+        """Save the last version of each epoch that was taken over, unless the file has come from that version.
+
+        An epoch that cannot be saved stays unseen, and therefore in the cluster.
+        """
+        state = self.state
+        for epoch in self._unseen(epochs):
+            if state.has_seen(epoch.fence, epoch.records):  # a later epoch has inherited it
+                continue
+            if epoch.head.total in (state.saved_total, self._file.checksums.total) or self._save_epoch(epoch):
+                for _, fence, records in (*epoch.image.inherited, (epoch.id, epoch.fence, epoch.records)):
+                    state.seen[fence] = max(records, state.seen.get(fence, 0))
+                self.save_state()
+
+    def _save_epoch(self, epoch: Epoch) -> bool:
+        """Save the last version of an epoch in place of an earlier one. Return whether that was possible."""
+        if not self._store.has_image(epoch):
+            return False
+        earlier = self._saved.get(epoch.fence)
+        store = EpochStore(self._bridge, epoch)
+        has_place = earlier or self._files.has_place(self.state)
+        version = self._write_version(epoch.head, store) if has_place else None
+        if version is None:
+            self._unsaved = (
+                f"the keyspace {self._bridge.keyspace!r} keeps a version from {epoch.head.writer} that "
+                f"{self._file.path.name} may lack, until it can be saved; check for room in {self._files.directory}"
+            )
+            return False
+        if earlier:
+            earlier.unlink(missing_ok=True)
+        self._saved[epoch.fence] = self._report_saved(version)
+        return True
+
+    def _reclaim_fences(self, epochs: list[Epoch]) -> None:
+        """Save and delete the epochs that leave no fence for a successor, and then begin a term above the others.
+
+        Only a forged state leads here. Such an epoch goes even if it cannot be saved, or it would block for ever.
+        Raises a retryable PeernodeError, because the epochs must be read again.
+        """
+        state = self.state
+        if self._has_current_view():
+            epochs = self._store.epochs()
+            if blocking := [it for it in epochs if max(it.fences) >= FENCE_CEILING]:
+                self._save_unseen(blocking)
+                if self._unseen(blocking):
+                    self._files.note_unsaved()
+                fences = {it.fence for it in blocking}
+                self._store.delete(lambda fence, _: fence in fences or fence >= FENCE_CEILING)
+            else:
+                state.seen |= {it: records for it, records in state.sent.items() if it < FENCE_CEILING}
+                state.sent = {}
+                state.begin_term(highest_fence(epochs))
+                self.save_state()
+        raise PeernodeError("removing the versions of a sender that has used up all terms", retryable=True)
 
     def _check_rivals(self, epochs: list[Epoch]) -> None:
         """Handle the epochs that another sender has written: take over, raise `SendingRefused` or report a problem.
 
         Of two senders, only the one with the highest fence continues.
         """
-        rivals = [it for it in epochs if not self.state.may_replace(it.fence, it.records)]
+        state = self.state
+        rivals = [it for it in epochs if not state.may_replace(it.fence, it.records)]
         self._rival = ""
         if rivals and self._file.has_data and (self.may_take_over or self._continues_own(epochs[0])):
-            if self.may_take_over:
-                self._save_current()
-            self._take_over(epochs[0])
+            if not self.may_take_over:
+                state.saved_total = epochs[0].head.total
+            self._take_over(epochs)
         elif rivals:
             text = (
                 f"the keyspace {self._bridge.keyspace!r} has changes from {rivals[0].head.writer} that "
@@ -123,7 +246,7 @@ class Succession:
             return False
         if self.state.sent and epoch.fence >> TERM_SHIFT > self.state.term:  # another file has taken over
             return False
-        if self._store.is_cut_off() or is_behind(self._bridge.node) or not self._store.has_image(epoch):
+        if not (self._has_current_view() and self._store.has_image(epoch)):
             return False
         is_continued = file.checksums.total == head.total
         may_be_later = not (self.state.sent or file.checksums.total in epoch.totals or is_older(file, head))
@@ -131,18 +254,17 @@ class Succession:
             if is_continued := has_all_rows(copy, version):
                 self._keep_previous(version, "has lost its sender's state, but no row")
             elif is_continued := has_all_rows(copy, version, allows_updates=True):
-                self._report_saved(version, head)
+                self._report_saved(version)
             else:
                 version.unlink()
         self._may_have_lost_state = False
         return is_continued
 
-    def _take_over(self, epoch: Epoch) -> None:
-        self.state.term = max(self.state.term, epoch.fence >> TERM_SHIFT) + 1
+    def _take_over(self, epochs: list[Epoch]) -> None:
+        self.state.begin_term(max(self.state.floor, highest_fence(epochs), *self.state.sent))
         self.state.is_refused = self.state.was_missing = False
-        self.state.saved_total = epoch.head.total
         self.save_state()
-        self._bridge.log(f"taking over the keyspace {self._bridge.keyspace!r} from {epoch.head.writer}")
+        self._bridge.log(f"taking over the keyspace {self._bridge.keyspace!r} from {epochs[0].head.writer}")
 
     def _admit(self, epochs: list[Epoch]) -> bool:
         file, state = self._file, self.state
@@ -166,22 +288,52 @@ class Succession:
             file.mark and state.mark and file.mark.is_same_file(state.mark)
         )
         is_old = state.is_refused or is_new_file or (state.owns(epoch.fence) and is_older(file, head))
+        if is_old and file.has_data and not self.may_take_over and self._has_all_rows_of(head):
+            return
         if not file.has_data or (is_old and not self.may_take_over):
             self._remember_refusal()
             raise self._refusal(f"{file.path.name} is missing, empty or older than the cluster's version")
-        if state.saved_total == head.total:
+        is_foreign = epoch.records > state.sent.get(epoch.fence, -1)  # `_save_unseen` looks after those
+        if is_foreign or state.saved_total == head.total:
             if file.is_suspect:
                 self._intact_copy()
-        elif is_old or file.is_suspect or self._has_gone_back(epoch):
+        elif not (is_old or file.is_suspect or (sign := self._sign_of_age(epoch)) is Sign.GONE_BACK):
+            self._check_unwatched_changes(epoch, is_smaller=sign is Sign.SMALLER)
+        else:
             copy = self._intact_copy()
             is_rebuilt = header_word(file.first_page, SCHEMA_COOKIE_OFFSET) > head.schema
             self._save_current(unless_within=copy if is_rebuilt else None)
-        elif state.mark is not None and state.mark.total != file.checksums.total:
+
+    def _has_all_rows_of(self, head: FileHead) -> bool:
+        """Return whether a file that seems old lacks no row of a version, which is then kept as a precaution.
+
+        A file that was recovered from a history has a new schema cookie. Each file is compared once.
+        """
+        mark = self._file.mark
+        if mark is None or (self._outdated and mark.is_same_file(self._outdated)):
+            return False
+        copy = None
+        with suppress(SendingRefused):  # the caller refuses it, and remembers that
+            copy = self._intact_copy()
+        if copy and (version := self._write_version(head)):
+            if has_all_rows(copy, version):
+                self._keep_previous(version, "was replaced by a file that lacks no row")
+                return True
+            version.unlink()
+            self._outdated = mark
+        self._spool.close()
+        return False
+
+    def _check_unwatched_changes(self, epoch: Epoch, *, is_smaller: bool) -> None:
+        mark = self.state.mark
+        if is_smaller:
+            self._keep_as_precaution(epoch.head, is_doubtful=True, is_smaller=True)
+        elif mark is not None and mark.total != self._file.checksums.total:
             if (is_later := self._has_last_change(epoch)) is False:
                 self._intact_copy()
                 self._save_current()
             else:
-                self._keep_as_precaution(head, is_doubtful=not is_later)
+                self._keep_as_precaution(epoch.head, is_doubtful=not is_later)
 
     def _has_last_change(self, epoch: Epoch) -> bool | None:
         """Return whether the file has the last change that was sent, or None if nothing shows that.
@@ -214,17 +366,21 @@ class Succession:
         if (state.was_missing, state.is_refused) != before:
             self.save_state()
 
-    def _keep_as_precaution(self, head: FileHead, *, is_doubtful: bool) -> None:
+    def _keep_as_precaution(self, head: FileHead, *, is_doubtful: bool, is_smaller: bool = False) -> None:
         """Keep the version before changes that no sender has watched, if there is room. Sending never waits for that.
 
-        If the file `is_doubtful` and lacks a row of that version, this is reported as a problem.
+        If the file `is_doubtful` and lacks a row of that version, this is reported as a problem. If the file
+        `is_smaller`, as after an ordinary delete, the report ends by itself.
         """
         has_room = disk_usage(self._files.directory).free > PRECAUTION_ROOM * head.pages * head.page_bytes
+        has_room &= not is_smaller or self._files.has_place(self.state)
         copy = self._intact_copy() if has_room and is_doubtful else None
         if not (has_room and (version := self._write_version(head))):
-            self._is_unsaved |= is_doubtful
+            if is_doubtful:
+                self._files.note_unsaved()
         elif is_doubtful and not (copy and has_all_rows(copy, version)):
-            self._report_saved(version, head)
+            self.state.saved_total = head.total
+            self._report_saved(version, is_larger=is_smaller)
         else:
             self._keep_previous(version, "has changed while it was not being sent")
 
@@ -236,11 +392,10 @@ class Succession:
         """Return a temporary copy of the snapshot, or None if there is no room. Refuses a damaged snapshot."""
         total, began_s = self._file.checksums.total, time.monotonic()
         if self._damaged_total is None or (total != self._damaged_total and began_s >= self._check_due_s):
-            try:
+            copy = None
+            with _unless_full():
                 copy = self._spool.hold_database()
-            except OSError as error:
-                if error.errno not in NO_SPACE:
-                    raise
+            if copy is None:
                 self._spool.close()
                 return None
             if total == self._intact_total or is_intact(copy):
@@ -251,21 +406,23 @@ class Succession:
             self._check_due_s = began_s + (time.monotonic() - began_s) * DAMAGE_CHECK_REST
         raise self._refusal(f"{self._file.path.name} is damaged")
 
-    def _has_gone_back(self, epoch: Epoch) -> bool:
-        """Return whether the file equals an earlier version, or seems to lack rows of the last one."""
+    def _sign_of_age(self, epoch: Epoch) -> Sign | None:
+        """Return what suggests that the file is older than the last version of `epoch`."""
         file, head = self._file, epoch.head
-        if file.page_bytes != head.page_bytes or len(file.checksums) < head.pages:
-            return True
-        if file.checksums.total in epoch.totals:
-            return True
+        if file.page_bytes != head.page_bytes or file.checksums.total in epoch.totals:
+            return Sign.GONE_BACK
+        if len(file.checksums) < head.pages:
+            return Sign.SMALLER
         with self.fetched(head, file.checksums) as patch:
             if patch is None:
-                return False
+                return None
             read = self._spool.hold(PageSet(it for it in patch.checksums if it <= head.pages))
             # A sidecar file shows a restored directory by itself, and a migration may rewrite any row.
             is_migrated = header_word(file.first_page, SCHEMA_COOKIE_OFFSET) != head.schema
             needs_rows = not (self._files.has_sidecar or is_migrated)
-            return holds_less(file, read, patch, head) or (needs_rows and lacks_last_rows(file, patch, head))
+            if needs_rows and lacks_last_rows(file, patch, head):
+                return Sign.GONE_BACK
+            return Sign.SMALLER if holds_less(file, read, patch, head) else None
 
     def _save_current(self, unless_within: Path | None = None) -> None:
         """Save the cluster's version if it differs from the file, and report that as a problem.
@@ -278,27 +435,32 @@ class Succession:
         if (saved := self._write_version(head)) is None:
             if not self.may_take_over:
                 raise self._refusal(f"{file.path.name} may be old, and the cluster's version cannot be saved")
+            self._files.note_unsaved()
         elif unless_within and has_all_rows(unless_within, saved):
             saved.unlink()
         elif unless_within and file.was_swapped and has_all_rows(unless_within, saved, allows_updates=True):
             self._keep_previous(saved, "was replaced by a compacted file")
         else:
-            self._report_saved(saved, head)
+            self.state.saved_total = head.total
+            self._report_saved(saved)
 
-    def _report_saved(self, version: Path, head: FileHead) -> None:
-        self._files.add_saved(self.state, saved := version.rename(self._files.new_saved_path()))
-        self.state.saved_total = head.total
+    def _report_saved(self, version: Path, *, is_larger: bool = False) -> Path:
+        saved = self._files.add_saved(self.state, version, is_larger=is_larger)
         self.save_state()
         self._bridge.log(f"the cluster's version, which {self._file.path.name} replaces, is saved in {saved}")
+        return saved
 
-    def _write_version(self, head: FileHead) -> Path | None:
-        """Write a version as a temporary database. Return None if this node cannot supply it."""
+    def _write_version(self, head: FileHead, store: SentStore | None = None) -> Path | None:
+        """Write a version as a temporary database. Return None if this node cannot supply it, or has no room."""
         (path := self._files.temporary("saved")).unlink(missing_ok=True)
-        with self.fetched(head, PageChecksums()) as patch:
-            if patch is None:
-                return None
-            patch.install(path, ordinary_header(patch.read(1), head), head.pages, lambda _: None)
-            return path
+        with _unless_full():
+            check_room(path.parent, head.pages * head.page_bytes, "saving a version")
+            with self.fetched(head, PageChecksums(), store) as patch:
+                if patch is not None:
+                    patch.check_space(max(0, head.pages - head.base_pages) * head.page_bytes)
+                    patch.install(path, ordinary_header(patch.read(1), head), head.pages, lambda _: None)
+                    return path
+        return None
 
     def _refusal(self, text: str) -> SendingRefused:
         hint = (
@@ -306,3 +468,18 @@ class Succession:
             "to replace that version with this file, pass --take-over"
         )
         return SendingRefused(f"not sending, because {text}", hint=hint)
+
+
+def highest_fence(epochs: list[Epoch]) -> int:
+    """Return the fence that a successor must exceed, so that both senders and copies prefer its epochs."""
+    return max((max(it.fences) for it in epochs), default=0)
+
+
+@contextmanager
+def _unless_full() -> Iterator[None]:
+    """End the block quietly if the disk has no room for it."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in NO_SPACE:
+            raise

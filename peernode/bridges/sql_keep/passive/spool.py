@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from ....limits import KEPT_FILE_FREE_BYTES_MIN
 from ....system.disk_usage import disk_usage
 from ....text.progress import size_text
-from ..page_checksums import ROLLBACK_MODE, PageReader, with_header
+from ..page_checksums import ROLLBACK_MODE, PageChecksums, PageReader, with_header
 from ..page_collections import PageMap, PageSet
+from ..page_patch import IN_MEMORY_BYTES, PageChunk, PagePatch
 from ..transfer import with_progress
 from ..wal import write_all
 from . import recent_pages
@@ -59,7 +61,11 @@ class Spool:
         if size != self._page_bytes:
             self.close()
         stale = PageSet(it for it in numbers if self._checksums.get(it) != file.checksums.get(it))
-        self._check_space(size * sum(it not in self._checksums for it in stale))
+        check_room(
+            self._path.parent,
+            size * sum(it not in self._checksums for it in stale),
+            f"sending {file.path.name}",
+        )
         if self._descriptor is None:
             self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
             self._page_bytes = size
@@ -77,11 +83,38 @@ class Spool:
             raise NoSnapshot
         return self._descriptor
 
-    def _check_space(self, size: int) -> None:
-        needed, directory = size + min(size, KEPT_FILE_FREE_BYTES_MIN), self._path.parent
-        if size and disk_usage(directory).free < needed:
-            error = OSError(
-                f"sending {self._file.path.name} needs {size_text(needed)} of free space in {directory}"
-            )
-            error.errno = errno.ENOSPC
-            raise error
+
+def check_room(directory: Path, size: int, task: str) -> None:
+    """Raise OSError unless the application, which may share the disk, has room left after `size` more bytes.
+
+    It keeps an eighth of the disk or else `size`, up to `KEPT_FILE_FREE_BYTES_MIN`.
+    """
+    disk = disk_usage(directory)
+    needed = size + min(max(size, disk.total // 8), KEPT_FILE_FREE_BYTES_MIN)
+    if size and disk.free < needed:
+        error = OSError(f"{task} needs {size_text(needed)} of free space in {directory}")
+        error.errno = errno.ENOSPC
+        raise error
+
+
+class SparingPatch(PagePatch):
+    """The pages in which a version differs from a sender's file. Its temporary files obey `check_room`."""
+
+    def __init__(self, local: PageChecksums, path: Path) -> None:
+        super().__init__(local, path, is_for_copy=False)
+        self._directory = path.parent
+
+    def check_space(self, size: int) -> None:
+        check_room(self._directory, size, "comparing the file with the cluster's version")
+
+    def load_log(self, chunks: Iterable[PageChunk]) -> None:
+        super().load_log(self._checked(chunks))
+
+    def _checked(self, chunks: Iterable[PageChunk]) -> Iterator[PageChunk]:
+        total = 0
+        for chunk in chunks:
+            written = total if total > IN_MEMORY_BYTES else 0
+            total += sum(map(len, chunk.values()))
+            if total > IN_MEMORY_BYTES:
+                self.check_space(total - written)
+            yield chunk
