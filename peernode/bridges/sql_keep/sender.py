@@ -39,7 +39,6 @@ from .sender_state import SenderFiles
 from .sent_format import (
     IMAGE_PREFIX,
     RANDOM_BITS,
-    TERM_SHIFT,
     Commit,
     ImageRecord,
     LogRecord,
@@ -165,6 +164,8 @@ class Sender:
         """Once another node holds the image of `latest`, delete the epochs before it, also if they were refused."""
         if self._confirmed_fence == latest.fence or now_s < self._question_due_s:
             return
+        if not self._succession.prepare_deletion():
+            return
         first_s, longest_s = CONFIRMATION_DELAY_RANGE_S
         if self._bridge.is_on_leaf:  # which answers without traffic
             longest_s = first_s
@@ -172,7 +173,7 @@ class Sender:
         self._question_due_s = now_s + self._question_delay_s
 
         def is_obsolete(fence: int, count: int) -> bool:
-            return fence < latest.fence and self._state.may_replace(fence, count)
+            return fence < latest.fence and self._state.has_seen(fence, count)
 
         if self._store.is_held_elsewhere(latest):
             self._store.delete(is_obsolete)
@@ -218,7 +219,7 @@ class Sender:
             and not is_behind(self._bridge.node)
             and self._store.epochs() == epochs
         ):
-            self._id_prefix = b"t%x-" % (latest.fence >> TERM_SHIFT)
+            self._id_prefix = b"t%x-" % (self._state.term_start or self._state.term)
 
     def _free_id(self, epochs: list[Epoch], image: ImageRecord) -> bytes:
         """Return the first id under which the epoch of `image` overwrites no row that is needed.

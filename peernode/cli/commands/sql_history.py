@@ -19,6 +19,7 @@ from ...bridges.sql_keep.kept_files import keyspace_of_file
 from ...bridges.sql_keep.recovery import await_image, check_target, write_current, write_database
 from ...bridges.sql_keep.sender_state import SenderFiles, successor_state, write_sidecar
 from ...bridges.sql_keep.sent_store import SentStore, open_page_store
+from ...bridges.sql_keep.succession import highest_fence
 from ...bridges.sql_keep.tamper_detection import FileTampered
 from ...bridges.sql_keep.transfer import ProgressListener, show_progress
 from ...client import NoDaemon, NotFound, PeernodeError
@@ -245,9 +246,10 @@ def recover_current(
                 f"the keyspace {keyspace!r} has no complete database", hint="see `peernode sql status`"
             )
         head = write_current(page_store, head, target, listener)
-        if take_over:
+        if take_over and isinstance(page_store, SentStore):
+            fence = highest_fence(page_store.epochs())
             # Next to the file, a sender finds this whichever user and home it runs with.
-            write_sidecar(target, successor_state(node.status()["cluster_id"], keyspace, head))
+            write_sidecar(target, successor_state(node.status()["cluster_id"], keyspace, head, fence))
             SenderFiles(target.resolve()).forget()
     warnings = [f"the cluster may have a later version than this node: {it}" for it in warnings]
     notes += [f"the sender {head.writer} cannot be reached, and may have later changes"] * (

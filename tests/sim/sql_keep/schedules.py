@@ -96,8 +96,10 @@ def lost_machine(simulation):
     new.run()
     assert new.refusal is not None, "newest: a second sender has started"
     new.kill()
+    images = sum(key.startswith(b"image/") and bool(row.value) for key, row in new.node.rows.items())
     new.run(may_take_over=True)
-    assert new.saved_versions() == [saved], "newest: the old version was not saved"
+    assert saved in new.saved_versions(), "newest: the old version was not saved"
+    assert len(new.saved_versions()) <= images, "bounded: an epoch was saved twice"
     simulation.end(new)
     simulation.shop.write()
     simulation.settle(simulation.shop, new)

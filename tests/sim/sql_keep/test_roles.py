@@ -187,6 +187,7 @@ def forgets_a_refusal(patch):
 def replaces_without_saving(patch):
     """The cluster's version is not saved before a doubtful file replaces it."""
     patch.setattr(Succession, "_save_current", noop)
+    patch.setattr(Succession, "_save_epoch", lambda *_: True)
 
 
 @caught_by(scripts.older_file_from_an_earlier_epoch, "newest")
