@@ -1,0 +1,240 @@
+"""No sender deletes a version that it has not seen, none blocks its successor, and none fills the till's disk."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import time
+from pathlib import Path
+
+import pytest
+
+from peernode.bridges.database_lock import sender_directory
+from peernode.bridges.sql_keep.sent_store import SentStore
+from peernode.system.disk_usage import disk_usage
+
+from ..bridges.keep import dump, rows, write
+from ..harness.full_disk import small_disk
+from ..harness.leaves import await_empty_outbox, start_leaf
+from .test_bridges import Fleet, fleet  # noqa: F401 (a fixture)
+
+pytestmark = pytest.mark.rotating
+on_both = pytest.mark.parametrize("kind", ["leaf", "member"])
+
+
+class Shop:
+    """A hub with a copy of the keyspace "till", and a node "old" that sends three sales."""
+
+    def __init__(self, made: Fleet, kind: str) -> None:
+        self.fleet, self.kind, self.copy = made, kind, made.directory / "copy.db"
+        self.old, self.till = self.add("old", till="lww"), made.directory / "till.db"
+        write(self.till, "CREATE TABLE note (a); CREATE TABLE sale (id INTEGER PRIMARY KEY, receipt)")
+        sell(self.till, 3)
+        made.start("hub", "sql", "keep", self.copy, "-k", "till", "--receive-only")
+        self.sender = self.send("old", self.till)
+        self.await_copy(self.till)
+
+    def add(self, name: str, **policies: str):
+        if self.kind == "leaf":
+            return self.fleet.leaf(name, "write till", **policies)
+        return self.fleet.daemons(name).start("--seed", self.fleet.hub.address)
+
+    def restart(self, node) -> None:
+        start_leaf(node) if self.kind == "leaf" else node.start(listen=node.address)
+
+    def send(self, node: str, path: Path, *options: str):
+        return self.fleet.start(node, "sql", "keep", path, "-k", "till", "--send-only", *options)
+
+    def stop(self, sender) -> None:
+        self.fleet.bridges.remove(sender)
+        sender.stop()
+
+    def await_copy(self, path: Path) -> None:
+        self.fleet.wait_for(lambda: dump(self.copy) == dump(path))
+
+    def await_one_epoch(self) -> None:
+        with self.fleet.hub.connect() as node:
+            self.fleet.wait_for(lambda: len(SentStore(node, "till").epochs()) == 1)
+
+    def recover(self, node: str, name: str) -> Path:
+        path = self.fleet.directory / name
+        result = self.fleet.command(node, "sql", "recover", "-k", "till", "--to", path, "--take-over")
+        assert result.returncode == 0, result.stderr
+        return path
+
+    def directory(self, path: Path) -> Path:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("PEERNODE_HOME", str(self.fleet.daemons.home))
+            return sender_directory(path)
+
+    def saved(self, path: Path) -> list[object]:
+        return [dump(it) for it in self.directory(path).glob("*.lost-*")]
+
+    def health(self, node: str) -> str:
+        return self.fleet.command(node, "health").stdout
+
+
+def sell(path: Path, count: int, size: int = 40) -> None:
+    write(
+        path, "PRAGMA synchronous=OFF;" + f"INSERT INTO sale (receipt) VALUES (randomblob({size}));" * count
+    )
+
+
+@on_both
+def test_sales_after_a_prepared_takeover_are_saved(fleet: Fleet, kind: str) -> None:  # noqa: F811
+    """The new box boots offline, when the old one has made 40 more sales."""
+    shop, hub = Shop(fleet, kind), fleet.hub
+    shop.stop(shop.sender)
+    new = shop.add("new")
+    path = shop.recover("new", "new.db")
+    new.terminate()
+    shop.sender = shop.send("old", shop.till)
+    sell(shop.till, 40)
+    shop.await_copy(shop.till)
+    shop.stop(shop.sender)
+    shop.old.terminate()
+    hub.terminate()
+    shop.restart(new)
+    sell(path, 1)
+    shop.send("new", path).wait_for_output("waiting for")
+    hub.start(listen=hub.address)
+    shop.restart(shop.old)
+    shop.await_copy(path)
+    shop.await_one_epoch()
+    assert shop.saved(path) == [dump(shop.till)]
+    fleet.wait_for(lambda: "is saved in" in shop.health("new"))
+
+
+@on_both
+def test_an_old_disk_is_refused_and_its_takeover_saves_the_later_sales(fleet: Fleet, kind: str) -> None:  # noqa: F811
+    """The daemon's data, the sender's state and the file all go back, and the machine boots offline."""
+    shop, hub, image = Shop(fleet, kind), fleet.hub, fleet.directory / "image"
+    shop.stop(shop.sender)
+    with shop.old.connect() as node:
+        data = Path(node.status()["data_dir"])
+    shop.old.terminate()
+    shutil.copytree(data, image)
+    files = {it: it.read_bytes() for it in (shop.till, shop.directory(shop.till) / "state")}
+    shop.restart(shop.old)
+    sender = shop.send("old", shop.till)
+    sell(shop.till, 10)
+    shop.await_copy(shop.till)
+    newest = dump(shop.till)
+    shop.stop(sender)
+    shop.old.terminate()
+    hub.terminate()
+    shutil.rmtree(data)
+    shutil.copytree(image, data)
+    for path, content in files.items():
+        path.write_bytes(content)
+    shop.restart(shop.old)
+    sell(shop.till, 2)
+    sender = shop.send("old", shop.till)
+    sender.wait_for_output("waiting for")
+    hub.start(listen=hub.address)
+    sender.wait_for_output("not sending")
+    assert dump(shop.copy) == newest
+    shop.stop(sender)
+    shop.send("old", shop.till, "--take-over")
+    shop.await_copy(shop.till)
+    shop.await_one_epoch()
+    assert newest in shop.saved(shop.till)
+
+
+def test_a_takeover_saves_a_version_that_arrives_later(fleet: Fleet) -> None:  # noqa: F811
+    """The leaf has received the rows, and the hub stops before the image is needed."""
+    shop, hub, path = Shop(fleet, "leaf"), fleet.hub, fleet.directory / "new.db"
+    shop.stop(shop.sender)
+    new = shop.add("new")
+    new.terminate()
+    sender = shop.send("old", shop.till)
+    sell(shop.till, 5, 1_000_000)
+    shop.await_copy(shop.till)
+    shop.stop(sender)
+    await_empty_outbox(shop.old)
+    hub.terminate()
+    shop.restart(new)
+    write(path, "CREATE TABLE other (a)")
+    shop.send("new", path, "--take-over").wait_for_output("waiting for")
+    hub.start(listen=hub.address)
+    shop.await_copy(path)
+    fleet.wait_for(lambda: dump(shop.till) in shop.saved(path))
+
+
+def test_a_file_from_a_history_is_not_older_than_its_own_version(fleet: Fleet) -> None:  # noqa: F811
+    """It has the schema cookie 1, and further sales."""
+    shop = Shop(fleet, "leaf")
+    shop.stop(shop.sender)
+    recovered = fleet.directory / "recovered.db"
+    fleet.wait_for(
+        lambda: (
+            fleet.command("hub", "sql", "recover", shop.copy, "--before", "0s", "--to", recovered).returncode
+            in (0, 8)
+        )
+    )
+    assert rows(recovered, "PRAGMA schema_version") == [(1,)]
+    recovered.replace(shop.till)
+    sell(shop.till, 2)
+    shop.send("old", shop.till)
+    shop.await_copy(shop.till)
+    assert shop.saved(shop.till) == []
+
+
+@pytest.mark.parametrize(
+    "forged",
+    [{"term": 2047}, {"term": 2047, "sent": {(1 << 63) - (2 << 24): 0}}],
+    ids=["last term", "last fence"],
+)
+def test_no_state_of_a_thief_blocks_the_successor(fleet: Fleet, forged: dict) -> None:  # noqa: F811
+    """The copy that has followed the thief follows the successor, and the one after that."""
+    shop = Shop(fleet, "leaf")
+    shop.stop(shop.sender)
+    path = shop.recover("old", "stolen.db")
+    sidecar = Path(f"{path}-peernode")
+    sidecar.write_text(json.dumps(json.loads(sidecar.read_text()) | forged))
+    shop.add("new")
+    for node, successor in (("old", "second.db"), ("new", "third.db"), ("new", "")):
+        sell(path, 1)
+        sender = shop.send(node, path)
+        shop.await_copy(path)
+        shop.await_one_epoch()
+        shop.stop(sender)
+        assert shop.saved(path) == []
+        path = shop.recover("new", successor) if successor else path
+
+
+def test_an_ordinary_delete_is_reported_for_a_day(fleet: Fleet) -> None:  # noqa: F811
+    """The saved version stays after that."""
+    shop = Shop(fleet, "leaf")
+    shop.stop(shop.sender)
+    before = dump(shop.till)
+    write(shop.till, "DELETE FROM sale WHERE id = 1")
+    shop.send("old", shop.till)
+    shop.await_copy(shop.till)
+    fleet.wait_for(lambda: "is saved in" in shop.health("old"))
+    (saved,) = shop.directory(shop.till).glob("*.lost-*")
+    os.utime(saved, (yesterday_s := time.time() - 86_401, yesterday_s))
+    fleet.wait_for(lambda: "is saved in" not in shop.health("old"))
+    assert shop.saved(shop.till) == [before]
+
+
+def test_a_smaller_file_is_sent_without_taking_the_last_space(fleet: Fleet) -> None:  # noqa: F811
+    """The sender's directory has room for the version, but hardly for more."""
+    shop = Shop(fleet, "leaf")
+    sell(shop.till, 30, 1000)
+    shop.await_copy(shop.till)
+    shop.stop(shop.sender)
+    directory, aside = shop.directory(shop.till), fleet.directory / "aside"
+    shutil.move(directory, aside)
+    with small_disk(directory, 4):
+        shutil.copytree(aside, directory, symlinks=True, dirs_exist_ok=True)
+        (directory / "ballast").write_bytes(bytes(disk_usage(directory).free - 300_000))
+        write(shop.till, "DELETE FROM sale WHERE id < 9")
+        sender = shop.send("old", shop.till)
+        try:
+            shop.await_copy(shop.till)
+            assert shop.saved(shop.till) == [] and disk_usage(directory).free > 280_000
+            fleet.wait_for(lambda: "could not be saved" in shop.health("old"))
+        finally:
+            shop.stop(sender)
