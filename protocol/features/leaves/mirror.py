@@ -302,6 +302,13 @@ class Mirror:
         self._drop(turn, owner[0], [*(unsent if is_rest_valid else rows), *waiting])
         return not is_rest_valid
 
+    def doubt(self, turn: Turn, owner: FullKey, doubtful: list[Entry]) -> None:
+        """Drop a key, and keep its `doubtful` rows until it is known whether the members have had them."""
+        if rows := self.outbox.rows_of(owner):
+            self.state.refusal = "this leaf runs on an older copy of its disk"
+            self.refused.keep(turn, owner, rows, doubtful, self.state.enrollment, is_doubtful=True)
+            self._drop(turn, owner[0], rows)
+
     def _set_aside(self, turn: Turn, owner: FullKey, rows: list[Entry], why: str) -> None:
         """Keep the rows of a key that the member has not had, because this leaf may have their only copy."""
         outbox = self.outbox

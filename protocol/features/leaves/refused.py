@@ -49,6 +49,8 @@ class Refusal(Message, frozen=True):
     shown: dict[bytes, tuple[bytes, bytes]]
     expires_ms: int
     increments: int
+    is_doubtful: bool = False
+    """Whether the members may have had the rows under other timestamps. They then only fill a gap."""
 
 
 class RefusedWrites:
@@ -77,7 +79,14 @@ class RefusedWrites:
         return (entry for entry in entries if entry.is_live_at(time_ms))
 
     def keep(
-        self, turn: Turn, owner: FullKey, rows: list[Entry], unsent: list[Entry], enrollment: bytes
+        self,
+        turn: Turn,
+        owner: FullKey,
+        rows: list[Entry],
+        unsent: list[Entry],
+        enrollment: bytes,
+        *,
+        is_doubtful: bool = False,
     ) -> None:
         """Keep the `unsent` rows of a key for a later upload. `rows` are all its rows, the user's entry first."""
         earlier = self._load(self._shown_key(owner), self._root.time.time_ms(turn.now))
@@ -95,7 +104,8 @@ class RefusedWrites:
         views = views_of(self._root, turn, rows, unsent)
         if rows[0].is_counter and all(_only_increments(it.entry) for it in kept.values()):
             views = views if rows[0].value is None else [view_of_increments(increments, views[0])]
-        self._save(turn, Refusal(owner, enrollment, [*kept.values()], b"", {}, 0, increments), views, earlier)
+        refusal = Refusal(owner, enrollment, [*kept.values()], b"", {}, 0, increments, is_doubtful)
+        self._save(turn, refusal, views, earlier)
 
     def keep_state(self, turn: Turn, owner: FullKey, rows: list[Entry]) -> None:
         """Show a key of an earlier enrollment, until it is known to be the same under the present one."""
@@ -130,9 +140,16 @@ class RefusedWrites:
         given_up = {
             row for key, (_, row) in refusal.shown.items() if row and not self._is_shown(refusal, key)
         }
-        for row in refusal.rows:
-            entry, current = row.entry, self._replica.newest(row.full_key)
-            is_new = current is None or (content(entry) != content(current) and is_later(entry, current))
+        pairs = [(row, self._replica.newest(row.full_key)) for row in refusal.rows]
+        if refusal.is_doubtful and any(
+            it and it.value != row.value and not row.hidden_keyspace for row, it in pairs
+        ):
+            return  # only the operator can tell which value is the later one
+        for row, current in pairs:
+            entry = row.entry
+            is_new = current is None or (
+                not refusal.is_doubtful and content(entry) != content(current) and is_later(entry, current)
+            )
             if is_new and row.hidden_key not in given_up:
                 self._root.clock.observe(latest_timestamp(entry))  # so that a future one gets repaired
                 self._outbox.requeue(turn, entry, is_unseen=not row.continues)

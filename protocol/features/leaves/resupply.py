@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping
 from itertools import islice
 
@@ -10,11 +11,12 @@ from ...core.rows import Entry
 from ...core.turn import Turn
 from ...replica.store import Origin
 from ...store_wiring import StoreComponents
-from ...types import NodeId
+from ...types import FullKey, NodeId
 from .mirror import Mirror
 from .ranges import is_within
 from .refused import Refusal
 from .refused_views import fingerprint, views_of
+from .rows import owner_of
 
 STEP_ROWS = 1024
 RETRY_INTERVAL_S = 3600.0
@@ -63,11 +65,23 @@ class Resupply:
         if self._state.rolled_back and self.lost_origin is None:
             self._state.rolled_back, self._mirror.stored.is_outdated = b"", True
 
-    def repeat(self, turn: Turn, rows: list[Entry], time_ms: int) -> None:
-        """Upload rows again that the members may have had, unless that could undo a delete or change their rank."""
-        for row in rows:
-            if self._horizon(row.keyspace, time_ms) < row.hlc <= time_ms + AHEAD_MAX_MS << COUNTER_BITS:
+    def repeat(self, turn: Turn, rows: list[Entry], time_ms: int) -> list[FullKey]:
+        """Upload rows again that the members may have had, unless that could undo a purged delete.
+
+        A future timestamp would be repaired, and could then undo later writes. Such rows are set aside until the
+        member's rows show whether it has had them. Returns their keys, which must be fetched again.
+        """
+        future = defaultdict[FullKey, list[Entry]](list)
+        for row in (it for it in rows if it.hlc > self._horizon(it.keyspace, time_ms)):
+            if row.hlc <= time_ms + AHEAD_MAX_MS << COUNTER_BITS:
                 self._outbox.requeue(turn, row, is_unseen=True)
+            elif (owner := owner_of(row)) is not None:
+                future[owner].append(row)
+        owners = [owner for owner in future if not self._outbox.has_waiting_rows(owner)]
+        for owner in owners:
+            self._mirror.doubt(turn, owner, future[owner])
+        self.restart()
+        return owners
 
     def review_step(self, turn: Turn) -> None:
         """Retry the next refused writes, and forget those of an earlier enrollment that the cluster has."""

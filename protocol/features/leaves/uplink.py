@@ -388,9 +388,9 @@ class Uplink(Component):
         self._resupply.begin(turn, opened.horizons)
         self._waiting.retry_soon(turn)
         self._outbox.set_progress(opened.progress)
-        self._resupply.repeat(
-            turn, self._outbox.passed_by_a_copy(opened.progress, self._state.reached), time_ms
-        )
+        passed = self._outbox.passed_by_a_copy(opened.progress, self._state.reached)
+        for owner in self._resupply.repeat(turn, passed, time_ms):
+            self._refill(connection, owner)
         if connection.member == self._state.member and self._outbox.reached < self._state.reached:
             self._state.rolled_back = connection.member
         self.mirror.stored.is_outdated |= connection.member != self._state.member

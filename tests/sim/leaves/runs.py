@@ -74,11 +74,14 @@ class RandomRun(World):
         self.finish()
 
     def _difference(self) -> str:
-        """Every gap in a version vector must close, and the members must repair what damage has made different."""
+        """No entry may stay beyond a gap in a version vector, and the members must repair what damage has changed."""
         if not all(all(it.node.components.divergence.divergent_peers.values()) for it in self.members):
             return "the members hold different rows"
-        vectors = [member.node.components.replica.versions for member in self.members]
-        has_gap = any(it.max_seq_of(at) > it.staged_head(at) for it in vectors for at in it.origins_ahead)
+        has_gap = any(
+            entry.seq > member.node.components.replica.versions.staged_head(entry.origin)
+            for member in self.members
+            for entry in member.disk.entries.values()
+        )
         return "a member holds entries beyond a gap" if has_gap else super()._difference()
 
     def do_write(self) -> None:
