@@ -1,11 +1,14 @@
 """Restarts leave few tombstones, and a sender repairs a version from which rows have vanished."""
 
+from types import SimpleNamespace
+
 import pytest
 
-from peernode.bridges.sql_keep import sent_format
+from peernode.bridges.sql_keep import recovery, sent_format
 from peernode.bridges.sql_keep.sent_format import ROW_OVERHEAD_BYTES
 from peernode.bridges.sql_keep.sent_store import SentStore
 from peernode.client import PeernodeError
+from peernode.client.blobs import BlobState
 
 from .nodes import KEYSPACE
 from .simulation import read, simulated
@@ -125,3 +128,20 @@ def test_a_row_that_fails_its_checksum_is_a_gap(monkeypatch):
         assert bad.decode() in SentStore(node, KEYSPACE).gap()
         simulation.end()
         assert SentStore(node, KEYSPACE).epochs()[0].head.fence > epoch.fence
+
+
+def test_recovery_waits_for_an_earlier_image_while_the_latest_is_lost(monkeypatch):
+    """The earlier image needs a minute, which is longer than the patience with a transfer that has failed."""
+    clock = SimpleNamespace(now_s=0)
+
+    def state(ref, wait_s=0):
+        clock.now_s += 1
+        if ref == "lost":
+            return BlobState(60, 0, False, "no member has the chunks")
+        return BlobState(60, min(60, clock.now_s), clock.now_s >= 60, "")
+
+    epochs = [SimpleNamespace(base=SimpleNamespace(ref=it)) for it in ("lost", "earlier")]
+    store = SimpleNamespace(epochs=lambda: epochs, blobs=lambda: SimpleNamespace(state=state))
+    monkeypatch.setattr(recovery, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    assert recovery.await_image(store, lambda _: None) == "no member has the chunks"
+    assert state("earlier").is_complete
