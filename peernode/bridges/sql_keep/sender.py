@@ -187,7 +187,7 @@ class Sender:
     def _publish(self, latest: Epoch | None, epochs: list[Epoch]) -> str:
         log = self._open_log(latest)
         if latest and log:
-            self._adopt_term_ids(latest, epochs)
+            self._adopt_term_ids(latest)
         if latest and log and log.id.startswith(self._id_prefix) and self._suits_log(latest):
             self._append(log, self._spool.hold(self._file.changed))
             return ""
@@ -207,7 +207,7 @@ class Sender:
             self._store_image(epochs)
         return ""
 
-    def _adopt_term_ids(self, latest: Epoch, epochs: list[Epoch]) -> None:
+    def _adopt_term_ids(self, latest: Epoch) -> None:
         """Use the ids of the term from now on, if the own epoch `latest` is confirmed and the only one.
 
         The cluster is asked after the confirmation, so of two clones at least one sees the epoch of the other.
@@ -215,9 +215,9 @@ class Sender:
         is_due = self._id_prefix == self._private_prefix and self._confirmed_fence == latest.fence
         if (
             is_due
-            and epochs == [latest]
+            and self._store.epochs() == [latest]
             and not is_behind(self._bridge.node)
-            and self._store.epochs() == epochs
+            and self._store.epochs() == [latest]
         ):
             self._id_prefix = b"t%x-" % (self._state.term_start or self._state.term)
 
