@@ -302,6 +302,8 @@ class Succession:
         else:
             copy = self._intact_copy()
             is_rebuilt = header_word(file.first_page, SCHEMA_COOKIE_OFFSET) > head.schema
+            if not self._store.has_image(epoch):
+                self._disown(epoch.fence)
             self._save_current(unless_within=copy if is_rebuilt else None)
 
     def _has_all_rows_of(self, head: FileHead) -> bool:
@@ -435,7 +437,7 @@ class Succession:
         if (saved := self._write_version(head)) is None:
             if not self.may_take_over:
                 raise self._refusal(f"{file.path.name} may be old, and the cluster's version cannot be saved")
-            self._files.note_unsaved()
+            self._disown(*(it.fence for it in self._store.epochs() if it.head.fence == head.fence))
         elif unless_within and has_all_rows(unless_within, saved):
             saved.unlink()
         elif unless_within and file.was_swapped and has_all_rows(unless_within, saved, allows_updates=True):
@@ -443,6 +445,13 @@ class Succession:
         else:
             self.state.saved_total = head.total
             self._report_saved(saved)
+
+    def _disown(self, *fences: int) -> None:
+        """Treat own epochs as those of a predecessor, so that they stay in the cluster until they are saved."""
+        state = self.state
+        state.begin_term(max([state.floor, *state.sent]))
+        state.sent = {it: records for it, records in state.sent.items() if it not in fences}
+        self.save_state()
 
     def _report_saved(self, version: Path, *, is_larger: bool = False) -> Path:
         saved = self._files.add_saved(self.state, version, is_larger=is_larger)
