@@ -94,7 +94,7 @@ class Mirror:
         ]
         self.stored = StoredState(MIRROR_META_KEY)
         self.ranges = Ranges(self.state.ranges)
-        self.outbox = Outbox(root.replica, root.store, self.holds)
+        self.outbox = Outbox(root.replica, root.store, root.clock, self.holds)
         self.outbox.resume_at(self.state.reached)
         self.refused = RefusedWrites(root, self.outbox, self.state.names)
         self.differs = False

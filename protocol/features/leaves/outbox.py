@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from ...clock import timestamp_ms
+from ...clock import HybridClock, timestamp_ms
 from ...core.rows import Entry
 from ...core.turn import Turn
 from ...keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
@@ -28,6 +28,7 @@ from .blobs import without_superseded_blob
 from .messages import BATCH_BYTES, KEY_ROWS_MAX, PUSH_ROWS, Progress, Push, Row, Upload
 from .ranges import Ranges, is_local_key
 from .rows import HIDDEN_KEYSPACES, has_hidden_rows, hidden_prefix, hidden_rows, owner_of
+from .validation import latest_timestamp
 
 if TYPE_CHECKING:
     from random import Random
@@ -47,7 +48,10 @@ class Outbox:
     `is_mirrored` returns whether an entry belongs to a keyspace that is or was granted.
     """
 
-    def __init__(self, replica: Replica, store: Store, is_mirrored: Callable[[Entry], bool]) -> None:
+    def __init__(
+        self, replica: Replica, store: Store, clock: HybridClock, is_mirrored: Callable[[Entry], bool]
+    ) -> None:
+        self._clock = clock
         self._replica, self._store, self._is_mirrored = replica, store, is_mirrored
         self._me = replica.origin[0]
         self.member_heads: dict[Origin, int] = {}
@@ -137,6 +141,7 @@ class Outbox:
         replica, full_key, source = self._replica, (entry.keyspace, entry.key), self.with_source(entry).source
         if source and is_unseen:
             source = pack_source(replica.origin, replica.versions.next_seq)
+        self._clock.observe(latest_timestamp(entry))  # so that a future one gets repaired
         lifetime = entry.expires_ms, entry.refreshes, source
         replica.put_at(turn, full_key, replica.newest(full_key), entry.value, entry.hlc, *lifetime)
 

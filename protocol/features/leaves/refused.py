@@ -27,7 +27,6 @@ from .outbox import Outbox
 from .refused_views import View, fingerprint, view_of_increments, views_of
 from .rows import content, has_hidden_rows, is_later
 from .sent_amounts import SentAmounts
-from .validation import latest_timestamp
 
 REFUSED_RECORD = "refused"
 CHECKSUM_BYTES = 8
@@ -151,7 +150,6 @@ class RefusedWrites:
                 not refusal.is_doubtful and content(entry) != content(current) and is_later(entry, current)
             )
             if is_new and row.hidden_key not in given_up:
-                self._root.clock.observe(latest_timestamp(entry))  # so that a future one gets repaired
                 self._outbox.requeue(turn, entry, is_unseen=not row.continues)
         self.remove(turn, refusal)
 

@@ -149,7 +149,10 @@ def damage(world: World, leaf: Host, member: Host, key: Key) -> None:
         serve_from(world, other, member, 10, is_compared=False)
     serve_from(world, leaf, member, 10, is_compared=False)
     require_passage(world, leaf, within_s=10)
-    require(all(world.read(it, key) == held[it] for it in held), f"only copy: a leaf has dropped {key}")
+    is_kept = all(
+        world.read(it, key) in (held[it], values) for it in held
+    )  # an update may have been in flight
+    require(is_kept, f"only copy: a leaf has dropped {key}")
     if writers:
         world.until(lambda: row not in member.disk.unreadable, 20, f"only copy: {key} stays damaged")
         require(world.read(member, key) == values, f"only copy: {key} is repaired with another version")
