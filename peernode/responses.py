@@ -8,6 +8,8 @@ from typing import Literal, NotRequired, TypedDict
 
 MemberState = Literal["alive", "stalled", "suspect", "dead", "left"]
 InstanceState = Literal["starting", "passing", "failing", "draining"]
+ANY_MEMBER = "any member"
+"""What a leaf lists as unreachable while its own member does not answer."""
 
 # The cluster
 

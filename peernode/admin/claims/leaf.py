@@ -28,10 +28,9 @@ from ...features.leaves.rules import NOT_OPENED, grant_text, stays_at_site
 from ...features.leaves.summary_channel import UPLINK_NOTES
 from ...features.surveys import survey_stores, surveyed_stop_verdict
 from ...limits import CLAIM_POLL_S, LEAF_STANDING_S
-from ...responses import LeafStatus, NodeFinding, SyncPeer
+from ...responses import ANY_MEMBER, LeafStatus, NodeFinding, SyncPeer
 from .interface import CatchUp, Comparison, KeyCopies, NodeClaims
 
-ANY_MEMBER = "any member"
 NOT_SERVED = "no member serves this leaf yet"
 NOT_COMPARED = "this leaf has not yet compared all its ranges with a member"
 UNASKED = Standing("", is_behind=False, unreachable=[])

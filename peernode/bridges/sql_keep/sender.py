@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from itertools import chain, count, islice
 from random import Random
 
-from ...client import PeernodeError
+from ...client import NotAllowed, PeernodeError
 from ...limits import (
     BASE_IMAGE_CHANGE_BYTES_MIN,
     SENT_FILE_BYTES_MAX,
@@ -86,7 +86,7 @@ class Sender:
         self._succession = Succession(bridge, file, store, self._spool, may_take_over=may_take_over)
         self._state = self._succession.state
         self._log: OpenLog | None = None
-        self._id_prefix = self._private_prefix = random.randbytes(5).hex().encode()
+        self._id_prefix, self._may_adopt_ids = random.randbytes(5).hex().encode(), True
         self._verified: Epoch | None = None
         """The last epoch that was found whole although this process is not writing its log."""
         self._audit_due_s = -math.inf
@@ -123,7 +123,7 @@ class Sender:
             )
         if file.is_suspect:
             self._log = None
-        if now_s >= self._audit_due_s:
+        if is_audit_due := now_s >= self._audit_due_s:
             self._log = self._log if self._store.audit() else None
             self._audit_due_s = now_s + AUDIT_INTERVAL_S + self._store.audit_rest_s
         epochs = self._store.epochs()
@@ -137,6 +137,8 @@ class Sender:
             self._question_due_s, self._question_delay_s = now_s, 0.0
         elif latest is not None:
             self._delete_obsolete(latest, now_s)
+            if is_audit_due:
+                self._succession.report_orphans(latest)
         if latest is not None and latest.head.total == file.checksums.total and self._is_whole(latest):
             self._succession.may_take_over = False
             self._published, self._matched_s = latest.head, self._step_s
@@ -211,15 +213,26 @@ class Sender:
         """Use the ids of the term from now on, if the own epoch `latest` is confirmed and the only one.
 
         The cluster is asked after the confirmation, so of two clones at least one sees the epoch of the other.
+        While a member is away, the process keeps its own ids: if it has started from an old copy of its disk, that
+        member may hold a later version under the ids of the term.
         """
-        is_due = self._id_prefix == self._private_prefix and self._confirmed_fence == latest.fence
+        is_due = self._may_adopt_ids and self._confirmed_fence == latest.fence
         if (
             is_due
             and self._store.epochs() == [latest]
             and not is_behind(self._bridge.node)
             and self._store.epochs() == [latest]
         ):
-            self._id_prefix = b"t%x-" % (self._state.term_start or self._state.term)
+            if self._reaches_all_members():
+                self._id_prefix = b"t%x-" % (self._state.term_start or self._state.term)
+            self._may_adopt_ids = False
+
+    def _reaches_all_members(self) -> bool:
+        try:
+            peers = self._bridge.node.sync_status()["peers"]
+        except NotAllowed:
+            return True
+        return all(it["state"] == "alive" and it.get("compared", True) for it in peers)
 
     def _free_id(self, epochs: list[Epoch], image: ImageRecord) -> bytes:
         """Return the first id under which the epoch of `image` overwrites no row that is needed.

@@ -184,6 +184,13 @@ class SentStore(PageStore):
             self._gap_due_s = now_s + self.audit_rest_s + (GAP_LASTING_S if self._gaps[1] else GAP_INTERVAL_S)
         return self._gaps[0] if self._gaps[0] == self._gaps[1] else ""
 
+    def orphans(self) -> set[tuple[int, int]]:
+        """Return the fence and the position of each record of a log whose epoch is not stored."""
+        items = self._node.scan(RECORD_PREFIX, keyspace=self._keyspace, damaged=[])
+        positions = {at for it in items if (at := position_of(it.key, it.value or b""))}
+        stored = {fence for it in self.epochs() for fence in it.fences}
+        return {it for it in positions if it[0] not in stored}
+
     def has_image(self, epoch: Epoch) -> bool:
         return self.blobs().state(epoch.base.ref).is_complete
 

@@ -9,6 +9,7 @@ from enum import Enum, auto
 from pathlib import Path
 
 from ...client import NotAllowed, PeernodeError
+from ...responses import ANY_MEMBER
 from ...system.disk_usage import disk_usage
 from ..history_space import NO_SPACE
 from ..main_loop import Bridge
@@ -132,6 +133,23 @@ class Succession:
         self._was_current = True
         return True
 
+    def report_orphans(self, latest: Epoch) -> None:
+        """Report and delete the unseen records that are left of epochs before the own epoch `latest`.
+
+        Another sender has written them while this one, or its predecessor, was deleting the rest of their epoch.
+        """
+
+        def unseen_fences() -> set[int]:
+            orphans = self._store.orphans()
+            return {at[0] for at in orphans if at[0] < latest.fence and not self.state.has_seen(*at)}
+
+        if unseen_fences() and self._has_current_view() and (fences := unseen_fences()):
+            self._files.note_unsaved()
+            self._bridge.log(
+                "changes of an earlier sender have arrived too late to be saved; its file has them"
+            )
+            self._store.delete(lambda fence, _: fence in fences)
+
     @contextmanager
     def fetched(
         self, head: FileHead, local: PageChecksums, store: SentStore | None = None
@@ -153,6 +171,11 @@ class Succession:
             return False
         try:
             peers = [it for it in node.sync_status()["peers"] if it["state"] == "alive"]
+            if self._bridge.is_on_leaf and not all(it.get("compared", True) for it in peers):
+                # That is also so while another member is down, which must not stop the sender.
+                answer = node.call("sync.wait", keyspaces=[], timeout_ms=0)
+                is_lagging = any(it["state"] == "behind" for it in answer["missing"])
+                return not is_lagging and ANY_MEMBER not in answer["unreachable"]
         except NotAllowed:
             return True
         is_compared = not peers or any(it.get("compared", True) for it in peers)
