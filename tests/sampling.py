@@ -47,6 +47,14 @@ def pytest_generate_tests(metafunc):
         metafunc.parametrize("seed", range(count) if count else seed_cases(*seeds.args, **seeds.kwargs))
 
 
+def one_of(metafunc, variants):
+    """Return one variant of a test, which `--sample` selects, or all in the long run and for a test that is named."""
+    text, test = metafunc.config.getoption("sample"), metafunc.definition.nodeid
+    if text == ALL or any(it.partition("[")[0] == test for it in metafunc.config.args):
+        return variants
+    return [Random(f"{text} {test}").choice(variants)]
+
+
 def seed_cases(count, *, sample, fast=0, pinned=()):
     """Return `count` seeds. The first `fast` are in the fast tier. They and the `pinned` ones are in every run."""
 

@@ -2,10 +2,15 @@
 
 from contextlib import closing
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
+from ...sampling import one_of
 from ..harness.clusters import states
+from ..harness.daemons import daemons_in
+from ..harness.leaves import add_leaf, invite_leaf, values_of
+from ..harness.ordering import await_in_sync
 from ..redis.servers import require_program
 from .postgres import INITDB, postgres
 from .running import NODES, Bridges, three_nodes, wait_for_value
@@ -31,3 +36,30 @@ def bridges(nodes, tmp_path):
             wait_for_value(partial(states, node), dict.fromkeys(NODES, "alive"))
     with closing(Bridges(nodes, tmp_path)) as made:
         yield made
+
+
+@pytest.fixture(scope="module")
+def leaf(nodes):
+    with daemons_in(nodes.directory.parent) as daemons:
+        yield add_leaf(daemons, SimpleNamespace(connect=partial(nodes.connect, "n1")), "leaf")
+
+
+@pytest.fixture
+def sender_node(request, bridges):
+    """Make `bridges.site`, where the test runs its sender, a member or a leaf."""
+    if request.param == "leaf":
+        leaf, hub = (
+            request.getfixturevalue("leaf"),
+            SimpleNamespace(connect=partial(bridges.cluster.connect, "n1")),
+        )
+        with hub.connect() as owner:
+            owner.create_keyspace(bridges.keyspace, "lww")
+        invite_leaf(hub, leaf.name, f"write {bridges.keyspace}")
+        values_of(leaf, bridges.keyspace)
+        await_in_sync(leaf)
+        bridges.site = leaf.name
+
+
+def pytest_generate_tests(metafunc):
+    if "sender_node" in metafunc.fixturenames:
+        metafunc.parametrize("sender_node", one_of(metafunc, ["member", "leaf"]), indirect=True)

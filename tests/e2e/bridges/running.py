@@ -83,6 +83,8 @@ class Bridges:
     def __init__(self, cluster: Cluster, directory: Path) -> None:
         self.cluster, self.directory, self.keyspace = cluster, directory, f"k{os.urandom(4).hex()}"
         self.all: list[BridgeProcess] = []
+        self.site = "n1"
+        """The node on which commands run by default. The fixture `sender_node` may make it a leaf."""
         for node in NODES:
             (directory / node).mkdir(parents=True)
 
@@ -102,8 +104,8 @@ class Bridges:
         )
         return self.all[-1]
 
-    def command(self, *words: object, node: str = "n1") -> subprocess.CompletedProcess[str]:
-        line = [*PEERNODE, "--node", node, *map(str, words)]
+    def command(self, *words: object, node: str = "") -> subprocess.CompletedProcess[str]:
+        line = [*PEERNODE, "--node", node or self.site, *map(str, words)]
         return subprocess.run(line, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
 
     @contextmanager

@@ -114,10 +114,11 @@ def test_history_outlasts_a_removed_file_a_new_page_size_and_a_failover(bridges)
         bridges.cluster.restart(["n2"])
 
 
+@pytest.mark.usefixtures("sender_node")
 def test_a_receive_only_copy_recovers_what_a_sender_has_deleted(bridges):
     """Both forms of `recover` work in a keyspace without voters, and print which time the state has."""
     one, two, _ = create(bridges, 20)
-    bridges.start("n1", "sql", "keep", one, "--send-only")
+    bridges.start(bridges.site, "sql", "keep", one, "--send-only")
     # The file appears before its history does.
     bridges.start("n2", "sql", "keep", two, "--receive-only").wait_for_output("receiving a read-only copy")
     wait_for_value(lambda: rows(two, "SELECT count(*) FROM t"), [(20,)])
@@ -167,10 +168,11 @@ def test_a_large_replica_recovers_what_it_deletes_as_the_writer(bridges):
 
 
 @pytest.mark.rotating
+@pytest.mark.usefixtures("sender_node")
 def test_recovery_of_a_sent_file_says_when_it_may_be_old(bridges):
     """States survive a new page size. A node that is cut off and a lost state each give exit code 8."""
     one, two, _ = create(bridges, 20)
-    sender = bridges.start("n1", "sql", "keep", one, "--send-only")
+    sender = bridges.start(bridges.site, "sql", "keep", one, "--send-only")
     copy = bridges.start("n2", "sql", "keep", two, "--receive-only")
     wait_for_value(lambda: rows(two, "SELECT count(*) FROM t"), [(20,)])
     assert sender.stop() == 0
@@ -183,7 +185,8 @@ def test_recovery_of_a_sent_file_says_when_it_may_be_old(bridges):
     with bridges.split("n3"), bridges.cluster.connect("n3") as node:
         wait_for_value(lambda: sum(it["state"] == "alive" for it in node.members()), 1)
         code, result = sql("recover", "-k", bridges.keyspace, "--to", two.with_name("cut.db"), node="n3")
-    assert code == 8 and "the sender n1 cannot be reached" in result["warnings"][-1]
+    warning = "the sender n1 cannot be reached" if bridges.site == "n1" else "may have a later version"
+    assert code == 8 and warning in result["warnings"][-1]
 
     assert copy.stop() == 0
     write(two, "DELETE FROM t")

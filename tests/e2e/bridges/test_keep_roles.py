@@ -15,11 +15,11 @@ from .test_keep import SLEEPER, TABLE, wait_for_values
 
 
 def start_roles(bridges):
-    """Start a sender on n1 and a copy on n2. Return both paths and both bridges."""
+    """Start a sender on `bridges.site` and a copy on n2. Return both paths and both bridges."""
     till, copy = (bridges.directory / node / "app.db" for node in ("n1", "n2"))
     write(till, TABLE)
     receiver = bridges.start("n2", "sql", "keep", copy, "--receive-only")
-    sender = bridges.start("n1", "sql", "keep", till, "--send-only")
+    sender = bridges.start(bridges.site, "sql", "keep", till, "--send-only")
     wait_for_values(copy, "first")
     return till, copy, sender, receiver
 
@@ -29,6 +29,7 @@ def wait_for_equal(till, copy):
 
 
 @pytest.mark.fast
+@pytest.mark.usefixtures("sender_node")
 def test_a_copy_follows_a_sender(bridges):
     """The copy is read-only, the commands know both roles, junk is ignored, and a second sender is refused."""
     till, copy, _, _ = start_roles(bridges)
@@ -37,6 +38,8 @@ def test_a_copy_follows_a_sender(bridges):
     with pytest.raises(sqlite3.OperationalError, match="readonly"):
         write(copy, "DELETE FROM t")
     expected = {"n1": ("sends", True), "n2": ("receives", True)}
+    if bridges.site != "n1":  # the reports of a leaf stay at its site, so no member compares its file
+        expected = {"n2": ("receives", False)}
     wait_until(
         lambda: {name: (it["role"], it["equal"]) for name, it in statuses(bridges, "n3").items()} == expected,
         TIMEOUT_S,
@@ -56,6 +59,7 @@ def test_a_copy_follows_a_sender(bridges):
 
 
 @pytest.mark.rotating
+@pytest.mark.usefixtures("sender_node")
 def test_a_small_transaction_is_one_small_write(bridges):
     """A row costs one record of a few hundred bytes, and no report."""
     till, copy, _, _ = start_roles(bridges)
@@ -72,7 +76,7 @@ def test_a_small_transaction_is_one_small_write(bridges):
             wait_for_equal(till, copy)
 
         sell(0)
-        wait_until(lambda: len(reports()) == 2, TIMEOUT_S)
+        wait_until(lambda: len(reports()) == 1 + (bridges.site == "n1"), TIMEOUT_S)
         before = reports()
         for number in range(1, 11):
             sell(number)
@@ -82,6 +86,7 @@ def test_a_small_transaction_is_one_small_write(bridges):
 
 
 @pytest.mark.rotating
+@pytest.mark.usefixtures("sender_node")
 def test_a_backup_has_the_senders_version(bridges, daemons):
     """It restores into a new cluster, and does not disturb the cluster in which the sender has gone on."""
     till, copy, _, _ = start_roles(bridges)

@@ -38,6 +38,7 @@ def wait_for_problem(bridges, text):
 
 
 @pytest.mark.parametrize("way", ["cp", "mv"])
+@pytest.mark.usefixtures("sender_node")
 def test_a_backup_that_is_put_in_place_stays_as_it_is(bridges, way):
     """The sender saves the version that it replaces."""
     till, copy, sender, _ = start_roles(bridges)
@@ -51,6 +52,7 @@ def test_a_backup_that_is_put_in_place_stays_as_it_is(bridges, way):
     wait_for_equal(till, copy)
 
 
+@pytest.mark.usefixtures("sender_node")
 def test_a_file_that_is_moved_away_keeps_its_transactions(bridges):
     """The copies stay as they are until it is back."""
     till, copy, sender, _ = start_roles(bridges)
@@ -66,6 +68,7 @@ def test_a_file_that_is_moved_away_keeps_its_transactions(bridges):
     wait_for_values(copy, "first", "second", "third")
 
 
+@pytest.mark.usefixtures("sender_node")
 def test_a_backup_from_an_earlier_epoch_is_noticed_at_the_start(bridges):
     """It has the schema and the size of the cluster's version. The warning outlives the sender."""
     till, copy = (bridges.directory / node / "app.db" for node in ("n1", "n2"))
@@ -73,7 +76,7 @@ def test_a_backup_from_an_earlier_epoch_is_noticed_at_the_start(bridges):
     backup = till.read_bytes()
     write(till, "INSERT INTO t VALUES ('second')")
     bridges.start("n2", "sql", "keep", copy, "--receive-only")
-    sender = bridges.start("n1", "sql", "keep", till, "--send-only")
+    sender = bridges.start(bridges.site, "sql", "keep", till, "--send-only")
     wait_for_values(copy, "first", "second")
     newest = dump(copy)
     assert sender.stop() == 0
@@ -86,6 +89,7 @@ def test_a_backup_from_an_earlier_epoch_is_noticed_at_the_start(bridges):
     wait_for_problem(bridges, "is saved in")
 
 
+@pytest.mark.usefixtures("sender_node")
 def test_a_restart_needs_no_new_image(bridges, daemons):
     """The sender continues the log, and a backup has all parts of that log."""
     till, copy, sender, _ = start_roles(bridges)

@@ -222,7 +222,7 @@ def compare(bridges, program, user=None, sender_prefix=lambda shop: ()):
             if has_sender:
                 bridges.start("n2", "sql", "keep", copy, "--receive-only")
                 sender = bridges.start(
-                    "n1", "sql", "keep", shop.path, "--send-only", prefix=sender_prefix(shop)
+                    bridges.site, "sql", "keep", shop.path, "--send-only", prefix=sender_prefix(shop)
                 )
                 shop.await_state = lambda state: wait_until(lambda: copied_state(copy) == state, TIMEOUT_S)
                 shop.settle()
@@ -247,6 +247,7 @@ def marks_of(name):
 
 
 @pytest.mark.parametrize("name", [pytest.param(it, marks=marks_of(it)) for it in PROGRAMS])
+@pytest.mark.usefixtures("sender_node")
 def test_an_application_cannot_tell_that_a_sender_runs(bridges, name):
     """Each state of the copy was committed, the copy ends equal, and the node is healthy."""
     compare(bridges, PROGRAMS[name])
@@ -256,6 +257,7 @@ def test_an_application_cannot_tell_that_a_sender_runs(bridges, name):
 @pytest.mark.rotating
 @pytest.mark.skipif(not shutil.which("setpriv"), reason="setpriv is not installed")
 @pytest.mark.parametrize("name", ["DELETE short", "WAL short", "WAL long"])
+@pytest.mark.usefixtures("sender_node")
 def test_a_sender_needs_only_permission_to_read(bridges, name):
     """The application runs as another user, who alone may write the file and its directory."""
     compare(bridges, PROGRAMS[name], OTHER_USER, lambda _: WITHOUT_PRIVILEGES)
@@ -263,6 +265,7 @@ def test_a_sender_needs_only_permission_to_read(bridges, name):
 
 @needs_root
 @pytest.mark.parametrize("name", ["DELETE long", pytest.param("WAL long", marks=pytest.mark.rotating)])
+@pytest.mark.usefixtures("sender_node")
 def test_a_sender_works_on_a_read_only_mount(bridges, name):
     """Only the sender sees the directory as read-only."""
     compare(bridges, PROGRAMS[name], None, lambda shop: mounting(shop.path.parent, shop.path.parent, "-o ro"))

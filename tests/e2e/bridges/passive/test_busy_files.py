@@ -34,7 +34,9 @@ def start(bridges, setup, prefix=()):
     return (
         till,
         copy,
-        lambda: bridges.start("n1", "sql", "keep", till, "--send-only", prefix=(*prefix, *impatient.PREFIX)),
+        lambda: bridges.start(
+            bridges.site, "sql", "keep", till, "--send-only", prefix=(*prefix, *impatient.PREFIX)
+        ),
     )
 
 
@@ -66,6 +68,7 @@ def wait_for_last_commit(till, copy):
     wait_until(lambda: copied_state(copy) == copied_state(till), TIMEOUT_S, "the last commit")
 
 
+@pytest.mark.usefixtures("sender_node")
 def test_one_connection_in_wal_mode_needs_no_pause(bridges):
     """Its updates overwrite pages all over the file while the first image is being stored."""
     till, copy, start_sender = start(bridges, WAL)
@@ -76,6 +79,7 @@ def test_one_connection_in_wal_mode_needs_no_pause(bridges):
     assert "keeping a connection" not in sender.output
 
 
+@pytest.mark.usefixtures("sender_node")
 def test_short_connections_get_company_until_their_first_pause(bridges):
     """Afterwards the file is whole by itself again, and no lock is left on it."""
     till, copy, start_sender = start(bridges, WAL)
@@ -121,6 +125,7 @@ def test_the_connection_ends_when_vacuum_into_begins(tmp_path):
 
 
 @pytest.mark.parametrize("case", ["rollback journal", pytest.param("read-only mount", marks=needs_root)])
+@pytest.mark.usefixtures("sender_node")
 def test_health_says_how_to_send_a_file_without_pauses(bridges, case):
     """The sender changes no journal mode, and opens no connection where it cannot write."""
     directory, is_wal = bridges.directory / "n1", case != "rollback journal"
@@ -133,6 +138,7 @@ def test_health_says_how_to_send_a_file_without_pauses(bridges, case):
     assert "keeping a connection" not in sender.output
 
 
+@pytest.mark.usefixtures("sender_node")
 def test_health_names_a_hot_journal_and_a_hidden_wal(bridges):
     """Neither state is sent, and `sql verify` and `sql status` do not call the file equal."""
     till, copy, start_sender = start(bridges, transaction(insert(3000)))

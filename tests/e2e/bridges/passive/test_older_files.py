@@ -1,5 +1,6 @@
 """An older file never passes for a newer one, although a sender's state is not next to its file."""
 
+import json
 import shutil
 import sqlite3
 import subprocess
@@ -17,7 +18,7 @@ from ..running import TIMEOUT_S
 from .application import SCHEMA
 from .test_applications import OTHER_USER, WITHOUT_PRIVILEGES, needs_root
 
-pytestmark = pytest.mark.rotating
+pytestmark = [pytest.mark.rotating, pytest.mark.usefixtures("sender_node")]
 
 
 class Till:
@@ -29,7 +30,7 @@ class Till:
         write(self.path, f"PRAGMA journal_mode={mode}; {SCHEMA}")
         self.sell(300)
         bridges.start("n2", "sql", "keep", self.copy, "--receive-only")
-        self.sender = bridges.start("n1", "sql", "keep", self.path, "--send-only")
+        self.sender = bridges.start(bridges.site, "sql", "keep", self.path, "--send-only")
         self.wait_for_copy()
 
     def sell(self, count):
@@ -141,7 +142,7 @@ def test_a_moved_directory_keeps_its_sender(bridges, move):
     subprocess.run(move, shell=True, cwd=bridges.directory, check=True)
     till.path = bridges.directory / "moved/till.db"
     till.sell(1)
-    bridges.start("n1", "sql", "keep", till.path, "--send-only")
+    bridges.start(bridges.site, "sql", "keep", till.path, "--send-only")
     till.wait_for_copy()
     assert till.saved() == []
 
@@ -176,8 +177,8 @@ def test_a_restore_is_noticed_if_row_ids_are_times(bridges):
 def test_bridges_with_another_home_leave_the_file_alone(bridges):
     """A second sender and a copy are refused, and `files` skips the file, also after the sender has stopped."""
     till, home = Till(bridges), bridges.directory / "home"
-    with bridges.cluster.connect("n1") as node:
-        other = "env", f"PEERNODE_HOME={home}", f"PEERNODE_SOCKET={node.status()['socket']}", *PEERNODE
+    socket = json.loads(bridges.command("status", "--json").stdout)["socket"]
+    other = "env", f"PEERNODE_HOME={home}", f"PEERNODE_SOCKET={socket}", *PEERNODE
     for role in ("--send-only", "--receive-only"):
         line = *other, "sql", "keep", till.path, "-k", bridges.keyspace, role
         assert (
@@ -214,7 +215,7 @@ def test_another_user_recovers_the_file_for_its_application(bridges, mode):
     till.sender.start()
     till.go_on()
     assert till.saved() == []
-    assert bridges.start("n1", "sql", "keep", old, "--send-only").process.wait(TIMEOUT_S) == 6
+    assert bridges.start(bridges.site, "sql", "keep", old, "--send-only").process.wait(TIMEOUT_S) == 6
 
 
 def test_a_recovered_file_has_the_latest_journal_mode(bridges):
