@@ -29,12 +29,13 @@ class Ledger:
         self._saved_files, self._deleted_by_hand = set(), set()
 
     def before_row(self, node, key, row):
-        if node not in self._stores:
+        if node not in self._stores or key not in node.rows or not node.rows[key].value:
             return
         if (key, row.timestamp) in self._deleted_by_hand:
             self._note_destroyed(node, key)
-        elif key in node.rows and node.rows[key].value and node in self._changed:
+        elif node in self._changed:
             self.whole_epochs(node)
+        self._forget_logs(node)
 
     def after_arrival(self, node):
         self._changed.add(node)
@@ -43,6 +44,7 @@ class Ledger:
         self._deleted_by_hand.add((key, (node.clock + 1, node.name)))
         self.is_image_deleted_by_hand |= key.startswith(IMAGE_PREFIX)
         self._note_destroyed(node, key)
+        self._forget_logs(node)
 
     def note_saved(self, path, read):
         if (identity := (path, hash(path.read_bytes()))) not in self._saved_files:
@@ -50,8 +52,8 @@ class Ledger:
             self._accounted |= self._included(read(path))
 
     def note_problems(self, problems):
-        """A problem that names a saved version accounts only for that version."""
-        if any("is saved in" not in it for it in problems):
+        """Only a problem that admits a loss counts, and not one that names a rival or a saved version."""
+        if any("could not be saved" in it for it in problems):
             stored = self._stored()
             self._accounted |= self._held - stored
 
@@ -64,6 +66,10 @@ class Ledger:
         kept = self._stored() if is_disputed else self._included(*map(self.current, self._stores))
         lost = self._held - kept - self._accounted
         assert not lost, f"kept: the transactions {sorted(it[0] for it in lost)} are lost without a report"
+
+    def _forget_logs(self, node):
+        """A store would not notice that a record in the middle of a known log has changed."""
+        self._stores[node] = SentStore(node, KEYSPACE)
 
     def _note_destroyed(self, node, key):
         for epoch in self.whole_epochs(node):

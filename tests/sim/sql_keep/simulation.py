@@ -25,7 +25,7 @@ from types import SimpleNamespace
 
 from pytest import MonkeyPatch
 
-from peernode.bridges.sql_keep import base_image, recovery, sent_format
+from peernode.bridges.sql_keep import base_image, recovery, sent_format, standby
 from peernode.bridges.sql_keep.database import SqliteFile
 from peernode.bridges.sql_keep.fixed_roles import update_copy
 from peernode.bridges.sql_keep.page_checksums import ROLLBACK_MODE, PageChecksums, with_header
@@ -183,6 +183,10 @@ class Shop(Machine):
         """What `health` reports about the sender."""
         return [*(self.role.problems if self.role else ()), *([self.refusal.message] if self.refusal else ())]
 
+    @property
+    def reports_rival(self):
+        return any("--take-over" in it for it in self.problems)
+
     def _note_outcome(self):
         ledger = self.simulation.ledger
         for path in (*self.files.directory.glob("*.lost-*"), *self.files.directory.glob("previous.db")):
@@ -202,6 +206,10 @@ class Shop(Machine):
         if state is not None:
             state.mark = None  # the files of a disk image have the inodes and the times that they had
             self.files.save(state)
+
+    def remove_saved_versions(self):
+        for path in self.files.directory.glob("*.lost-*"):
+            path.unlink()
 
     def saved_versions(self):
         return [*map(read, self.files.directory.glob("*.lost-*"))]
@@ -259,6 +267,13 @@ class Office(Machine):
             )
             assert not is_same_file or before[0] <= self.content[0], "forward: a copy has gone back"
         assert not [*self.path.parent.glob("*.lost-*")], "bounded: a copy has saved what it had received"
+
+    def move_away_if_ahead(self):
+        """Do what `health` advises for a copy that has a later version than the cluster."""
+        if "ahead" in self.role.problems:
+            self.kill()
+            for path in self.path.parent.iterdir():
+                path.unlink()
 
     def kill(self):
         if self.role is not None:
@@ -329,16 +344,20 @@ class Simulation:
     def end(self, shop=None):
         """End all faults, and check that the copies follow `shop`, which then sends nothing."""
         shop = shop or self.shop
-        for node in self.cluster.nodes:
-            node.is_online, node.fault = True, lambda _: None
+        self.end_faults()
         self.settle(shop)
         assert shop.refusal is None, f"newest: the sender is refused: {shop.refusal}"
         self.check_copies(read(shop.path))
         for office in self.offices:
             assert self.ledger.current(office.node) == office.content, "newest: the cluster has another state"
+        self.ledger.check(is_disputed=shop.reports_rival)
         before = shop.node.writes, shop.node.questions
         self.settle(shop)
         assert (shop.node.writes, shop.node.questions) == before, "idle: the sender is not silent"
+
+    def end_faults(self):
+        for node in self.cluster.nodes:
+            node.is_online, node.fault = True, lambda _: None
 
     def check_copies(self, content):
         for office in self.offices:
@@ -403,6 +422,7 @@ def simulated(seed=0):
         patch.setattr(sql_history, "catch_up", lambda node, *_: node.catch_up())
         patch.setattr(recovery, "CATCH_UP_S", -1)
         patch.setattr(recovery, "ARRIVAL_STALL_S", -1)
+        patch.setattr(standby, "MISMATCH_WARNING_S", -1)
         patch.setattr(Stamp, "of", exact_stamp)
         patch.setattr(Stamp, "is_settled", True)
         simulation = Simulation(home, seed)

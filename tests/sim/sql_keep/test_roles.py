@@ -182,7 +182,7 @@ def forgets_a_refusal(patch):
     after_init(patch, Sender, lambda it: vars(it._state).update(is_refused=False, was_missing=False))
 
 
-@caught_by(scripts.older_file_of_equal_size, "newest")
+@caught_by(scripts.older_file_of_equal_size, "kept")
 @caught_by(scripts.lost_machine, "newest")
 def replaces_without_saving(patch):
     """The cluster's version is not saved before a doubtful file replaces it."""
