@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from peernode.client import Item, PeernodeError
 from peernode.client.blobs import BlobState, chunk_of, reference_of, split_value
+from peernode.responses import ANY_MEMBER
 
 KEYSPACE = "till"
 
@@ -266,7 +267,7 @@ class Leaf(Node):
     def catch_up(self):
         """The member's answer follows the rows that it has committed."""
         if self.member is None:
-            return {"unreachable": ["any member"], "missing": []}
+            return {"unreachable": [ANY_MEMBER], "missing": []}
         self.exchange(False, lambda missing: [it for it in missing if isinstance(it, bytes)])
         return self.member.standing()
 

@@ -100,7 +100,8 @@ class Operator:
                 other.kill()
         simulation.end_faults()
         simulation.settle(shop)
-        simulation.ledger.check(is_disputed=bool(shop.problems))
+        if not shop.refusal:  # only a sender that is admitted examines the records of others
+            simulation.ledger.check(is_disputed=bool(shop.problems))
         if shop.refusal or shop.reports_rival:
             shop.kill()
             shop.run(may_take_over=True)

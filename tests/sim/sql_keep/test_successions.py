@@ -2,6 +2,7 @@
 
 import pytest
 
+from peernode.bridges.sql_keep import succession
 from peernode.bridges.sql_keep.sender import Sender
 from peernode.bridges.sql_keep.sender_state import SenderState
 from peernode.bridges.sql_keep.sent_format import TERM_SHIFT
@@ -40,7 +41,7 @@ def sell(shop, count, *offices):
 
 def prepare_successor(simulation):
     sell(simulation.shop, 2)
-    simulation.end()
+    simulation.settle()
     new = simulation.add_shop("new")
     simulation.sync()
     assert new.recover()
@@ -151,6 +152,45 @@ def deleted_record(simulation):
 
 
 @scripted
+def one_office_is_down(simulation):
+    """The sender restarts and is then replaced, and the other office follows."""
+    shop, (hq, lab) = simulation.shop, simulation.offices
+    lab.node.is_online = False
+    new = prepare_successor(simulation)
+    for sender in (shop, new):
+        for _ in range(3):
+            sender.kill()
+            sender.write(size=5)
+            simulation.settle(sender)
+            assert hq.content == read(sender.path), "newest: the sender waits for a member that is down"
+    shop.kill()
+    simulation.end(new)
+
+
+@scripted
+def old_disk_during_a_partition(simulation):
+    """The only office that has the later sales is away while the old disk sends."""
+    shop, (hq, lab) = simulation.shop, simulation.offices
+    image = shop.image()
+    lab.node.is_online = False
+    shop.node.sync_status = lambda: {"peers": []}  # answered just before the outage
+    newest = sell(shop, 2, hq)
+    del shop.node.sync_status
+    shop.restore(image)
+    hq.node.is_online, lab.node.is_online = False, True
+    for _ in range(4):
+        simulation.settle()
+        sell(shop, 1, lab)
+    simulation.may_go_back = True
+    simulation.end_faults()
+    simulation.settle()
+    shop.kill()
+    shop.run(may_take_over=True)
+    simulation.end()
+    assert newest in shop.saved_versions(), "kept: the later sales were not saved"
+
+
+@scripted
 def last_term(simulation):
     """A thief sends once with the highest term. Two machines then take over in turn."""
     shop = simulation.shop
@@ -217,6 +257,18 @@ def never_reads_its_log_again(patch):
 def overlooks_a_hole(patch):
     """A log ends at its first missing record."""
     patch.setattr(SentStore, "gap", lambda _: "")
+
+
+@caught_by(despite(leaves, one_office_is_down), "newest")
+def waits_for_all_members(patch):
+    """A leaf takes any absent member for its own."""
+    patch.setattr(succession, "ANY_MEMBER", "lab")
+
+
+@caught_by(old_disk_during_a_partition, "kept")
+def shares_ids_with_an_absent_member(patch):
+    """A process reuses keys under which an unreachable member may hold a later version."""
+    patch.setattr(Sender, "_reaches_all_members", lambda _: True)
 
 
 @caught_by(last_term, "newest")

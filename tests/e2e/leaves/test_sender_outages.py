@@ -1,0 +1,18 @@
+"""A sender on a leaf needs only one member."""
+
+import pytest
+
+from .test_bridges import Fleet, fleet  # noqa: F401 (a fixture)
+from .test_sender_takeover import Shop, sell
+
+
+@pytest.mark.rotating
+def test_a_sender_restarts_while_another_member_is_down(fleet: Fleet) -> None:  # noqa: F811
+    """The sales of each start reach the copy."""
+    shop = Shop(fleet, "leaf")
+    fleet.daemons("other").start("--seed", fleet.hub.address).kill()
+    for _ in range(2):
+        shop.stop(shop.sender)
+        sell(shop.till, 1)
+        shop.sender = shop.send("old", shop.till)
+        shop.await_copy(shop.till)
