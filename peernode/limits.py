@@ -425,8 +425,6 @@ BRIDGE_RETRY_S = 10.0
 """How long a bridge may retry after errors before `health` reports that."""
 BRIDGE_ANSWER_S = 6.0
 """How long `ok-to-stop` waits for the bridges to send their changes. An idle one notices the question within 3 s."""
-EXPECTED_BRIDGES_MAX = 2048
-"""The bridges that a node remembers across restarts. Beyond that it forgets the oldest, and senders last."""
 BRIDGE_SILENT_S = 30.0
 """How long a bridge may send no request before `health` reports it as stuck. An idle one sends one every 2 s."""
 KEPT_FILE_BYTES_MAX = 4 << 30

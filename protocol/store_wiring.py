@@ -51,6 +51,7 @@ from .kv.conflicts.lww_log import ConflictLog
 from .kv.conflicts.purge import DeadKeyPurger, PlaceholderScan
 from .kv.conflicts.resolution import SiblingWrites, make_writer_id
 from .kv.conflicts.row_repair import SiblingRepair
+from .kv.conflicts.siblings import without_timestamp_after
 from .kv.conflicts.superseded import SupersededVersions
 from .kv.conflicts.withheld import WithheldVersions
 from .kv.counters.companions import CounterCompanions
@@ -176,6 +177,7 @@ class StoreComponents(CollectionParts, SiblingRules, ABC):
             new_lineage=self._new_lineage,
             publish=self._publish_retractions,
             on_rewritten=self._on_rewritten,
+            without_timestamp_after=without_timestamp_after,
         )
         seq_reuse = SeqReuseRepair(replica, store)
         self.write_gate = WriteGate(

@@ -13,10 +13,10 @@ from typing import Annotated
 import msgspec
 
 from ..api.api import Api, FeatureState
-from ..api.expected_bridges import BoundedText
 from ..api.findings import bridge_problem
 from ..api.rpc_types import EmptyResponse, Params, Responder
 from ..api.subscriptions import NotificationSink
+from ..features.expected_bridges import BoundedText
 from ..limits import BRIDGE_PROBLEMS_MAX, BRIDGE_SILENT_S
 from ..responses import NodeFinding
 

@@ -14,9 +14,9 @@ from peernode.protocol.features.claims.overrides import AcknowledgeDamage
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE, SYSTEM_KEYSPACE
 
 from ..api.api import Api
-from ..api.expected_bridges import EXPECTED_BRIDGES
 from ..api.findings import CORRUPT_ENTRIES
 from ..api.rpc_types import EmptyResponse, NoParams, Params, Responder
+from ..features.expected_bridges import EXPECTED_BRIDGES
 from ..features.sharding.shard_api import replica_of
 from ..features.sharding.store_check import check_shards
 from ..runtime.integrity_checks import IntegrityResult

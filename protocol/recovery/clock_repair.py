@@ -30,7 +30,6 @@ from ..core.turn import Turn
 from ..errors import RequestError
 from ..keyspaces.definitions import SYSTEM_KEYSPACE
 from ..keyspaces.index import Keyspaces
-from ..kv.conflicts.siblings import without_timestamp_after
 from ..limits import RETRACTIONS_MAX
 from ..membership.cluster_view import ClusterView
 from ..replica.replica import HLC_META_KEY, Replica
@@ -68,6 +67,7 @@ class ClockRepair(Component):
         new_lineage: Callable[[], int],
         publish: Callable[[Turn, RetractionCutoffs], None],
         on_rewritten: Callable[[Turn, Entry], None],
+        without_timestamp_after: Callable[[Entry, int], Entry],
     ) -> None:
         self._keyspaces = keyspaces
         self._replica, self._time, self._clock = replica, time, clock
@@ -77,6 +77,8 @@ class ClockRepair(Component):
         self._publish = publish
         self._on_rewritten = on_rewritten
         """`SiblingWrites.duplicate_if_reused` of this store."""
+        self._without_timestamp_after = without_timestamp_after
+        """The function of that name in kv/conflicts/siblings.py."""
         self._node = replica.origin[0]
         self.cutoffs: RetractionCutoffs = []
         self._awaited_commit = AwaitedCommit()
@@ -172,7 +174,8 @@ class ClockRepair(Component):
 
     def _rewrite(self, turn: Turn, entries: list[Entry], cutoff: int) -> None:
         restamper = TimestampRewriter(entries, cutoff, self._latest_ms)
-        for entry in sorted((without_timestamp_after(it, cutoff) for it in entries), key=restamper.sort_key):
+        cleared = (self._without_timestamp_after(it, cutoff) for it in entries)
+        for entry in sorted(cleared, key=restamper.sort_key):
             full_key = (entry.keyspace, entry.key)
             refreshes = entry.refreshes if entry.refreshed_hlc <= cutoff else entry.refreshes_for(0)
             if entry.value is not None and entry.has_expiry and entry.expires_ms < timestamp_ms(entry.hlc):

@@ -12,15 +12,17 @@ from typing import TypedDict
 import trio
 
 from ...api.api import Api, FeatureState
-from ...api.expected_bridges import EXPECTED_BRIDGES, BoundedText, BridgeConnection, BridgeIdentity
 from ...api.findings import bridge_prefix
 from ...api.rpc_types import Params, Responder
 from ...api.subscriptions import NotificationSink
+from ...features.expected_bridges import EXPECTED_BRIDGES, BoundedText, BridgeConnection, BridgeIdentity
 from ...limits import BRIDGE_ANSWER_S, BRIDGE_PROBLEMS_SHOWN_MAX, CLAIM_POLL_S
 from ..bridge_heartbeat import BRIDGES
 
 SILENT = "it has not confirmed that all its changes are sent"
-STOPPED = "it has stopped, and may have unsent changes; start it, or dismiss it with: peernode health --seen"
+HAS_STOPPED = (
+    "it has stopped, and may have unsent changes; start it, or dismiss it with: peernode health --seen"
+)
 TOO_OLD = "it is older than 0.6, and cannot tell whether all its changes are sent; restart it"
 
 
@@ -107,7 +109,7 @@ async def ask_bridges(api: Api, *, counts_stopped: bool = True) -> tuple[list[st
                 await trio.sleep(CLAIM_POLL_S)
     finally:
         questions.askers -= 1
-    doubts = holders() | dict.fromkeys(stopped(), STOPPED)
+    doubts = holders() | dict.fromkeys(stopped(), HAS_STOPPED)
     reasons = [bridge_prefix(bridge.command) + text for bridge, text in doubts.items()]
     warnings: list[str] = []
     # A rolling upgrade of the members restarts each daemon before its bridges.

@@ -37,11 +37,11 @@ from .page_checksums import (
     page_checksum,
     with_header,
 )
-from .page_collections import PageMap, PageSet
+from .page_collections import PageMap, PageSet, sample_of
 from .page_patch import PagePatch
 from .raw_file_writer import create, remove_logs, rename
 from .tamper_detection import QUIET_S, FileTampered, TruncationTripwire, is_same_file, lstat_or_none
-from .transfer import REPORTED_PAGES, ProgressListener, Transfer, ignore_progress, with_progress
+from .transfer import ProgressListener, Transfer, copy_reader, ignore_progress, with_progress
 from .wal import DatabaseBusy, WalFiles, WalIndexHeader, prevent_checkpoint_on_close
 
 BUSY_TIMEOUT_S = 2.0
@@ -337,9 +337,8 @@ class SqliteFile:
         first_page = with_header(patch.read(1), page_checksums.READ_ONLY_MODE, count, 1, 1)
         status = patch.install(self.path, first_page, count, prepare)
         if status is None:
-            create(
-                self.path, self._temporary, self._copy_reader(first_page, patch.read, count), count, prepare
-            )
+            copied = copy_reader(first_page, patch.read, count, self.on_progress)
+            create(self.path, self._temporary, copied, count, prepare)
         else:
             self.checksums.update(patch.checksums, count)
             self._created = status.st_size, status.st_mtime_ns
@@ -353,8 +352,8 @@ class SqliteFile:
         """Write `count` pages from `read` to a new database, `FILE.lost-TIME`, and return its path."""
         name = saved_copy_path(self.path)
         first_page = with_header(read(1), page_checksums.ROLLBACK_MODE, count, 1, 1)
-        prepare = partial(copy_owner, self.status)
-        create(name, self._temporary, self._copy_reader(first_page, read, count), count, prepare)
+        copied = copy_reader(first_page, read, count, self.on_progress)
+        create(name, self._temporary, copied, count, partial(copy_owner, self.status))
         return name
 
     def wal_pages(self) -> PageSet:
@@ -442,17 +441,6 @@ class SqliteFile:
     def _temporary(self) -> Path:
         return Path(f"{self.path}-saving")
 
-    def _copy_reader(self, first_page: bytes, read: PageReader, count: int) -> PageReader:
-        """Return a reader for writing a new file in page order, which substitutes page 1 and reports progress."""
-        size = len(first_page)
-
-        def read_copied(number: int) -> bytes:
-            if not number % REPORTED_PAGES:
-                self.on_progress(Transfer("writing", number * size, (count - number) * size))
-            return first_page if number == 1 else read(number)
-
-        return read_copied
-
     def _disconnect(self) -> None:
         if self._connection is not None:
             self._connection.close()
@@ -509,7 +497,11 @@ class SqliteFile:
                 before.salt,
                 self._checkpointed,
             ) or wal.checkpoint_goal > checkpointed
-            suspects = self._sample() if is_checkpoint else range(1, len(self.checksums) + 1)
+            suspects = (
+                sample_of(len(self.checksums), SAMPLE_PAGES, self._recent)
+                if is_checkpoint
+                else range(1, len(self.checksums) + 1)
+            )
             for number in self._reading(suspects, size):
                 if number not in written and number <= (now.pages or number):
                     self.verified(number, read(number))
@@ -562,11 +554,6 @@ class SqliteFile:
         self.first_page, self.page_count = first_page, count
         self.checksums.update(checksums, count)
         self._recent = dict.fromkeys(deque(chain(self._recent, checksums), SAMPLE_PAGES))
-
-    def _sample(self) -> PageSet:
-        count = len(self.checksums)
-        spread = range(1, count + 1, max(1, count // SAMPLE_PAGES))
-        return PageSet(it for it in (*spread, *self._recent, count) if 0 < it <= count)
 
     def _commit(
         self,

@@ -417,10 +417,7 @@ class Succession:
         """Return a temporary copy of the snapshot, or None if there is no room. Refuses a damaged snapshot."""
         total, began_s = self._file.checksums.total, time.monotonic()
         if self._damaged_total is None or (total != self._damaged_total and began_s >= self._check_due_s):
-            copy = None
-            with _unless_full():
-                copy = self._spool.hold_database()
-            if copy is None:
+            if (copy := self._held_database()) is None:
                 self._spool.close()
                 return None
             if total == self._intact_total or is_intact(copy):
@@ -430,6 +427,14 @@ class Succession:
             self._damaged_total = total
             self._check_due_s = began_s + (time.monotonic() - began_s) * DAMAGE_CHECK_REST
         raise self._refusal(f"{self._file.path.name} is damaged")
+
+    def _held_database(self) -> Path | None:
+        try:
+            return self._spool.hold_database()
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
+            return None
 
     def _sign_of_age(self, epoch: Epoch) -> Sign | None:
         """Return what suggests that the file is older than the last version of `epoch`."""

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Literal, NamedTuple
 
 from ...text.progress import ProgressBar
+from .page_checksums import PageReader
 
 Activity = Literal["reading", "storing", "sending", "receiving", "writing"]
 """Reading the local file, storing it in the local node, sending it to other voters, receiving the cluster's
@@ -48,3 +49,15 @@ def with_progress(
         if done and not done % REPORTED_PAGES:
             listener(Transfer(activity, done * page_bytes, (count - done) * page_bytes))
         yield number
+
+
+def copy_reader(first_page: bytes, read: PageReader, count: int, listener: ProgressListener) -> PageReader:
+    """Return a reader for writing a new file in page order, which substitutes page 1 and reports progress."""
+    size = len(first_page)
+
+    def read_copied(number: int) -> bytes:
+        if not number % REPORTED_PAGES:
+            listener(Transfer("writing", number * size, (count - number) * size))
+        return first_page if number == 1 else read(number)
+
+    return read_copied

@@ -16,9 +16,9 @@ from peernode.protocol.errors import DECODE_ERRORS
 from peernode.protocol.features.leaves.link import SUMMARY_BYTES_MAX
 
 from ...api.api import Api
-from ...api.expected_bridges import EXPECTED_BRIDGES, BridgeIdentity
 from ...bridge_reports import COMMANDS, OUT_OF_SYNC_FIELDS, REPORTS_KEYSPACE, SENDS, Report, decode_report
 from ...responses import NodeFinding
+from ..expected_bridges import EXPECTED_BRIDGES, BridgeIdentity
 from .token_bucket import TokenBucket
 
 TEXT_CHARS_MAX = 200

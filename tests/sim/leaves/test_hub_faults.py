@@ -61,7 +61,7 @@ def receipt_of_a_copy_trusted(patch):
 
 
 @caught_by(scripts.only_hub_is_damaged, "only copy")
-def damage_not_mended(patch):
+def damage_not_repaired(patch):
     "A leaf does not return a row that its member cannot read."
     patch.setattr(Comparison, "_return", noop)
 

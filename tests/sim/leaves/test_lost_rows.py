@@ -10,6 +10,7 @@ from .test_damaged_member import start, stored_as
 
 @pytest.mark.parametrize("is_restarted", [False, True])
 def test_vanished_row_returns_from_a_leaf_that_was_away(is_restarted):
+    """The hub has accepted the loss by then. A key that it has deleted and purged does not return."""
     world, hub = start()
     world.put(world.a, deleted := ("data", b"a/3"))
     world.go_away(world.a)
@@ -31,6 +32,7 @@ def test_vanished_row_returns_from_a_leaf_that_was_away(is_restarted):
 
 
 def test_older_offline_write_does_not_outlast_a_corrupt_row():
+    """A leaf that holds the later version returns it."""
     world, hub = start()
     world.redials = False
     world.disconnect(world.a)

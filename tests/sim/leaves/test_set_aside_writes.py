@@ -84,6 +84,7 @@ def test_a_change_of_user_finds_a_set_equal_to_its_restored_form():
 
 
 def test_a_change_of_user_keeps_a_ttl_that_was_set_or_extended_offline():
+    """A key that differs only in its TTL stays in `local/refused`."""
     world = World(members=1)
     leaf = world.a
     world.add(leaf, SET)

@@ -66,7 +66,7 @@ def expire_others(own: Path) -> None:
     """Expire old states in every history but `own`, each by its own age limit, since its bridge may be gone."""
     for directory in own.parent.glob("*.history"):
         with suppress(OSError):
-            if directory != own and (names := [*list_pinned(directory), *list_segments(directory)]):
+            if directory != own and (names := [*map(str, list_pinned(directory)), *list_segments(directory)]):
                 SegmentLog(directory, int(Path(names[-1]).stem.split("-")[1]) / 1000, None).prune()
 
 

@@ -13,12 +13,14 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from ..api.api import FeatureState
+from ..api.subscriptions import NotificationSink
 from ..bridge_reports import COMMANDS, SENDS
-from ..limits import BRIDGE_PROBLEM_CHARS_MAX, EXPECTED_BRIDGES_MAX
+from ..limits import BRIDGE_PROBLEM_CHARS_MAX
 from ..runtime.data_dir import DataDir
-from .api import FeatureState
-from .subscriptions import NotificationSink
 
+EXPECTED_BRIDGES_MAX = 2048
+"""The bridges that a node remembers across restarts. Beyond that it forgets the oldest, and senders last."""
 BoundedText = Annotated[str, msgspec.Meta(max_length=BRIDGE_PROBLEM_CHARS_MAX)]
 
 
