@@ -15,14 +15,16 @@ from ...bridge_reports import REPORTS_KEYSPACE, Report
 from ...bridges.cluster_clock import ClusterClock
 from ...bridges.files.comparison.convergence_check import current_reports
 from ...bridges.files.disk.directory_io import SyncedDirectory
-from ...bridges.files.history.archive import Archive, ArchivedVersion, archive_path, read_archive
+from ...bridges.files.history.archive import Archive, ArchivedVersion, archive_path, marked_s, read_archive
 from ...bridges.files.history.locations import expire_others, find_history
 from ...bridges.files.history.recovery import (
     Choice,
     History,
     bring_back,
+    by_arrival,
     by_path,
     choose,
+    clock_warnings,
     is_part_of_accident,
     without_gaps,
 )
@@ -99,8 +101,15 @@ def history(context: Context, location: Path, path: str | None) -> int:
     metavar="TIME",
     help="Undo the changes since this time, such as 10m, 14:05 or a time from `files history`.",
 )
+@click.option(
+    "--arrived",
+    is_flag=True,
+    help="Compare --before with the time at which each state arrived here, and ignore the writer's clock.",
+)
 @click.option("--dry-run", is_flag=True, help="Only list what would be brought back.")
-def recover(context: Context, location: Path, path: str | None, before: str | None, dry_run: bool) -> int:
+def recover(
+    context: Context, location: Path, path: str | None, before: str | None, arrived: bool, dry_run: bool
+) -> int:
     """Bring back earlier versions from this machine's history, as new edits of its directory.
 
     The edits reach all machines, unless the directory is receive-only.
@@ -110,13 +119,20 @@ def recover(context: Context, location: Path, path: str | None, before: str | No
     last change. With --before, each file gets the version that it had at that time instead.
 
     Nothing is deleted, and content that is replaced goes into the history. The command names the paths that it leaves
-    alone. It exits with code 3 if there is nothing to bring back, and with 8 if it could not bring back a file.
+    alone. It exits with code 3 if there is nothing to bring back, and with 8 if it could not bring back a file,
+    or only the writer's clock vouches for one.
 
     \b
     peernode files recover /etc/nginx/sites shop.conf
     peernode files recover /etc/nginx/sites --before 10m
     """
+    if arrived and before is None:
+        raise click.UsageError("--arrived needs --before")
     selection = select(context, location, path)
+    if arrived:
+        selection = selection._replace(
+            history={name: by_arrival(it) for name, it in selection.history.items()}
+        )
     root, output = selection.root, context.output
     if not root.is_dir():
         raise invalid_error(f"the directory {root} does not exist", "mount its volume, or create it")
@@ -137,6 +153,7 @@ def recover(context: Context, location: Path, path: str | None, before: str | No
         started_ms = clock.now_ms()
         before_ms = None if before is None else read_time(context, "--before", before, started_ms)
         choice = choose(selection.history, selection.scope, before_ms)
+        warnings = [] if before_ms is None else doubts(selection, choice, before_ms, clock)
         if node:
             reports = reports_for(node, root)
             report = reports.get(f"{root} on {name}", {})
@@ -149,7 +166,7 @@ def recover(context: Context, location: Path, path: str | None, before: str | No
                 "the other files everywhere",
                 f"start `peernode files {root}`, wait until `peernode files status` lists it, and try again",
             )
-        if not (choice.versions or choice.unknown or emptied or failures):
+        if not (choice.versions or choice.unknown or emptied or failures or warnings):
             when = (
                 ""
                 if before_ms is None
@@ -174,11 +191,20 @@ def recover(context: Context, location: Path, path: str | None, before: str | No
         recovered, errors = write_back(replacer, selection.history, choice, dry_run=dry_run)
     failures |= {printable(target): why for target, why in errors.items()}
     skipped = {printable(target): why for target, why in choice.skipped.items()}
-    print_recovery(output, root, recovered, emptied, skipped, failures)
+    print_recovery(output, root, recovered, emptied, skipped, failures, warnings)
     if not output.is_json:
         reach = reach_text(is_running=bool(report), is_receive_only=is_receive_only)
         output.notice(summary(len(recovered), started_ms, reach, dry_run=dry_run))
-    return EXIT_DEGRADED if failures or selection.damaged else 0
+    return EXIT_DEGRADED if failures or warnings or selection.damaged else 0
+
+
+def doubts(selection: Selection, choice: Choice, before_ms: int, clock: ClusterClock) -> list[str]:
+    """Return the reasons why `choice` may not be the state that the directory had before `before_ms`."""
+    found = clock_warnings(selection.history, selection.scope, choice, before_ms)
+    warnings = [f"{printable(path)}: {why}" for path, why in found]
+    if clock.from_local(int(max(marked_s(selection.archive, ".evicted"), 0) * 1000)) > before_ms:
+        warnings.append("later states were dropped for lack of space; try another copy")
+    return warnings
 
 
 def only_accident(replacer: Replacer, selection: Selection, choice: Choice, *, is_refilled: bool) -> Choice:
@@ -230,6 +256,7 @@ def print_recovery(
     emptied: list[str],
     skipped: dict[str, str],
     failures: dict[str, str],
+    warnings: list[str],
 ) -> None:
     if output.is_json:
         output.document(
@@ -239,6 +266,7 @@ def print_recovery(
                 "refilled": emptied,
                 "failed": [{"path": name, "why": why} for name, why in failures.items()],
                 "skipped": [{"path": name, "why": why} for name, why in skipped.items()],
+                "warnings": warnings,
             }
         )
         return
@@ -252,6 +280,7 @@ def print_recovery(
         *(f"{it} was emptied, and is filled from the cluster" for it in emptied if it not in failures),
         *(f"left alone: {name}: {why}" for name, why in skipped.items()),
         *(f"not recovered: {name}: {why}" for name, why in failures.items()),
+        *warnings,
     ):
         output.notice(line)
 
@@ -344,6 +373,7 @@ def describe(kept: ArchivedVersion) -> dict[str, Any]:
         "node": version.node,
         "time": iso_time(kept.at_ms),
         "at_ms": kept.at_ms,
+        "arrived_ms": kept.arrived_ms,
         "kept": kept.has_content,
     }
 

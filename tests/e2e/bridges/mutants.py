@@ -22,6 +22,8 @@ from peernode.bridges.files import merge as merge_module
 from peernode.bridges.files import mirror
 from peernode.bridges.files.comparison import verify
 from peernode.bridges.files.disk import directory_io
+from peernode.bridges.files.history import archive
+from peernode.bridges.files.history.timeline import Timeline
 from peernode.bridges.files.large import transfers
 from peernode.bridges.files.safeguards.root_monitor import RootMonitor
 from peernode.bridges.main_loop import Bridge
@@ -298,6 +300,15 @@ def pause_not_stored() -> None:
 
 def small_history() -> None:
     segments.FILE_HISTORY_BYTES_MAX = 1 << 20
+
+
+def small_file_history() -> None:
+    archive.FILE_HISTORY_BYTES_MAX = 1 << 20
+
+
+def backdates_edits() -> None:
+    """Claim that each edit of a file was made at the time in the environment variable `FORGED_MS`."""
+    wrap_attribute(Timeline, "dated", lambda *it: it[-1].with_date(int(os.environ["FORGED_MS"])))
 
 
 def prunes_often() -> None:

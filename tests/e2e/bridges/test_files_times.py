@@ -62,7 +62,9 @@ def test_machine_that_was_away_dates_versions_by_their_changes(bridges, changes)
     result = on_n2(pair, "recover", "--before", before, code=8)
     assert (paths(result, "recovered"), paths(result, "failed")) == (["mistake"], ["new", "sub/c"])
     pair.wait_for_files(expected | {"mistake": "good"})
-    on_n2(pair, "recover", "sub/c", "--before", result["failed"][1]["why"].split()[-1])
+    words = "recover", pair.two, "sub/c", "--before", result["failed"][1]["why"].split()[-1], "--json"
+    done = bridges.command("files", *words, node="n2")
+    assert done.returncode == (8 if json.loads(done.stdout)["warnings"] else 0)  # it may have arrived late
     assert texts(pair.two)["sub/c"] == "c"
 
 
@@ -87,7 +89,8 @@ def test_changes_are_dated_when_they_are_made_although_sent_later(bridges):
     change(pair, "mistake", "bad")
     pair.wait_for_files(expected | {"mistake": "bad"})
     for root in (pair.one, pair.two):
-        result = on_n2(pair, "recover", "--before", f"@{before_s}", "--dry-run", root=root)
+        code = 8 if root == pair.two else 0
+        result = on_n2(pair, "recover", "--before", f"@{before_s}", "--dry-run", root=root, code=code)
         assert [(it["path"], it["size"]) for it in result["recovered"]] == [("mistake", 6), ("sub/deep/d", 1)]
 
 
@@ -95,8 +98,9 @@ def test_changes_are_dated_when_they_are_made_although_sent_later(bridges):
 def test_new_modes_and_times_do_not_date_a_version(bridges):
     """A version stays recoverable after a later `chmod` or `touch`, and whatever modification time replaces it."""
     pair = DirectoryPair(bridges, FILES)
-    before = change(pair, "a", "good")
+    change(pair, "a", "good")
     pair.wait_for_files(FILES | {"a": "good"})
+    before = str(on_n2(pair, "history")[0]["arrived_ms"] + 1)
     (pair.one / "a").chmod(0o600)
     wait_until(lambda: (pair.two / "a").stat().st_mode & 0o777 == 0o600, TIMEOUT_S)
     os.utime(pair.one / "a", (2**31, 2**31))

@@ -3,14 +3,17 @@
 The archive is a directory of two kinds of files, and has no index that could be lost or need space:
 
 - A segment, `TIME-LENGTH-CRC.changes`, describes the versions that were added together at TIME, in nanoseconds of the
-  archive's `AgeClock`. Its header, which has that length and checksum, is a MessagePack array of `KeptVersion`. The
-  contents of the small files and links follow. Version 0.4 wrote `.versions`, in which TIME is that of the wall
-  clock, and is the only date of the changes.
+  archive's `AgeClock`. Its header, which has that length and checksum, is a MessagePack array of `KeptVersion`. Their
+  arrival times are in a last entry with the path `ARRIVALS`, which version 0.5 skips as unsafe. The contents of the
+  small files and links follow. Version 0.4 wrote `.versions`, in which TIME is that of the wall clock, and
+  is the only date of the changes.
 - `HASH.content` is the content of a large file, which was moved or copied there. Its modification time is then
   set to the `AgeClock`'s time, and the file is made read-only to show that this has been done.
 
 To free space, a content file is deleted or a segment is cut after its header. Both work on a full disk. The header
-stays, so that `recover` can name what it cannot bring back.
+stays, so that `recover` can name what it cannot bring back. Two empty files beside the archive have a meaningful
+modification time: `.evicted` that of the newest header that did not fit, and `.loss` that of the last loss of a
+pinned file, by the `AgeClock`.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ import os
 import re
 import stat
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, suppress
 from enum import Enum, auto
 from hashlib import blake2b
@@ -34,13 +37,17 @@ from ....limits import FILE_HISTORY_BYTES_MAX
 from ....system import daemon_registry
 from ....system.disk_usage import disk_usage
 from ...age_clock import DOWNTIME_SHARE, AgeClock, Reading
+from ...cluster_clock import TOLERANCE_MS
 from ...history_space import NO_SPACE, available_bytes
+from ...sql_keep.history.segments import PINNED_S
 from ..disk.directory_io import OPEN_DIRECTORY_FLAGS, open_fd
 from ..disk.staged_file import StagedFile
-from ..path_versions import PathState, display_path
+from ..path_versions import ABSENT, PathState, display_path
+from .pinning import Pins
 
 SEGMENT_NAME = re.compile(r"(\d{20})-(\d+)-(\d+)\.(?:changes|(versions))")
 CONTENT_SUFFIX = ".content"
+ARRIVALS = b"/"
 DATED_CONTENT_MODE = 0o400
 HEADERS_SHARE = 1 / 16
 """The part of the archive's size that the headers of dropped contents may take."""
@@ -54,6 +61,9 @@ class KeptVersion(NamedTuple):
     `summary` is the version's `PathState.summary`, and `size` the length of its content. `is_undo` marks a version
     that `files recover` replaced. From `certain_ms` to `until_ms`, the path had versions that this machine missed.
     An entry with an empty `summary` records only such a gap. The times are in cluster time.
+
+    `arrived_ms` is when the replacement reached this machine, or 0 if it was made here or kept by version 0.5. With
+    an empty `summary`, it is the arrival of a new path.
     """
 
     path: bytes
@@ -65,15 +75,20 @@ class KeptVersion(NamedTuple):
     is_undo: bool = False
     until_ms: int = 0
     certain_ms: int = 0
+    arrived_ms: int = 0
 
     @property
     def has_gap(self) -> bool:
         return self.certain_ms < self.until_ms
 
     @property
+    def is_late(self) -> bool:
+        return self.arrived_ms > self.until_ms + TOLERANCE_MS
+
+    @property
     def undated(self) -> KeptVersion:
         """This version without its end, which may differ when a replacement is retried."""
-        return self._replace(until_ms=0, certain_ms=0)
+        return self._replace(until_ms=0, certain_ms=0, arrived_ms=0)
 
     @property
     def inline_bytes(self) -> int:
@@ -89,6 +104,10 @@ class ArchivedVersion(NamedTuple):
     offset: int
     has_content: bool
 
+    @property
+    def arrived_ms(self) -> int:
+        return self.version.arrived_ms or self.at_ms
+
 
 class Usage(Enum):
     """What a file of the archive holds."""
@@ -96,6 +115,7 @@ class Usage(Enum):
     LARGE = auto()
     SMALL = auto()
     HEADER = auto()
+    PINNED = auto()
 
 
 class ArchiveFile(NamedTuple):
@@ -119,12 +139,14 @@ class Archive:
     """Adds versions to the archive at `path`, and drops those that are older than `age_s` or do not fit.
 
     Large files are dropped before small ones, so that one of them cannot displace thousands. `problem` describes an
-    error other than a lack of space, until a later version has been kept.
+    error other than a lack of space, until a later version has been kept. `loss` describes the loss of a pinned
+    version, for a day.
     """
 
     def __init__(self, path: Path, age_s: float, log: Callable[[str], None]) -> None:
         self.path, self.age_s, self._log = path, age_s, log
-        self.problem = self._last_logged = ""
+        self.problem = self.loss = self._last_logged = ""
+        self._pins = Pins(0)
         self._files: dict[Usage, dict[str, ArchiveFile]] = {it: {} for it in Usage}
         """The archive's files, oldest first."""
         self._bytes = dict.fromkeys(Usage, 0)
@@ -149,7 +171,8 @@ class Archive:
         versions = [it for it in versions if self._last_kept.get(it[0].path) != it[0].undated]
         if not versions:
             return True
-        header = msgpack.packb([version for version, _ in versions])
+        arrivals = (ARRIVALS, PathState(), 0, [version.arrived_ms for version, _ in versions], "", False)
+        header = msgpack.packb([*(version[:-1] for version, _ in versions), arrivals])
         parts = [header, *(content for version, content in versions if version.inline_bytes)]
         try:
             self._refresh()
@@ -196,12 +219,35 @@ class Archive:
             with suppress(OSError):  # `add` reports an archive that cannot be used
                 self._refresh()
                 self._prune()
+                self.loss = ""
+                if marked_s(self.path, ".loss") > self._now_s() - PINNED_S:
+                    self.loss = (
+                        f"the history in {self.path} has lost its oldest states, and cannot go back a day, because "
+                        "it lacks space; check what has changed the files, and free some space"
+                    )
 
     def _adopt(self, name: str) -> None:
         with self.open_directory() as directory:
             os.fsync(directory)
         self._register(*classified(name, (self.path / name).lstat()))
+        for pinned in self._pin(name):
+            with suppress(FileNotFoundError):  # a large file may be moved here later
+                self._register(*classified(pinned, (self.path / pinned).lstat()))
         self._prune()
+
+    def _pin(self, name: str) -> set[str]:
+        """Pin the versions that qualify, if `name` is the next segment. Return the files that are pinned for it."""
+        match, needed = SEGMENT_NAME.fullmatch(name), set[str]()
+        if match and self.age_s >= PINNED_S and (added_s := int(match[1]) / 1e9) >= self._pins.start_s:
+            for kept in read_segment(self.path, match, (), []):
+                version, names = kept.version, {name, kept.file.name}
+                if version.summary.kind != ABSENT:
+                    since_s = added_s - (kept.arrived_ms - version.since_ms) / 1000
+                    self._pins.add(version.path, since_s, added_s, names)
+                    needed |= names
+                elif version.arrived_ms:
+                    self._pins.add_creation(version.path, added_s)
+        return needed & self._pins.since_s.keys()
 
     def _now_s(self) -> float:
         if self._clock is None:
@@ -217,7 +263,8 @@ class Archive:
 
     def _refresh(self) -> None:
         with self.open_directory() as directory:
-            if (modified_ns := os.fstat(directory).st_mtime_ns) == self._listed_ns:
+            modified_ns = os.fstat(directory).st_mtime_ns
+            if modified_ns == self._listed_ns and not self._pins.is_outdated(self._now_s()):
                 return
             files = []
             for entry in os.scandir(directory):
@@ -230,6 +277,9 @@ class Archive:
             self._clock = AgeClock(self.path.with_suffix(".clock"), last, self._downtime_s_max)
         self._clock.advance_to(newest_s)
         self._files, self._bytes = {it: {} for it in Usage}, dict.fromkeys(Usage, 0)
+        self._pins = Pins(self._clock.now_s())
+        for name, *_ in sorted(files):
+            self._pin(name)
         for name, usage, file in sorted(files, key=lambda it: it[2]):
             if file.created_s > (now_s := self._clock.now_s()):  # by a wall clock that was ahead
                 with suppress(FileNotFoundError):
@@ -238,37 +288,81 @@ class Archive:
         self._listed_ns = modified_ns
 
     def _prune(self) -> None:
-        oldest_s, bytes_max = self._now_s() - self.age_s, self._bytes_max(0)
+        oldest_s = self._now_s() - self.age_s
         for usage, files in self._files.items():
             while files and next(iter(files.values())).created_s <= oldest_s:
                 self._drop(usage, keeps_header=False)
-        while sum(self._bytes.values()) > bytes_max:
+        self._limit_pins(min(self._available_bytes(0) // 2, FILE_HISTORY_BYTES_MAX))
+        bytes_max = self._bytes_max(0)
+        while sum(self._bytes.values()) - self._bytes[Usage.PINNED] > bytes_max:
             is_crowded = self._bytes[Usage.HEADER] > bytes_max * HEADERS_SHARE
             usage = Usage.HEADER if is_crowded else next(it for it in Usage if self._files[it])
+            name, file = next(iter(self._files[usage].items()))
             self._drop(usage, keeps_header=usage is Usage.SMALL)
+            if name in self._pins.since_s:
+                self._mark(".loss", self._now_s())
+            if usage is Usage.HEADER:
+                self._mark(".evicted", time.time() - (self._now_s() - file.created_s))
         self._listed_ns = self.path.stat().st_mtime_ns
         if self._clock and self.age_s:
             self._clock.save()
 
+    def _limit_pins(self, bytes_max: int) -> None:
+        """Treat the pinned files that do not fit like any others, youngest version first, since a flood is young.
+
+        An eighth of the space is freed beyond the need, so that not every new version causes a sort.
+        """
+        if self._bytes[Usage.PINNED] > bytes_max:
+            names = sorted(self._files[Usage.PINNED], key=self._pins.since_s.__getitem__)
+            while self._bytes[Usage.PINNED] > bytes_max * 7 // 8:
+                self._forget(name := names.pop())
+                with suppress(FileNotFoundError):
+                    self._register(*classified(name, (self.path / name).lstat()), may_pin=False)
+            for usage, files in self._files.items():
+                self._files[usage] = dict(sorted(files.items(), key=lambda it: it[1]))
+
+    def _mark(self, suffix: str, time_s: float) -> None:
+        if time_s > marked_s(self.path, suffix):
+            with suppress(OSError):
+                self.path.with_suffix(suffix).touch()
+                os.utime(self.path.with_suffix(suffix), (time_s, time_s))
+
     def _drop(self, usage: Usage, *, keeps_header: bool) -> None:
-        name = next(iter(self._files[usage]))
-        self._bytes[usage] -= self._files[usage].pop(name).disk_bytes
+        self._forget(name := next(iter(self._files[usage])))
         with suppress(FileNotFoundError):
             if keeps_header and (match := SEGMENT_NAME.fullmatch(name)):
                 os.truncate(self.path / name, int(match[2]))
-                self._register(*classified(name, (self.path / name).lstat()))
+                self._register(*classified(name, (self.path / name).lstat()), may_pin=False)
             else:
                 (self.path / name).unlink()
 
-    def _register(self, name: str, usage: Usage, file: ArchiveFile) -> None:
-        replaced = self._files[usage].pop(name, ArchiveFile(0, 0))
+    def _register(self, name: str, usage: Usage, file: ArchiveFile, *, may_pin: bool = True) -> None:
+        self._forget(name)
+        usage = Usage.PINNED if may_pin and name in self._pins.since_s else usage
         self._files[usage][name] = file
-        self._bytes[usage] += file.disk_bytes - replaced.disk_bytes
+        self._bytes[usage] += file.disk_bytes
+
+    def _forget(self, name: str) -> None:
+        for usage, files in self._files.items():
+            if file := files.pop(name, None):
+                self._bytes[usage] -= file.disk_bytes
 
     def _bytes_max(self, leaving: int) -> int:
+        """Return the size limit of the files that are not pinned."""
+        left = max(self._available_bytes(leaving) - self._bytes[Usage.PINNED], 0)
+        return min(left, FILE_HISTORY_BYTES_MAX)
+
+    def _available_bytes(self, leaving: int) -> int:
         with self.open_directory() as directory:
             disk = disk_usage(directory)
-        return min(available_bytes(disk, sum(self._bytes.values()), leaving), FILE_HISTORY_BYTES_MAX)
+        return available_bytes(disk, sum(self._bytes.values()), leaving)
+
+
+def marked_s(archive: Path, suffix: str) -> float:
+    """Return the time of the file `.loss` or `.evicted` of an archive."""
+    with suppress(OSError):
+        return archive.with_suffix(suffix).stat().st_mtime
+    return -math.inf
 
 
 def classified(name: str, status: os.stat_result) -> tuple[str, Usage, ArchiveFile]:
@@ -292,24 +386,33 @@ def read_archive(path: Path, damaged: list[Path]) -> Iterator[ArchivedVersion]:
     names = {it.name for it in path.iterdir()}
     matches = filter(None, map(SEGMENT_NAME.fullmatch, names))
     for match in sorted(matches, key=lambda it: (not it[4], it[0])):
-        segment, added_ms, offset = path / match[0], int(match[1]) // 10**6, int(match[2])
-        try:
-            with segment.open("rb") as file:
-                header, length = file.read(offset), os.fstat(file.fileno()).st_size
-        except FileNotFoundError:  # it has just expired
-            continue
-        except OSError:
-            header, length = b"", 0
-        if crc32(header) != int(match[3]):
-            damaged.append(segment)
-            continue
-        for kept_path, summary, *fields in msgpack.unpackb(header):
-            version = KeptVersion(kept_path, PathState(*summary), *fields)
-            at_ms = version.until_ms or added_ms
-            if version.summary.large_size:
-                name = content_name(version.summary)
-                yield ArchivedVersion(version, at_ms, path / name, 0, name in names)
-            else:
-                has_content = not version.size or offset + version.size <= length
-                yield ArchivedVersion(version, at_ms, segment, offset, has_content)
-                offset += version.size
+        yield from read_segment(path, match, names, damaged)
+
+
+def read_segment(
+    path: Path, match: re.Match[str], names: Container[str], damaged: list[Path]
+) -> Iterator[ArchivedVersion]:
+    """Yield the versions in one segment of the archive `path`, whose files are `names`."""
+    segment, added_ms, offset = path / match[0], int(match[1]) // 10**6, int(match[2])
+    try:
+        with segment.open("rb") as file:
+            header, length = file.read(offset), os.fstat(file.fileno()).st_size
+    except FileNotFoundError:  # it has just expired
+        return
+    except OSError:
+        header, length = b"", 0
+    if crc32(header) != int(match[3]):
+        damaged.append(segment)
+        return
+    entries = msgpack.unpackb(header)
+    arrivals = entries.pop()[3] if entries[-1][0] == ARRIVALS else [0] * len(entries)
+    for (kept_path, summary, *fields), arrived_ms in zip(entries, arrivals, strict=True):
+        version = KeptVersion(kept_path, PathState(*summary), *fields)._replace(arrived_ms=arrived_ms)
+        at_ms = version.until_ms or added_ms
+        if version.summary.large_size:
+            name = content_name(version.summary)
+            yield ArchivedVersion(version, at_ms, path / name, 0, name in names)
+        else:
+            has_content = not version.size or offset + version.size <= length
+            yield ArchivedVersion(version, at_ms, segment, offset, has_content)
+            offset += version.size

@@ -42,7 +42,7 @@ class HistoryHome:
         if earlier := moved_history(self._root, self._source):
             with suppress(OSError):  # that history stays where it is, and expires there
                 earlier.rename(self._path)
-                for suffix in (".clock", ".origin", ".settings"):
+                for suffix in (".clock", ".evicted", ".loss", ".origin", ".settings"):
                     self._path.with_suffix(suffix).unlink(missing_ok=True)
                     with suppress(FileNotFoundError):
                         earlier.with_suffix(suffix).rename(self._path.with_suffix(suffix))

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from ....client.blobs import Chunk, chunk_of, reference_of
 from ....text.point_in_time import format_time
+from ...sql_keep.history.reader import GAP_MS_MIN
 from ..disk.directory_io import UnsupportedPath, open_fd
 from ..ignore.databases import Databases
 from ..large.large_format import read_chunks
@@ -88,6 +89,35 @@ def choose(history: History, scope: bytes, before_ms: int | None) -> Choice:
         else:
             skipped[path] = BELOW_FILE_REASON
     return choice
+
+
+def by_arrival(entries: list[ArchivedVersion]) -> list[ArchivedVersion]:
+    """Return a path's versions with the periods in which this machine had them, whatever their senders claim."""
+    entries = [it for it in entries if it.version.summary.kind != ABSENT or it.version.arrived_ms]
+    redated = []
+    for last, kept in zip([None, *entries], entries, strict=False):
+        since_ms, until_ms = kept.version.since_ms, kept.arrived_ms
+        if last:
+            since_ms = max(since_ms if since_ms > last.at_ms else 0, last.arrived_ms)
+        version = kept.version._replace(since_ms=since_ms, until_ms=until_ms, certain_ms=until_ms)
+        redated.append(kept._replace(version=version, at_ms=until_ms))
+    return redated
+
+
+def clock_warnings(
+    history: History, scope: bytes, choice: Choice, before_ms: int
+) -> Iterator[tuple[bytes, str]]:
+    """Yield each path in `scope` for which `choice` is right only if a writer's clock was, with the reason."""
+    for path in sorted(it for it in history if is_within(it, [scope])):
+        entries = history[path] if path in choice.versions else without_gaps(history[path])
+        if late := [it for it in entries if it.at_ms < before_ms <= it.arrived_ms]:
+            doubt = f"this state arrived only at {format_time(late[-1].arrived_ms)}, "
+            doubt += "so the writer was offline or slow, or its clock was set back"
+        elif any(it.arrived_ms < before_ms <= it.at_ms - GAP_MS_MIN for it in entries):
+            doubt = "a later state had arrived by that time, so the writer's clock was wrong"
+        else:
+            continue
+        yield path, f"{doubt}; --arrived writes the last state that had arrived"
 
 
 def without_gaps(entries: Iterable[ArchivedVersion]) -> list[ArchivedVersion]:

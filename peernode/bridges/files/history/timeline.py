@@ -4,6 +4,7 @@ A change is dated by the daemon that first stored it, so its time does not depen
 on a modification time that a user has set. A change that is sent late, as after its bridge was stopped, carries the
 time that its inodes show. A version is known to have been current only until its direct successor.
 If this machine has missed that, the history has a gap, in which `files recover` does not guess.
+The sender can forge all of these times, so the arrival of a change is recorded too.
 """
 
 from __future__ import annotations
@@ -92,9 +93,11 @@ class Timeline:
         else:
             certain_ms = min(max(self._replaced_ms.get((path, change), 0), since_ms + 1), until_ms)
         is_deleted = body_of(winner).kind == ABSENT
-        return KeptVersion(
+        kept = KeptVersion(
             path, old.summary, old.size, since_ms, winner.node, is_deleted, False, until_ms, certain_ms
         )
+        is_new_path = record.local.kind == ABSENT and not is_deleted
+        return kept._replace(arrived_ms=self._clock.now_ms()) if old.kind != ABSENT or is_new_path else kept
 
     def _since_ms(self, path: bytes, record: PathRecord, old: PathState) -> int:
         if record.has_local_change and old.kind == FILE and record.signature:

@@ -1,0 +1,35 @@
+"""Chooses the files of an archive that a flood of changes must not displace.
+
+The state of a directory at some time consists of the first version of each path that was replaced afterwards. Those
+versions are *pinned* for the start of the current day and of the previous one, by the archive's clock. Pinned files
+have a size limit of their own.
+"""
+
+from __future__ import annotations
+
+from ...sql_keep.history.segments import PINNED_S
+
+
+class Pins:
+    """The pinned files on the day of `now_s`. `since_s` tells for each from when its oldest version was current."""
+
+    def __init__(self, now_s: float) -> None:
+        self.start_s = (now_s // PINNED_S - 1) * PINNED_S
+        self.since_s: dict[str, float] = {}
+        self._days: dict[bytes, float] = {}
+        self._created_s: dict[bytes, float] = {}
+
+    def is_outdated(self, now_s: float) -> bool:
+        return now_s >= self.start_s + 2 * PINNED_S
+
+    def add(self, path: bytes, since_s: float, replaced_s: float, names: set[str]) -> None:
+        """Consider the next version of `path`, which needs the files `names`."""
+        if self._days.get(path) != (day := replaced_s // PINNED_S):
+            self._days[path] = day
+            since_s = max(since_s, self._created_s.get(path, since_s))
+            for name in names:
+                self.since_s[name] = min(since_s, self.since_s.get(name, since_s))
+
+    def add_creation(self, path: bytes, arrived_s: float) -> None:
+        """Note when a new path arrived, so that its sender cannot pass it off as an old one."""
+        self._created_s[path] = arrived_s
