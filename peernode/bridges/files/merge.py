@@ -324,7 +324,7 @@ class PathMerger:
         signature = record.signature or ()
         if winner.change not in record.seen_changes:
             missed = self.timeline.replaced_by(path, record, PathState(), winner, stored)
-            if missed.has_gap:  # a kept version takes its place below
+            if missed.has_gap or missed.is_late:  # a kept version takes its place below
                 self._keeper.keep(missed, b"")
         if record.version and body.summary.with_owner_of(known := body_of(record.version)) == known:
             record = record._replace(version=summarized(winner), context=stored.context)

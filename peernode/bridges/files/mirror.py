@@ -171,7 +171,7 @@ class DirectoryMirror:
                 self._refused.give_up_superseded(file_version_store(bridge.node, bridge.keyspace))
                 self._archive.step()
                 self._history_home.step()
-                bridge.warn("history", self._archive.problem)
+                bridge.warn("history", self._archive.problem or self._archive.loss)
                 is_idle = not self._remote_changes and next_s > time.monotonic()
                 next_s = min(next_s, self._reloader.step(is_idle=is_idle))
                 bridge.report(self._report)  # this fails while the daemon is down
