@@ -1,7 +1,8 @@
 """The bridges that a node expects to be running. It remembers them in its data directory, across restarts.
 
 A bridge is expected from its first call of `bridge.state`, so one that fails at its start is known too. It is
-forgotten when an operator dismisses it, or when another bridge has started on its directory or database.
+forgotten when an operator dismisses it, or when a new bridge has started on its directory or database. Bridges
+that have run there side by side do not replace each other.
 """
 
 from __future__ import annotations
@@ -60,11 +61,15 @@ class ExpectedBridges:
         self.running: dict[NotificationSink, BridgeConnection] = {}
         self._exits: dict[BridgeIdentity, str] = {}
         """Why each bridge has last exited, oldest bridge first. It is "" if the bridge has not said so."""
+        self._established: set[BridgeIdentity] = set()
+        """Those of them that have ever started."""
         self._is_saved = True
         with suppress(OSError, msgspec.DecodeError):
-            self._exits = dict(
-                msgspec.json.decode(data_dir.expected_bridges(), type=list[tuple[BridgeIdentity, str]])
+            saved = msgspec.json.decode(
+                data_dir.expected_bridges(), type=list[tuple[BridgeIdentity, str, bool]]
             )
+            self._exits = {bridge: why for bridge, why, _ in saved}
+            self._established = {bridge for bridge, _, has_started in saved if has_started}
 
     def stopped(self) -> dict[BridgeIdentity, str]:
         """Return the expected bridges that are not connected, each with why it has exited, or with ""."""
@@ -72,19 +77,23 @@ class ExpectedBridges:
         return {bridge: why for bridge, why in self._exits.items() if bridge not in running}
 
     def note_running(self, sink: NotificationSink, connection: BridgeConnection) -> None:
-        """Expect a connected bridge. Only one that has started replaces the stopped ones in its place."""
+        """Expect a connected bridge. A new one replaces the stopped ones in its place, any other the failed."""
         bridge, has_started, before = connection.identity, connection.has_started, self.running.get(sink)
         self.running[sink] = connection
         sink.call_on_close(BridgeConnection, lambda: self.running.pop(sink, None))
         self._remember(bridge, "" if has_started else self._exits.get(bridge, ""))
         if has_started and not (before and before.has_started):
-            self.dismiss(lambda it: it.place == bridge.place)
+            neighbors = self._established if bridge in self._established else set()
+            if not neighbors:
+                self._established.add(bridge)
+                self._is_saved = False
+            self.dismiss(lambda it: it.place == bridge.place and it not in neighbors)
         self._save()
 
     def note_exit(self, sink: NotificationSink, bridge: BridgeIdentity, why: str | None) -> None:
         """Record why a bridge exits, or forget it if `why` is None. The exit of a duplicate changes nothing."""
         self.running.pop(sink, None)
-        if why is None:
+        if why is None or self._is_second_sender(bridge):
             self.dismiss(lambda it: it == bridge)
         elif all(it.identity != bridge for it in self.running.values()):
             self._remember(bridge, why)
@@ -94,21 +103,39 @@ class ExpectedBridges:
         """Forget the chosen bridges among those that have stopped, and return them."""
         chosen = list(filter(is_chosen, self.stopped()))
         for bridge in chosen:
-            del self._exits[bridge]
-            self._is_saved = False
+            self._forget(bridge)
         self._save()
         return chosen
+
+    def _is_second_sender(self, bridge: BridgeIdentity) -> bool:
+        """Whether a `sql keep` has never started, on a file that a running one sends."""
+        return (
+            bridge.kind == "keep"
+            and bridge not in self._established
+            and any(
+                it.has_started
+                and it.identity.sends
+                and (it.identity.kind, it.identity.place) == ("keep", bridge.place)
+                for it in self.running.values()
+            )
+        )
+
+    def _forget(self, bridge: BridgeIdentity) -> None:
+        del self._exits[bridge]
+        self._established.discard(bridge)
+        self._is_saved = False
 
     def _remember(self, bridge: BridgeIdentity, why: str) -> None:
         if self._exits.get(bridge) != why:
             self._exits[bridge], self._is_saved = why, False
         if len(self._exits) > EXPECTED_BRIDGES_MAX:
-            del self._exits[min(self._exits, key=lambda it: it.sends)]
+            self._forget(min(self._exits, key=lambda it: it.sends))
 
     def _save(self) -> None:
         if not self._is_saved:
             with suppress(OSError):  # on a full disk, the next call of any bridge tries again
-                self._data_dir.save_expected_bridges(msgspec.json.encode(list(self._exits.items())))
+                saved = [(bridge, why, bridge in self._established) for bridge, why in self._exits.items()]
+                self._data_dir.save_expected_bridges(msgspec.json.encode(saved))
                 self._is_saved = True
 
 

@@ -21,7 +21,8 @@ from ..bridge_heartbeat import BRIDGES
 
 SILENT = "it has not confirmed that all its changes are sent"
 HAS_STOPPED = (
-    "it has stopped, and may have unsent changes; start it, or dismiss it with: peernode health --seen"
+    "it has stopped, and may have changes that the keyspace {keyspace!r} lacks; "
+    "start it, or dismiss it with: peernode health --seen"
 )
 TOO_OLD = "it is older than 0.6, and cannot tell whether all its changes are sent; restart it"
 
@@ -109,7 +110,7 @@ async def ask_bridges(api: Api, *, counts_stopped: bool = True) -> tuple[list[st
                 await trio.sleep(CLAIM_POLL_S)
     finally:
         questions.askers -= 1
-    doubts = holders() | dict.fromkeys(stopped(), HAS_STOPPED)
+    doubts = holders() | {it: HAS_STOPPED.format(keyspace=it.keyspace) for it in stopped()}
     reasons = [bridge_prefix(bridge.command) + text for bridge, text in doubts.items()]
     warnings: list[str] = []
     # A rolling upgrade of the members restarts each daemon before its bridges.

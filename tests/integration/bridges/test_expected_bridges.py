@@ -1,0 +1,69 @@
+"""Which stopped bridges a node still expects when several have used one path."""
+
+from __future__ import annotations
+
+from peernode.api.subscriptions import NotificationSink
+from peernode.features.expected_bridges import BridgeConnection, BridgeIdentity, ExpectedBridges
+
+DOCS, ARCHIVE, TYPO = (BridgeIdentity("files", "/docs", it, "sends") for it in ("docs", "archive", "typo"))
+
+
+class Node:
+    """Stands in for the data directory too."""
+
+    def __init__(self) -> None:
+        self._saved = b"[]"
+        self.restart()
+
+    def expected_bridges(self) -> bytes:
+        return self._saved
+
+    def save_expected_bridges(self, content: bytes) -> None:
+        self._saved = content
+
+    def restart(self) -> None:
+        self.expected = ExpectedBridges(self)
+
+    def connect(self, bridge: BridgeIdentity, *, fails: bool = False) -> None:
+        sink = NotificationSink(lambda *_: None)
+        self.expected.note_running(sink, BridgeConnection(bridge, False, 0, ""))
+        if fails:
+            self.expected.note_exit(sink, bridge, "it has failed")
+        else:
+            self.expected.note_running(sink, BridgeConnection(bridge, True, 0, ""))
+
+
+def test_a_bridge_that_returns_does_not_dismiss_its_neighbor():
+    """A directory is sent to two keyspaces, and only one bridge starts after a reboot."""
+    node = Node()
+    node.connect(DOCS)
+    node.connect(ARCHIVE)
+    node.restart()
+    node.connect(TYPO, fails=True)
+    node.connect(DOCS)
+    assert list(node.expected.stopped()) == [ARCHIVE]
+
+
+def test_a_new_bridge_replaces_the_stopped_one_even_after_a_failed_start():
+    """The directory moves to a keyspace that has to be created first."""
+    node = Node()
+    node.connect(DOCS)
+    node.restart()
+    node.connect(ARCHIVE, fails=True)
+    node.restart()
+    node.connect(ARCHIVE)
+    assert not node.expected.stopped()
+
+
+def test_a_second_sender_that_is_refused_is_not_expected():
+    """A file has one sender. A directory may have several bridges, so a failed one counts there."""
+    node = Node()
+    till, mistyped = (BridgeIdentity("keep", "/till.db", it, "sends") for it in ("till", "tll"))
+    node.connect(till)
+    node.connect(mistyped, fails=True)
+    node.connect(DOCS)
+    node.connect(TYPO, fails=True)
+    assert list(node.expected.stopped()) == [TYPO]
+    node.restart()
+    node.connect(mistyped, fails=True)
+    assert set(node.expected.stopped()) == {till, mistyped, DOCS, TYPO}
