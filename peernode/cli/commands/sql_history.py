@@ -156,6 +156,10 @@ def recover_earlier(
         warnings.append("later states were dropped for lack of space; try another copy")
     if doubt := clock_warning(state, arrived, before_ms):
         warnings.append(doubt)
+    if by_arrival and not state.mark.has_arrival:
+        warnings.append(
+            "version 0.5 has recorded this state with no arrival time, so only the writer's clock dates it"
+        )
     is_degraded = bool(warnings)
     if state.has_gap and lost is None:
         until = "" if state.next_ms is None else f", until {format_time(state.next_ms)}"

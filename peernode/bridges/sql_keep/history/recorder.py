@@ -83,7 +83,11 @@ class HistoryRecorder:
         if not (self._age_s and head.is_whole):
             return
         last = self._current_mark()
-        arrived_ms = last.arrived_ms if last and last.at_ms == head.at_ms else self._now_ms()
+        arrival = (
+            (last.arrived_ms, last.has_arrival)
+            if last and last.at_ms == head.at_ms
+            else (self._now_ms(), True)
+        )
         mark = Mark(
             head.at_ms,
             head.fence,
@@ -92,7 +96,7 @@ class HistoryRecorder:
             head.pages,
             head.page_bytes,
             head.previous_ms,
-            arrived_ms,
+            *arrival,
         )
         if mark != self._mark:
             self._continue_image()

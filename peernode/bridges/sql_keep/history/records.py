@@ -22,10 +22,10 @@ PREFIX = struct.Struct(">4sII")
 
 
 class Mark(NamedTuple):
-    """A published state that the copy has had. All fields but the last are those of its head record.
+    """A published state that the copy has had. All fields but the last two are those of its head record.
 
     `at_ms` is what the writer claims. `arrived_ms` is when the copy reached the state, by the clock of its own node.
-    Version 0.5 did not record that, so it equals `at_ms` in the marks of that version.
+    Version 0.5 did not record that, so its marks have `at_ms` there, and `has_arrival` is false.
     """
 
     at_ms: int
@@ -36,6 +36,7 @@ class Mark(NamedTuple):
     page_bytes: int
     previous_ms: int | None
     arrived_ms: int
+    has_arrival: bool
 
 
 class ReplacedPages(NamedTuple):
@@ -66,7 +67,8 @@ def difference(one: bytes, other: bytes) -> bytes:
 def encode(record: Record, segment: str) -> bytes:
     if isinstance(record, ReplacedPages):
         return framed(MAGIC, msgpack.packb(record), segment)
-    return encode_arrival(record.arrived_ms, segment) + framed(MAGIC, msgpack.packb(record[:-1]), segment)
+    arrival = encode_arrival(record.arrived_ms, segment) if record.has_arrival else b""
+    return arrival + framed(MAGIC, msgpack.packb(record[:-2]), segment)
 
 
 def encode_arrival(arrived_ms: int, segment: str) -> bytes:
@@ -92,7 +94,7 @@ def decode(content: bytes, segment: str) -> Iterator[tuple[int, Record]]:
         else:
             arrived_ms = int.from_bytes(content[max(0, offset - ARRIVAL.size) : offset], signed=True)
             has_arrival = content.endswith(encode_arrival(arrived_ms, segment), 0, offset)
-            yield offset, Mark._make([*fields, arrived_ms if has_arrival else fields[0]])
+            yield offset, Mark._make([*fields, arrived_ms if has_arrival else fields[0], has_arrival])
         offset += PREFIX.size + length
 
 

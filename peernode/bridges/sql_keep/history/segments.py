@@ -3,7 +3,7 @@
 A segment is named `START-AGE.undo`. START is its creation in microseconds of the history's `AgeClock`, and AGE is
 `--keep-history` in milliseconds, by which other bridges expire a history whose own bridge is gone. A
 subdirectory `START-AGE-OFFSET.pinned` has all pages of the state that was marked at that position, and expires when
-that segment would.
+that segment would, but not before a later state can be a day old.
 """
 
 from __future__ import annotations
@@ -124,6 +124,8 @@ class SegmentLog:
             return
         oldest_s = self.now_s() - self._age_s * (1 + 1 / SEGMENTS_MIN)
         self._drop([it for it in self.sizes if start_s(it) <= oldest_s])
+        if self._age_s >= PINNED_S:  # a state may be a day old when it is pinned, and must last for another
+            oldest_s = min(oldest_s, self.now_s() - 2 * PINNED_S * (1 + 1 / SEGMENTS_MIN))
         for pinned in list_pinned(self.directory):
             if start_s(pinned.name) <= oldest_s:
                 shutil.rmtree(pinned)
