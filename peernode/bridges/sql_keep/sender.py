@@ -14,6 +14,7 @@ can inherit the image and the log of its predecessor, so neither a restart nor t
 from __future__ import annotations
 
 import math
+from collections.abc import Container
 from dataclasses import dataclass
 from itertools import chain, count, islice
 from random import Random
@@ -163,7 +164,10 @@ class Sender:
         return epoch is self._verified
 
     def _delete_obsolete(self, latest: Epoch, now_s: float) -> None:
-        """Once another node holds the image of `latest`, delete the epochs before it, also if they were refused."""
+        """Once another node holds the image of `latest`, delete the epochs before it, also if they were refused.
+
+        Those of earlier terms stay while a member is away that may hold later records of them.
+        """
         if self._confirmed_fence == latest.fence or now_s < self._question_due_s:
             return
         if not self._succession.prepare_deletion():
@@ -175,9 +179,11 @@ class Sender:
         self._question_due_s = now_s + self._question_delay_s
 
         def is_obsolete(fence: int, count: int) -> bool:
-            return fence < latest.fence and self._state.has_seen(fence, count)
+            return lowest <= fence < latest.fence and self._state.has_seen(fence, count)
 
         if self._store.is_held_elsewhere(latest):
+            replaced = {it.head.writer for it in self._store.epochs() if it.fence < self._state.floor}
+            lowest = self._state.floor if replaced and not self._reaches_all_members(replaced) else 0
             self._store.delete(is_obsolete)
             RefusedWrites(self._bridge).give_up(
                 lambda batch: (
@@ -210,29 +216,30 @@ class Sender:
         return ""
 
     def _adopt_term_ids(self, latest: Epoch) -> None:
-        """Use the ids of the term from now on, if the own epoch `latest` is confirmed and the only one.
+        """Use the ids of the term from now on, if the own epoch `latest` is confirmed and the only one in it.
 
         The cluster is asked after the confirmation, so of two clones at least one sees the epoch of the other.
         While a member is away, the process keeps its own ids: if it has started from an old copy of its disk, that
         member may hold a later version under the ids of the term.
         """
+
+        def is_alone() -> bool:
+            return [it for it in self._store.epochs() if it.fence >= self._state.floor] == [latest]
+
         is_due = self._may_adopt_ids and self._confirmed_fence == latest.fence
-        if (
-            is_due
-            and self._store.epochs() == [latest]
-            and not is_behind(self._bridge.node)
-            and self._store.epochs() == [latest]
-        ):
+        if is_due and is_alone() and not is_behind(self._bridge.node) and is_alone():
             if self._reaches_all_members():
                 self._id_prefix = b"t%x-" % (self._state.term_start or self._state.term)
             self._may_adopt_ids = False
 
-    def _reaches_all_members(self) -> bool:
+    def _reaches_all_members(self, may_be_away: Container[str] = ()) -> bool:
         try:
             peers = self._bridge.node.sync_status()["peers"]
         except NotAllowed:
             return True
-        return all(it["state"] == "alive" and it.get("compared", True) for it in peers)
+        return all(
+            it.get("compared", True) if it["state"] == "alive" else it["name"] in may_be_away for it in peers
+        )
 
     def _free_id(self, epochs: list[Epoch], image: ImageRecord) -> bytes:
         """Return the first id under which the epoch of `image` overwrites no row that is needed.

@@ -124,16 +124,18 @@ class SenderFiles:
 
     def load(self) -> SenderState | None:
         """Return the state of a database that has been sent, or None for any other."""
-        states = filter(None, map(_read_state, (self._state_path, self._sidecar)))
-        return max(
-            states, key=lambda it: (it.floor % FENCE_LIMIT, max(it.sent.items(), default=())), default=None
-        )
+        return _latest(_read_state(self._state_path), _read_state(self._sidecar))
 
     def load_for(self, owner: str) -> SenderState | None:
-        """Return the state for the keyspace `owner`, or that of a database which was moved to this path."""
-        for path in (self._state_path, self._sidecar):
-            if (state := _read_state(path)) and state.of == owner:
-                return latest if (latest := self.load()) and latest.of == owner else state
+        """Return the state for the keyspace `owner`, or that of a database which was moved to this path.
+
+        A recovered file that has not been sent yet fits any node, because each leaf has a cluster id of its own.
+        """
+        states = _read_state(self._state_path), (beside := _read_state(self._sidecar))
+        if beside and not beside.sent and beside.of.partition(" ")[2] == owner.partition(" ")[2]:
+            beside.of = owner
+        if state := _latest(*(it for it in states if it and it.of == owner)):
+            return state
         for directory in self.directory.parent.glob(f"*{self.directory.suffix}"):
             if (state := _read_state(directory / "state")) and state.of == owner:
                 old = (directory / "database").resolve()
@@ -223,6 +225,11 @@ def successor_state(cluster_id: str, keyspace: str, head: FileHead, fence: int =
     state = SenderState(f"{cluster_id} {keyspace}", 0, {}, saved_total=head.total)
     state.begin_term(max(fence, head.fence))
     return state
+
+
+def _latest(*states: SenderState | None) -> SenderState | None:
+    found = filter(None, states)
+    return max(found, key=lambda it: (it.floor % FENCE_LIMIT, max(it.sent.items(), default=())), default=None)
 
 
 def _is_recent(path: Path) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from pathlib import Path
+from shlex import quote
 
 from ...client import NotAllowed, PeernodeError
 from ...responses import ANY_MEMBER
@@ -32,7 +33,7 @@ from .passive.reader import PassiveFile
 from .passive.spool import SparingPatch, Spool, check_room
 from .recovery import ordinary_header
 from .sender_state import SenderFiles, SenderState
-from .sent_format import FENCE_CEILING, FENCE_LIMIT, RANDOM_BITS, TERM_SHIFT
+from .sent_format import FENCE_CEILING, FENCE_LIMIT, IMAGE_PREFIX, RANDOM_BITS, TERM_SHIFT
 from .sent_store import Epoch, SentStore
 
 DAMAGE_CHECK_REST = 20
@@ -117,7 +118,14 @@ class Succession:
         if self.state.floor >= FENCE_LIMIT:
             self._reclaim_fences(epochs)
         self._unsaved = ""
-        if any(map(self._store.has_image, self._unseen(epochs))) and self._has_current_view():
+        unseen = self._unseen(epochs)
+        if lacking := next((it for it in unseen if not self._store.has_image(it)), None):
+            key = quote((IMAGE_PREFIX + lacking.id).decode(errors="replace"))
+            self._unsaved = (
+                f"a version from {lacking.head.writer} cannot be saved until its base image arrives; "
+                f"if that is lost, run: peernode del {key} -k {self._bridge.keyspace}"
+            )
+        if any(map(self._store.has_image, unseen)) and self._has_current_view():
             self._save_unseen(self._store.epochs())
         return True
 
@@ -194,17 +202,21 @@ class Succession:
         for epoch in self._unseen(epochs):
             if state.has_seen(epoch.fence, epoch.records):  # a later epoch has inherited it
                 continue
-            if epoch.head.total in (state.saved_total, self._file.checksums.total) or self._save_epoch(epoch):
+            if epoch.head.total == self._file.checksums.total or self._save_epoch(epoch):
                 for _, fence, records in (*epoch.image.inherited, (epoch.id, epoch.fence, epoch.records)):
                     state.seen[fence] = max(records, state.seen.get(fence, 0))
                 self.save_state()
 
     def _save_epoch(self, epoch: Epoch) -> bool:
         """Save the last version of an epoch in place of an earlier one. Return whether that was possible."""
+        store, earlier = EpochStore(self._bridge, epoch), self._saved.get(epoch.fence)
         if not self._store.has_image(epoch):
             return False
-        earlier = self._saved.get(epoch.fence)
-        store = EpochStore(self._bridge, epoch)
+        if epoch.head.total == self.state.saved_total:
+            # The file was recovered from this version, but something may have overwritten it since.
+            if not self.state.saved_names and self._sign_of_age(epoch, store):
+                self._keep_as_precaution(epoch.head, store, is_doubtful=True, is_smaller=True)
+            return True
         has_place = earlier or self._files.has_place(self.state)
         version = self._write_version(epoch.head, store) if has_place else None
         if version is None:
@@ -391,7 +403,9 @@ class Succession:
         if (state.was_missing, state.is_refused) != before:
             self.save_state()
 
-    def _keep_as_precaution(self, head: FileHead, *, is_doubtful: bool, is_smaller: bool = False) -> None:
+    def _keep_as_precaution(
+        self, head: FileHead, store: SentStore | None = None, *, is_doubtful: bool, is_smaller: bool = False
+    ) -> None:
         """Keep the version before changes that no sender has watched, if there is room. Sending never waits for that.
 
         If the file `is_doubtful` and lacks a row of that version, this is reported as a problem. If the file
@@ -400,7 +414,7 @@ class Succession:
         has_room = disk_usage(self._files.directory).free > PRECAUTION_ROOM * head.pages * head.page_bytes
         has_room &= not is_smaller or self._files.has_place(self.state)
         copy = self._intact_copy() if has_room and is_doubtful else None
-        if not (has_room and (version := self._write_version(head))):
+        if not (has_room and (version := self._write_version(head, store))):
             if is_doubtful:
                 self._files.note_unsaved()
         elif is_doubtful and not (copy and has_all_rows(copy, version)):
@@ -436,14 +450,14 @@ class Succession:
                 raise
             return None
 
-    def _sign_of_age(self, epoch: Epoch) -> Sign | None:
+    def _sign_of_age(self, epoch: Epoch, store: SentStore | None = None) -> Sign | None:
         """Return what suggests that the file is older than the last version of `epoch`."""
         file, head = self._file, epoch.head
         if file.page_bytes != head.page_bytes or file.checksums.total in epoch.totals:
             return Sign.GONE_BACK
         if len(file.checksums) < head.pages:
             return Sign.SMALLER
-        with self.fetched(head, file.checksums) as patch:
+        with self.fetched(head, file.checksums, store) as patch:
             if patch is None:
                 return None
             read = self._spool.hold(PageSet(it for it in patch.checksums if it <= head.pages))
