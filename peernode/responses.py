@@ -185,6 +185,10 @@ class Health(TypedDict):
     """On a connected leaf, how long ago it last heard its member."""
 
 
+NO_MEMBER = "(none)"
+"""The name in the `SyncPeer` of a leaf that is cut off."""
+
+
 class SyncPeer(TypedDict):
     """The replication lag between this node and one peer.
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 from ..client import Client, NotAllowed, PeernodeError
-from ..responses import LeafStatus, SyncPeer, SyncStatus
+from ..responses import NO_MEMBER, LeafStatus, SyncPeer, SyncStatus
 
 CATCH_UP_S = 2.0
 """How long to wait for a daemon to catch up with its peers, and for a running bridge to make progress."""
@@ -54,6 +54,8 @@ def _await_none(find_obstacles: Callable[[], T]) -> T:
 def _staleness_reason(peer: SyncPeer) -> str:
     if peer["state"] == "alive" and peer.get("compared", True):
         return f"this daemon has not received all writes of {peer['name']} yet" if peer["behind"] else ""
+    if peer["name"] == NO_MEMBER:
+        return "this leaf reaches no member, and the members may have changes that it lacks"
     state = "does not answer" if peer["state"] == "alive" else f"is {peer['state']}"
     return f"the member {peer['name']} {state}, and may have changes that this daemon lacks"
 

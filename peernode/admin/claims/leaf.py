@@ -28,7 +28,7 @@ from ...features.leaves.rules import NOT_OPENED, grant_text, stays_at_site
 from ...features.leaves.summary_channel import UPLINK_NOTES
 from ...features.surveys import survey_stores, surveyed_stop_verdict
 from ...limits import CLAIM_POLL_S, LEAF_STANDING_S
-from ...responses import ANY_MEMBER, LeafStatus, NodeFinding, SyncPeer
+from ...responses import ANY_MEMBER, NO_MEMBER, LeafStatus, NodeFinding, SyncPeer
 from .interface import CatchUp, Comparison, KeyCopies, NodeClaims
 
 NOT_SERVED = "no member serves this leaf yet"
@@ -140,11 +140,13 @@ class LeafClaims(NodeClaims):
     async def stop_verdict(self, own: OwnReports) -> StopVerdict:
         """Earlier receipts are not enough, because the member may have lost its disk since."""
         verdict, unconfirmed = await surveyed_stop_verdict(self._api, own), []
+        was_drained = await self._await_empty_outbox()
         if await self._ask_member() is None:
             unconfirmed.append(f"no member confirms that it has this leaf's writes: {self._cut_off_reason()}")
         if self._api.store.queries.completeness is Completeness.DAMAGED:
             unconfirmed.append("this leaf has damaged rows, which no member may have; see: peernode health")
-        return StopVerdict(verdict.reasons + (self._upload_reasons() or unconfirmed), verdict.warnings)
+        unsent = self._upload_reasons(counts_outbox=bool(unconfirmed) or not was_drained)
+        return StopVerdict(verdict.reasons + (unsent or unconfirmed), verdict.warnings)
 
     def copies_of(
         self, keyspace: str, entry: Entry, blob_holders: Collection[NodeId] | None, rows_max: int
@@ -170,6 +172,16 @@ class LeafClaims(NodeClaims):
     def _member_name(self) -> str:
         return self._notes.member_name or ANY_MEMBER
 
+    async def _await_empty_outbox(self) -> bool:
+        """Wait briefly until a member has all earlier writes. On a busy leaf, later ones are always on their way."""
+        with trio.move_on_after(LEAF_STANDING_S):
+            while (status := self._uplink.status()).waiting_rows:
+                if self.is_cut_off() or status.upload_problem or status.waiting_keys:
+                    return False
+                await trio.sleep(CLAIM_POLL_S)
+            return status.is_compared
+        return False
+
     async def _ask_member(self) -> Standing | None:
         """Ask the member for its `Standing`. Return None if the leaf is cut off, or gets no answer in time.
 
@@ -189,7 +201,7 @@ class LeafClaims(NodeClaims):
         """List the member as a peer. Bridges rely on that row to learn whether they may lack changes."""
         lacks = self._download_reasons(standing)
         member: SyncPeer = {
-            "name": "(none)" if self.is_cut_off() else self._member_name,
+            "name": NO_MEMBER if self.is_cut_off() else self._member_name,
             "state": "dead" if self.is_cut_off() else "alive",
             "behind": 0,
             "ahead": self.uplink_status()["waiting_rows"],
@@ -224,10 +236,10 @@ class LeafClaims(NodeClaims):
             return [damage]
         return self._unfilled_reasons() or [NOT_COMPARED] * self._is_comparing()
 
-    def _upload_reasons(self) -> list[str]:
+    def _upload_reasons(self, *, counts_outbox: bool = True) -> list[str]:
         """Return why some acknowledged writes may exist only on this leaf."""
         status, reasons = self._uplink.status(), []
-        if status.waiting_rows:
+        if status.waiting_rows and counts_outbox:
             cause = self._cut_off_reason() if self.is_cut_off() else status.upload_problem
             reasons.append(
                 f"rows that wait for upload: {status.waiting_rows}" + f", because {cause}" * bool(cause)

@@ -143,6 +143,8 @@ class DirectoryMirror:
         """The keys that exist, according to the watch on the keyspace."""
         self._due: dict[bytes, float] = {}
         """For each path that must be examined, the monotonic time at which it is due: infinity during a transfer."""
+        self._owed = -math.inf, set[bytes]()
+        """When `_unsent` was asked, and the paths that have been due ever since. Later changes do not count."""
         self._debouncing: dict[bytes, tuple[StatSignature, float]] = {}
         """For each locally changed path, its latest stat signature and when that was first seen."""
         self._scan_began_s = self._last_scan_s = self._earliest_scan_s = -math.inf
@@ -199,7 +201,9 @@ class DirectoryMirror:
             return "it is paused, or skips paths; see: peernode files status"
         if watcher.needs_full_scan or (watcher.inotify_error and self._scan_began_s < since_s):
             return "the directory has yet to be scanned"
-        return "paths wait to be synchronized" if self._due or watcher.changed_paths else ""
+        pending = {*self._due, *watcher.changed_paths}
+        self._owed = since_s, pending & self._owed[1] if self._owed[0] == since_s else pending
+        return "paths wait to be synchronized" if self._owed[1] else ""
 
     def _start_watch(self) -> Changes:
         bridge = self._bridge

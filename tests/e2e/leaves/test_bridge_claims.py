@@ -7,7 +7,9 @@ import os
 import re
 import signal
 import sqlite3
+import threading
 from contextlib import closing
+from itertools import count, takewhile
 from pathlib import Path
 
 import pytest
@@ -117,6 +119,28 @@ def test_files_and_sql_sync_are_asked_afresh(fleet: Fleet, tmp_path: Path) -> No
     await_ok_to_stop(fleet, "shop")
     with fleet.hub.connect() as hub:
         assert hub.get("large", keyspace="docs") and list(hub.scan('["sale"', keyspace="rows"))
+
+
+@pytest.mark.rotating
+def test_changes_after_the_question_do_not_keep_a_node_from_stopping(fleet: Fleet, tmp_path: Path) -> None:
+    """A new file appears before the one before it has settled, so the bridge is never idle."""
+    fleet.leaf("shop", "write docs", docs="manual")
+    docs, is_done = tmp_path / "docs", threading.Event()
+    fleet.start("shop", "files", docs, "-k", "docs").wait_for_output("synchronizing")
+
+    def write_files() -> None:
+        for number in takewhile(lambda _: not is_done.wait(0.1), count()):
+            (docs / str(number)).write_bytes(b"1")
+
+    (docs / "earlier").write_bytes(b"1")
+    (writer := threading.Thread(target=write_files)).start()
+    try:
+        await_ok_to_stop(fleet, "shop")
+    finally:
+        is_done.set()
+        writer.join()
+    with fleet.hub.connect() as hub:
+        assert hub.get("earlier", keyspace="docs")
 
 
 def test_a_leaf_remembers_stopped_bridges_until_they_are_dismissed(
