@@ -402,10 +402,16 @@ class CounterReset(Component, DataTypeRepair):
     def _end_generation(self, turn: Turn, expired: Entry, rows: list[Entry]) -> int:
         """Delete the increment rows of an expired counter, and return the next generation.
 
-        Reset rows stay as long as later versions of their increment rows may arrive.
+        Reset rows stay as long as later versions of their increment rows may arrive. A leaf uploads no such deletes.
+        It resets the rows of the first generation instead, which any later entry that is no counter would restore.
         """
-        for share in shares_in(rows):
-            self.delete_row(turn, share.row)
+        if generation_of(expired) == FIRST_GENERATION and self._replica.is_mirrored(
+            (expired.keyspace, expired.key)
+        ):
+            self._write_resets(turn, shares_in(rows))
+        else:
+            for share in shares_in(rows):
+                self.delete_row(turn, share.row)
         return counter_expiry(expiry_of(expired))
 
     def _delete_orphaned_rows(self, turn: Turn, full_key: FullKey) -> None:

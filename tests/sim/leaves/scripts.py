@@ -360,3 +360,23 @@ def addition_to_an_emptied_set(world: World, hub: Host) -> None:
     world.advance(0.2)
     for host in (hub, *world.leaves):
         require(world.read(host, key) == {b"m2"}, f"last write: {host.name} hides an uploaded addition")
+
+
+@script()
+def expired_counter_is_replaced(world: World, hub: Host) -> None:
+    """The increments stay expired when the key is deleted later, even if the hub has never seen the TTL."""
+    follow_ups = {b"a/1w": [], b"a/2w": [world.increment], b"a/3w": [world.add, world.delete]}
+    keys = {("data", key): writes for key, writes in follow_ups.items()}
+    for key in keys:
+        world.increment(hub, key)
+    world.advance(0.3)
+    world.disconnect(world.a)
+    for key, writes in keys.items():
+        world.touch(world.a, key, 100)
+        world.advance(0.2)
+        for write in (*writes, world.put, world.delete):
+            write(world.a, key)
+            world.advance(0.05)
+    world.connect(world.a, hub)
+    world.advance(5)
+    require(not any(world.read(hub, key) for key in keys), "once: expired increments have returned")
