@@ -129,7 +129,7 @@ class DivergenceDetector(Component):
         if is_equal := self._compare(previous):
             self._on_match(turn, node)
         elif is_equal is False:
-            self._on_mismatch(turn, link.id, node)
+            self._on_mismatch(turn, link)
         streak = self._streaks.get(node)
         if now_s < streak.since_s + EAGER_S if streak else self._compare(latest) is False:
             self._cluster.ask_for_heartbeat(node, now_s)
@@ -198,11 +198,13 @@ class DivergenceDetector(Component):
         elif turn.now.mono_s >= divergence.repaired_s + self._config.divergence_report_s:
             del self._divergences[node]
 
-    def _on_mismatch(self, turn: Turn, link: LinkId, node: NodeId) -> None:
-        streak = self._streaks.setdefault(node, MismatchStreak(turn.now.mono_s))
+    def _on_mismatch(self, turn: Turn, link: PeerLink) -> None:
+        streak = self._streaks.setdefault(link.peer, MismatchStreak(turn.now.mono_s))
         streak.count += 1
+        if streak.count == 1:  # the cause may be a re-fetch that was put off until the peer had caught up
+            self._sync.refetch_from(turn, link)
         if self._is_confirmed(streak, turn.now.mono_s):
-            self._start_repair(turn, link, node)
+            self._start_repair(turn, link.id, link.peer)
 
     def _is_confirmed(self, streak: MismatchStreak, now_s: float) -> bool:
         return streak.count >= MISMATCHES_MIN and now_s >= streak.since_s + self._config.divergence_s

@@ -163,8 +163,7 @@ class SyncReceiver(Component):
         if link.established.is_witness:
             self.peer_heads.pop(link.peer, None)
         self._enqueue(turn, QueuedPull(link.id, link.known_run))
-        if self._refetch_above(link.peer):
-            self._enqueue(turn, QueuedPull(link.id, is_refetch=True))
+        self.refetch_from(turn, link)
 
     def refetch(self, turn: Turn) -> None:
         """Pull from all peers the entries that may be missing although the version vector covers them.
@@ -178,8 +177,12 @@ class SyncReceiver(Component):
             self._uninformed_commit.wait_for(staged[-1].number)
         self._retraction_changes = self._replica.retractions.change_count
         for link in self._links.values():
-            if self._refetch_above(link.peer):
-                self._enqueue(turn, QueuedPull(link.id, is_refetch=True))
+            self.refetch_from(turn, link)
+
+    def refetch_from(self, turn: Turn, link: PeerLink) -> None:
+        """Queue the re-fetch from one peer, if one is due."""
+        if self._refetch_above(link.peer):
+            self._enqueue(turn, QueuedPull(link.id, is_refetch=True))
 
     def pull(self, turn: Turn, link: LinkId, *, has_stranded: bool = False) -> None:
         """Queue a session with a peer, unless one is queued already. See `Pull.has_stranded`."""
