@@ -178,6 +178,8 @@ class Uplink(Component):
     def tick(self, turn: Turn) -> None:
         self._time.tick(turn)
         self._proceed(turn)
+        if self.deadline_s <= turn.now.mono_s:  # finding the outbox empty makes the next parked rows due
+            self._proceed(turn)
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
         self._awaited.finish(commit_number)
