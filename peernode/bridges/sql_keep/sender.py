@@ -327,7 +327,13 @@ class Sender:
     def _begin_epoch(
         self, epochs: list[Epoch], image: ImageRecord, base: BaseImage, cache: PageCache
     ) -> OpenLog:
-        """Store `image` under a new fence and an id of this process, and open its log."""
+        """Store `image` under a new fence and an id of this process, and open its log.
+
+        The fence may outrank rows of another sender that have arrived since `epochs` were checked. The step then ends
+        with a retryable PeernodeError, so that the next one judges them.
+        """
+        if any(not self._state.may_replace(it.fence, it.records) for it in self._store.epochs()[:1]):
+            raise PeernodeError("changes of another sender have just arrived", retryable=True)
         stored = {fence for it in epochs for fence in it.fences}
         fence = self._state.add_epoch(self._random.getrandbits(RANDOM_BITS), stored)
         self._state.sent[fence] = records = image.inherited[-1].end if image.inherited else 0
