@@ -7,13 +7,14 @@ exist. Until then, only page numbers accumulate.
 
 A process begins under a random id, because it may have started from an old copy of its disk, or have a clone. Once
 another node holds that epoch and the cluster has no other, any other sender will be refused. The process then moves
-on to the few ids of its term, whose keys are written again and again, so that tombstones do not accumulate. An epoch
+on to a few lasting ids, whose keys are written again and again, so that tombstones do not accumulate. An epoch
 can inherit the image and the log of its predecessor, so neither a restart nor that move stores any page again.
 """
 
 from __future__ import annotations
 
 import math
+import zlib
 from collections.abc import Container
 from dataclasses import dataclass
 from itertools import chain, count, islice
@@ -82,12 +83,15 @@ class Sender:
         self, bridge: Bridge, file: PassiveFile, store: SentStore, random: Random, *, may_take_over: bool
     ) -> None:
         self._bridge, self._file, self._store, self._random = bridge, file, store, random
-        self._spool = Spool(file, SenderFiles(file.path).temporary("spool"))
+        self._files = SenderFiles(file.path)
+        self._spool = Spool(file, self._files.temporary("spool"))
         self._uploader = ImageUploader(file, self._spool)
         self._succession = Succession(bridge, file, store, self._spool, may_take_over=may_take_over)
         self._state = self._succession.state
         self._log: OpenLog | None = None
         self._id_prefix, self._may_adopt_ids = random.randbytes(5).hex().encode(), True
+        self._series = self._files.series_of(self._state) or self._id_prefix.decode()
+        """Names the processes that have followed each other without a crash."""
         self._verified: Epoch | None = None
         """The last epoch that was found whole although this process is not writing its log."""
         self._audit_due_s = -math.inf
@@ -99,6 +103,7 @@ class Sender:
 
     def close(self) -> None:
         self._spool.close()
+        self._files.pass_on_series(self._state, self._series)
 
     @property
     def problems(self) -> list[str]:
@@ -195,7 +200,7 @@ class Sender:
     def _publish(self, latest: Epoch | None, epochs: list[Epoch]) -> str:
         log = self._open_log(latest)
         if latest and log:
-            self._adopt_term_ids(latest)
+            self._adopt_lasting_ids(latest)
         if latest and log and log.id.startswith(self._id_prefix) and self._suits_log(latest):
             self._append(log, self._spool.hold(self._file.changed))
             return ""
@@ -215,22 +220,37 @@ class Sender:
             self._store_image(epochs)
         return ""
 
-    def _adopt_term_ids(self, latest: Epoch) -> None:
-        """Use the ids of the term from now on, if the own epoch `latest` is confirmed and the only one in it.
+    def _adopt_lasting_ids(self, latest: Epoch) -> None:
+        """Use ids that outlive this process, if the own epoch `latest` is confirmed and the only one in its term.
 
         The cluster is asked after the confirmation, so of two clones at least one sees the epoch of the other.
-        While a member is away, the process keeps its own ids: if it has started from an old copy of its disk, that
-        member may hold a later version under the ids of the term.
         """
 
         def is_alone() -> bool:
             return [it for it in self._store.epochs() if it.fence >= self._state.floor] == [latest]
 
         is_due = self._may_adopt_ids and self._confirmed_fence == latest.fence
-        if is_due and is_alone() and not is_behind(self._bridge.node) and is_alone():
-            if self._reaches_all_members():
-                self._id_prefix = b"t%x-" % (self._state.term_start or self._state.term)
-            self._may_adopt_ids = False
+        if is_due and is_alone() and (prefix := self._lasting_prefix(latest)) and is_alone():
+            self._id_prefix, self._may_adopt_ids = prefix, False
+
+    def _lasting_prefix(self, latest: Epoch) -> bytes | None:
+        """Return the prefix of ids under which no member holds unknown rows, or None if that cannot be told yet.
+
+        If this disk is an old copy, an absent member may hold a later version under the ids of the term. The ids are
+        then derived from the series and from a member that holds `latest`. No process uses them before that member
+        holds its epoch, so that member knows of any later one. An earlier one has ended with all its rows on record.
+        """
+        state, bridge = self._state, self._bridge
+        if is_behind(bridge.node):
+            return None
+        if self._reaches_all_members():
+            return b"t%x-" % (state.term_start or state.term)
+        holders = set(self._store.holders(latest))
+        if not bridge.is_on_leaf:
+            holders &= {it["name"] for it in bridge.node.sync_status()["peers"] if it.get("compared", True)}
+        if not (holders and self._succession.has_current_view()):
+            return None
+        return b"%08x-" % zlib.crc32(f"{self._series} {state.floor} {min(holders)}".encode())
 
     def _reaches_all_members(self, may_be_away: Container[str] = ()) -> bool:
         try:

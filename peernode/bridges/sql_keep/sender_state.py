@@ -158,6 +158,18 @@ class SenderFiles:
             self.create_directory()
             _write_state(self._state_path, _fields_of(state))
 
+    def pass_on_series(self, state: SenderState, series: str) -> None:
+        """Record that a process has ended with `state`. Without this record, the next one merely uses new keys."""
+        with suppress(OSError):
+            (self.directory / "series").write_text(f"{_last_write(state)}\n{series}")
+
+    def series_of(self, state: SenderState) -> str | None:
+        """Return the series of the last process, unless it has crashed or this disk was copied while it ran."""
+        with suppress(OSError, ValueError):
+            last_write, series = (self.directory / "series").read_text().splitlines()
+            return series if last_write == _last_write(state) else None
+        return None
+
     def saved_paths(self, state: SenderState) -> list[Path]:
         """Return the saved versions that the operator has not removed. Version 0.5 put them next to the database."""
         places = self.directory, self._database.parent
@@ -230,6 +242,10 @@ def successor_state(cluster_id: str, keyspace: str, head: FileHead, fence: int =
 def _latest(*states: SenderState | None) -> SenderState | None:
     found = filter(None, states)
     return max(found, key=lambda it: (it.floor % FENCE_LIMIT, max(it.sent.items(), default=())), default=None)
+
+
+def _last_write(state: SenderState) -> str:
+    return str(max(state.sent.items(), default=None))
 
 
 def _is_recent(path: Path) -> bool:

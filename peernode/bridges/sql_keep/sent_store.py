@@ -13,6 +13,7 @@ from array import array
 from collections.abc import Callable, Iterator
 from functools import reduce
 from itertools import islice
+from typing import Any
 
 from ...client import Changes, Client, Item, NotAllowed, PeernodeError
 from ...limits import PAGES_COMMIT_KEYS_MAX, SENT_EPOCHS_READ_MAX, SENT_LOG_RECORDS_MAX
@@ -273,11 +274,18 @@ class SentStore(PageStore):
         A daemon before version 0.5 tells only whether all members have them. A leaf answers from its receipts,
         which count only once it has compared its keys with the member that it is connected to now.
         """
+        return any(it.get("holders") or it["state"] == "synced" for it in self._copies(epoch))
+
+    def holders(self, epoch: Epoch) -> list[str]:
+        """Return the other members that are known to have the record and the blob of an image."""
+        return [name for it in self._copies(epoch) for name in it.get("holders", ())]
+
+    def _copies(self, epoch: Epoch) -> list[dict[str, Any]]:
         if self.is_cut_off() or is_behind(self._node, allows_lag=True):
-            return False
+            return []
         key = IMAGE_PREFIX + epoch.id
         items = self._node.call("sync.keys", prefix=key, limit=1, keyspace=self._keyspace)["items"]
-        return any(it["key"] == key and (it.get("holders") or it["state"] == "synced") for it in items)
+        return [it for it in items if it["key"] == key]
 
     def put(self, key: bytes, value: bytes) -> None:
         self._node.put(key, value, keyspace=self._keyspace)

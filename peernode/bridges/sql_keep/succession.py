@@ -125,7 +125,7 @@ class Succession:
                 f"a version from {lacking.head.writer} cannot be saved until its base image arrives; "
                 f"if that is lost, run: peernode del {key} -k {self._bridge.keyspace}"
             )
-        if any(map(self._store.has_image, unseen)) and self._has_current_view():
+        if any(map(self._store.has_image, unseen)) and self.has_current_view():
             self._save_unseen(self._store.epochs())
         return True
 
@@ -135,7 +135,7 @@ class Succession:
         Afterwards, `SenderState.has_seen` tells which epochs may be deleted. Those of this process need no new view.
         """
         if not self._was_current or any(not self.state.owns(it.fence) for it in self._store.epochs()):
-            if not self._has_current_view():
+            if not self.has_current_view():
                 return False
             self._save_unseen(self._store.epochs())
         self._was_current = True
@@ -151,7 +151,7 @@ class Succession:
             orphans = self._store.orphans()
             return {at[0] for at in orphans if at[0] < latest.fence and not self.state.has_seen(*at)}
 
-        if unseen_fences() and self._has_current_view() and (fences := unseen_fences()):
+        if unseen_fences() and self.has_current_view() and (fences := unseen_fences()):
             self._files.note_unsaved()
             self._bridge.log(
                 "changes of an earlier sender have arrived too late to be saved; its file has them"
@@ -172,7 +172,7 @@ class Succession:
                 matched = fetcher.fetch(head)
             yield patch if matched else None
 
-    def _has_current_view(self) -> bool:
+    def has_current_view(self) -> bool:
         """Return whether this node has compared its keys with a member that it reaches, and lacks none."""
         node = self._bridge.node
         if self._store.is_cut_off() or is_behind(node, allows_lag=True):
@@ -237,7 +237,7 @@ class Succession:
         Raises a retryable PeernodeError, because the epochs must be read again.
         """
         state = self.state
-        if self._has_current_view():
+        if self.has_current_view():
             epochs = self._store.epochs()
             if blocking := [it for it in epochs if max(it.fences) >= FENCE_CEILING]:
                 self._save_unseen(blocking)
@@ -281,7 +281,7 @@ class Succession:
             return False
         if self.state.sent and epoch.fence >> TERM_SHIFT > self.state.term:  # another file has taken over
             return False
-        if not (self._has_current_view() and self._store.has_image(epoch)):
+        if not (self.has_current_view() and self._store.has_image(epoch)):
             return False
         is_continued = file.checksums.total == head.total
         may_be_later = not (self.state.sent or file.checksums.total in epoch.totals or is_older(file, head))

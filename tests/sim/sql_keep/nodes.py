@@ -272,7 +272,7 @@ class Leaf(Node):
         return self.member.standing()
 
     def holders(self, key):
-        return [] if key in self.outbox or not self._has_blob(key) else ["member"]
+        return [] if key in self.outbox or not self._has_blob(key) else [self.member.name]
 
     def members(self):
         return []

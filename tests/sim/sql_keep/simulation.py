@@ -196,13 +196,18 @@ class Shop(Machine):
 
     def image(self):
         """Return a copy of the whole disk."""
-        return (self.backup(), self.files.load()), self.node.disk()
+        series = [it.read_bytes() for it in self.files.directory.glob("series")]
+        return (self.backup(), self.files.load(), series), self.node.disk()
 
     def restore(self, image):
-        (files, state), disk = deepcopy(image[0]), image[1]
+        (files, state, series), disk = deepcopy(image[0]), image[1]
         self.node.boot(disk)
         self.replace_database(files)
         self.files.forget()
+        (self.files.directory / "series").unlink(missing_ok=True)
+        for content in series:
+            self.files.create_directory()
+            (self.files.directory / "series").write_bytes(content)
         if state is not None:
             state.mark = None  # the files of a disk image have the inodes and the times that they had
             self.files.save(state)

@@ -10,6 +10,7 @@ from peernode.bridges.sql_keep.sent_store import SentStore
 from peernode.client import PeernodeError
 from peernode.client.blobs import BlobState
 
+from .conftest import on_member_and_leaf
 from .nodes import KEYSPACE
 from .simulation import read, simulated
 
@@ -40,19 +41,27 @@ def test_restarts_leave_two_rows_each_and_none_for_a_sale():
     check_restarts(40)
 
 
+@on_member_and_leaf
+def test_restarts_reuse_keys_while_an_office_is_away():
+    """The office returns only after the last start."""
+    check_restarts(15, is_office_away=True)
+
+
 @pytest.mark.sampled(0)
-@pytest.mark.parametrize("starts", [365])
-def test_a_year_of_restarts_stays_small(starts):
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("is_office_away", [False, True])
+def test_a_year_of_restarts_stays_small(is_office_away):
     """The bounds are those of forty starts."""
-    check_restarts(starts)
+    check_restarts(365, is_office_away=is_office_away)
 
 
-def check_restarts(starts):
+def check_restarts(starts, *, is_office_away=False):
     """No tombstone is ever purged. Each start is followed by ten sales."""
     with simulated() as simulation:
         shop = simulation.shop
         shop.write(size=5)
         shop.write(size=12_000)
+        simulation.offices[1].node.is_online = not is_office_away
         for _ in range(starts):
             shop.kill()
             shop.run()

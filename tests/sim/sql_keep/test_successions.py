@@ -4,7 +4,7 @@ import pytest
 
 from peernode.bridges.sql_keep import succession
 from peernode.bridges.sql_keep.sender import Sender
-from peernode.bridges.sql_keep.sender_state import SenderState
+from peernode.bridges.sql_keep.sender_state import SenderFiles, SenderState
 from peernode.bridges.sql_keep.sent_format import TERM_SHIFT
 from peernode.bridges.sql_keep.sent_store import SentStore
 from peernode.bridges.sql_keep.succession import Succession
@@ -190,6 +190,48 @@ def old_disk_during_a_partition(simulation):
     assert newest in shop.saved_versions(), "kept: the later sales were not saved"
 
 
+def disk_of_a_series(simulation, *, is_stopped):
+    """A disk is copied while an office is away. The sender goes on, and that office alone gets its last sales."""
+    shop, (hq, lab) = simulation.shop, simulation.offices
+    lab.node.is_online = False
+    for _ in range(2):
+        shop.kill()
+        sell(shop, 3, hq)
+    if is_stopped:
+        shop.kill()
+    image = shop.image()
+    hq.node.is_online, lab.node.is_online = False, True
+    simulation.sync()
+    for size in (5000, 20_000):
+        shop.write(size=size)
+        simulation.settle()
+        newest = sell(shop, 1, lab)
+    shop.restore(image)
+    hq.node.is_online, lab.node.is_online = True, False
+    for _ in range(6):
+        shop.write(size=3000)
+        simulation.settle()
+    simulation.may_go_back = True
+    simulation.end_faults()
+    simulation.settle()
+    shop.kill()
+    shop.run(may_take_over=True)
+    simulation.end()
+    assert newest in shop.saved_versions(), "kept: the later sales were not saved"
+
+
+@scripted
+def disk_of_a_running_sender(simulation):
+    """The process that was running has gone on under its ids."""
+    disk_of_a_series(simulation, is_stopped=False)
+
+
+@scripted
+def disk_of_a_stopped_sender(simulation):
+    """The next process has had the same series, but another office."""
+    disk_of_a_series(simulation, is_stopped=True)
+
+
 @scripted
 def last_term(simulation):
     """A thief sends once with the highest term. Two machines then take over in turn."""
@@ -225,7 +267,7 @@ def deletes_whatever_it_has_taken_over(patch):
 @caught_by(successor_uploads_first, "kept")
 def deletes_with_an_old_view(patch):
     """A sender does not ask whether its node lacks rows."""
-    patch.setattr(Succession, "_has_current_view", lambda _: True)
+    patch.setattr(Succession, "has_current_view", lambda _: True)
 
 
 @caught_by(takeover_before_the_image, "kept")
@@ -269,6 +311,20 @@ def waits_for_all_members(patch):
 def shares_ids_with_an_absent_member(patch):
     """A process reuses keys under which an unreachable member may hold a later version."""
     patch.setattr(Sender, "_reaches_all_members", lambda _: True)
+
+
+@caught_by(disk_of_a_running_sender, "kept")
+def continues_any_series(patch):
+    """A process takes the ids of one that has not ended."""
+    patch.setattr(SenderFiles, "series_of", lambda *_: "series")
+
+
+@caught_by(disk_of_a_stopped_sender, "kept")
+def shares_ids_between_members(patch):
+    """The ids do not depend on the member that has confirmed the process."""
+    patch.setattr(
+        SentStore, "holders", lambda it, _: [peer["name"] for peer in it._node.sync_status()["peers"]]
+    )
 
 
 @caught_by(last_term, "newest")
