@@ -272,7 +272,8 @@ class Leaf(Node):
         return self.member.standing()
 
     def holders(self, key):
-        return [] if key in self.outbox or not self._has_blob(key) else [self.member.name]
+        name = self.member.name if self.member else ANY_MEMBER
+        return [] if key in self.outbox or not self._has_blob(key) else [name]
 
     def members(self):
         return []
