@@ -89,7 +89,7 @@ class Sender:
         self._succession = Succession(bridge, file, store, self._spool, may_take_over=may_take_over)
         self._state = self._succession.state
         self._log: OpenLog | None = None
-        self._id_prefix, self._may_adopt_ids = random.randbytes(5).hex().encode(), True
+        self._take_private_ids()
         self._series = self._files.series_of(self._state) or self._id_prefix.decode()
         """Names the processes that have followed each other without a crash."""
         self._verified: Epoch | None = None
@@ -220,6 +220,9 @@ class Sender:
             self._store_image(epochs)
         return ""
 
+    def _take_private_ids(self) -> None:
+        self._id_prefix, self._may_adopt_ids = self._random.randbytes(5).hex().encode(), True
+
     def _adopt_lasting_ids(self, latest: Epoch) -> None:
         """Use ids that outlive this process, if the own epoch `latest` is confirmed and the only one in its term.
 
@@ -275,14 +278,12 @@ class Sender:
     def _prepare_to_inherit(self, epoch: Epoch) -> PageCache | None:
         """Prepare to continue the log of `epoch`, and return its page cache, or None if the log cannot be continued.
 
-        This finds the pages that have changed since `epoch`. The log cannot be continued if a record that was written
-        is missing on this node, because a copy may have applied that record.
+        This finds the pages that have changed since `epoch`. The log cannot be continued if a record or an epoch
+        that was written later is missing on this node, because a copy may have applied it.
         """
         file, head = self._file, epoch.head
-        if self._state.sent[epoch.fence] != head.end or (head.page_bytes, head.writer) != (
-            file.page_bytes,
-            self._bridge.name,
-        ):
+        is_last = max(self._state.sent.items()) == (epoch.fence, head.end)
+        if not is_last or (head.page_bytes, head.writer) != (file.page_bytes, self._bridge.name):
             return None
         with self._succession.fetched(head, file.checksums) as patch:
             if patch is None:
@@ -352,8 +353,11 @@ class Sender:
         The fence may outrank rows of another sender that have arrived since `epochs` were checked. The step then ends
         with a retryable PeernodeError, so that the next one judges them.
         """
-        if any(not self._state.may_replace(it.fence, it.records) for it in self._store.epochs()[:1]):
+        current = self._store.epochs()
+        if any(not self._state.may_replace(it.fence, it.records) for it in current[:1]):
             raise PeernodeError("changes of another sender have just arrived", retryable=True)
+        if self._state.sent and max(self._state.sent) not in {it.fence for it in current}:
+            self._take_private_ids()  # this node may have lost rows, so it cannot tell which ids are free
         stored = {fence for it in epochs for fence in it.fences}
         fence = self._state.add_epoch(self._random.getrandbits(RANDOM_BITS), stored)
         self._state.sent[fence] = records = image.inherited[-1].end if image.inherited else 0
