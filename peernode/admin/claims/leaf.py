@@ -159,10 +159,14 @@ class LeafClaims(NodeClaims):
         )
         if is_local or not self._uplink.is_uploaded(keyspace, [entry.key]):
             is_stuck = is_local or self.is_cut_off()
+            # If only a refused write is unsent, the member still holds the version that the leaf reads.
+            is_held = not (is_local or missing) and self._uplink.is_uploaded(
+                keyspace, [entry.key], counts_refused=False
+            )
             return {
                 "state": "not synced" if is_stuck else "syncing",
                 "missing": [*missing, member],
-                "holders": [],
+                "holders": [member] if is_held else [],
             }
         if missing:  # a member takes a row only with its blob, but may have another member's row without it
             return {"state": "syncing", "missing": missing, "holders": []}

@@ -117,11 +117,11 @@ class Uplink(Component):
         connection = self._connection
         return connection.standing if connection and connection.answered >= number else None
 
-    def is_uploaded(self, keyspace: str, keys: Iterable[bytes]) -> bool:
+    def is_uploaded(self, keyspace: str, keys: Iterable[bytes], *, counts_refused: bool = True) -> bool:
         """Return whether no row of these keys waits for upload, or was refused."""
         resolved = self._root.keyspaces.resolve_local(keyspace)
         return not isinstance(resolved, RequestError) and not any(
-            self._outbox.has_waiting_rows(owner) or self.mirror.refused.has(owner)
+            self._outbox.has_waiting_rows(owner) or (counts_refused and self.mirror.refused.has(owner))
             for owner in ((resolved.id, key) for key in keys)
         )
 
