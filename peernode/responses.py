@@ -8,8 +8,6 @@ from typing import Literal, NotRequired, TypedDict
 
 MemberState = Literal["alive", "stalled", "suspect", "dead", "left"]
 InstanceState = Literal["starting", "passing", "failing", "draining"]
-ANY_MEMBER = "any member"
-"""What a leaf lists as unreachable while its own member does not answer."""
 
 # The cluster
 
@@ -253,6 +251,8 @@ class CaughtUp(TypedDict):
     has_progress: bool
     leaf_of: NotRequired[str]
     """On a leaf, the user to whose grants all reads are limited."""
+    is_answered: NotRequired[bool]
+    """On a leaf, whether its own member has answered."""
 
 
 class Info(TypedDict):

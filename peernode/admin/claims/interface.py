@@ -34,6 +34,8 @@ class CatchUp(NamedTuple):
     reasons: list[str]
     is_behind: bool
     """Whether further waiting can help."""
+    is_answered: bool = True
+    """False if this node reaches the cluster through one member, and that member has not answered."""
 
 
 class KeyCopies(TypedDict):

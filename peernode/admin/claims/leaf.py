@@ -28,9 +28,10 @@ from ...features.leaves.rules import NOT_OPENED, grant_text, stays_at_site
 from ...features.leaves.summary_channel import UPLINK_NOTES
 from ...features.surveys import survey_stores, surveyed_stop_verdict
 from ...limits import CLAIM_POLL_S, LEAF_STANDING_S
-from ...responses import ANY_MEMBER, NO_MEMBER, LeafStatus, NodeFinding, SyncPeer
+from ...responses import NO_MEMBER, LeafStatus, NodeFinding, SyncPeer
 from .interface import CatchUp, Comparison, KeyCopies, NodeClaims
 
+ANY_MEMBER = "any member"
 NOT_SERVED = "no member serves this leaf yet"
 NOT_COMPARED = "this leaf has not yet compared all its ranges with a member"
 UNASKED = Standing("", is_behind=False, unreachable=[])
@@ -133,7 +134,9 @@ class LeafClaims(NodeClaims):
         while self._is_comparing() and trio.current_time() < deadline_s:  # noqa: ASYNC110
             await trio.sleep(CLAIM_POLL_S)
         if standing is None or self.is_cut_off():
-            return CatchUp(survey, [ANY_MEMBER], self._unfilled_reasons(), self._is_comparing())
+            return CatchUp(
+                survey, [ANY_MEMBER], self._unfilled_reasons(), self._is_comparing(), is_answered=False
+            )
         reasons = self._download_reasons(standing if standing.is_behind else UNASKED)
         return CatchUp(survey, [*standing.unreachable], reasons, self._is_comparing())
 

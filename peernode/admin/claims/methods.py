@@ -72,7 +72,7 @@ def wait(api: Api, params: SyncWait, respond: Responder[CaughtUp]) -> None:
             "has_progress": caught_up.is_behind and api.runtime.write_trace.stored_count > stored,
         }
         if uplink := claims.uplink_status():
-            response["leaf_of"] = uplink["user"]
+            response["leaf_of"], response["is_answered"] = uplink["user"], caught_up.is_answered
         respond(response)
         api.runtime.flush_clients()
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from shlex import quote
 
 from ...client import NotAllowed, PeernodeError
-from ...responses import ANY_MEMBER
+from ...responses import CaughtUp
 from ...system.disk_usage import disk_usage
 from ..history_space import NO_SPACE
 from ..main_loop import Bridge
@@ -183,7 +183,7 @@ class Succession:
                 # That is also so while another member is down, which must not stop the sender.
                 answer = node.call("sync.wait", keyspaces=[], timeout_ms=0)
                 is_lagging = any(it["state"] == "behind" for it in answer["missing"])
-                return not is_lagging and ANY_MEMBER not in answer["unreachable"]
+                return not is_lagging and _is_answered(answer)
         except NotAllowed:
             return True
         is_compared = not peers or any(it.get("compared", True) for it in peers)
@@ -534,3 +534,8 @@ def _unless_full() -> Iterator[None]:
     except OSError as error:
         if error.errno not in NO_SPACE:
             raise
+
+
+def _is_answered(caught_up: CaughtUp) -> bool:
+    """Return whether a leaf's own member has answered `sync.wait`. A daemon of version 0.5 does not say so."""
+    return caught_up.get("is_answered", not caught_up["unreachable"])

@@ -109,6 +109,7 @@ def shops(daemons: Daemons) -> Iterator[Shops]:
 
 
 def test_a_file_that_was_recovered_on_another_node_takes_over(shops: Shops, tmp_path: Path) -> None:
+    """It is prepared on the hub or on the old leaf, whose cluster ids differ from that of the new leaf."""
     source, _ = shops.first_box()
     for name, preparer in (("second", shops.hub), ("third", source)):
         leaf, path = shops.add(name)
@@ -124,6 +125,7 @@ def test_a_file_that_was_recovered_on_another_node_takes_over(shops: Shops, tmp_
 
 
 def test_a_recovered_file_that_was_overwritten_does_not_erase_the_sales(shops: Shops) -> None:
+    """The record of the takeover is still there, but the file no longer has the version that it names."""
     shops.first_box()
     new, path = shops.add("new")
     shops.run(new, "sql", "recover", "-k", "till", "--to", path, "--take-over")

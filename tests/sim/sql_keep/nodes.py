@@ -3,9 +3,9 @@
 from contextlib import contextmanager
 from typing import NamedTuple
 
+from peernode.admin.claims.leaf import ANY_MEMBER
 from peernode.client import Item, PeernodeError
 from peernode.client.blobs import BlobState, chunk_of, reference_of, split_value
-from peernode.responses import ANY_MEMBER
 
 KEYSPACE = "till"
 
@@ -267,9 +267,9 @@ class Leaf(Node):
     def catch_up(self):
         """The member's answer follows the rows that it has committed."""
         if self.member is None:
-            return {"unreachable": [ANY_MEMBER], "missing": []}
+            return {"unreachable": [ANY_MEMBER], "missing": [], "is_answered": False}
         self.exchange(False, lambda missing: [it for it in missing if isinstance(it, bytes)])
-        return self.member.standing()
+        return self.member.standing() | {"is_answered": True}
 
     def holders(self, key):
         name = self.member.name if self.member else ANY_MEMBER

@@ -13,6 +13,7 @@ def images(node):
 
 
 def test_an_upload_whose_image_is_lost_is_reported_and_does_not_prevent_the_reuse_of_keys():
+    """The report names the command that ends it."""
     with simulated() as simulation:
         old, hq = simulation.shop, simulation.offices[0]
         old.write()
@@ -41,6 +42,7 @@ def test_an_upload_whose_image_is_lost_is_reported_and_does_not_prevent_the_reus
 
 @on_member_and_leaf
 def test_sales_that_only_an_absent_hub_holds_are_saved_when_it_returns():
+    """The version that they continue stays in the cluster meanwhile."""
     with simulated() as simulation:
         old, (hq, lab) = simulation.shop, simulation.offices
         for _ in range(2):

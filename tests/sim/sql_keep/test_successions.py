@@ -304,7 +304,7 @@ def overlooks_a_hole(patch):
 @caught_by(despite(leaves, one_office_is_down), "newest")
 def waits_for_all_members(patch):
     """A leaf takes any absent member for its own."""
-    patch.setattr(succession, "ANY_MEMBER", "lab")
+    patch.setattr(succession, "_is_answered", lambda answer: not answer["unreachable"])
 
 
 @caught_by(old_disk_during_a_partition, "kept")
