@@ -1,4 +1,4 @@
-"""How much of a disk a bridge's history may take."""
+"""What the histories of all bridges have in common, above all how much of a disk they may take."""
 
 from __future__ import annotations
 
@@ -8,6 +8,13 @@ from ..limits import FILE_HISTORY_BYTES_MIN, FILE_HISTORY_FREE_BYTES
 from ..system.disk_usage import DiskUsage, chunk_reserve_bytes
 
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
+PINNED_S = 86400
+"""A history keeps a state that is at least this old, even if later changes exceed its size."""
+GAP_MS_MIN = 2000
+"""The least time between two recorded states for which skipped states in between count as a gap.
+
+A copy of a busy file always skips some of the published states.
+"""
 HEADROOM_SHARE = 1 / 4
 """How far a history stays above the free space at which the daemon stops receiving chunks, as a share of that."""
 

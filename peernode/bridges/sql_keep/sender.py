@@ -28,11 +28,11 @@ from ...limits import (
     SENT_SEGMENTS_MAX,
 )
 from ...text.progress import size_text
+from ..history_space import GAP_MS_MIN
 from ..main_loop import Bridge
 from ..refused_writes import RefusedWrites
 from ..replica_freshness import is_behind
 from .base_image import BaseImage, unshared_bytes
-from .history.reader import GAP_MS_MIN
 from .page_checksums import SCHEMA_COOKIE_OFFSET, FileHead, PageReader, has_page_trailer, header_word
 from .page_collections import PageSet
 from .passive.reader import PassiveFile

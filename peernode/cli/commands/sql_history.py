@@ -12,8 +12,9 @@ from typing import Any
 import click
 
 from ...bridges.cluster_clock import ClusterClock
+from ...bridges.history_space import GAP_MS_MIN
 from ...bridges.main_loop import invalid_error
-from ...bridges.sql_keep.history.reader import GAP_MS_MIN, Period, State, open_history, periods
+from ...bridges.sql_keep.history.reader import Period, State, open_history, periods
 from ...bridges.sql_keep.history.segments import history_path, list_pinned, list_segments
 from ...bridges.sql_keep.kept_files import keyspace_of_file
 from ...bridges.sql_keep.recovery import await_image, check_target, write_current, write_database

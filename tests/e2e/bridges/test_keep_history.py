@@ -5,8 +5,8 @@ import os
 
 import pytest
 
+from peernode.bridges.history_space import GAP_MS_MIN
 from peernode.bridges.sql_keep import base_image
-from peernode.bridges.sql_keep.history.reader import GAP_MS_MIN
 from peernode.bridges.sql_keep.history.recorder import IMAGE_FILE_BYTES_MAX
 from peernode.bridges.sql_keep.page_store import PageStore
 

@@ -4,7 +4,8 @@ from itertools import pairwise
 
 import pytest
 
-from peernode.bridges.sql_keep.history.reader import GAP_MS_MIN, open_history, periods
+from peernode.bridges.history_space import GAP_MS_MIN
+from peernode.bridges.sql_keep.history.reader import open_history, periods
 from peernode.bridges.sql_keep.history.recorder import HistoryRecorder
 from peernode.bridges.sql_keep.recovery import write_database
 from peernode.bridges.sql_keep.sender import Sender

@@ -38,8 +38,7 @@ from ....system import daemon_registry
 from ....system.disk_usage import disk_usage
 from ...age_clock import DOWNTIME_SHARE, AgeClock, Reading
 from ...cluster_clock import TOLERANCE_MS
-from ...history_space import NO_SPACE, available_bytes
-from ...sql_keep.history.segments import PINNED_S
+from ...history_space import NO_SPACE, PINNED_S, available_bytes
 from ..disk.directory_io import OPEN_DIRECTORY_FLAGS, open_fd
 from ..disk.staged_file import StagedFile
 from ..path_versions import ABSENT, PathState, display_path

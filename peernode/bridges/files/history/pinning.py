@@ -7,7 +7,7 @@ have a size limit of their own.
 
 from __future__ import annotations
 
-from ...sql_keep.history.segments import PINNED_S
+from ...history_space import PINNED_S
 
 
 class Pins:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from ....client.blobs import Chunk, chunk_of, reference_of
 from ....text.point_in_time import format_time
-from ...sql_keep.history.reader import GAP_MS_MIN
+from ...history_space import GAP_MS_MIN
 from ..disk.directory_io import UnsupportedPath, open_fd
 from ..ignore.databases import Databases
 from ..large.large_format import read_chunks

@@ -20,13 +20,13 @@ from pathlib import Path
 
 from ....system.atomic_files import sync_directory
 from ....system.disk_usage import disk_usage
-from ...history_space import available_bytes
+from ...history_space import PINNED_S, available_bytes
 from ..database import SqliteFile
 from ..page_checksums import page_checksum
 from ..transfer import with_progress
 from .reader import HistoryReader, State, pinned_mark
 from .records import Record, ReplacedPages, encode
-from .segments import PINNED_S, SEGMENT_BYTES, SegmentLog, list_pinned, list_segments, start_s
+from .segments import SEGMENT_BYTES, SegmentLog, list_pinned, list_segments, start_s
 
 RETRY_S = 600.0
 """How long no state is pinned after a failure, because each attempt may read the whole file."""

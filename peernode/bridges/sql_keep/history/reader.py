@@ -13,6 +13,7 @@ from operator import xor
 from pathlib import Path
 from typing import Literal, NamedTuple
 
+from ...history_space import GAP_MS_MIN
 from ..database import SqliteFile
 from ..page_checksums import FileHead, PageChecksums, PageReader, page_checksum
 from ..page_collections import PageSet
@@ -20,12 +21,6 @@ from ..transfer import ProgressListener
 from ..wal import write_all
 from .records import Mark, ReplacedPages, difference
 from .segments import history_path, list_pinned, list_segments, read_segment
-
-GAP_MS_MIN = 2000
-"""The least time between two recorded states for which skipped states in between count as a gap.
-
-A copy of a busy file always skips some of the published states.
-"""
 
 Position = tuple[str, int]
 """The name of a segment, and the offset of a record in it."""

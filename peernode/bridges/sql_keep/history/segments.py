@@ -21,13 +21,11 @@ from ....system.atomic_files import sync_directory
 from ....system.disk_usage import disk_usage
 from ...age_clock import DOWNTIME_SHARE, AgeClock, Reading
 from ...database_lock import home_directory, name_in_home
-from ...history_space import available_bytes
+from ...history_space import PINNED_S, available_bytes
 from ..wal import write_all
 from .records import Record, decode, encode
 
 SEGMENT_NAME = re.compile(r"(\d{20})-(\d+)\.undo")
-PINNED_S = 86400
-"""A history keeps a state that is at least this old, even if later changes exceed its size."""
 SEGMENT_BYTES = 4 << 20
 """The size at which a segment is closed. A reader holds one segment in memory."""
 SEGMENTS_MIN = 16
