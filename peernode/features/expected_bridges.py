@@ -76,6 +76,9 @@ class ExpectedBridges:
         running = {it.identity for it in self.running.values()}
         return {bridge: why for bridge, why in self._exits.items() if bridge not in running}
 
+    def has_ever_started(self, bridge: BridgeIdentity) -> bool:
+        return bridge in self._established
+
     def note_running(self, sink: NotificationSink, connection: BridgeConnection) -> None:
         """Expect a connected bridge. A new one replaces the stopped ones in its place, any other the failed."""
         bridge, has_started, before = connection.identity, connection.has_started, self.running.get(sink)

@@ -69,7 +69,9 @@ def state(api: Api, params: BridgeState, respond: Responder[BridgeQuestion], sin
     """Record the state of a bridge, and tell it whether someone waits for its answer."""
     expected, questions = EXPECTED_BRIDGES.get(api), QUESTIONS.get(api)
     if params.exit:
-        is_forgotten = params.is_retired and not api.node.config.is_leaf
+        # On a member, the operator sees the error of a command that has never worked.
+        is_harmless = params.is_retired or not expected.has_ever_started(params.bridge)
+        is_forgotten = is_harmless and not api.node.config.is_leaf
         expected.note_exit(sink, params.bridge, None if is_forgotten else params.exit)
     else:
         answered = params.answered if params.answered <= questions.latest else 0
