@@ -287,7 +287,8 @@ class Leaf(Node):
         return super().status() | {"leaf": leaf, "completeness": completeness}
 
     def sync_status(self):
-        is_compared = self.is_compared and not any(self.catch_up().values())
+        answer = self.catch_up() if self.is_compared else None
+        is_compared = answer is not None and not (answer["unreachable"] or answer["missing"])
         state = "alive" if self.member else "dead"
         peer = {"name": "member", "state": state, "behind": 0, "ahead": len(self.outbox)}
         return {"peers": [peer | {"compared": is_compared}]}
