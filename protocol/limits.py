@@ -25,7 +25,7 @@ CLIENT_EPHEMERAL_KEYS_MAX = 1024
 KEYSPACE_CHARS_MAX = 128
 """The length of a keyspace name. The name is part of the key of the keyspace's definition, where a character takes up
 to four bytes."""
-KEYSPACES_MAX = 1024
+KEYSPACES_MAX = 4096
 """Keyspaces that can be created. Every node holds all definitions in memory. The limit can be exceeded if several
 nodes create keyspaces concurrently."""
 KEYSPACE_IDS_CACHED_MAX = 64

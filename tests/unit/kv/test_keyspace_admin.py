@@ -258,8 +258,10 @@ def test_keyspace_count_is_limited() -> None:
 
 def test_keyspace_limit_includes_staged_definitions() -> None:
     """Definitions that are not yet durable count towards `KEYSPACES_MAX`."""
-    rig = rig_with()
-    for number in range(KEYSPACES_MAX + 1):
+    rig, durable = rig_with(B), KEYSPACES_MAX - 10
+    rig.receive(B, definitions_from(B, *(define(f"k{number}") for number in range(durable))))
+    rig.commit()
+    for number in range(durable, KEYSPACES_MAX + 1):
         rig.handle(CreateKeyspace(number, f"k{number}", LWW))
     *created, last = outcomes(rig.commit())
     assert all(isinstance(outcome, KeyspaceCreated) for outcome in created)
