@@ -252,10 +252,11 @@ class Bridge:
                 raise
         self._heartbeat = problems, time.monotonic()
 
-    def has_keyspace(self, policy: str) -> bool:
+    def has_keyspace(self, policy: str, *, is_partial: bool = False) -> bool:
         """Return whether the bridge's keyspace has been created.
 
-        Raises PeernodeError if the keyspace is sharded, or is in use with a policy other than `policy`.
+        Raises PeernodeError if the keyspace is sharded, or is in use with a policy other than `policy`. A leaf needs a
+        grant on all of it, except for `sql sync` and for a bridge that `is_partial`.
         """
         if self.node.keyspace(self.keyspace).get("placement"):
             text = (
@@ -271,8 +272,8 @@ class Bridge:
                 f"but this command requires {policy}"
             )
             raise invalid_error(text, UNUSED_KEYSPACE_HINT)
-        if self.is_on_leaf and definition["defined"] and self._kind != "sync":
-            # Every bridge except `sql sync` needs a grant on the whole keyspace. This call fails without one.
+        if self.is_on_leaf and definition["defined"] and self._kind != "sync" and not is_partial:
+            # This call fails without a grant on the whole keyspace.
             self.node.call("blob.check", keyspace=self.keyspace)
         return definition["defined"]
 
@@ -391,14 +392,14 @@ def survey_reports(node: Client, kind: str) -> tuple[list[Report], list[str]]:
     return reports, doubts[:BRIDGE_PROBLEMS_MAX]
 
 
-def request_reports(node: Client, kind: str, topic: str) -> list[Report]:
+def request_reports(node: Client, kind: str, topic: str, data: bytes = b"") -> list[Report]:
     """Ask the bridges on a topic for their current state, and return the replies that arrive in time.
 
     All replies are awaited, and not a number of them, because other programs may reply too.
     """
     timeout_s, node.timeout_s = node.timeout_s, min(node.timeout_s, RESPONSE_TIMEOUT_S)
     try:
-        return decode_replies(kind, ((it.origin, it.data) for it in node.request(topic)))
+        return decode_replies(kind, ((it.origin, it.data) for it in node.request(topic, data)))
     except PeernodeError as error:
         if error.code not in ("timeout", "not_found"):
             raise
