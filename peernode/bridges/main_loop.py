@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from hashlib import blake2b
 from pathlib import Path
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple, Protocol, Self
 
 from ..bridge_reports import (
     COMMANDS,
@@ -69,6 +69,24 @@ class ErrorStreak(NamedTuple):
     text: str
     first_s: float
     last_s: float
+
+
+class CopyHost(Protocol):
+    """What the copy of one SQLite file needs from its `Bridge`. A collector has a stand-in for each of its copies."""
+
+    name: str
+    cluster_id: str
+    keyspace: str
+    clock: ClusterClock
+    log: Callable[[str], None]
+
+    @property
+    def is_stopped(self) -> bool: ...
+
+    def wait(self, timeout_s: float) -> None:
+        """Sleep before another attempt to fetch pages, or raise TransferCancelled."""
+
+    def log_state(self, state: str) -> None: ...
 
 
 class Bridge:

@@ -457,7 +457,9 @@ class SqliteFile:
     def _connect(self) -> sqlite3.Connection:
         if self._connection is None:
             self._file = os.open(self.path, os.O_RDWR | os.O_NOFOLLOW)
-            self._connection = sqlite3.connect(self.path, timeout=BUSY_TIMEOUT_S, isolation_level=None)
+            self._connection = sqlite3.connect(  # the workers of a collector take turns with a file
+                self.path, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False
+            )
             self._connection.execute("PRAGMA writable_schema=ON")  # the schema may come from a newer SQLite
         return self._connection
 

@@ -198,6 +198,10 @@ class SentStore(PageStore):
     def epoch_of(self, head: FileHead) -> Epoch | None:
         return next((it for it in self._epochs if it.head.fence == head.fence), None)
 
+    def awaits_image(self, head: FileHead) -> bool:
+        """Return whether a later epoch than that of `head` has been read. No watch tells when its image arrives."""
+        return any(it.fence > head.fence for it in self._epochs)
+
     def base(self, head: FileHead) -> BaseImage | None:
         self.epochs()
         epoch = self.epoch_of(head)

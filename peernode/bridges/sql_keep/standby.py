@@ -16,7 +16,7 @@ from pathlib import Path
 
 from ...client import PeernodeError
 from ...system.atomic_files import replace_file
-from ..main_loop import Bridge, invalid_error
+from ..main_loop import CopyHost, invalid_error
 from .database import SqliteFile
 from .file_permissions import RECEIVED_PERMISSIONS, FileOwner
 from .history.recorder import HistoryRecorder
@@ -58,7 +58,7 @@ class LocalCopy:
 
     def __init__(
         self,
-        bridge: Bridge,
+        bridge: CopyHost,
         file: SqliteFile,
         page_store: PageStore,
         may_discard: bool,

@@ -54,6 +54,9 @@ class HistoryRecorder:
     `problem` describes a failure other than a lack of space, and `loss` the recent loss of the oldest state.
     """
 
+    expires_others = True
+    """Whether `step` also expires the other histories in the home. One recorder of a process is enough for that."""
+
     def __init__(
         self, file: SqliteFile, age_s: float, log: Callable[[str], None], clock: ClusterClock
     ) -> None:
@@ -173,7 +176,7 @@ class HistoryRecorder:
                     self._repeat_mark(segments)
                 self._pinner.prune(segments)
                 self._report_loss(segments)
-        if time.monotonic() >= self._next_expiry_s:
+        if self.expires_others and time.monotonic() >= self._next_expiry_s:
             self._next_expiry_s = time.monotonic() + EXPIRE_OTHERS_INTERVAL_S
             with suppress(OSError):
                 expire_others(self._directory)
