@@ -48,6 +48,8 @@ from .text_decoding import TextInput
 
 FORMATS = PLAIN, WITH_COLLECTIONS, WITH_BLOBS = 1, 2, 3
 GZIP_MAGIC = b"\x1f\x8b"
+GZIP_LEVEL = 1
+"""The fastest level. The default takes several times as long for database pages, and saves little."""
 GZIP_ERRORS = (EOFError, zlib.error, gzip.BadGzipFile)
 READ_ERRORS = (*GZIP_ERRORS, UnicodeError)
 INCOMPLETE_BACKUP = "the backup is incomplete: some data was unavailable or damaged when it was made"
@@ -74,7 +76,7 @@ def open_target(name: str) -> Iterator[BinaryIO]:
     else:
         with atomic_write(path.resolve()) as file:
             if path.suffix.lower() == ".gz":
-                with BufferedWriter(gzip.GzipFile("", "wb", fileobj=file)) as compressed:
+                with BufferedWriter(gzip.GzipFile("", "wb", GZIP_LEVEL, file)) as compressed:
                     yield compressed
             else:
                 yield file

@@ -434,10 +434,15 @@ def encode_item(
         content = blob_value_json(item)
     else:
         content = as_json("value", item.value)
-    line = to_safe_json({**keyspace_field, **as_json("key", item.key), **content, **expiry}).encode()
-    if isinstance(item, BlobChunk):  # base64 needs no escapes, and searching it for them would be slow
-        return b'%s, "chunk_b64": "%s"}\n' % (line[:-1], b64encode(item.data))
-    return line + b"\n"
+    fields = {**keyspace_field, **as_json("key", item.key), **content, **expiry}
+    # Base64 needs no escapes, and searching it for them would be slow.
+    if isinstance(item, BlobChunk):
+        tail = b', "chunk_b64": "%s"}\n' % b64encode(item.data)
+    elif next(reversed(fields)) == "value_b64":
+        tail = f', "value_b64": "{fields.pop("value_b64")}"}}\n'.encode()
+    else:
+        tail = b"}\n"
+    return to_safe_json(fields).encode()[:-1] + tail
 
 
 def blob_value_json(item: BlobValue) -> dict[str, object]:
