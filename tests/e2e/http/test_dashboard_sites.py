@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sqlite3
 from contextlib import closing
 from itertools import permutations
@@ -207,3 +208,24 @@ def test_a_sender_and_its_copy_are_asked_for_their_versions(daemons: Daemons, tm
         bridge_process(daemons, "sql", "keep", str(tmp_path / "copy"), "-k", "till", "--receive-only"),
     ):
         wait_until(lambda: copies(hub) == dict.fromkeys(("till", "copy"), ("current", False)))
+
+
+@pytest.mark.rotating
+def test_a_refresh_asks_the_bridges_of_all_databases_once(daemons: Daemons, tmp_path) -> None:
+    """All `sql keep` bridges answer on one topic, so a request for each keyspace would cost their number squared."""
+    hub = HttpClient(daemons("hub")).start()
+
+    def requests() -> int:
+        counts = re.findall(r'requests_total\{.*"event.request".*\} (\d+)', hub.get("/metrics").body.decode())
+        return sum(map(int, counts))
+
+    for name in "ab":
+        write(tmp_path / name, "CREATE TABLE sale (item)")
+    with (
+        bridge_process(daemons, "sql", "keep", str(tmp_path / "a"), "-k", "a", "--send-only"),
+        bridge_process(daemons, "sql", "keep", str(tmp_path / "b"), "-k", "b", "--send-only"),
+    ):
+        wait_until(lambda: copies(hub) == dict.fromkeys("ab", ("current", False)))
+        before = requests()
+        copies(hub)
+        assert requests() - before == 1

@@ -7,6 +7,7 @@ would reach. `equal` needs this confirmation, as in `files status`.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -91,10 +92,14 @@ async def bridge_rows(
     for report in (reports := reports + gone):
         groups.setdefault((report["command"], report["keyspace"]), []).append(report)
     async with trio.open_nursery() as nursery:
+        if not doubts:
+            nursery.start_soon(
+                _compare_files, api, request, [it for key, it in groups.items() if key[0] == "sql keep"]
+            )
         for (command, _), group in groups.items():
             for report in group:
                 report["doubts"] = doubts
-            if not doubts:
+            if not doubts and command in COMPARISONS:
                 nursery.start_soon(COMPARISONS[command], api, request, group)
     members = api.node.members.values()
     own_name = api.node.config.name
@@ -158,22 +163,28 @@ async def _request_reports(api: Api, request: HttpRequest, kind: str, topic: str
     return decode_replies(kind, ((it["origin"], it.get("data")) for it in replies))
 
 
-async def _compare_files(api: Api, request: HttpRequest, group: list[Report]) -> None:
-    """Set `version` in the reports of the `sql keep` bridges of one keyspace.
+async def _compare_files(api: Api, request: HttpRequest, groups: list[list[Report]]) -> None:
+    """Set `version` in the reports of the `sql keep` bridges, which are grouped by keyspace.
 
     The current version is that of the only writer. Bridges with a fixed role do not store their version, so they are
-    asked for it, unless that request would reach a metered member.
+    asked for it, unless that request would reach a metered member. One request reaches those of all keyspaces.
     """
-    if any(it["role"] in (SENDS, RECEIVES) for it in group) and not metered_names(api):
+    asked = [it for group in groups if any(it["role"] in (SENDS, RECEIVES) for it in group) for it in group]
+    if asked and not metered_names(api):
         with suppress(HttpError):  # the versions stay unknown
-            replies = await _request_reports(api, request, "keep", KEEP_TOPIC)
-            for report in group:
-                if report["gone_ms"] is None and (current := refreshed("keep", report, replies)):
+            replies = defaultdict[str, list[Report]](list)
+            for reply in await _request_reports(api, request, "keep", KEEP_TOPIC):
+                replies[reply["place"]].append(reply)
+            for report in asked:
+                if report["gone_ms"] is None and (
+                    current := refreshed("keep", report, replies[report["place"]])
+                ):
                     report.update(total=current["total"], is_confirmed=True)
-    writers = [it for it in group if it["role"] in WRITER_ROLES and it["gone_ms"] is None]
-    if len(writers) == 1 and _has_checksum(writers[0]):
-        for report in filter(_has_checksum, group):
-            report["version"] = "current" if report["total"] == writers[0]["total"] else "other"
+    for group in groups:
+        writers = [it for it in group if it["role"] in WRITER_ROLES and it["gone_ms"] is None]
+        if len(writers) == 1 and _has_checksum(writers[0]):
+            for report in filter(_has_checksum, group):
+                report["version"] = "current" if report["total"] == writers[0]["total"] else "other"
 
 
 def _has_checksum(report: Report) -> bool:
@@ -199,7 +210,8 @@ async def _compare_tables(api: Api, request: HttpRequest, group: list[Report]) -
                 nursery.start_soon(compare, report)
 
 
-COMPARISONS = {"files": _compare_directories, "sql keep": _compare_files, "sql sync": _compare_tables}
+COMPARISONS = {"files": _compare_directories, "sql sync": _compare_tables}
+"""The comparisons that are made for each keyspace by itself."""
 
 
 def _reaches_majority(api: Api) -> bool:
