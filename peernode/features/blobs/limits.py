@@ -9,7 +9,7 @@ LEAF_BLOB_RETRY_MAX_S = 300.0
 BLOB_THREADS_MAX = 4
 """Threads that hash, read, write and sync chunks at the same time."""
 BLOB_PACED_COMMITS_PER_S = 8
-"""From this rate of small writes on, a node slows its transfers. The status reports of bridges stay below it."""
+"""From this rate of small writes on, a node slows its transfers."""
 BLOB_PACED_REST = 3
 """The pause after each chunk of a slowed transfer, as a multiple of the time that the disk took for it."""
 BLOB_PACED_REST_MAX_S = 0.05

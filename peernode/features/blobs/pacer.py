@@ -1,6 +1,7 @@
 """Slows transfers while clients write small values, which compete with them for the event loop and the disk.
 
 Writes to a keyspace that has blobs do not count, because their client is usually waiting for its own transfers.
+Nor do the uploads of leaves, the node's own records and the reports of bridges.
 """
 
 from __future__ import annotations

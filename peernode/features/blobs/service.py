@@ -12,11 +12,12 @@ from peernode.protocol.core.effects import Stage
 from peernode.protocol.core.rows import DroppedRow, Entry, ShardRows, StoreRow
 from peernode.protocol.errors import RequestError
 from peernode.protocol.features.blobs.catalog import Blob
-from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE
+from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE, SYSTEM_KEYSPACE, define
 from peernode.protocol.kv.blob_references import references_of, referrer_of
 from peernode.protocol.limits import BLOB_RESUME_S
 from peernode.protocol.types import FullKey
 
+from ...bridge_reports import REPORTS_KEYSPACE
 from ...runtime.bulk import BulkTransport
 from ...runtime.runtime import Runtime
 from ...store.blob_references import read_referrer, read_referrers
@@ -40,6 +41,11 @@ def blob_service(runtime: Runtime) -> BlobService:
     """Return the blob service of a node, which its runtime knows only as a `BlobObserver`."""
     assert isinstance(runtime.blobs, BlobService)
     return runtime.blobs
+
+
+UNPACED_KEYSPACES = (SYSTEM_KEYSPACE, define(REPORTS_KEYSPACE).id)
+"""A commit with a row of these keyspaces slows no transfer, because no user waits for it. That includes every upload
+of a leaf, which is committed with its receipt."""
 
 
 class BlobService:
@@ -140,7 +146,7 @@ class BlobService:
             return
         catalog = self._catalog
         for stage in stages:
-            if catalog and any(map(self._is_small_write, stage.rows)):
+            if catalog and self._slows_transfers(stage.rows):
                 self._disk.pacer.on_small_write()
             for row in stage.rows:
                 if isinstance(row, Entry):
@@ -152,6 +158,11 @@ class BlobService:
                         self._on_row(row.keyspace, row.key, row)
                 elif catalog and isinstance(row, DroppedRow):
                     self._on_row(row.keyspace, row.key, None)
+
+    def _slows_transfers(self, rows: tuple[StoreRow, ...]) -> bool:
+        return any(map(self._is_small_write, rows)) and not any(
+            isinstance(row, Entry) and row.keyspace in UNPACED_KEYSPACES for row in rows
+        )
 
     def _is_small_write(self, row: StoreRow) -> bool:
         """Return whether a row was written here, and not by a program that is waiting for its own transfers."""
