@@ -26,7 +26,7 @@ from .mirror import Mirror
 from .outbox import Dot
 from .pages import OVERSIZE, PAGE_ROWS
 from .ranges import is_within
-from .rows import compared_rows, full_key_at, has_hidden_rows, is_later, read_range
+from .rows import compared_rows, full_key_at, has_hidden_rows, is_later, owner_of, read_range
 
 COMPARISON_META_KEY = "leaf_comparison"
 LOCAL_ROWS_MAX = 2 * OVERSIZE * PAGE_ROWS
@@ -188,7 +188,9 @@ class Comparison:
         mirror, entry = self._mirror, self._replica.newest(gap.full_key)
         if entry is None or (entry.lineage, entry.seq) == gap.returned:
             return
-        is_allowed = mirror.ranges.may_write(gap.owner) and (entry.value is None or mirror.may_supply(entry))
+        is_allowed = mirror.ranges.may_write(gap.owner) and (
+            entry.value is None or mirror.may_supply(gap.owner, entry)
+        )
         if is_allowed and not (mirror.outbox.is_waiting(entry) or self._root.disk.state.unwritable_reason):
             gap.returned = self._replica.origin[1], self._replica.versions.next_seq
             mirror.outbox.requeue(turn, entry, is_unseen=True)
@@ -198,7 +200,8 @@ class Comparison:
         """Put a live row into the outbox if the member has had it, and this leaf may write it."""
         mirror, clock = self._mirror, self._root.clock
         is_valid = entry.is_live_at(clock.time.time_ms(turn.now)) and not clock.is_ahead(entry.hlc, turn.now)
-        if is_valid and mirror.outbox.is_seen(entry) and mirror.may_supply(entry):
+        owner = owner_of(entry)
+        if is_valid and owner and mirror.outbox.is_seen(entry) and mirror.may_supply(owner, entry):
             mirror.outbox.requeue(turn, entry, is_unseen=True)
 
     def _drop_incomplete(self, turn: Turn, owner: FullKey) -> None:

@@ -15,7 +15,6 @@ from ...core.turn import Turn
 from ...keyspaces import definitions
 from ...keyspaces.definitions import COUNTERS_KEYSPACE, SYSTEM_KEYSPACE, define
 from ...keyspaces.policies import LWW
-from ...kv.conflicts.siblings import KeyVersions
 from ...kv.counters.layout import COUNTER_PREFIX_BYTES, generation_of
 from ...kv.counters.sums import SEQ_BYTES
 from ...kv.write_validation import record_keyspace_name
@@ -27,7 +26,7 @@ from .messages import Opened, Range, Row
 from .outbox import Dot, Outbox
 from .ranges import Ranges, is_local_key, is_within
 from .refused import RefusedWrites
-from .rows import HIDDEN_KEYSPACES, content, is_later, owner_of
+from .rows import HIDDEN_KEYSPACES, content, is_later, owner_of, values_of
 
 MIRROR_META_KEY = "leaf"
 ERASE_STEP_ROWS = 1024
@@ -148,9 +147,9 @@ class Mirror:
         )
         if local is not None and entry is not None and content(entry) == content(local):
             return
-        if local is not None and entry is not None and self._is_old_total(entry, local):
+        if local is not None and entry is not None and self._is_old_total(row.owner, entry, local):
             self._restate_total(turn, entry, local)
-        elif local is not None and not self._yields(local, entry):
+        elif local is not None and not self._yields(row.owner, local, entry):
             is_visible = local.value is not None or row.value is not None
             self.differs |= is_visible and not self.outbox.is_waiting(local)
         elif entry is None:
@@ -165,14 +164,14 @@ class Mirror:
             replica.put_mirrored(turn, entry, local, row.keyspace)
             self.changed.add(row.keyspace)
 
-    def _is_old_total(self, entry: Entry, local: Entry) -> bool:
+    def _is_old_total(self, owner: FullKey, entry: Entry, local: Entry) -> bool:
         """Return whether `entry` would replace an increment row of this start with one of its earlier totals.
 
         A member that repairs its timestamps gives such a total a new one, which may be later than the leaf's.
         """
         is_own = local.key[COUNTER_PREFIX_BYTES:-SEQ_BYTES] == self._root.writer_id
         is_total = local.keyspace == COUNTERS_KEYSPACE and None not in (local.value, entry.value)
-        return is_own and is_total and entry.value != local.value and self._yields(local, entry)
+        return is_own and is_total and entry.value != local.value and self._yields(owner, local, entry)
 
     def _restate_total(self, turn: Turn, old: Entry, local: Entry) -> None:
         if self._root.clock.try_observe(old.hlc, turn.now):
@@ -180,20 +179,27 @@ class Mirror:
         else:
             self.differs = True  # the member that wrote `old` has yet to repair it
 
-    def _yields(self, local: Entry, entry: Entry | None) -> bool:
-        return self._is_outdated(local) or (entry is not None and is_later(entry, local))
+    def _yields(self, owner: FullKey, local: Entry, entry: Entry | None) -> bool:
+        return self._is_outdated(owner, local) or (entry is not None and is_later(entry, local))
 
-    def _is_outdated(self, local: Entry) -> bool:
+    def _is_outdated(self, owner: FullKey, local: Entry) -> bool:
         """Return whether the member's state of a row is the right one, even if it is older than `local`."""
-        return self.outbox.is_seen(local) or (self.outbox.is_lost(local) and not self.may_supply(local))
+        return self.outbox.is_seen(local) or (
+            self.outbox.is_lost(local) and not self.may_supply(owner, local)
+        )
 
-    def may_supply(self, entry: Entry) -> bool:
-        """Return whether this leaf would upload a member's row again if the members had lost it."""
-        owner = owner_of(entry)
-        if owner is None or entry.value is None or not self.is_mirrored(owner):
+    def may_supply(self, owner: FullKey, entry: Entry) -> bool:
+        """Return whether this leaf would upload a member's row again if the members had lost it.
+
+        That includes the tombstones of clients' deletes. Those of version rows and counter rows stem from garbage
+        collection, which the members repeat.
+        """
+        is_garbage = entry.value is None and (
+            entry.keyspace == COUNTERS_KEYSPACE or self._replica.keyspaces.holds_siblings(owner[0])
+        )
+        if is_garbage or not self.is_mirrored(owner):
             return False
-        values = [it.entry.value or b"" for it in KeyVersions([entry]).all] or [b""]
-        if any(bridge_objection(owner[1], value, lambda _: True) for value in values):
+        if any(bridge_objection(owner[1], value, lambda _: True) for value in values_of(entry)):
             return False
         return self.ranges.may_write(owner) or is_within(owner, self.state.was_writable)
 
@@ -205,7 +211,8 @@ class Mirror:
         outbox = self.outbox
         hidden = [] if row.hidden_keyspace else outbox.hidden_rows_of(local)
         if any(
-            outbox.is_waiting(it) or (it.value is not None and not self._is_outdated(it)) for it in hidden
+            outbox.is_waiting(it) or (it.value is not None and not self._is_outdated(row.owner, it))
+            for it in hidden
         ):
             self.differs = True
         else:
@@ -313,7 +320,9 @@ class Mirror:
         """Keep the rows of a key that the member has not had, because this leaf may have their only copy."""
         outbox = self.outbox
         unsent = [
-            it for it in rows if outbox.is_waiting(it) or (not outbox.is_seen(it) and self.may_supply(it))
+            it
+            for it in rows
+            if outbox.is_waiting(it) or (not outbox.is_seen(it) and self.may_supply(owner, it))
         ]
         if unsent:
             self.state.refusal, self.stored.is_outdated = why, True

@@ -189,7 +189,7 @@ class Outbox:
             last = entry.lineage, entry.seq
             if not self._needs_upload(entry) or (entry.keyspace, entry.key) in included:
                 continue
-            owner = owner_of(entry) or self._owner_of_tombstone(entry, owners, ranges)
+            owner = self.find_owner(entry, owners, ranges)
             if owner is None or is_local_key(owner):
                 continue
             if not ranges.may_write(owner):
@@ -214,6 +214,30 @@ class Outbox:
         """Return this leaf's stored rows that the member has had, and that are later than `timestamp`."""
         seen = takewhile(self.is_seen, self._written_after(0, 0))
         return [entry for entry in seen if entry.hlc > timestamp and self._is_mirrored(entry)]
+
+    def find_owner(
+        self, entry: Entry, owners: dict[FullKey, FullKey | None], ranges: Ranges
+    ) -> FullKey | None:
+        """Return the user key to which an entry belongs, or None if it cannot be found.
+
+        The tombstone of a hidden row has only a hash of that key. The key is taken from another row with the same
+        hash, or else found by hashing the keys of the keyspace. `owners` caches the results.
+        """
+        if (owner := owner_of(entry)) is not None:
+            return owner
+        group = keyspace, prefix = entry.keyspace, entry.key[:PREFIX_BYTES]
+        if group not in owners:
+            neighbors = self._store.scan_present(keyspace, prefix, None, 0, [])
+            user_keyspace = int.from_bytes(prefix[:8])
+            recent = self._store.by_origin(entry.origin, entry.seq, corrupt=[])
+            spans = (it for it in ranges.spans if it[0] == user_keyspace)
+            granted = chain.from_iterable(self._store.scan(*span, None, []) for span in spans)
+            keys = (
+                it for it in chain(islice(recent, SCANNED_ROWS_MAX), granted) if it.keyspace == user_keyspace
+            )
+            matches = (it for it in keys if hidden_prefix(keyspace, it) == prefix)
+            owners[group] = next(filter(None, map(owner_of, chain(neighbors, matches))), None)
+        return owners[group]
 
     def _unsent(self) -> Iterator[Entry]:
         parking = self.parking_origin
@@ -254,28 +278,6 @@ class Outbox:
 
     def _may_have_companions(self, entry: Entry) -> bool:
         return has_hidden_rows(entry) or self._replica.keyspaces.holds_siblings(entry.keyspace)
-
-    def _owner_of_tombstone(
-        self, tombstone: Entry, owners: dict[FullKey, FullKey | None], ranges: Ranges
-    ) -> FullKey | None:
-        """Return the user key to which the tombstone of a hidden row belongs, or None if it cannot be found.
-
-        The tombstone has only a hash of that key. The key is taken from another row with the same hash, or else found
-        by hashing the keys of the keyspace. `owners` caches the results.
-        """
-        group = keyspace, prefix = tombstone.keyspace, tombstone.key[:PREFIX_BYTES]
-        if group not in owners:
-            neighbors = self._store.scan_present(keyspace, prefix, None, 0, [])
-            user_keyspace = int.from_bytes(prefix[:8])
-            recent = self._store.by_origin(tombstone.origin, tombstone.seq, corrupt=[])
-            spans = (it for it in ranges.spans if it[0] == user_keyspace)
-            granted = chain.from_iterable(self._store.scan(*span, None, []) for span in spans)
-            keys = (
-                it for it in chain(islice(recent, SCANNED_ROWS_MAX), granted) if it.keyspace == user_keyspace
-            )
-            matches = (it for it in keys if hidden_prefix(keyspace, it) == prefix)
-            owners[group] = next(filter(None, map(owner_of, chain(neighbors, matches))), None)
-        return owners[group]
 
     def _as_row(self, owner: FullKey, entry: Entry) -> Row:
         entry = without_superseded_blob(self._store, owner, entry)

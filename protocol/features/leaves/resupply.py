@@ -9,14 +9,16 @@ from itertools import islice
 from ...clock import AHEAD_MAX_MS, COUNTER_BITS
 from ...core.rows import Entry
 from ...core.turn import Turn
+from ...keyspaces.definitions import COUNTERS_KEYSPACE, SIBLINGS_KEYSPACE
 from ...replica.store import Origin
 from ...store_wiring import StoreComponents
 from ...types import FullKey, NodeId
+from .bridge_values import is_bridge_write
 from .mirror import Mirror
 from .ranges import is_within
 from .refused import Refusal
 from .refused_views import fingerprint, views_of
-from .rows import owner_of
+from .rows import is_later, owner_of, values_of
 
 STEP_ROWS = 1024
 RETRY_INTERVAL_S = 3600.0
@@ -58,28 +60,35 @@ class Resupply:
     def supply_step(self, turn: Turn, origin: Origin) -> None:
         """Make the next lost rows of an origin this leaf's own writes, if it may write them."""
         rows = list(islice(self._root.store.by_origin(origin, self._examined(origin), corrupt=[]), STEP_ROWS))
-        for entry in rows:
-            if self._root.replica.is_newest(entry) and self._mirror.may_supply(entry):
+        owners: dict[FullKey, FullKey | None] = {}
+        for entry in filter(self._root.replica.is_newest, rows):
+            is_named = entry.value is not None or entry.keyspace not in (COUNTERS_KEYSPACE, SIBLINGS_KEYSPACE)
+            owner = self._outbox.find_owner(entry, owners, self._mirror.ranges) if is_named else None
+            if owner is not None and self._mirror.may_supply(owner, entry):
                 self._outbox.requeue(turn, entry, is_unseen=True)
         self._supplied[origin] = rows[-1].seq if rows else self._lost_until()[origin]
         if self._state.rolled_back and self.lost_origin is None:
             self._state.rolled_back, self._mirror.stored.is_outdated = b"", True
 
     def repeat(self, turn: Turn, rows: list[Entry], time_ms: int) -> list[FullKey]:
-        """Upload rows again that the members may have had, unless that could undo a purged delete.
+        """Upload rows again that the members may have had, unless that could undo a later change.
 
-        A future timestamp would be repaired, and could then undo later writes. Such rows are set aside until the
-        member's rows show whether it has had them. Returns their keys, which must be fetched again.
+        A write from before the GC horizon could undo a purged delete. A future timestamp would be repaired, and could
+        then undo later writes. Such rows are set aside until the member's rows show whether it has had them, unless a
+        bridge has their data in its files. Returns their keys, which must be fetched again.
         """
-        future = defaultdict[FullKey, list[Entry]](list)
-        for row in (it for it in rows if it.hlc > self._horizon(it.keyspace, time_ms)):
-            if row.hlc <= time_ms + AHEAD_MAX_MS << COUNTER_BITS:
+        doubtful, of_bridges = defaultdict[FullKey, list[Entry]](list), set[FullKey]()
+        for row in rows:
+            is_old = row.value is not None and row.hlc <= self._horizon(row.keyspace, time_ms)
+            if not is_old and row.hlc <= time_ms + AHEAD_MAX_MS << COUNTER_BITS:
                 self._outbox.requeue(turn, row, is_unseen=True)
             elif (owner := owner_of(row)) is not None:
-                future[owner].append(row)
-        owners = [owner for owner in future if not self._outbox.has_waiting_rows(owner)]
+                doubtful[owner].append(row)
+                if is_old and any(is_bridge_write(owner[1], value) for value in values_of(row)):
+                    of_bridges.add(owner)
+        owners = [it for it in doubtful if it not in of_bridges and not self._outbox.has_waiting_rows(it)]
         for owner in owners:
-            self._mirror.doubt(turn, owner, future[owner])
+            self._mirror.doubt(turn, owner, doubtful[owner])
         self.restart()
         return owners
 
@@ -91,6 +100,8 @@ class Resupply:
             if refusal.state and self._mirror.ranges.may_read(refusal.owner):
                 if self._is_in_cluster(turn, refusal, time_ms):
                     refused.remove(turn, refusal)
+            elif refusal.is_doubtful and self._is_superseded(refusal):
+                refused.remove(turn, refusal)
             elif self._may_retry(refusal, time_ms):
                 refused.retry(turn, refusal)
         if self._reviewed_until is None:
@@ -105,6 +116,11 @@ class Resupply:
         expires_ms = views_of(self._root, turn, rows, [])[0].expires_ms if rows else 0
         is_same_ttl = abs(expires_ms - refusal.expires_ms) <= RESTORED_TTL_ERROR_MS
         return is_same_ttl and refusal.state == fingerprint(self._root, rows, time_ms)
+
+    def _is_superseded(self, refusal: Refusal) -> bool:
+        """Return whether the member has each row of a refused write, or a later one."""
+        pairs = ((row.entry, self._root.replica.newest(row.full_key)) for row in refusal.rows)
+        return all(current is not None and not is_later(entry, current) for entry, current in pairs)
 
     def _lost_until(self) -> Mapping[Origin, int]:
         if not (member := NodeId(self._state.rolled_back)):

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from ...collections import layout as collections
 from ...core.rows import Entry
 from ...keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
-from ...kv.conflicts.siblings import version_prefix
+from ...kv.conflicts.siblings import KeyVersions, version_prefix
 from ...kv.counters.layout import counter_prefix
 from ...kv.user_key_mapping import user_entry_of
 from ...replica.entry import client_order
@@ -33,6 +33,11 @@ def owner_of(entry: Entry) -> FullKey | None:
         return collections.owner_of(entry)
     user_entry = user_entry_of(entry)
     return None if user_entry.keyspace in HIDDEN_KEYSPACES else (user_entry.keyspace, user_entry.key)
+
+
+def values_of(entry: Entry) -> list[bytes]:
+    """Return the values of the versions in a version row. Any other entry yields one empty value."""
+    return [it.entry.value or b"" for it in KeyVersions([entry]).all] or [b""]
 
 
 def hidden_prefix(hidden_keyspace: int, entry: Entry) -> bytes:
