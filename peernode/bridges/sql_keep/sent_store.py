@@ -199,8 +199,8 @@ class SentStore(PageStore):
         return next((it for it in self._epochs if it.head.fence == head.fence), None)
 
     def awaits_image(self, head: FileHead) -> bool:
-        """Return whether a later epoch than that of `head` has been read. No watch tells when its image arrives."""
-        return any(it.fence > head.fence for it in self._epochs)
+        """Return whether a later version than `head` has been read. No watch tells when a missing image arrives."""
+        return any(it.head != head for it in self._epochs[:1])
 
     def base(self, head: FileHead) -> BaseImage | None:
         self.epochs()
