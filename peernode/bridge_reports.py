@@ -11,6 +11,7 @@ import json
 import math
 import re
 from collections.abc import Callable, Iterable, Mapping
+from itertools import accumulate
 from typing import Any
 from zlib import crc32
 
@@ -31,6 +32,8 @@ REPORT_KEY = re.compile(rb"(files|keep|sync)/.+/[0-9a-f]{16}")
 """The key under which a bridge stores its report: its kind, its node and its id."""
 OUT_OF_SYNC_FIELDS = ("pending", "scanning", "paused", "left_out_count", "local_change_count", "problems")
 """The fields of a report that show that its directory may differ from the versions that its bridge has recorded."""
+SUBTOTALS_MAX, SUBTOTAL_NAMES_BYTES_MAX = 4096, 128 << 10
+"""The subdirectories in one status request, so that the reply fits in an event. The shortest names go first."""
 NO_RESPONSE_MESSAGE = (
     "`peernode files` does not respond: check whether the process is suspended, or its disk hangs"
 )
@@ -66,6 +69,10 @@ def _list(shape: Shape) -> Shape:
     return lambda value: isinstance(value, list) and all(map(shape, value))
 
 
+def _mapping(shape: Shape) -> Shape:
+    return lambda value: isinstance(value, dict) and all(map(shape, value.values()))
+
+
 def _object(required: Mapping[str, Shape], **optional: Shape) -> Shape:
     shapes = {**required, **optional}
     return lambda value: (
@@ -93,6 +100,9 @@ REPORT_SHAPES = {
         databases=_list(_text),
         databases_in_use=_list(_text),
         receive_only=_flag,
+        subdirectory=_text,
+        subtotals=_mapping(_integer),
+        watch_error=_text,
         local_change_count=_count,
         local_changes=_list(_text),
         recent=_list(_object({"path": _text, "change": _text, "node": _text, "at_ms": _integer})),
@@ -155,9 +165,25 @@ def topic_of(keyspace: str) -> str:
 
 
 def reports_agree(group: list[Report]) -> bool:
-    """Whether the `files` reports of one keyspace have the same versions, and nothing that is left to do."""
-    return len({it["total"] for it in group}) == 1 and not any(
+    """Whether the `files` reports of one keyspace have the same versions, and nothing that is left to do.
+
+    A copy of a subdirectory is compared with the others of it, and with the `subtotals` of the whole directories.
+    """
+    wholes = [it for it in group if "subdirectory" not in it]
+    totals = {(it.get("subdirectory"), it["total"]) for it in group}
+    names = {name for name, _ in totals}
+    totals |= {(name, it.get("subtotals", {}).get(name)) for it in wholes for name in names - {None}}
+    return 0 < len(totals) == len(names) and not any(
         it.get(name) for it in group for name in OUT_OF_SYNC_FIELDS
+    )
+
+
+def subtotals_request(subdirectories: Iterable[str]) -> bytes:
+    """Return the data of a status request that also asks for the checksums of subdirectories, as far as they fit."""
+    names = sorted({it.encode() for it in subdirectories if _name(it) and it}, key=len)[:SUBTOTALS_MAX]
+    sizes = accumulate(len(json.dumps(name.decode())) for name in names)
+    return b"\0".join(
+        name for name, size in zip(names, sizes, strict=True) if size <= SUBTOTAL_NAMES_BYTES_MAX
     )
 
 

@@ -87,7 +87,7 @@ class ForgottenDeletes:
         self, node: Client, keyspace: str, store: VersionStore, delete_body: Any, table: str = ""
     ) -> None:
         self._node, self._keyspace, self._store, self._delete_body = node, keyspace, store, delete_body
-        self._horizons = VersionStore(node, keyspace, lambda body: body is None)
+        self._horizons = VersionStore(node, keyspace, lambda body: body is None, prefix=store.prefix)
         self._horizons.granted_prefix = HORIZON_KEY.decode() if table else ""
         self._key = HORIZON_KEY + (b"/" + table.encode() if table else b"")
         self.clock = ClusterClock(node)
@@ -203,8 +203,9 @@ class ForgottenDeletes:
         """
         old = {key: it for key, it in missing.items() if self._is_old(it)}
         keys = [key for key, it in lost.items() if it.conflict or (it.context and not it.is_delete)]
+        prefix = self._store.prefix
         responses = self._node.call_many(
-            ("kv.get", {"key": key, "keyspace": self._keyspace, "sibling": lost[key].own_context})
+            ("kv.get", {"key": prefix + key, "keyspace": self._keyspace, "sibling": lost[key].own_context})
             for key in keys
         )
         doubts = {}

@@ -4,6 +4,7 @@ siblings.
 
 from __future__ import annotations
 
+import os
 import shlex
 from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter
@@ -26,7 +27,7 @@ class VersionStore:
     """A bridge's access to the file or row versions in one keyspace.
 
     Any client can write to the keyspace, so reads omit versions whose body fails `is_valid`. `pack` and `unpack`
-    convert between versions and stored values.
+    convert between versions and stored values. With a `prefix`, the store only reads, and puts that before each key.
     """
 
     granted_prefix: str | None = None
@@ -42,13 +43,16 @@ class VersionStore:
         is_valid: Callable[[Any], bool],
         pack: Callable[[ItemVersion], bytes] = attrgetter("packed"),
         unpack: Callable[[bytes], ItemVersion | None] = unpack_version,
+        prefix: bytes = b"",
     ) -> None:
-        self._pack, self._unpack = pack, unpack
+        self._pack, self._unpack, self.prefix = pack, unpack, prefix
         self._node, self._keyspace, self._is_valid = node, keyspace, is_valid
 
     def read(self, keys: Iterable[bytes]) -> dict[bytes, StoredVersions]:
         keys = list(keys)
-        responses = self._node.call_many(("kv.get", {"key": key, "keyspace": self._keyspace}) for key in keys)
+        responses = self._node.call_many(
+            ("kv.get", {"key": self.prefix + key, "keyspace": self._keyspace}) for key in keys
+        )
         return {
             key: self._parse_response(key, response) for key, response in zip(keys, responses, strict=True)
         }
@@ -67,6 +71,7 @@ class VersionStore:
         return contexts
 
     def _write(self, items: list[dict[str, Any]], refusals: dict[bytes, str] | None) -> dict[bytes, str]:
+        assert not self.prefix
         try:
             versions = self._node.call("kv.mput", items=items, keyspace=self._keyspace)["versions"]
         except PeernodeError as error:
@@ -107,7 +112,8 @@ class VersionStore:
         text, command = error.message, error.hint
         if command and self.granted_prefix is not None:
             grant = f"{level} --keyspace {shlex.quote(self._keyspace)}"
-            grant += f" --prefix {self.granted_prefix}" if self.granted_prefix else ""
+            prefix = os.fsdecode(self.prefix) or self.granted_prefix
+            grant += f" --prefix {shlex.quote(prefix)}" if prefix else ""
             text = f"this node is a leaf, and lacks the grant: {grant}"
             command = f"peernode user grant {error.details['leaf_of']} {grant}"
         return f"{text}; a member grants it with: {command}" if command else text
@@ -118,7 +124,8 @@ class VersionStore:
         return version if version and self._is_valid(version.body) else None
 
     def _fetch_sibling(self, key: bytes, version: str) -> bytes:
-        return bytes(self._node.call("kv.get", key=key, keyspace=self._keyspace, sibling=version)["value"])
+        response = self._node.call("kv.get", key=self.prefix + key, keyspace=self._keyspace, sibling=version)
+        return bytes(response["value"])
 
 
 def is_refusal_of_leaf(error: PeernodeError) -> bool:

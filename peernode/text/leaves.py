@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal, TypedDict
+from typing import Literal, NotRequired, TypedDict
 
 LEAF_STATES = ("current", "behind", "away")
 CLONED = "two machines use this identity"
@@ -19,6 +19,9 @@ class LeafBridge(TypedDict):
     state: Literal["idle", "busy", "stuck", "stopped"]
     equal: bool | None
     """Whether the bridge's data equals that of the members' bridges on the keyspace. None if that is unknown."""
+    subdirectory: NotRequired[str]
+    subtotal: NotRequired[str]
+    """The checksum of a copy of a subdirectory. Only the members' bridges can tell whether it is the right one."""
 
 
 class Leaf(TypedDict):

@@ -57,6 +57,7 @@ from .safeguards.restore_detection import QUIET_S, RestoreDetector
 from .safeguards.root_monitor import RootMonitor
 from .safeguards.saved_copies import SavedFiles
 from .state_db import StateDb
+from .subdirectory import prefix_of
 
 DEBOUNCE_S = 0.2
 OPEN_FILE_DEBOUNCE_S = 10.0
@@ -88,8 +89,9 @@ class DirectoryMirror:
         saved: SavedFiles,
         archive: Archive,
         history_home: HistoryHome,
+        subdirectory: str,
     ) -> None:
-        self._bridge = bridge
+        self._bridge, self._subdirectory = bridge, subdirectory
         self._directory = directory
         self._state_db = state_db
         self._reloader = reloader
@@ -100,6 +102,7 @@ class DirectoryMirror:
             state_db,
             is_read_only=bridge.is_read_only,
             is_on_leaf=bridge.is_on_leaf,
+            prefix=prefix_of(subdirectory),
         )
         self._refused = RefusedWrites(bridge)
         self._large = LargeFiles(bridge, directory, state_db)
@@ -166,7 +169,7 @@ class DirectoryMirror:
                 if bridge.may_report and not responder:
                     responder = FilesStatusResponder(bridge)
                 with (
-                    responder.responding(self._report) if responder else nullcontext(),
+                    responder.responding(self._report, self._subtotals) if responder else nullcontext(),
                     bridge.state.answering(lambda: self._unsent(bridge.state.asked_s)),
                 ):
                     next_s = self._process_due()
@@ -209,7 +212,7 @@ class DirectoryMirror:
         bridge = self._bridge
         if not bridge.is_read_only:
             bridge.ensure_keyspace("manual")
-        elif not bridge.has_keyspace("manual"):
+        elif not bridge.has_keyspace("manual", is_partial=bool(self._subdirectory)):
             text = f"no machine has shared a directory through the keyspace {bridge.keyspace!r} yet"
             text += f"; if a leaf will, run on a member: {bridge.creation_command('manual')}"
             raise PeernodeError(text, retryable=True)
@@ -221,10 +224,12 @@ class DirectoryMirror:
         is_new = self._state_db.get(IGNORE_FILE).version is None
         if is_new and self._root.check() and not self._directory.signature(IGNORE_FILE):
             self._merger.merge({IGNORE_FILE: ()}, self._ignore_rules.is_ignored, self._reloader.schedule)
-        changes = bridge.node.watch(keyspace=bridge.keyspace)
+        changes = bridge.node.watch(self._store.prefix, keyspace=bridge.keyspace)
         self._remote_changes = dict.fromkeys(self._state_db.records)
         while not changes.is_complete and not bridge.is_stopped:
             self._receive_change(changes, 1)
+        if self._subdirectory and not self._remote_changes:
+            bridge.log(f"the keyspace {bridge.keyspace!r} has nothing in {self._subdirectory}/ yet")
         threading.Thread(target=self._listen, args=(changes,), daemon=True).start()
         return changes
 
@@ -241,6 +246,7 @@ class DirectoryMirror:
     def _receive_change(self, changes: Changes, wait_s: float | None) -> None:
         if (change := changes.hear(wait_s)) is None:
             return
+        change = change._replace(key=change.key.removeprefix(self._store.prefix))
         if change.type == "resync":
             self._remote_changes.update(dict.fromkeys(self._state_db.records.copy()))
         elif is_safe_path(change.key) or change.key == HORIZON_KEY:
@@ -579,6 +585,7 @@ class DirectoryMirror:
         pending = len(self._due.keys() - blocked.keys())
         return {
             "files": state_db.file_count,
+            **({"subdirectory": self._subdirectory} if self._subdirectory else {}),
             **local_change_fields(
                 state_db,
                 self._ignore_rules,
@@ -601,6 +608,19 @@ class DirectoryMirror:
             "saved_in": str(self._saved.path) if self._saved.path.exists() else None,
             "problems": self._problems(failed),
         }
+
+    def _subtotals(self, asked: set[bytes]) -> dict[bytes, int]:
+        """Return the checksums of the subdirectories in which, and above which, nothing is pending or skipped."""
+        watcher, state_db = self._watcher, self._state_db
+        if self._subdirectory or self._root.pause_reason or watcher.needs_full_scan:
+            return {}
+        unsettled = {*self._due, *self._merger.blocked, *watcher.unreadable, *self._volumes.blocked}
+        unsettled |= state_db.local_changes if self._bridge.is_read_only else set()
+        unsettled |= {path for path in asked if state_db.get(path).local.kind not in (ABSENT, DIRECTORY)}
+        settled = asked.difference(*map(parents_of, unsettled))
+        return self._databases.subtotals(
+            self._stored_keys, (it for it in settled if not is_within(it, unsettled))
+        )
 
     def _problems(self, failed: dict[bytes, str]) -> list[str]:
         """Return the problem messages for the status report. A path is included after its second failure."""

@@ -164,6 +164,11 @@ class PathRecord(NamedTuple):
         )
 
     @property
+    def present_change(self) -> bytes:
+        """The id of the version in the directory. It is empty if the path is missing or deleted."""
+        return self.version.change if self.version and self.local.kind and not self.is_leftover else b""
+
+    @property
     def has_local_change(self) -> bool:
         """Whether the path differs from its version, as it may in a receive-only directory."""
         expected = body_of(self.version) if self.version else PathState()

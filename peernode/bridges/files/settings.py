@@ -14,6 +14,7 @@ class DirectorySettings(NamedTuple):
     file_bytes_max: int
     history_s: float
     is_receive_only: bool
+    subdirectory: str = ""
 
 
 def save_settings(history: Path, settings: DirectorySettings) -> None:
@@ -22,7 +23,8 @@ def save_settings(history: Path, settings: DirectorySettings) -> None:
         path = history.with_suffix(".settings")
         path.unlink(missing_ok=True)
         with suppress(OSError), path.open("w") as file:
-            json.dump(settings, file)
+            # Version 0.5 ignores settings that have the last field, and then refuses to repair the directory.
+            json.dump(settings if settings.subdirectory else settings[:-1], file)
             file.flush()
             os.fsync(file.fileno())
 

@@ -25,6 +25,7 @@ from .safeguards.power_loss import checking_for_power_loss
 from .safeguards.saved_copies import SavedFiles
 from .settings import DirectorySettings, save_settings
 from .state_db import StateDb
+from .subdirectory import find_subdirectory, prefix_of
 
 
 def mirror(
@@ -35,17 +36,25 @@ def mirror(
     file_bytes_max: int,
     history_s: float,
     bar: ProgressBar,
+    subdirectory: str = "",
 ) -> int:
     """Synchronize the directory until the bridge is stopped. Return the exit code.
 
     If the user passed --keyspace (`has_explicit_keyspace`), another directory on this node may share the keyspace.
     Files larger than `file_bytes_max` are skipped. Replaced versions are kept for `history_s`. `bar` shows the
-    progress of transfers. A read-only `bridge` sends nothing. Raises PeernodeError.
+    progress of transfers. A read-only `bridge` sends nothing, and may be limited to a `subdirectory` of the
+    keyspace. Raises PeernodeError.
     """
     root, home = Path(bridge.location), daemon_registry.home().resolve()
     check_command(command)
     if home.is_relative_to(root):
         raise invalid_error(f"{root} contains this node's secrets, in {home}", "choose another directory")
+    while subdirectory:
+        if bridge.is_stopped:
+            return bridge.exit_code
+        with bridge.tolerating():
+            subdirectory = find_subdirectory(bridge.node, bridge.keyspace, subdirectory)
+            break
     state_path = home / ".files" / bridge.id
     state_path.parent.mkdir(0o700, parents=True, exist_ok=True)
     if not has_explicit_keyspace:
@@ -54,14 +63,17 @@ def mirror(
         if "inode" not in state_db.meta:
             root.mkdir(exist_ok=True)
             state_db.set_meta("is_new", True)
+        state_db.select_subdirectory(prefix := prefix_of(subdirectory))
         directory = SyncedDirectory(root, bridge.name, file_bytes_max)
         saved = SavedFiles(state_path.with_suffix(".saved"), bridge.log)
-        history_home = HistoryHome(root, f"{bridge.cluster_id} {bridge.name} {bridge.keyspace}", bridge.log)
+        source = f"{bridge.cluster_id} {bridge.name} {bridge.keyspace}" + f" {subdirectory}" * bool(prefix)
+        history_home = HistoryHome(root, source, bridge.log)
         history_home.adopt_moved()
         archive = Archive(archive_path(root), history_s, bridge.log)
-        save_settings(
-            archive.path, DirectorySettings(bridge.keyspace, file_bytes_max, history_s, bridge.is_read_only)
+        settings = DirectorySettings(
+            bridge.keyspace, file_bytes_max, history_s, bridge.is_read_only, subdirectory
         )
+        save_settings(archive.path, settings)
         history_home.step()
         if state_db.meta.get("is_receive_only") and not bridge.is_read_only:
             distrust_local_changes(state_db)
@@ -71,9 +83,9 @@ def mirror(
             closing(Reloader(command, state_db, bridge)) as reloader,
             closing(VolumeMonitor(directory, state_db)) as volumes,
         ):
-            DirectoryMirror(bridge, directory, state_db, reloader, volumes, saved, archive, history_home).run(
-                bar
-            )
+            DirectoryMirror(
+                bridge, directory, state_db, reloader, volumes, saved, archive, history_home, subdirectory
+            ).run(bar)
     return bridge.exit_code
 
 

@@ -89,6 +89,15 @@ class StateDb:
             self._cache_record(path, PathRecord())
             del self.records[path]
 
+    def select_subdirectory(self, prefix: bytes) -> None:
+        """Forget all paths if they were recorded for another key prefix, so that none of them looks deleted."""
+        digest = int.from_bytes(blake2b(prefix, digest_size=7).digest()) if prefix else 0
+        if self.meta.get("subdirectory", 0) != digest:
+            self.set_meta("is_new", True)
+            self.forget(list(self.records))
+            self.changed_ms = 0
+            self.set_meta("subdirectory", digest)
+
     def had_content(self, path: bytes, summary: PathState | None = None) -> bool:
         """Return whether `path` once had the content in `summary`, which was then replaced or deleted.
 
@@ -168,8 +177,7 @@ class StateDb:
     def _cache_record(self, path: bytes, record: PathRecord) -> None:
         for counted, sign in ((self.get(path), -1), (record, 1)):
             self.file_count += sign * (counted.local.kind in (FILE, LINK))
-            if counted.version and counted.local.kind != ABSENT and not counted.is_leftover:
-                self.checksum += sign * crc32(path + counted.version.change)
+            self.checksum += sign * path_checksum(path, counted.present_change)
         if record.version:
             self.changed_ms = max(self.changed_ms, record.version.at_ms)
         self.records[path] = record
@@ -179,6 +187,11 @@ class StateDb:
         self.local_changes.discard(path)
         if record.has_local_change:
             self.local_changes.add(path)
+
+
+def path_checksum(path: bytes, change: bytes) -> int:
+    """Return what a path adds to the checksum of its directory, given its `PathRecord.present_change`."""
+    return crc32(path + change) if change else 0
 
 
 def digest_of(summary: PathState) -> bytes:

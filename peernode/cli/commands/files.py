@@ -20,6 +20,7 @@ from ...bridges.files.history.locations import find_history
 from ...bridges.files.history.replacer import Replacer
 from ...bridges.files.settings import DirectorySettings, read_settings
 from ...bridges.files.startup import mirror
+from ...bridges.files.subdirectory import find_subdirectory, normal_subdirectory, prefix_of
 from ...bridges.main_loop import Bridge, invalid_error, own_name, survey_reports
 from ...bridges.replica_freshness import becomes_current, is_half_synced, staleness_reasons
 from ...client import Client, NotAllowed, PeernodeError
@@ -54,6 +55,13 @@ class FileSize(Size):
         return size
 
 
+def parse_subdirectory(_context: click.Context, _parameter: click.Parameter, text: str | None) -> str:
+    try:
+        return "" if text is None else normal_subdirectory(text)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+
+
 @client_command("keep", WrapperCommand)
 @click.argument(
     "folder", metavar="DIR [-- CMD...]", type=argument_parsers.FileName(file_okay=False, path_type=Path)
@@ -78,6 +86,12 @@ class FileSize(Size):
     help="Keep replaced and deleted versions for this long, for `files recover`. 0 keeps none.",
 )
 @click.option("--receive-only", is_flag=True, help="Apply the cluster's changes, and send none.")
+@click.option(
+    "--subdirectory",
+    metavar="PATH",
+    callback=parse_subdirectory,
+    help="With --receive-only: DIR gets the content of this subdirectory of the shared directory.",
+)
 def keep(
     context: Context,
     command: list[str],
@@ -86,6 +100,7 @@ def keep(
     max_file_size: int | None,
     keep_deleted: int,
     receive_only: bool,
+    subdirectory: str,
 ) -> int:
     """Synchronize DIR between all nodes that run this command.
 
@@ -101,7 +116,10 @@ def keep(
     peernode files /etc/nginx/sites -- nginx -s reload
     peernode files ~/notes --keyspace notes
     peernode files /srv/www --receive-only
+    peernode files /srv/private -k private --subdirectory shop17 --receive-only
     """
+    if subdirectory and not receive_only:
+        raise click.UsageError("--subdirectory needs --receive-only")
     if not folder.exists() and len(folder.parts) == 1:  # may be a mistyped subcommand
         raise invalid_error(
             f"the directory {folder} does not exist",
@@ -127,6 +145,7 @@ def keep(
                 file_bytes_max=max_file_size or SYNCED_FILE_DEFAULT_BYTES,
                 history_s=keep_deleted / 1000,
                 bar=bar,
+                subdirectory=subdirectory,
             )
 
 
@@ -168,12 +187,18 @@ def status(context: Context, keyspace: str | None) -> None:
     help="Keyspace to compare with. Default: the one that `peernode files DIR` last used, otherwise files.",
 )
 @click.option(
+    "--subdirectory",
+    metavar="PATH",
+    callback=parse_subdirectory,
+    help="Subdirectory to compare with. Default: the one that `peernode files DIR` last used in that keyspace.",
+)
+@click.option(
     "--repair",
     "repairs",
     is_flag=True,
     help="Revert the differences to the cluster's versions. The local ones are kept in the history.",
 )
-def verify(context: Context, folder: Path, keyspace: str | None, repairs: bool) -> int:
+def verify(context: Context, folder: Path, keyspace: str | None, subdirectory: str, repairs: bool) -> int:
     """Read every file in DIR, compare it with the cluster's, and list the differences.
 
     Content, type and mode are compared; owners and times are not. Nothing is changed without --repair, and
@@ -206,16 +231,21 @@ def verify(context: Context, folder: Path, keyspace: str | None, repairs: bool) 
                 f"no directory is synchronized through the keyspace {keyspace!r}",
                 "pass the directory's keyspace with --keyspace",
             )
+        if subdirectory:
+            subdirectory = find_subdirectory(node, keyspace, subdirectory)
+        elif keyspace == settings.keyspace:
+            subdirectory = settings.subdirectory or report.get("subdirectory", "")
+        prefix = prefix_of(subdirectory)
         caveats = doubts(node, keyspace, repairs=repairs)
         directory = SyncedDirectory(root, name, settings.file_bytes_max)
         bar = ProgressBar(quiet=context.output.is_json or context.output.quiet)
-        compared, reasons = compare(node, keyspace, directory, bar)
+        compared, reasons = compare(node, keyspace, directory, bar, prefix)
         repaired: list[bytes] = []
         if repairs and reasons:
             archive = Archive(history, settings.history_s, context.note)
             replacer = Replacer(directory, archive, name, ClusterClock(node), bar, is_undo=False)
-            repaired, failures = repair(node, keyspace, replacer, reasons)
-            compared, reasons = compare(node, keyspace, directory, bar)
+            repaired, failures = repair(node, keyspace, replacer, reasons, prefix)
+            compared, reasons = compare(node, keyspace, directory, bar, prefix)
             reasons |= {
                 path: f"cannot be repaired: {failures[path]}" for path in failures.keys() & reasons.keys()
             }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from contextlib import suppress
 
 import click
@@ -12,7 +13,7 @@ from ...bridges.files.comparison.convergence_check import current_reports
 from ...bridges.main_loop import survey_reports
 from ...client import Client, PeernodeError
 from ...client.errors import NotAllowed
-from ...text.leaves import Leaf, leaf_remarks, leaf_state
+from ...text.leaves import Leaf, LeafBridge, leaf_remarks, leaf_state
 from ...text.terminal import one_line, truncate
 from ..global_options import Context, Duration, client_command, plain_group
 from ..leaf_list import all_leaves
@@ -80,21 +81,33 @@ def confirm_equality(node: Client, leaves: list[Leaf], reports: list[Report]) ->
     The daemon compares a leaf's checksum with the stored `reports` of the members' bridges, which lag behind a
     change. This function asks those bridges for their current state, and keeps `equal` only if they confirm the
     reports within the client's timeout. The caller must read `reports` before it reads `leaves`.
+
+    The same request, one for each keyspace, decides `equal` for the copies of subdirectories.
     """
     deadline_s = time.monotonic() + node.timeout_s
-    equal = [it for row in leaves for it in row["bridges"] if it["equal"]]
-    outdated = set()
-    for keyspace in dict.fromkeys(it["keyspace"] for it in equal):
-        stored = [it for it in reports if it["keyspace"] == keyspace]
+    groups = defaultdict[str, list[LeafBridge]](list)
+    for bridge in (it for row in leaves for it in row["bridges"]):
+        if bridge["equal"] or (bridge.get("subtotal") and bridge["state"] == "idle"):
+            groups[bridge["keyspace"]].append(bridge)
+    wholes = defaultdict[str, list[Report]](list)
+    for report in (it for it in reports if "subdirectory" not in it):
+        wholes[report["keyspace"]].append(report)
+    for keyspace, bridges in groups.items():
         with suppress(NotAllowed):  # if the user may not ask the bridges, the daemon's result stands
-            if stored and (
-                time.monotonic() > deadline_s
-                or not reports_agree(stored + current_reports(node, keyspace, stored)[0])
-            ):
-                outdated.add(keyspace)
-    for bridge in equal:
-        if bridge["keyspace"] in outdated:
-            bridge["equal"] = None
+            if stored := wholes[keyspace]:
+                names = (it.get("subdirectory", "") for it in bridges)
+                is_late = time.monotonic() > deadline_s
+                current = [] if is_late else current_reports(node, keyspace, stored, names)[0]
+                is_confirmed = bool(current) and reports_agree(stored + current)
+                for bridge in bridges:
+                    is_part = "subdirectory" in bridge
+                    bridge["equal"] = equals_subtotal(bridge, current) if is_part else is_confirmed or None
+
+
+def equals_subtotal(bridge: LeafBridge, current: list[Report]) -> bool | None:
+    """Return whether a copy of a subdirectory equals the members', or None if they have no common checksum."""
+    totals = {it.get("subtotals", {}).get(bridge["subdirectory"]) for it in current}
+    return bridge["subtotal"] == str(totals.pop()) if len(totals) == 1 and None not in totals else None
 
 
 def leaf_row(row: Leaf, time_ms: int) -> tuple[str, ...]:

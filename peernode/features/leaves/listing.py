@@ -106,7 +106,7 @@ def _outages(api: Api) -> dict[NodeId, Outage]:
 def _totals_on_members(api: Api) -> dict[str, set[str]]:
     """Return, by keyspace, the checksums that the bridges on members report. A bridge that is busy contributes ""."""
     totals = defaultdict[str, set[str]](set)
-    for _, report in bridge_reports(api):
+    for report in (it for _, it in bridge_reports(api) if "subdirectory" not in it):
         is_settled = not any(report.get(it) for it in (*OUT_OF_SYNC_FIELDS, "transfer"))
         totals[report["keyspace"]].add(total_of(report) if is_settled else "")
     return totals
@@ -115,10 +115,13 @@ def _totals_on_members(api: Api) -> dict[str, set[str]]:
 def _bridge_view(bridge: BridgeSummary, totals: dict[str, set[str]]) -> LeafBridge:
     expected = totals.get(bridge.keyspace, set())
     is_comparable = bridge.state == "idle" and bridge.total and len(expected) == 1 and "" not in expected
-    return {
+    view: LeafBridge = {
         "command": bridge.command,
         "place": bridge.place,
         "keyspace": bridge.keyspace,
         "state": bridge.state,
         "equal": bridge.total in expected if is_comparable else None,
     }
+    if bridge.subdirectory:
+        view["subdirectory"], view["subtotal"] = bridge.subdirectory, bridge.subtotal
+    return view

@@ -25,10 +25,14 @@ from ...api.data.kv import KvMput, KvPut
 LISTINGS = frozenset(
     (
         *("kv.scan", "kv.watch", "kv.conflicts", "sync.keys", "keyspace.show"),
+        *("blob.state", "blob.list", "blob.get", "blob.pin"),
         *("scan", "keys", "dbsize", "randomkey", "cluster|countkeysinslot", "cluster|getkeysinslot"),
     )
 )
-"""The methods and Redis commands that list keys. They may ask for more than the leaf holds, and get what it has."""
+"""The methods and Redis commands that list keys or read blobs.
+
+They may ask for more than the leaf holds, and get what it has. A member sends it only the blobs that its keys name.
+"""
 NOTIFICATIONS = frozenset(
     (
         *("subscribe", "psubscribe", "client|tracking", "config|set"),

@@ -38,7 +38,8 @@ class BridgeSummary(msgspec.Struct, frozen=True, array_like=True, omit_defaults=
     """One bridge. `total` is the checksum of a directory's versions, or of a copy of a database.
 
     `role` is given for a bridge that has stopped or not yet started. Why it has exited is among the summary's
-    problems, because that text may name a key.
+    problems, because that text may name a key. The copy of a `subdirectory` has its checksum in `subtotal`, because a
+    member of version 0.5 would compare `total` with that of the whole directory.
     """
 
     command: str
@@ -47,6 +48,8 @@ class BridgeSummary(msgspec.Struct, frozen=True, array_like=True, omit_defaults=
     state: Literal["idle", "busy", "stuck", "stopped"]
     total: str = ""
     role: str = ""
+    subdirectory: str = ""
+    subtotal: str = ""
 
 
 class Summary(msgspec.Struct, frozen=True, array_like=True):
@@ -74,7 +77,8 @@ class SummarySchedule:
         """Return the encoded summary if it has changed and may be sent now, and count it as sent."""
         if (encoded := encode_summary(summary)) == self._sent or not self._rate.allows(now_s):
             return None
-        checksums = {(it.place, it.total) for it in summary.bridges if it.state == "idle" and it.total}
+        totals = ((it.place, it.total or it.subtotal) for it in summary.bridges if it.state == "idle")
+        checksums = {(place, total) for place, total in totals if total}
         if self._metered_rate and checksums <= self._sent_checksums and not self._metered_rate.take(now_s):
             return None
         self._rate.take(now_s)
@@ -156,9 +160,13 @@ def _bridge_summary(kind: str, report: Report, troubled: set[str]) -> BridgeSumm
     )
     is_busy = any(report.get(it) for it in (*OUT_OF_SYNC_FIELDS, "transfer"))
     state: Literal["idle", "busy", "stuck"] = "stuck" if is_stuck else "busy" if is_busy else "idle"
-    return BridgeSummary(
-        COMMANDS[kind], _short(report["place"]), _short(report["keyspace"]), state, total_of(report)
-    )
+    names = COMMANDS[kind], _short(report["place"]), _short(report["keyspace"])
+    if kind == "files" and (subdirectory := report.get("subdirectory")):
+        name = _short(subdirectory)  # if that alters it, the checksum must not be compared
+        return BridgeSummary(
+            *names, state, subdirectory=name, subtotal=total_of(report) * (name == subdirectory)
+        )
+    return BridgeSummary(*names, state, total_of(report))
 
 
 def _short(text: str) -> str:

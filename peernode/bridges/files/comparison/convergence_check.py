@@ -9,15 +9,17 @@ from __future__ import annotations
 import json
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 
 from ....bridge_reports import (
     NO_MAJORITY_MESSAGE,
     OUT_OF_SYNC_FIELDS,
+    SUBTOTALS_MAX,
     Report,
     confirm_directories,
     reports_agree,
+    subtotals_request,
     topic_of,
 )
 from ....client import Client, PeernodeError
@@ -30,7 +32,16 @@ from ..ignore.rules import IGNORE_FILE
 from ..path_versions import display_path
 
 PROGRESS_FIELDS = ("bytes_done", "bytes_remaining")
-INTERNAL_FIELDS = ("place", "total", "scanning", "responds", "max_file_size", "is_emptied", "changed_ms")
+INTERNAL_FIELDS = (
+    "place",
+    "total",
+    "subtotals",
+    "scanning",
+    "responds",
+    "max_file_size",
+    "is_emptied",
+    "changed_ms",
+)
 REQUESTS_MAX = 64
 
 
@@ -70,9 +81,15 @@ def directory_statuses(node: Client, keyspace: str | None) -> list[Report]:
     return directories
 
 
-def current_reports(node: Client, keyspace: str, stored: list[Report]) -> tuple[list[Report], list[str]]:
-    """Update a keyspace's stored reports by asking its bridges. Return them, and a doubt for each unlisted one."""
-    return confirm_directories(stored, request_reports(node, "files", topic_of(keyspace)))
+def current_reports(
+    node: Client, keyspace: str, stored: list[Report], subdirectories: Iterable[str] = ()
+) -> tuple[list[Report], list[str]]:
+    """Update a keyspace's stored reports by asking its bridges. Return them, and a doubt for each unlisted one.
+
+    The report of a whole directory gets `subtotals` for `subdirectories`, and for those that the reports name.
+    """
+    data = subtotals_request([*subdirectories, *(it.get("subdirectory", "") for it in stored)])
+    return confirm_directories(stored, request_reports(node, "files", topic_of(keyspace), data))
 
 
 def path_fields(conflicts: set[bytes], left_out: dict[bytes, str]) -> Report:
@@ -109,7 +126,9 @@ class FilesStatusResponder:
         threading.Thread(target=self._listen, daemon=True).start()
 
     @contextmanager
-    def responding(self, report: Callable[[], Report]) -> Iterator[None]:
+    def responding(
+        self, report: Callable[[], Report], subtotals: Callable[[set[bytes]], dict[bytes, int]]
+    ) -> Iterator[None]:
         """After the block, respond to the requests that had arrived before it."""
         requests = [self._requests.popleft() for _ in range(len(self._requests))]
         yield
@@ -120,10 +139,13 @@ class FilesStatusResponder:
                 if name
                 in ("files", "total", "changed_ms", "is_emptied", *OUT_OF_SYNC_FIELDS, *PROGRESS_FIELDS)
             }
-            data = json.dumps(fields | {"node": self._bridge.name, "place": self._bridge.location})
-            for request in requests:
+            fields |= {"node": self._bridge.name, "place": self._bridge.location}
+            asked = [set(it.data.split(b"\0", SUBTOTALS_MAX)) if it.data else set() for it in requests]
+            totals = subtotals(set().union(*asked)) if any(asked) else {}
+            for request, paths in zip(requests, asked, strict=True):
+                own = {path.decode(errors="replace"): totals[path] for path in paths & totals.keys()}
                 with suppress(PeernodeError):  # the request has expired
-                    self._events.reply(request, data)
+                    self._events.reply(request, json.dumps(fields | ({"subtotals": own} if own else {})))
 
     def _listen(self) -> None:
         with suppress(PeernodeError):  # the status then reports that this bridge does not respond

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import starmap
 from typing import Any
-from zlib import crc32
 
 from ...version_store import VersionStore
 from ..ignore.databases import in_use_warning
 from ..ignore.rules import IgnoreRules
-from ..path_versions import ABSENT, body_of, display_path, resolve_siblings
-from ..state_db import StateDb
+from ..path_versions import ABSENT, body_of, display_path, parents_of, resolve_siblings
+from ..state_db import StateDb, path_checksum
 
 
 class DatabaseReport:
@@ -24,13 +24,13 @@ class DatabaseReport:
         self, rules: IgnoreRules, state_db: StateDb, store: VersionStore, log: Callable[[str], None]
     ) -> None:
         self._rules, self._state_db, self._store, self._log = rules, state_db, store, log
-        self._checksums: dict[bytes, int] = {}
-        """The checksum of the cluster's version of each skipped path."""
+        self._changes: dict[bytes, bytes] = {}
+        """The id of the cluster's version of each skipped path, which is empty for a delete."""
         self._warned: list[str] = []
 
     def invalidate(self, path: bytes) -> None:
         """Take note that the cluster's version of `path` has changed."""
-        self._checksums.pop(path, None)
+        self._changes.pop(path, None)
 
     def fields(self) -> dict[str, Any]:
         """Return the fields of the report, and log new warnings."""
@@ -46,18 +46,25 @@ class DatabaseReport:
 
     def checksum(self, stored_keys: set[bytes]) -> int:
         """Return `StateDb.checksum`, but with the cluster's versions of the skipped paths. Raises PeernodeError."""
+        changes = self._skipped_changes(stored_keys)
+        recorded = sum(path_checksum(path, self._state_db.get(path).present_change) for path in changes)
+        return self._state_db.checksum - recorded + sum(starmap(path_checksum, changes.items()))
+
+    def subtotals(self, stored_keys: set[bytes], subdirectories: Iterable[bytes]) -> dict[bytes, int]:
+        """Return the `checksum` that a copy of each subdirectory must have, in one pass over the records."""
+        totals, skipped = dict.fromkeys(subdirectories, 0), self._skipped_changes(stored_keys)
+        recorded = {path: record.present_change for path, record in self._state_db.records.items()}
+        for path, change in (recorded | skipped).items():
+            for parent in totals.keys() & parents_of(path):
+                totals[parent] += path_checksum(path[len(parent) + 1 :], change)
+        return totals
+
+    def _skipped_changes(self, stored_keys: set[bytes]) -> dict[bytes, bytes]:
         paths = self._rules.databases.skipped & stored_keys
-        for path, stored in self._store.read(paths - self._checksums.keys()).items():
+        for path, stored in self._store.read(paths - self._changes.keys()).items():
             winner = resolve_siblings(stored)[0] if stored.versions else None
-            exists = winner and body_of(winner).kind != ABSENT
-            self._checksums[path] = crc32(path + winner.change) if winner and exists else 0
-        records = ((path, self._state_db.get(path)) for path in paths)
-        recorded = sum(
-            crc32(path + it.version.change)
-            for path, it in records
-            if it.version and it.local.kind != ABSENT and not it.is_leftover
-        )
-        return self._state_db.checksum - recorded + sum(self._checksums[it] for it in paths)
+            self._changes[path] = winner.change if winner and body_of(winner).kind != ABSENT else b""
+        return {path: self._changes[path] for path in paths}
 
 
 def database_notes(directory: dict[str, Any]) -> list[str]:

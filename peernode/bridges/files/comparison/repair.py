@@ -11,16 +11,18 @@ from ...main_loop import invalid_error
 from ..history.replacer import Replacer
 from ..large.large_format import file_version_store
 from ..merge_plan import write_order
+from ..path_versions import display_path
 from .verify import current_body, difference, keys_of
 
 
 def repair(
-    node: Client, keyspace: str, replacer: Replacer, paths: Collection[bytes]
+    node: Client, keyspace: str, replacer: Replacer, paths: Collection[bytes], prefix: bytes
 ) -> tuple[list[bytes], dict[bytes, str]]:
     """Give each path the cluster's version. Return the paths that were changed, and why others could not be."""
-    store, blobs = file_version_store(node, keyspace), Blobs(node, keyspace)
-    if next(keys_of(node, keyspace), None) is None:
-        text = f"nothing was repaired, because the keyspace {keyspace!r} is empty on this node"
+    store, blobs = file_version_store(node, keyspace, prefix), Blobs(node, keyspace)
+    if next(keys_of(node, keyspace, prefix), None) is None:
+        part = f"{display_path(prefix)} in " if prefix else ""
+        text = f"nothing was repaired, because {part}the keyspace {keyspace!r} is empty on this node"
         raise invalid_error(
             text, "pass the directory's keyspace with --keyspace, or wait for the node to fill"
         )

@@ -53,16 +53,16 @@ PASS_END = 1 << 32
 
 
 def compare(
-    node: Client, keyspace: str, directory: SyncedDirectory, bar: ProgressBar
+    node: Client, keyspace: str, directory: SyncedDirectory, bar: ProgressBar, prefix: bytes = b""
 ) -> tuple[int, dict[bytes, str]]:
-    """Compare a directory with a keyspace. Return the path count and a description of each difference."""
+    """Compare a directory with the keys below `prefix`. Return the path count, and describe each difference."""
     ignore_rules = IgnoreRules(directory.root)
-    store = file_version_store(node, keyspace)
+    store = file_version_store(node, keyspace, prefix)
     unreadable = dict[bytes, str]()
     local = {
         path for path, signature in walk(os.fsencode(directory.root), ignore_rules, unreadable) if signature
     }
-    paths = sorted(local.union(filter(is_safe_path, keys_of(node, keyspace))))
+    paths = sorted(local.union(filter(is_safe_path, keys_of(node, keyspace, prefix))))
     differences = {path or b".": f"cannot be read: {reason}" for path, reason in unreadable.items()}
     compared, blobs = 0, Blobs(node, keyspace)
 
@@ -83,7 +83,12 @@ def compare(
             try:
                 on_disk = read_fully(directory, path, bar)
                 reason = difference(on_disk, expected)
-                if reason and on_disk.large_content and (unsupported := unsupported_reason(blobs)):
+                if (
+                    reason
+                    and on_disk.large_content
+                    and not prefix
+                    and (unsupported := unsupported_reason(blobs))
+                ):
                     reason = f"cannot be synchronized: {unsupported}"
                 if stored.versions and expected.kind == ABSENT and is_local(path, on_disk.kind == DIRECTORY):
                     continue
@@ -136,12 +141,12 @@ class FileHasher:
         return True
 
 
-def keys_of(node: Client, keyspace: str) -> Iterator[bytes]:
-    """Yield all keys. Unlike a scan, a watch includes those that have siblings."""
-    with closing(node.watch(keyspace=keyspace)) as changes:
+def keys_of(node: Client, keyspace: str, prefix: bytes) -> Iterator[bytes]:
+    """Yield the keys below `prefix`, without it. Unlike a scan, a watch includes those that have siblings."""
+    with closing(node.watch(prefix, keyspace=keyspace)) as changes:
         while not changes.is_complete:
             if (change := changes.hear()) is not None:
-                yield change.key
+                yield change.key.removeprefix(prefix)
 
 
 def current_body(stored: StoredVersions) -> PathState:

@@ -68,9 +68,9 @@ def chunk_end(window: bytes) -> int:
     return len(window)
 
 
-def file_version_store(node: Client, keyspace: str) -> VersionStore:
+def file_version_store(node: Client, keyspace: str, prefix: bytes = b"") -> VersionStore:
     """Return a store that reads and writes the versions of both small and large files."""
-    return VersionStore(node, keyspace, is_valid_body, pack_file_version, unpack_file_version)
+    return VersionStore(node, keyspace, is_valid_body, pack_file_version, unpack_file_version, prefix)
 
 
 def pack_file_version(version: ItemVersion) -> bytes:

@@ -39,12 +39,14 @@ class DirectoryStore(VersionStore):
         *,
         is_read_only: bool,
         is_on_leaf: bool = False,
+        prefix: bytes = b"",
     ) -> None:
         pack = pack_without_owner if is_on_leaf else pack_file_version
-        super().__init__(node, keyspace, is_valid_body, pack, unpack_file_version)
+        super().__init__(node, keyspace, is_valid_body, pack, unpack_file_version, prefix)
         self.is_on_leaf = is_on_leaf
         self._name, self._state_db, self._is_read_only = name, state_db, is_read_only
-        self.forgotten = ForgottenDeletes(node, keyspace, file_version_store(node, keyspace), PathState())
+        plain = file_version_store(node, keyspace, prefix)
+        self.forgotten = ForgottenDeletes(node, keyspace, plain, PathState())
         self._selected: list[bytes] = []
         self.next_s = 0.0
         """The monotonic time at which `forget_old_deletes` next has work."""
