@@ -84,6 +84,12 @@ def _object(required: Mapping[str, Shape], **optional: Shape) -> Shape:
 
 _IDENTITY = {"node": _name, "place": _text, "keyspace": _name}
 _PROGRESS = {"bytes_done": _count, "bytes_remaining": _count}
+_KEPT_VERSION = {"pages": _count, "total": _nullable(_integer), "at_ms": _nullable(_count)}
+_TRANSFER = _nullable(_object({"activity": _text, **_PROGRESS}))
+_COLLECTED_COPY = _object(
+    _KEPT_VERSION | {"keyspace": _name, "current": _flag, "has_file": _flag, "problems": _list(_text)},
+    transfer=_TRANSFER,
+)
 REPORT_SHAPES = {
     "files": _object(
         _IDENTITY
@@ -108,10 +114,10 @@ REPORT_SHAPES = {
         recent=_list(_object({"path": _text, "change": _text, "node": _text, "at_ms": _integer})),
     ),
     "keep": _object(
-        _IDENTITY
-        | {"role": _text, "pages": _count, "total": _nullable(_integer), "at_ms": _nullable(_count)},
+        _IDENTITY | _KEPT_VERSION | {"role": _text},
         problems=_list(_text),
-        transfer=_nullable(_object({"activity": _text, **_PROGRESS})),
+        transfer=_TRANSFER,
+        copies=_list(_COLLECTED_COPY),
     ),
     "sync": _object(
         _IDENTITY
@@ -157,6 +163,12 @@ def refreshed(kind: str, report: Report, replies: list[Report]) -> Report | None
     own = (it for it in replies if _bridge_of(it) == _bridge_of(report))
     updated = (report | it | {"keyspace": report["keyspace"]} for it in own)
     return next(filter(REPORT_SHAPES[kind], updated), None)
+
+
+def keeps(report: Report, keyspace: str) -> bool:
+    """Whether the `sql keep` of a report uses a keyspace. That of a collector has a pattern, which ends in `*`."""
+    own: str = report["keyspace"]
+    return keyspace.startswith(own[:-1]) if report.get("collects") else keyspace == own
 
 
 def topic_of(keyspace: str) -> str:

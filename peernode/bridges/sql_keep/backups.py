@@ -18,6 +18,7 @@ from operator import xor
 
 import msgpack
 
+from ...bridge_reports import keeps
 from ...client import Changes, Client
 from ...limits import PAGES_COMMIT_KEYS_MAX
 from ..main_loop import survey_reports
@@ -153,7 +154,7 @@ def prepare_restore(node: Client, keyspace: str, saved: FileHead, *, overwrite: 
     reports, doubts = survey_reports(node, "keep")
     if doubts:
         return f"the database may be in use: {doubts[0]}"
-    if running := [it["node"] for it in reports if it["keyspace"] == keyspace]:
+    if running := [it["node"] for it in reports if keeps(it, keyspace)]:
         return f"the database is in use; stop `sql keep` on {', '.join(running)}, and repeat the restore"
     page_store = PageStore(node, keyspace)
     if not saved.generation:

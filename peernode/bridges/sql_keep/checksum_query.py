@@ -18,6 +18,11 @@ from .page_checksums import FileHead
 from .sent_store import SentStore, open_page_store
 from .transfer import Transfer
 
+COPIES_AFTER = b"copies after "
+"""A request that begins with this asks each collector for the copies whose keyspaces sort after the rest of it."""
+PAGES_MAX = 256
+"""The replies that are read from one collector."""
+
 
 class SqlStatusResponder:
     """Serves `sql status` requests within one `sql keep` bridge."""
@@ -40,24 +45,49 @@ def statuses(node: Client) -> list[Report]:
 
     `equal` is true if both that bridge's file and the writer's were just found to match the version held by a
     majority of voters, or by this node if the writer is a sender. `checked` is false if either bridge or the voters
-    did not respond, or if a report, which may be the writer's, cannot be read.
+    did not respond, or if a report, which may be the writer's, cannot be read. A collector has a status for each
+    of its copies, in which `current` tells whether the file has the version that its own node stores.
     """
     stored, doubts = survey_reports(node, "keep")
     timeout_s, node.timeout_s = node.timeout_s, min(node.timeout_s, RESPONSE_TIMEOUT_S)
     try:
-        current = refresh_reports(node, stored)
-        heads = (
-            {}
-            if doubts
-            else {name: head_of(node, name, current) for name in {it["keyspace"] for it in current}}
-        )
+        groups: dict[str, list[Report]] = {}
+        for bridge in refresh_reports(node, stored, COPIES_AFTER):
+            for report in copies_of(node, bridge) if "copies" in bridge else [bridge]:
+                groups.setdefault(report["keyspace"], []).append(report)
+        compared = (name for name, group in groups.items() if not all(it.get("collects") for it in group))
+        heads = {} if doubts else {name: head_of(node, name, groups[name]) for name in compared}
     finally:
         node.timeout_s = timeout_s
     now_ms = ClusterClock(node).now_ms()
-    return [status_of(it, heads.get(it["keyspace"]), current, now_ms) for it in current]
+    return [
+        status_of(it, heads.get(name), groups[name], now_ms) for name in sorted(groups) for it in groups[name]
+    ]
 
 
-def refresh_reports(node: Client, stored: list[Report]) -> list[Report]:
+def copies_of(node: Client, collector: Report) -> list[Report]:
+    """Return a report for each copy of a collector, from its first reply and the further ones that this requests.
+
+    The collector's own report is included if it has no copies, or if some of them are missing.
+    """
+    page, rows = collector, [*collector["copies"]]
+    own = {name: value for name, value in collector.items() if name not in ("copies", "has_more")}
+    for _ in range(PAGES_MAX):
+        if not (page.get("has_more") and page.get("copies")):
+            break
+        (page,) = refresh_reports(node, [own], COPIES_AFTER + rows[-1]["keyspace"].encode())
+        rows += page.get("copies", ())
+
+    def report_of(row: Report) -> Report:
+        name = row["keyspace"][len(own["keyspace"]) - 1 :]
+        place = f"{own['place']}/{name}.db" if row["has_file"] else own["place"]
+        return own | row | {"node": own["node"], "role": own["role"], "place": place}
+
+    is_complete = rows and page.get("has_more") is False
+    return [*map(report_of, rows), *([] if is_complete else [own])]
+
+
+def refresh_reports(node: Client, stored: list[Report], data: bytes = b"") -> list[Report]:
     """Request a current report from each bridge. Without a response, its file checksum `total` becomes None.
 
     Bridges of version 0.2 do not support the request, so their stored report is used.
@@ -65,7 +95,7 @@ def refresh_reports(node: Client, stored: list[Report]) -> list[Report]:
     replies = []
     if any("answers" in it for it in stored):
         with suppress(PeernodeError):
-            replies = request_reports(node, "keep", TOPIC)
+            replies = request_reports(node, "keep", TOPIC, data)
     return [
         refreshed("keep", it, replies) or it | {"total": None} if "answers" in it else it for it in stored
     ]
@@ -111,6 +141,7 @@ def status_of(report: Report, head: FileHead | None, all_reports: list[Report], 
         "age_ms": 0 if is_equal or report["role"] in WRITER_ROLES else age_ms,
         "equal": is_equal,
         "checked": head is not None and None not in totals,
+        "current": report.get("current") is True if report.get("collects") else None,
         "problems": report.get("problems", []),
         **progress_of(report, head, writers),
     }

@@ -18,7 +18,7 @@ from ..main_loop import Bridge, invalid_error, read_reports, shortened
 from ..replica_freshness import is_behind
 from .database import SqliteFile
 from .failover import exclusive_use
-from .page_checksums import READ_ONLY_MODE, flags_of
+from .page_checksums import READ_ONLY_MODE, FileHead, flags_of
 from .page_store import PageStore
 from .passive.obstacles import NoSnapshot, Obstacle
 from .passive.reader import PassiveFile
@@ -79,17 +79,23 @@ def sole_sender(path: Path) -> Iterator[None]:
 
 def receive(bridge: Bridge, bar: ProgressBar, *, may_discard: bool, history_s: float) -> int:
     """Keep a read-only copy until the bridge is stopped. Return the exit code. Raises PeernodeError."""
-    path = Path(bridge.location)
-    if (files := SenderFiles(path)).load() is not None and path.exists() and not may_discard:
-        hint = "pass --send-only, or pass --discard to save the file and replace it"
-        raise invalid_error(f"{path} was last used with --send-only", hint)
-    with exclusive_use(path, []), closing(SqliteFile(path)) as file:
-        files.forget()
+    with opened_copy(Path(bridge.location), may_discard=may_discard) as file:
         if (store := await_store(bridge)) is not None:
             local = LocalCopy(bridge, file, store, may_discard, history_s, is_receive_only=True)
             with closing(local.history):
                 ReceivingLoop(bridge, local, store, bar).run()
     return bridge.exit_code
+
+
+@contextmanager
+def opened_copy(path: Path, *, may_discard: bool) -> Iterator[SqliteFile]:
+    """Check that the file may become a copy, and keep other bridges from it in the block. Raises PeernodeError."""
+    if (files := SenderFiles(path)).load() is not None and path.exists() and not may_discard:
+        hint = "pass --send-only, or pass --discard to save the file and replace it"
+        raise invalid_error(f"{path} was last used with --send-only", hint)
+    with exclusive_use(path, []), closing(SqliteFile(path)) as file:
+        files.forget()
+        yield file
 
 
 def await_store(bridge: Bridge) -> PageStore | None:
@@ -103,6 +109,8 @@ def await_store(bridge: Bridge) -> PageStore | None:
             bridge.log_state(
                 f"waiting for a writer to create the keyspace {bridge.keyspace!r}; "
                 f"if the writer is a leaf, run on a member: {bridge.creation_command('lww')}"
+                + f"; to use that name as a pattern, create the directory {bridge.location} and restart"
+                * bridge.keyspace.endswith("*")
             )
             bridge.report(lambda: {"role": RECEIVES, "pages": 0, "total": None, "at_ms": None})
         bridge.wait(CHECK_INTERVAL_S)
@@ -269,16 +277,11 @@ class ReceivingLoop:
                         self._bridge.log_state(update_copy(self._local, self._store))
                         self._report_gap()
                         self._await_change(changes)
-            with suppress(OSError, sqlite3.DatabaseError, FileTampered, PeernodeError):
-                self._local.refresh()
-                self._local.file.set_read_only(False)  # leave an ordinary, writable database behind
+            leave_writable(self._local)
 
     def _report_gap(self) -> None:
         gap = self._store.lasting_gap(time.monotonic()) if isinstance(self._store, SentStore) else ""
-        problem = (
-            f"{self._local.file.path.name} may be outdated, because {gap}; a running sender repairs that"
-        )
-        self._bridge.warn("gap", problem if gap else "")
+        self._bridge.warn("gap", gap_problem(self._local.file.path, gap))
 
     def _await_change(self, changes: Changes) -> None:
         until_s = time.monotonic() + CHECK_INTERVAL_S
@@ -300,6 +303,21 @@ def update_copy(local: LocalCopy, store: PageStore) -> str:
     if (head := store.head()) is not None and local.follow(head):
         local.file.set_read_only()
     local.audit()
+    return copy_state(local, head)
+
+
+def copy_state(local: LocalCopy, head: FileHead | None) -> str:
     if head is None or not local.file.first_page:
         return f"waiting for the first version of {local.file.path.name}"
     return f"receiving a read-only copy of {head.writer}'s database"
+
+
+def gap_problem(path: Path, gap: str) -> str:
+    return gap and f"{path.name} may be outdated, because {gap}; a running sender repairs that"
+
+
+def leave_writable(local: LocalCopy) -> None:
+    """Turn a copy that is no longer updated into an ordinary database, if that is possible."""
+    with suppress(OSError, sqlite3.DatabaseError, FileTampered, PeernodeError):
+        local.refresh()
+        local.file.set_read_only(False)

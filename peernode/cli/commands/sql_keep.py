@@ -14,6 +14,7 @@ import click
 from ...bridge_reports import RECEIVES, SENDS, WRITER_ROLES
 from ...bridges.database_lock import lock_path
 from ...bridges.main_loop import Bridge
+from ...bridges.sql_keep.collector.loop import collect
 from ...bridges.sql_keep.failover import keep as keep_file
 from ...bridges.sql_keep.fixed_roles import receive, send
 from ...bridges.sql_keep.kept_files import running_sender
@@ -30,6 +31,7 @@ from ..log_timestamps import with_timestamps
 from ..output import EXIT_DEGRADED, one_line
 
 LEASE_MS_MIN = 1000
+BEHIND_NAMED_MAX = 10
 FOLLOWING_LAG_MS_MAX = 2000
 """A standby's copy that differs from the writer's file but lags by less than this is shown as "follows".
 
@@ -38,9 +40,7 @@ A copy is seldom equal while the file is being written, so a small lag is normal
 
 
 @client_command("keep", WrapperCommand)
-@click.argument(
-    "file", metavar="FILE [-- CMD...]", type=argument_parsers.FileName(dir_okay=False, path_type=Path)
-)
+@click.argument("file", metavar="FILE [-- CMD...]", type=argument_parsers.FileName(path_type=Path))
 @click.option(
     "-k",
     "--keyspace",
@@ -104,13 +104,17 @@ def keep(
 
     With --send-only, FILE is only read, so the application keeps writing whatever happens to peernode or the network.
     Changes that are made offline arrive later. Start the application separately, not as CMD. On each machine that
-    should have a copy, run this command with --receive-only.
+    should have a copy, run this command with --receive-only. If FILE is then a directory and the keyspace is PREFIX*,
+    each keyspace PREFIXname is kept in FILE/name.db.
 
     \b
     peernode sql keep app.db -- ./serve
     peernode sql keep till.db -k till/shop17 --send-only
     peernode sql keep shop17.db -k till/shop17 --receive-only
+    peernode sql keep /srv/tills -k 'till/*' --receive-only
     """
+    if (is_collector := file.is_dir()) and not (receive_only and keyspace and keyspace.endswith("*")):
+        raise click.UsageError(f"{file} is a directory, which needs --receive-only and -k 'PREFIX*'")
     if send_only and receive_only:
         raise click.UsageError("--send-only and --receive-only exclude each other")
     if (send_only or receive_only) and (command or ttl is not None):
@@ -143,6 +147,8 @@ def keep(
         with bridge:
             if send_only:
                 return send(bridge, bar, may_take_over=take_over)
+            if is_collector:
+                return collect(bridge, may_discard=discard, history_s=keep_history / 1000)
             if receive_only:
                 return receive(bridge, bar, may_discard=discard, history_s=keep_history / 1000)
             return keep_file(
@@ -189,14 +195,29 @@ def verify_replica(context: Context, path: Path, *, repair: bool) -> int:
 
 
 def show_keep_status(context: Context, reports: list[dict[str, Any]]) -> None:
+    reports = sorted(reports, key=lambda it: it["current"] is not False)
     header, rows = ["FILE", "NODE", "ROLE", "AGE", "PAGES", "EQUAL"], [*map(keep_status_row, reports)]
+    if collected := [it for it in reports if it["current"] is not None]:
+        header.append("CURRENT")
+        words = {True: "yes", False: "no", None: "-"}
+        rows = [(*row, words[report["current"]]) for row, report in zip(rows, reports, strict=True)]
     if any(it["activity"] for it in reports):
         header.append("TRANSFER")
         rows = [(*row, transfer_text(report)) for row, report in zip(rows, reports, strict=True)]
     context.output.table(header, rows)
     for report in reports:
         for problem in report["problems"]:
-            context.output.notice(f"{report['file']} on {report['node']}: {problem}")
+            subject = report["file"] if report["current"] is None else report["keyspace"]
+            context.output.notice(f"{subject} on {report['node']}: {problem}")
+    if collected:
+        context.output.notice(collection_summary(collected))
+
+
+def collection_summary(copies: list[dict[str, Any]]) -> str:
+    behind = [it["keyspace"] for it in copies if not it["current"]]
+    counts = f"{len(copies) - len(behind)} of {len(copies)} collected copies are current"
+    named = ", ".join(behind[:BEHIND_NAMED_MAX]) + ", ..." * (len(behind) > BEHIND_NAMED_MAX)
+    return f"not current: {named}; {counts}" if behind else counts
 
 
 def keep_status_row(report: dict[str, Any]) -> tuple[object, ...]:

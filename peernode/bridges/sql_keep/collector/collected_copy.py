@@ -1,0 +1,319 @@
+"""One copy of a collector: the `LocalCopy` of `--receive-only`, advanced in turns that never wait for long.
+
+A turn that fails becomes a problem of its copy and is repeated later, so it stops neither the process nor a worker.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import random
+import sqlite3
+import threading
+import time
+import traceback
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from enum import IntEnum
+from pathlib import Path
+from typing import NamedTuple
+
+from ....client import Client, PeernodeError
+from ....limits import BRIDGE_RETRY_S
+from ....system.disk_usage import disk_usage
+from ....text.progress import size_text
+from ...database_lock import LOCK_SUFFIX, lock_path, restore_lock_file
+from ...history_space import SpaceNeeded
+from ...main_loop import TRANSIENT_CODES, Bridge, invalid_error
+from ..fixed_roles import copy_state, gap_problem, leave_writable, opened_copy
+from ..page_checksums import FileHead
+from ..page_store import PageStore
+from ..sent_store import GAP_LASTING_S, SentStore
+from ..standby import LocalCopy
+from ..tamper_detection import FileTampered
+from ..transfer import Transfer, TransferCancelled
+from . import limits
+
+Signature = tuple[tuple[int, int, int] | None, ...]
+
+
+class Lane(IntEnum):
+    """What a turn is expected to be: a small update, the opening or audit of a copy, or something that takes long."""
+
+    URGENT = 0
+    ORDINARY = 1
+    SLOW = 2
+
+
+class Source(NamedTuple):
+    """The definition of a keyspace. Its `id` may change when it is dropped and created again."""
+
+    id: str
+    has_sender: bool
+
+
+class Outcome(NamedTuple):
+    """What the last turn has found. It holds while `changes` and `signature` are still those of the copy."""
+
+    pages: int = 0
+    total: int | None = None
+    at_ms: int | None = None
+    is_current: bool = False
+    problems: tuple[str, ...] = ()
+    changes: int = -1
+    signature: Signature = ()
+
+
+class Collection:
+    """What the copies of one collector share. `node` is the client for the workers."""
+
+    def __init__(self, bridge: Bridge, node: Client, *, may_discard: bool, history_s: float) -> None:
+        self.bridge, self.node, self.may_discard, self.history_s = bridge, node, may_discard, history_s
+        self._lock = threading.Lock()
+        self._holders: dict[tuple[int, int], str] = {}
+        """The keyspace of each open copy, by the device and inode of its lock file."""
+        self._expiry_due_s = -math.inf
+
+    @contextmanager
+    def reserving(self, path: Path, keyspace: str) -> Iterator[None]:
+        """Keep the other copies from a file, which its POSIX lock does not. Raises PeernodeError and OSError.
+
+        Two names mean one file through a symbolic link, or on a file system that ignores case.
+        """
+        with self._lock:
+            restore_lock_file(path)
+            status = lock_path(path).stat()
+            key = status.st_dev, status.st_ino
+            if (holder := self._holders.setdefault(key, keyspace)) != keyspace:
+                raise invalid_error(f"{path} is the copy of {holder}", "give each keyspace a file of its own")
+        try:
+            yield
+        finally:
+            del self._holders[key]
+
+    def claim_expiry(self) -> bool:
+        """Return whether the caller should expire the histories of stopped bridges, which is needed only rarely."""
+        with self._lock:
+            if is_due := time.monotonic() >= self._expiry_due_s:
+                self._expiry_due_s = time.monotonic() + limits.AUDIT_INTERVAL_S
+            return is_due
+
+
+class CollectedCopy:
+    """The copy of `keyspace` at `path`, and the `CopyHost` of its `LocalCopy`.
+
+    Only the thread that has the turn uses the file. Other threads set `source`, `changes`, `is_written` and
+    `wants_gap_search`, and read `outcome` and `transfer`.
+    """
+
+    def __init__(self, collection: Collection, keyspace: str, path: Path) -> None:
+        self._collection, self.keyspace, self.path = collection, keyspace, path
+        bridge = collection.bridge
+        self.name, self.cluster_id, self.clock = bridge.name, bridge.cluster_id, bridge.clock
+        self.log = self._log
+        self.source: Source | None = None
+        """The keyspace to follow. Without one, the next turn closes the file."""
+        self.changes = 0
+        """Counts the reasons to think that the store has changed."""
+        self.is_written = self.wants_gap_search = False
+        """Whether a watch has reported a write since the last turn began, and whether the log should be searched."""
+        self.outcome = Outcome()
+        self.transfer: Transfer | None = None
+        self.due_s, self.rest_until_s = math.inf, -math.inf
+        """When the copy needs a turn even without a change, and the earliest time for any turn."""
+        self.search_rest_s = 0.0
+        """The pause that should follow a search of this log for a gap."""
+        self._resources = ExitStack()
+        self._opened: tuple[Source, LocalCopy, PageStore] | None = None
+        self._file = os.path.realpath(path)
+        self._reach, self._is_slow = Lane.URGENT, False
+        self._state = self._gap = self._suspected_gap = ""
+        self._audit_due_s = time.monotonic() + random.uniform(0, limits.AUDIT_INTERVAL_S)
+        self._search_allowed_s = self._progress_s = -math.inf
+        self._behind_since_s = math.inf
+
+    @property
+    def is_open(self) -> bool:
+        return self._opened is not None
+
+    @property
+    def is_stopped(self) -> bool:
+        return self._collection.bridge.is_stopped
+
+    @property
+    def lane(self) -> Lane:
+        if self._is_slow:
+            return Lane.SLOW
+        return Lane.URGENT if self.is_open and self.is_written else Lane.ORDINARY
+
+    def signature(self) -> Signature:
+        """Return values that change when the file, its WAL or its lock file is written, replaced or removed."""
+        return tuple(signature_of(self._file + suffix) for suffix in ("", "-wal", LOCK_SUFFIX))
+
+    def take_turn(self, reach: Lane) -> None:
+        """Bring the file up to date, as far as a worker may whose slowest lane is `reach`. This never raises."""
+        began_s, changes, was_open, was_slow = time.monotonic(), self.changes, self.is_open, self._is_slow
+        self._reach, self._progress_s, self._is_slow = reach, began_s, False
+        outcome, awaited = self._attempt()
+        now_s, self.transfer = time.monotonic(), None
+        is_postponed = self._is_slow
+        self._behind_since_s = min(self._behind_since_s, now_s) if awaited else math.inf
+        if awaited and not outcome.problems and now_s > self._behind_since_s + BRIDGE_RETRY_S:
+            outcome = outcome._replace(problems=(f"{self.path.name} is not updated: {awaited}",))
+        for problem in outcome.problems:
+            if problem not in self.outcome.problems:
+                self._log(problem)
+        self.outcome = outcome._replace(changes=changes, signature=outcome.signature or self.signature())
+        took_long = now_s > began_s + limits.SLOW_TURN_S and (was_open or bool(awaited))
+        self._is_slow = is_postponed or took_long or (was_slow and bool(awaited))
+        self.rest_until_s = now_s + min(now_s - began_s, limits.RETRY_RANGE_S[1]) * took_long
+        self.due_s = now_s if is_postponed else self._next_turn_s(now_s, now_s - began_s)
+
+    def close(self, *, leaves_writable: bool = True) -> None:
+        if self._opened is not None and leaves_writable:
+            leave_writable(self._opened[1])
+        self._opened = None
+        with suppress(OSError, sqlite3.Error, FileTampered):
+            self._resources.close()
+
+    def wait(self, timeout_s: float) -> None:
+        """Wait for missing pages only with failover. A sender's version is complete when it appears, or is wrong."""
+        if self.source is None or self.source.has_sender:
+            raise TransferCancelled
+        self._require_slow_lane()
+        if time.monotonic() > self._progress_s + limits.STALL_S:
+            raise TransferCancelled
+        time.sleep(timeout_s)
+
+    def log_state(self, state: str) -> None:
+        if state != self._state:
+            self._state = state
+            self._log(state)
+
+    def _log(self, text: str) -> None:
+        self._collection.bridge.log(f"{self.keyspace}: {text}")
+
+    def _attempt(self) -> tuple[Outcome, str]:
+        """Return the outcome of an update, and what the copy still waits for, or ""."""
+        failed = self.outcome._replace(total=None, is_current=False, problems=(), signature=())
+        try:
+            return self._update()
+        except TransferCancelled:
+            return failed, "it waits for other large transfers"
+        except PeernodeError as error:
+            if error.retryable or error.code in TRANSIENT_CODES:
+                return failed, error.message
+            problem = f"{error.message}; {error.hint}" if error.hint else error.message
+        except (OSError, sqlite3.DatabaseError, FileTampered) as error:
+            return failed, str(error).strip().partition("\n")[0] or type(error).__name__
+        except Exception as error:  # noqa: BLE001 - a bug that one sender's data triggers must not stop the others
+            problem = f"{self.path.name} cannot be updated, because of a bug in peernode: {error!r}"
+            if problem not in self.outcome.problems:
+                self._log(traceback.format_exc())
+        self.close(leaves_writable=False)
+        return failed._replace(problems=(problem,)), problem
+
+    def _update(self) -> tuple[Outcome, str]:
+        source, was_written, self.is_written = self.source, self.is_written, False
+        if self._opened is not None and self._opened[0] != source:
+            self.close()
+        if source is None:
+            return Outcome(), ""
+        _, local, store = self._opened = self._opened or self._open(source)
+        restore_lock_file(local.file.path)
+        local.refresh()
+        if (head := store.head()) is not None:
+            self._check_growth(local, head)
+            if local.follow(head):
+                local.file.set_read_only()
+        if self._reach > Lane.URGENT and time.monotonic() >= self._audit_due_s:
+            self._audit_due_s = time.monotonic() + limits.AUDIT_INTERVAL_S
+            local.history.expires_others = self._collection.claim_expiry()
+            local.audit()
+        if isinstance(store, SentStore):
+            self.wants_gap_search |= was_written and local.file.checksums.total == self.outcome.total
+            self._search_for_gap(store, is_first=self.outcome.total is None)
+        self.log_state(copy_state(local, head))
+        return self._judge(local, store, head)
+
+    def _open(self, source: Source) -> tuple[Source, LocalCopy, PageStore]:
+        shared, self._file = self._collection, os.path.realpath(self.path)
+        path, store = (
+            Path(self._file),
+            (SentStore if source.has_sender else PageStore)(shared.node, self.keyspace),
+        )
+        with ExitStack() as stack:
+            stack.enter_context(shared.reserving(path, self.keyspace))
+            file = stack.enter_context(opened_copy(path, may_discard=shared.may_discard))
+            local = LocalCopy(self, file, store, shared.may_discard, shared.history_s, is_receive_only=True)
+            stack.enter_context(closing(local.history))
+            file.on_progress = self._on_progress
+            self._resources = stack.pop_all()
+        return source, local, store
+
+    def _check_growth(self, local: LocalCopy, head: FileHead) -> None:
+        size, file = head.pages * head.page_bytes, local.file
+        if size > limits.UNCHECKED_BYTES and (growth := size - file.page_count * file.page_bytes) > 0:
+            needed, directory = size + growth, file.path.parent
+            if disk_usage(directory).free < needed:
+                raise SpaceNeeded(
+                    f"a version of {size_text(size)} needs {size_text(needed)} of free space in {directory}, "
+                    "to leave room for the other copies",
+                    needed,
+                )
+
+    def _search_for_gap(self, store: SentStore, *, is_first: bool) -> None:
+        """Search the log if that is wanted and allowed. A gap that is found only once may be a reordering."""
+        self.search_rest_s = store.audit_rest_s
+        self.wants_gap_search |= is_first and self.search_rest_s < limits.SHORT_LOG_REST_S
+        if self.wants_gap_search and self._reach > Lane.URGENT and time.monotonic() >= self._search_allowed_s:
+            found = store.gap()
+            self._gap = found if found == self._suspected_gap else ""
+            self._suspected_gap, self.wants_gap_search = found, bool(found)
+            self._search_allowed_s = time.monotonic() + self.search_rest_s + GAP_LASTING_S
+
+    def _judge(self, local: LocalCopy, store: PageStore, head: FileHead | None) -> tuple[Outcome, str]:
+        signature, file = self.signature(), local.file
+        file.refresh()  # after the signature, which otherwise could include a change that has not been seen
+        is_equal = head is not None and head.is_whole and head.total == file.checksums.total
+        if head is None:
+            awaited = "its keyspace has no readable version" if file.has_data else ""
+        elif not head.is_whole or (isinstance(store, SentStore) and store.awaits_image(head)):
+            awaited = "the pages of its latest version have not all arrived; see `peernode sync status`"
+        else:
+            awaited = "" if is_equal else "the stored pages do not match the checksum of their version"
+        problems = local.problems | {"history": local.history.problem or local.history.loss}
+        texts = tuple(filter(None, (*problems.values(), gap_problem(file.path, self._gap))))
+        is_current = is_equal and not (awaited or self._suspected_gap)
+        found = file.page_count, file.checksums.total, local.at_ms or None
+        return Outcome(*found, is_current, texts, signature=signature), awaited
+
+    def _next_turn_s(self, now_s: float, took_s: float) -> float:
+        if self.source is None:
+            return math.inf
+        if self._behind_since_s <= now_s:
+            shortest_s, longest_s = limits.RETRY_RANGE_S
+            return now_s + min(max(shortest_s, (now_s - self._behind_since_s) / 10, 10 * took_s), longest_s)
+        return min(self._audit_due_s, self._search_allowed_s if self.wants_gap_search else math.inf)
+
+    def _on_progress(self, transfer: Transfer) -> None:
+        if transfer != self.transfer:
+            self.transfer, self._progress_s = transfer, time.monotonic()
+        if transfer.activity == "receiving":
+            if self.is_stopped:
+                raise TransferCancelled
+            if transfer.bytes_remaining > limits.SMALL_TRANSFER_BYTES:
+                self._require_slow_lane()
+
+    def _require_slow_lane(self) -> None:
+        if self._reach < Lane.SLOW:
+            self._is_slow = True
+            raise TransferCancelled
+
+
+def signature_of(path: str) -> tuple[int, int, int] | None:
+    try:
+        status = os.lstat(path)
+    except OSError:
+        return None
+    return status.st_ino, status.st_size, status.st_mtime_ns

@@ -1,0 +1,28 @@
+"""The limits and intervals of a collector."""
+
+NAME_BYTES_MAX = 200
+"""The part of a keyspace's name after the prefix. With the longest suffix, it must fit into a file name."""
+FILES_PER_COPY, FILES_SPARE = 12, 128
+"""The descriptors that an idle copy holds, and those for the connections and the running transfers."""
+TICK_S = 0.5
+"""How often the main thread looks for copies whose turn is due. A change of a keyspace does not wait for this."""
+SURVEY_RANGE_S, SURVEY_SHARE = (2.0, 30.0), 0.01
+"""How often the keyspaces are listed and the times of the files are read, and the share of time for that."""
+AUDIT_INTERVAL_S = 600.0
+"""How often some pages of each copy are compared with their checksums, and its history is pruned."""
+SHORT_LOG_REST_S = 5.0
+"""A log whose `audit_rest_s` is shorter is searched for a gap at the start. Longer logs take turns."""
+SLOW_TURN_S = 1.0
+"""A copy whose turn has taken longer has its next turn in the slow lane."""
+SMALL_TRANSFER_BYTES = 16 << 20
+"""A larger transfer runs only in the slow lane."""
+RETRY_RANGE_S = 0.2, 30.0
+"""The interval between the turns of a copy that is behind. It is a tenth of the time for which that has lasted."""
+STALL_S = 30.0
+"""How long a turn waits for the next page of a keyspace with failover, whose pages arrive after its head record."""
+UNCHECKED_BYTES = 64 << 20
+"""A larger copy grows only if it leaves as much free space as it takes, so one sender cannot fill the disk."""
+PROBLEMS_DETAILED_MAX = 3
+"""The copies whose problems `health` quotes. It names the others in one further problem."""
+PAGE_BYTES_MAX, PAGE_COPIES_MAX = 200_000, 1000
+"""One reply to `sql status`. It must fit into an event, and have fewer than `REPORT_VALUES_MAX` values."""

@@ -1,0 +1,236 @@
+"""The main thread of a collector: it finds and watches the keyspaces, stores one report, and answers `sql status`."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import math
+import os
+import time
+from collections import deque
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+
+from ....bridge_reports import KEEP_TOPIC, RECEIVES, Report
+from ....client import NoDaemon, PeernodeError
+from ....client.answers import Event, Keyspace
+from ....client.many_keyspaces import ThreadClient, WatchGroup
+from ....system.resource_limits import files_max, raise_file_limit
+from ...main_loop import Bridge, already_replicating_error, invalid_error, shortened
+from ..checksum_query import COPIES_AFTER
+from ..page_store import HEAD_KEY
+from ..preconditions import check_file_system
+from ..reporter import IN_TRANSFER
+from . import limits
+from .collected_copy import CollectedCopy, Collection, Source
+from .workers import WORKER_LANES, Workers
+
+
+def collect(bridge: Bridge, *, may_discard: bool, history_s: float) -> int:
+    """Keep the copies in the bridge's directory until it is stopped. Return the exit code. Raises PeernodeError."""
+    directory = Path(bridge.location)
+    if not os.access(directory, os.R_OK | os.W_OK | os.X_OK):
+        raise invalid_error(f"cannot write {directory}", "run this command as the owner of that directory")
+    check_file_system(directory)
+    with ExitStack() as stack:
+        stack.callback(os.close, descriptor := os.open(directory, os.O_RDONLY))
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise already_replicating_error(bridge.location) from None
+        shared = Collection(bridge, ThreadClient(bridge.node), may_discard=may_discard, history_s=history_s)
+        stack.enter_context(closing(Collector(shared))).run()
+    return bridge.exit_code
+
+
+class Collector:
+    """Keeps `NAME.db` for each keyspace whose name is the bridge's pattern with NAME in place of the `*`."""
+
+    def __init__(self, collection: Collection) -> None:
+        self._collection, self._bridge = collection, collection.bridge
+        self._prefix = self._bridge.keyspace.removesuffix("*")
+        self._copies: dict[str, CollectedCopy] = {}
+        self._listed: set[str] = set()
+        self._refusals: dict[str, str] = {}
+        """Why each listed keyspace that has no copy is not collected."""
+        self._watches: dict[str, WatchGroup] = {}
+        self._group: WatchGroup | None = None
+        self._unsearched: deque[CollectedCopy] = deque()
+        self._survey_due_s = self._search_due_s = -math.inf
+        self._workers = Workers()
+
+    def run(self) -> None:
+        bridge = self._bridge
+        while not bridge.is_stopped:
+            with bridge.tolerating(), bridge.node.subscribe(KEEP_TOPIC, answers=True) as requests:
+                while not bridge.is_stopped:
+                    with bridge.tolerating():
+                        self._step()
+                    with bridge.tolerating():  # a node with a full disk stores no report
+                        bridge.report(self._report)
+                    if (request := requests.hear(limits.TICK_S)) is not None:
+                        with suppress(PeernodeError):  # the caller has stopped waiting
+                            requests.reply(request, json.dumps(self._answer(request)).encode())
+
+    def close(self) -> None:
+        """Stop the workers, and leave every copy as an ordinary, writable database."""
+        for group in {*self._watches.values()}:
+            group.close()
+        self._workers.close()
+        with ThreadPoolExecutor(len(WORKER_LANES)) as pool:
+            deque(pool.map(CollectedCopy.close, self._copies.values()), 0)
+
+    def _step(self) -> None:
+        now_s = time.monotonic()
+        if now_s >= self._survey_due_s or not all(group.is_open for group in {*self._watches.values()}):
+            self._survey()
+        if now_s >= self._search_due_s and self._copies:
+            self._request_gap_search(now_s)
+        for copy in self._copies.values():
+            if copy.due_s <= now_s and not self._workers.has(copy):
+                self._workers.request(copy)
+
+    def _survey(self) -> None:
+        """Follow the list of keyspaces, and give a turn to each copy whose file another program has changed."""
+        began_s = time.monotonic()
+        listed = {
+            keyspace["name"]: keyspace
+            for keyspace in self._bridge.node.keyspaces()
+            if keyspace["name"].startswith(self._prefix) and keyspace["defined"]
+        }
+        for copy in self._copies.values():
+            if copy.is_open and copy.signature() != copy.outcome.signature and not self._workers.has(copy):
+                self._workers.request(copy)
+        shortest_s, longest_s = limits.SURVEY_RANGE_S
+        rest_s = min(max(shortest_s, (time.monotonic() - began_s) / limits.SURVEY_SHARE), longest_s)
+        self._adopt(listed)
+        self._survey_due_s = began_s + rest_s
+        self._bridge.log_state(f"collecting the keyspaces {self._bridge.keyspace} in {self._bridge.location}")
+
+    def _adopt(self, listed: dict[str, Keyspace]) -> None:
+        refusals = {name: why for name, keyspace in listed.items() if (why := self._refusal(keyspace))}
+        wanted = sorted(listed.keys() - refusals, key=lambda name: (name not in self._watches, name))
+        raise_file_limit(needed := limits.FILES_SPARE + limits.FILES_PER_COPY * len(wanted))
+        room = max(0, (files_max() - limits.FILES_SPARE) // limits.FILES_PER_COPY)
+        why = f"the limit of open files is {files_max()}; raise it to {needed} (LimitNOFILE=, ulimit -Hn)"
+        refusals |= dict.fromkeys(wanted[room:], why)
+        sources = {
+            name: Source(listed[name]["id"], listed[name]["policy"] == "lww") for name in wanted[:room]
+        }
+        self._release(sources)
+        for name, source in sources.items():
+            if name not in self._watches:
+                try:
+                    self._watch(name, source)
+                except NoDaemon:
+                    raise
+                except PeernodeError as error:
+                    refusals[name] = error.message
+        for name in sorted(refusals.keys() - self._refusals):
+            self._bridge.log(f"{name}: not collected: {refusals[name]}")
+        for name in sorted(self._listed - listed.keys()):
+            self._bridge.log(f"{name}: the keyspace was dropped; its copy stays, and is no longer updated")
+        self._listed, self._refusals = {*listed}, refusals
+
+    def _refusal(self, keyspace: Keyspace) -> str:
+        name = keyspace["name"].removeprefix(self._prefix)
+        if name[:1] in ("", ".") or "/" in name or not name.isprintable():
+            return f"{name!r} is empty, begins with a dot, or has a slash or an unprintable character"
+        if len(name.encode()) > limits.NAME_BYTES_MAX:
+            return "its name is too long for a file"
+        if keyspace["conflict"]:
+            return "two keyspaces have this name; see `peernode keyspace ls`"
+        if keyspace.get("placement") or keyspace["policy"] not in ("lww", "coordinated"):
+            return "it is sharded, or has a policy that `sql keep` does not use"
+        return ""
+
+    def _release(self, sources: dict[str, Source]) -> None:
+        """Close the copies whose keyspace has gone or changed, and forget their watches and the lost ones."""
+        for name, copy in [*self._copies.items()]:
+            if copy.source not in (None, sources.get(name)):
+                if name in self._watches:
+                    self._watches[name].close()  # a watch ends only with its connection
+                copy.source = None
+                self._workers.request(copy)
+            elif copy.source is None and not (self._workers.has(copy) or copy.is_open):
+                del self._copies[name]
+        self._watches = {name: group for name, group in self._watches.items() if group.is_open}
+
+    def _watch(self, name: str, source: Source) -> None:
+        if self._group is None or not self._group.has_room:
+            self._group = WatchGroup(self._bridge.node, self._on_change)
+        self._group.add(name, b"" if source.has_sender else HEAD_KEY)
+        if name not in self._copies:
+            self._copies[name] = CollectedCopy(self._collection, name, self._path(name))
+        copy, self._watches[name] = self._copies[name], self._group
+        copy.source = source
+        copy.changes += 1
+        self._workers.request(copy)
+
+    def _path(self, keyspace: str) -> Path:
+        return Path(self._bridge.location, f"{keyspace.removeprefix(self._prefix)}.db")
+
+    def _on_change(self, name: str) -> None:
+        if (copy := self._copies.get(name)) is not None:
+            copy.is_written = True
+            copy.changes += 1
+            self._workers.request(copy)
+
+    def _request_gap_search(self, now_s: float) -> None:
+        """Have the next log searched for a gap. That reads the whole log, so all copies share one rate."""
+        self._unsearched = self._unsearched or deque(self._copies.values())
+        copy = self._unsearched.popleft()
+        if copy.is_open and copy.source is not None and copy.source.has_sender:
+            copy.wants_gap_search = True
+            self._workers.request(copy)
+        self._search_due_s = now_s + max(limits.AUDIT_INTERVAL_S / len(self._copies), copy.search_rest_s)
+
+    def _problems(self, name: str) -> list[str]:
+        if name in self._refusals:
+            return [f"not collected: {self._refusals[name]}"]
+        return [*self._copies[name].outcome.problems] if name in self._copies else []
+
+    def _report(self) -> Report:
+        troubled = sorted(
+            {*self._refusals, *(name for name, it in self._copies.items() if it.outcome.problems)}
+        )
+        detailed, others = troubled[: limits.PROBLEMS_DETAILED_MAX], troubled[limits.PROBLEMS_DETAILED_MAX :]
+        problems = [shortened(f"{name}: {'; '.join(self._problems(name))}") for name in detailed]
+        if others:
+            problems.append(shortened(f"problems also in {', '.join(others)}; see `peernode sql status`"))
+        version = {"pages": 0, "total": None, "at_ms": None, "transfer": None}
+        return {"role": RECEIVES, **version, "answers": True, "collects": True, "problems": problems}
+
+    def _answer(self, request: Event) -> Report:
+        """Return the report, and if the request asks for them, the copies that follow a given keyspace."""
+        answer = self._report() | {"place": self._bridge.location}
+        if not request.data.startswith(COPIES_AFTER):
+            return answer
+        if not (after := request.data.removeprefix(COPIES_AFTER).decode(errors="replace")):
+            self._survey()
+        names = sorted(name for name in self._listed if name > after)
+        rows, size = list[Report](), 0
+        for name in names[: limits.PAGE_COPIES_MAX]:
+            size += len(json.dumps(row := self._row(name)))
+            if size > limits.PAGE_BYTES_MAX:
+                break
+            rows.append(row)
+        return answer | {"copies": rows, "has_more": len(rows) < len(names)}
+
+    def _row(self, name: str) -> Report:
+        problems = [*map(shortened, self._problems(name))]
+        row: Report = {"keyspace": name, "pages": 0, "total": None, "at_ms": None, "current": False}
+        if name in self._watches:
+            copy = self._copies[name]
+            outcome, transfer = copy.outcome, copy.transfer
+            is_unchanged = outcome.signature == copy.signature()
+            is_informed = self._watches[name].is_open and outcome.changes == copy.changes
+            row |= {
+                "pages": outcome.pages,
+                "total": outcome.total if is_unchanged else IN_TRANSFER,
+                "at_ms": outcome.at_ms,
+                "current": outcome.is_current and is_unchanged and is_informed,
+                "transfer": transfer and transfer._asdict(),
+            }
+        return row | {"problems": problems, "has_file": name not in self._refusals}

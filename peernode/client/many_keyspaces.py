@@ -1,0 +1,65 @@
+"""Lets the threads of one process follow thousands of keyspaces over a few connections. Not a public interface."""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable
+from contextlib import closing, suppress
+
+from ..limits import CLIENT_SUBSCRIPTIONS_MAX
+from .answers import Notice
+from .blocking import Client
+from .calls import requests
+from .errors import PeernodeError
+from .subscription import SubscriptionChannel
+from .transport.channels import Channels
+from .transport.reconnect import DEFAULT_RECONNECT_POLICY
+from .transport.resume_state import WatchResumeState
+
+
+class ThreadChannels(Channels, threading.local):
+    """Channels that are opened anew, with the same arguments, in each thread that uses them."""
+
+
+class ThreadClient(Client):
+    """A client of the daemon of `node` with a connection for each thread, so that no call waits for another."""
+
+    def __init__(self, node: Client) -> None:
+        self._channels = ThreadChannels(node.path, node.timeout_s, DEFAULT_RECONNECT_POLICY)
+
+
+class WatchGroup:
+    """Watches up to `CLIENT_SUBSCRIPTIONS_MAX` keyspaces over one connection, which is not restored when it is lost.
+
+    A thread calls `on_change` with the name of each keyspace that changes. Methods raise PeernodeError.
+    """
+
+    def __init__(self, node: Client, on_change: Callable[[str], None]) -> None:
+        unused = WatchResumeState(b"", None, None, True)
+        self._channel = SubscriptionChannel(node.path, unused, node.timeout_s, DEFAULT_RECONNECT_POLICY)
+        self._on_change = on_change
+        self._names: dict[int, str] = {}
+        self.is_open = True
+        threading.Thread(target=self._listen, daemon=True).start()
+
+    @property
+    def has_room(self) -> bool:
+        return self.is_open and len(self._names) < CLIENT_SUBSCRIPTIONS_MAX
+
+    def add(self, keyspace: str, prefix: bytes) -> None:
+        """Watch the keys under `prefix`. A change that precedes the return of this call may not be reported."""
+        self._names[self._channel.call(requests.watch(prefix, keyspace, None, True))["watch"]] = keyspace
+
+    def close(self) -> None:
+        self.is_open = False
+        self._channel.close()
+
+    def _listen(self) -> None:
+        with closing(self), suppress(PeernodeError):
+            while True:
+                self._channel.deliver_next(self._on_notification, math.inf)
+
+    def _on_notification(self, notice: Notice) -> None:
+        if (name := self._names.get(notice.params.get("watch", -1))) is not None:
+            self._on_change(name)
