@@ -12,6 +12,9 @@ A sender may lie, so the size of its image bounds everything that its records ma
 from __future__ import annotations
 
 import zlib
+from array import array
+from base64 import b64decode, b64encode
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -26,7 +29,7 @@ from ...limits import (
     SENT_SEGMENTS_MAX,
 )
 from .base_image import CHECKSUM_BYTES, BaseImage, chunk_ranges
-from .page_checksums import MAGIC, FileHead, header_word, page_bytes_of
+from .page_checksums import MAGIC, FileHead, PageReader, header_word, page_bytes_of
 
 IMAGE_PREFIX, RECORD_PREFIX = b"image/", b"log/"
 PAGE_SIZES = tuple(512 << it for it in range(8))
@@ -81,6 +84,33 @@ class LogRecord(NamedTuple):
     numbers: list[int]
     content: bytes
     commit: Commit | None
+
+
+class Bookmark(NamedTuple):
+    """What a copy has learned from the first `records` of a log, so that it need not read them again.
+
+    `fence` is that of the log's versions. The last record has a random fence and a file checksum, so its CRC
+    identifies the records before it too. `cached` has the page numbers of the `PageCache`, the oldest first.
+    """
+
+    fence: int
+    records: int
+    log_bytes: int
+    log_crc: int
+    last_crc: int
+    cached: array[int]
+
+    @property
+    def text(self) -> str:
+        return b64encode(zlib.compress(msgpack.packb([*self[:-1], *self.cached]), 1)).decode()
+
+
+def parse_bookmark(text: str) -> Bookmark | None:
+    """Return the bookmark that has this `text`, or None if the text is empty or damaged."""
+    with suppress(ValueError, TypeError, OverflowError, zlib.error):
+        fence, records, size, log_crc, last_crc, *cached = msgpack.unpackb(zlib.decompress(b64decode(text)))
+        return Bookmark(fence, _integer(records, 1, WORD_LIMIT), size, log_crc, last_crc, array("I", cached))
+    return None
 
 
 def pack(record: ImageRecord | LogRecord) -> bytes:
@@ -200,15 +230,25 @@ def is_database_header(page: bytes, page_bytes: int) -> bool:
     )
 
 
+def cached_numbers(changed: array[int], page_bytes: int) -> array[int]:
+    """Return the page numbers that a `PageCache` has after changes to the pages `changed`, the oldest first."""
+    newest_first = array("I", dict.fromkeys(reversed(changed)))
+    return newest_first[: SENT_PAGE_CACHE_BYTES // page_bytes][::-1]
+
+
 class PageCache:
     """The pages that the log of an epoch has changed most recently. Its sender and each reader have equal caches.
 
     A cached page is stored as its XOR with the earlier content, which is mostly zeros and compresses to a few bytes.
+
+    A cache can begin with the pages `numbers`, whose content `read` supplies on demand. They are empty in `pages`.
     """
 
-    def __init__(self, page_bytes: int) -> None:
-        self._page_bytes = page_bytes
-        self.pages: dict[int, bytes] = {}
+    def __init__(
+        self, page_bytes: int, numbers: Iterable[int] = (), read: PageReader = lambda _: b""
+    ) -> None:
+        self._page_bytes, self._read = page_bytes, read
+        self.pages = dict.fromkeys(numbers, b"")
 
     def encode(self, pages: dict[int, bytes]) -> bytes:
         return zlib.compress(b"".join(self._difference(*it) for it in pages.items()))
@@ -238,4 +278,4 @@ class PageCache:
     def _difference(self, number: int, page: bytes) -> bytes:
         if (earlier := self.pages.get(number)) is None:
             return page
-        return (int.from_bytes(page) ^ int.from_bytes(earlier)).to_bytes(len(page))
+        return (int.from_bytes(page) ^ int.from_bytes(earlier or self._read(number))).to_bytes(len(page))

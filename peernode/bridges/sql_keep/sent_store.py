@@ -2,6 +2,9 @@
 
 The current version is the last one of the epoch with the highest fence whose image this node holds. It is presented
 as a head record, a base image and a page log, so that copies are fetched and updated exactly as with failover.
+
+A copy reads each record once. It keeps a `Bookmark` instead of the pages that later records are relative to, because
+its file has those pages. If the result lacks the file checksum, the log is decoded from its start.
 """
 
 from __future__ import annotations
@@ -16,20 +19,22 @@ from itertools import islice
 from typing import Any
 
 from ...client import Changes, Client, Item, NotAllowed, PeernodeError
-from ...limits import PAGES_COMMIT_KEYS_MAX, SENT_EPOCHS_READ_MAX, SENT_LOG_RECORDS_MAX
+from ...limits import PAGES_COMMIT_KEYS_MAX, SENT_EPOCHS_READ_MAX, SENT_LOG_RECORDS_MAX, SENT_SEGMENTS_MAX
 from ..replica_freshness import is_behind
 from .base_image import BaseImage
-from .page_checksums import FileHead
+from .page_checksums import FileHead, PageReader
 from .page_patch import PageChunk, PagePatch
 from .page_store import PageStore
 from .sent_format import (
     IMAGE_PREFIX,
     RECORD_PREFIX,
     ROW_OVERHEAD_BYTES,
+    Bookmark,
     ImageRecord,
     LogRecord,
     PageCache,
     Segment,
+    cached_numbers,
     is_database_header,
     log_budget,
     pages_max,
@@ -47,6 +52,14 @@ AUDITED_RECORDS_PER_S, AUDITED_BYTES_PER_S = 100, 100_000
 """The average rate at which a log is read again to find damage. It takes less than 1% of a core."""
 GAP_INTERVAL_S, GAP_LASTING_S = 60.0, 2.0
 """How often a copy looks for a gap in the log, and how soon it looks again when it has found one."""
+LONG_LOG_RECORDS, LONG_LOG_REST_RATIO, LONG_LOG_REST_S_MAX = 32, 1000, 86400.0
+"""A copy only probes a longer log for a gap, and reads all of it after this multiple of `audit_rest_s`."""
+PROBED_OFFSETS = (*range(16), *(16 << it for it in range(12)))
+"""Where a probe looks for records, counted from the end of the known log."""
+CUT_BYTES_MAX = 64 << 10
+"""The cached pages that a copy keeps in memory because its file has shrunk, and may grow again."""
+CHANGED_NUMBERS_MAX = 1 << 14
+"""An epoch reduces the numbers of the changed pages to those in the cache when it has collected this many."""
 
 
 def open_page_store(node: Client, keyspace: str) -> PageStore:
@@ -65,10 +78,12 @@ class Epoch:
         self.fence, self.records, self.log_bytes = image.fence, 0, 0
         self.fences = {image.fence, *(it.fence for it in image.inherited)}
         """The fences of all epochs that have written a part of the log."""
-        self.last_value: bytes | None = None
+        self.last_crc: int | None = None
         self.log_crc = 0
+        self._changed = array("I")
+        """The numbers of the pages in the latest records, in their order."""
         self.totals = array("Q", [head.total])
-        """The file checksum of each version."""
+        """The file checksum of each version. The store of a copy does not keep them."""
         self.previous: FileHead | None = None
         """The version before `head`, unless that is the image."""
 
@@ -97,13 +112,33 @@ class Epoch:
             return False
         if self.image.inherited and record.fence != self.segment_of(self.records).fence:
             return False  # a clone has continued an inherited segment, whose id is in use again
-        self.records, self.last_value = self.records + 1, value
+        self.records, self.last_crc = self.records + 1, zlib.crc32(value)
+        self._changed.extend(record.numbers)
+        if len(self._changed) > CHANGED_NUMBERS_MAX:
+            self._changed = cached_numbers(self._changed, self.head.page_bytes)
         self.log_crc = zlib.crc32(value, self.log_crc)
         self.log_bytes += len(value) + ROW_OVERHEAD_BYTES
         if record.commit is not None:
             self.previous, self.head = self.head, with_commit(self.head, record.commit, self.records)
             self.totals.append(self.head.total)
         return True
+
+    def bookmark(self) -> Bookmark | None:
+        """Describe the log so far, unless it is empty."""
+        if self.last_crc is None:
+            return None
+        cached = cached_numbers(self._changed, self.head.page_bytes)
+        self._changed = cached[:]
+        return Bookmark(self.head.fence, self.records, self.log_bytes, self.log_crc, self.last_crc, cached)
+
+    def skip_to(self, bookmark: Bookmark, last_value: bytes) -> None:
+        """Take the first records as read, if `last_value` is the one with which `bookmark` ends."""
+        self.records = bookmark.records - 1
+        if zlib.crc32(last_value) == bookmark.last_crc and self.append(last_value):
+            self.log_bytes, self.log_crc = bookmark.log_bytes, bookmark.log_crc
+            self._changed = bookmark.cached[:]
+        else:
+            self.records = 0
 
 
 class SentStore(PageStore):
@@ -118,6 +153,21 @@ class SentStore(PageStore):
         """Where `read_log` has stopped, so that it can continue from there."""
         self._gaps, self._gap_due_s = ("", ""), -math.inf
         """The last two results of `gap` in `lasting_gap`, and when it looks again."""
+        self.bookmark: Bookmark | None = None
+        """The part of the log that the copy has applied."""
+        self._is_for_copy = self._has_skipped = False
+        self._scanned_s: float | None = None
+        """When `lasting_gap` last read the whole log, or was first called."""
+        self._cut_pages: dict[int, bytes] = {}
+
+    def serve_copy(self, bookmark: Bookmark | None) -> None:
+        """Keep only what a copy needs from now on. An earlier process may have left it a `bookmark`."""
+        self._is_for_copy, self.bookmark = True, bookmark
+
+    def note_applied(self, head: FileHead) -> None:
+        """Move the bookmark to `head`, which the copy has reached, unless later records are known."""
+        if (epoch := self.epoch_of(head)) and epoch.records == head.end:
+            self.bookmark = epoch.bookmark()
 
     def epochs(self) -> list[Epoch]:
         """Read what has changed, and return the stored epochs, the one with the highest fence first."""
@@ -130,7 +180,12 @@ class SentStore(PageStore):
         found = (known.get((name, value)) or Epoch(name, value, *image) for name, value, image in images)
         self._epochs = heapq.nlargest(SENT_EPOCHS_READ_MAX, found, key=lambda it: it.fence)
         for epoch in self._epochs:
+            if not epoch.records and (mark := self.bookmark) and mark.fence == epoch.head.fence:
+                epoch.skip_to(mark, next(self.values(epoch, mark.records - 1, mark.records), b""))
+                self._has_skipped = True
             all(map(epoch.append, self.values(epoch, epoch.records, SENT_LOG_RECORDS_MAX)))
+            if self._is_for_copy:
+                del epoch.totals[:]
         return self._epochs
 
     def head(self, *, quorum: bool = False) -> FileHead | None:
@@ -148,6 +203,9 @@ class SentStore(PageStore):
             return reduce(lambda crc, value: zlib.crc32(value, crc), values, 0) == epoch.log_crc
 
         known, self._epochs = self._epochs, list(filter(is_intact, self._epochs))
+        if known != self._epochs:
+            self.bookmark = None
+        self._has_skipped = False
         return known == self._epochs
 
     @property
@@ -181,9 +239,46 @@ class SentStore(PageStore):
     def lasting_gap(self, now_s: float) -> str:
         """Return a `gap` that was found twice in a row, and so is no mere reordering. This is rate-limited."""
         if now_s >= self._gap_due_s:
-            self._gaps = self._gaps[1], self.gap()
+            self._gaps = self._gaps[1], self._look_for_gap(now_s)
             self._gap_due_s = now_s + self.audit_rest_s + (GAP_LASTING_S if self._gaps[1] else GAP_INTERVAL_S)
         return self._gaps[0] if self._gaps[0] == self._gaps[1] else ""
+
+    def _look_for_gap(self, now_s: float) -> str:
+        """Return `gap` if that is cheap, overdue or suggested by a probe. Skipped records are then audited too."""
+        self._scanned_s = now_s if self._scanned_s is None else self._scanned_s
+        is_due = now_s >= self._scanned_s + min(LONG_LOG_REST_RATIO * self.audit_rest_s, LONG_LOG_REST_S_MAX)
+        is_short = sum(it.records for it in self._epochs) <= LONG_LOG_RECORDS
+        if not (is_short or is_due or self._gaps[1] or self._has_unread_records()):
+            return ""
+        self._scanned_s = now_s
+        if self._has_skipped:
+            self.audit()
+        return self.gap()
+
+    def _has_unread_records(self) -> bool:
+        """Probe for rows after the end of the latest log, and for a log without an image."""
+        latest, fences = self._epochs[0], {fence for it in self._epochs for fence in it.fences}
+        if any(self._get_intact([latest.key(latest.records + it) for it in PROBED_OFFSETS])):
+            return True
+        after = RECORD_PREFIX
+        for _ in range(2 * SENT_SEGMENTS_MAX):
+            page = self._node.call(
+                "kv.scan",
+                prefix=RECORD_PREFIX,
+                after=after,
+                limit=1,
+                keyspace=self._keyspace,
+                skip_damaged=True,
+            )
+            if page.get("damaged"):
+                return True
+            for item in page["items"]:
+                if (record := unpack_record(item.get("value") or b"")) is None or record.fence not in fences:
+                    return True
+            if page["next"] is None:
+                return False
+            after = page["items"][0]["key"].rpartition(b"/")[0] + b"/\xff" if page["items"] else page["next"]
+        return True
 
     def orphans(self) -> set[tuple[int, int]]:
         """Return the fence and the position of each record of a log whose epoch is not stored."""
@@ -229,7 +324,42 @@ class SentStore(PageStore):
         if resumed is None or resumed[:2] != (epoch, start):
             resumed = epoch, 0, PageCache(epoch.head.page_bytes)
         _, position, cache = resumed
-        changed: set[int] = set()
+        yield from self._decode(epoch, cache, position, range(start, end), on_chunk)
+
+    def read_changes(
+        self, start: int, end: int, read_copy: PageReader, on_chunk: Callable[[int], object]
+    ) -> Iterator[PageChunk]:
+        """Like `read_log`, but decode no record before `start`. `read_copy` returns the pages of that version.
+
+        In page 1, the header fields that differ between replicas are arbitrary.
+        """
+        if (epoch := next(filter(self.has_image, self._epochs), None)) is None:
+            return
+        mark, size, cut = self.bookmark, epoch.head.page_bytes, self._cut_pages
+        position, numbers = 0, array("I")
+        if mark and mark.fence == epoch.head.fence and mark.records <= start:
+            position, numbers = mark.records, mark.cached[:]
+        for record in filter(None, map(epoch.parse, self.values(epoch, position, start))):
+            numbers.extend(record.numbers)
+
+        def read(number: int) -> bytes:
+            return (read_copy(number) or cut.get(number, b""))[:size]
+
+        cache = PageCache(size, cached_numbers(numbers, size), read)
+        yield from self._decode(epoch, cache, start, range(start, end), on_chunk)
+        beyond = sorted(it for it in cache.pages if it > epoch.head.pages)[: CUT_BYTES_MAX // size]
+        self._cut_pages = {it: cache.pages[it] or read(it) for it in beyond}
+
+    def _decode(
+        self,
+        epoch: Epoch,
+        cache: PageCache,
+        position: int,
+        wanted: range,
+        on_chunk: Callable[[int], object] | None,
+    ) -> Iterator[PageChunk]:
+        """Advance `cache` from the record at `position` to the end of `wanted`, and yield the changed pages."""
+        start, end, changed = wanted.start, wanted.stop, set[int]()
         for value in self.values(epoch, position, end):
             if (record := epoch.parse(value)) is None or (pages := cache.decode(record)) is None:
                 return  # the file checksum will not match
@@ -240,7 +370,7 @@ class SentStore(PageStore):
             position += 1
             if on_chunk and start < position < end:
                 on_chunk(position - start)
-        self._decoded = epoch, position, cache
+        self._decoded = None if self._is_for_copy else (epoch, position, cache)
         yield {it: zlib.compress(cache.pages[it], 1) for it in changed}
 
     def cache_after(self, epoch: Epoch) -> PageCache | None:
@@ -327,4 +457,4 @@ class SentStore(PageStore):
     def _is_unchanged(self, epoch: Epoch) -> bool:
         """Return whether the last record that was read still exists. The node may have started from an old copy."""
         last = self.values(epoch, max(0, epoch.records - 1), epoch.records)
-        return next(last, None) == epoch.last_value
+        return next(map(zlib.crc32, last), None) == epoch.last_crc

@@ -26,12 +26,17 @@ from .page_fetcher import PageFetcher
 from .page_patch import PagePatch
 from .page_store import PageStore
 from .raw_file_writer import rename
-from .sent_format import FENCE_CEILING
+from .sent_format import FENCE_CEILING, Bookmark, parse_bookmark
+from .sent_store import SentStore
 from .tamper_detection import FileTampered, QuietPeriod
 from .transfer import Transfer, TransferCancelled
 
 AUDIT_INTERVAL_S = 1.0
 """How often a few pages are compared with their checksums, and the owner of the file is checked."""
+RECEIVED_AUDIT_RATIO = 30
+"""A receive-only copy compares its pages this many times less often, because no application will write it."""
+BOOKMARK_LAG_RECORDS = 32
+"""The sidecar file is written just for its bookmark if that saves the next start more records than this."""
 MISMATCH_WARNING_S = 10.0
 """A problem is reported if the fetched pages still do not match the cluster's file checksum after this time."""
 
@@ -80,7 +85,11 @@ class LocalCopy:
         """Whether those frames are all in the database file, so that the next commit resets the WAL."""
         self.on_rejection: Callable[[Path, str], None] = lambda _saved, _problem: None
         """Called with the new name of a file that had replaced the writer's, and a description."""
+        self._saved_bookmark: Bookmark | None = None
         self._may_replace = self._read_sidecar() or may_discard
+        self._sent_store = page_store if isinstance(page_store, SentStore) else None
+        if self._sent_store:
+            self._sent_store.serve_copy(self._saved_bookmark)
         self._schema: tuple[int, int] | None = None
         self.is_source = False
         """Whether this node is or was the writer, and only its own writes have changed the file since the recorded
@@ -95,7 +104,7 @@ class LocalCopy:
         """Where the cluster's version was saved, until the local changes that replace it are published."""
         self.problems: dict[str, str] = {}
         """Messages about current problems for the status report, by topic."""
-        self._audited_s = time.monotonic()
+        self._audited_s = self._compared_s = time.monotonic()
         self._ahead_since_s: float | None = None
 
     def refresh(self) -> None:
@@ -127,7 +136,10 @@ class LocalCopy:
         """
         if time.monotonic() > self._audited_s + AUDIT_INTERVAL_S:
             self._audited_s = time.monotonic()
-            self.file.audit()
+            ratio = 1 if self._writer_name else RECEIVED_AUDIT_RATIO
+            if self._audited_s >= self._compared_s + ratio * AUDIT_INTERVAL_S:
+                self._compared_s = self._audited_s
+                self.file.audit()
             self.adopt_owner()
             self.history.step()
             self.problems.pop("history", None)
@@ -229,11 +241,13 @@ class LocalCopy:
         self.is_source = False
 
     def _write_sidecar(self, snapshots: list[FileSnapshot], *, is_checkpointed: bool) -> None:
+        bookmark = self._sent_store.bookmark if self._sent_store else None
         wal = {"salt": self._salt, "frames": self._frames, "checkpointed": is_checkpointed}
+        progress = {"bookmark": bookmark.text if bookmark else "", "replaced": self.history.pages_since_image}
         temporary = Path(f"{self._sidecar}.new")
         with replace_file(self._sidecar, temporary, mode=0o666, is_synced=False) as file:
-            file.write(json.dumps({"of": self._owner, "moments": snapshots, **wal}).encode())
-        self._snapshots, self._is_checkpointed = snapshots, is_checkpointed
+            file.write(json.dumps({"of": self._owner, "moments": snapshots, **wal, **progress}).encode())
+        self._snapshots, self._is_checkpointed, self._saved_bookmark = snapshots, is_checkpointed, bookmark
 
     def follow(self, head: FileHead, *, quorum: bool = False) -> bool:
         """Update the local file to `head` or later. Return whether this node could continue writing from `head`.
@@ -386,7 +400,11 @@ class LocalCopy:
             remaining = head.end - ancestor.end - done
             self.file.on_progress(Transfer("receiving", done * mean_bytes, remaining * mean_bytes))
 
-        for quorum in (False, True):
+        if self._sent_store:
+            patch.load_log(self._sent_store.read_changes(ancestor.end, head.end, self.file.read_page, report))
+            if self._sent_store.confirms(patch, head):
+                return True
+        for quorum in (False,) if self._sent_store else (False, True):
             patch.load_log(self._page_store.read_log(ancestor.end, head.end, quorum=quorum, on_chunk=report))
             if self._page_store.confirms(patch, head):
                 return True
@@ -477,10 +495,25 @@ class LocalCopy:
 
     def _mark_caught_up(self, head: FileHead) -> None:
         self.history.mark(head)
-        self.record_snapshots(head.snapshot)
+        if self._sent_store:
+            self._record_received(self._sent_store, head)
+        else:
+            self.record_snapshots(head.snapshot)
         self.file.changed.clear()
         self.problems.pop("pages", None)
         self._schema, self.at_ms = (head.fence, head.schema), head.at_ms
+
+    def _record_received(self, store: SentStore, head: FileHead) -> None:
+        """Record a sender's version. The record from before the update suffices, unless its bookmark is old."""
+        store.note_applied(head)
+        saved, current = self._saved_bookmark, store.bookmark
+        saved_records = saved.records if saved and saved.fence == head.fence else 0
+        if self._snapshots[-1:] != [head.snapshot]:
+            self.record_snapshots(head.snapshot)
+        elif (
+            current and current.fence == head.fence and current.records > saved_records + BOOKMARK_LAG_RECORDS
+        ):
+            self._write_sidecar([head.snapshot], is_checkpointed=False)
 
     def _read_sidecar(self) -> bool:
         """Load the sidecar file. Return whether the database was previously replicated in this keyspace."""
@@ -494,4 +527,6 @@ class LocalCopy:
             self._snapshots = [FileSnapshot(*it) for it in sidecar["moments"]]
             self._salt, self._frames = sidecar.get("salt", ""), sidecar.get("frames", 0)
             self._is_checkpointed = sidecar.get("checkpointed", False)
+            self._saved_bookmark = parse_bookmark(sidecar.get("bookmark", ""))
+            self.history.pages_since_image = int(sidecar.get("replaced", 0))
         return True

@@ -10,6 +10,8 @@ import errno
 import mmap
 import os
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 SUFFIXES = ("", "-wal", "-shm", "-journal")
@@ -38,19 +40,18 @@ class TruncationTripwire:
             self._page = mmap.mmap(file, len(self._token), access=mmap.ACCESS_COPY)
         except ValueError:
             raise OSError("the file was truncated while it was being opened") from None
-        self._out, self._in = os.pipe()
-        os.write(self._in, self._token)
-        os.readv(self._out, [self._page])
+        with open_pipe() as (reading, writing):
+            os.write(writing, self._token)
+            os.readv(reading, [self._page])
 
     def close(self) -> None:
         self._page.close()
-        os.close(self._out)
-        os.close(self._in)
 
     @property
     def is_tripped(self) -> bool:
         try:
-            return os.read(self._out, os.write(self._in, self._page)) != self._token
+            with open_pipe() as (reading, writing):
+                return os.read(reading, os.write(writing, self._page)) != self._token
         except OSError as error:
             if error.errno != errno.EFAULT:
                 raise
@@ -70,6 +71,17 @@ class QuietPeriod:
         if signatures != self._signatures:
             self._signatures, self._changed_s = signatures, now_s
         return now_s > min(self._changed_s + QUIET_S, self._began_s + QUIET_WAIT_S)
+
+
+@contextmanager
+def open_pipe() -> Iterator[tuple[int, int]]:
+    """Yield both ends of a new pipe. A lasting pipe would cost two descriptors for each of a thousand copies."""
+    reading, writing = os.pipe()
+    try:
+        yield reading, writing
+    finally:
+        os.close(reading)
+        os.close(writing)
 
 
 def signatures_of(path: Path) -> list[tuple[int, int, int] | None]:

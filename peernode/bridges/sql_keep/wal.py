@@ -9,6 +9,7 @@ starts during a commit or checkpoint.
 from __future__ import annotations
 
 import fcntl
+import mmap
 import os
 import struct
 from array import array
@@ -261,7 +262,7 @@ class WalFiles:
                     slot = (slot + 1) % BLOCK_SLOTS
                 slots[slot] = position
             padded = entries.tobytes().ljust((BLOCK_FRAMES - skipped) * NATIVE_WORD.size, b"\0")
-            write_all(self._index, padded + slots.tobytes(), offset)
+            write_differing(self._index, padded + slots.tobytes(), offset)
             after, numbers = after + capacity, numbers[capacity:]
 
     def _offset(self, frame_index: int) -> int:
@@ -281,6 +282,15 @@ def write_all(file: int, content: bytes, offset: int) -> None:
     while content:  # on a full disk, the first write is short and the second raises the error
         written = os.pwrite(file, content, offset)
         content, offset = content[written:], offset + written
+
+
+def write_differing(file: int, content: bytes, offset: int) -> None:
+    """Like `write_all`, but skip the unchanged pages of the file, which the kernel would write to the disk again."""
+    old = os.pread(file, len(content), offset)
+    for start in range(-(offset % mmap.PAGESIZE), len(content), mmap.PAGESIZE):
+        span = slice(max(0, start), start + mmap.PAGESIZE)
+        if content[span] != old[span]:
+            write_all(file, content[span], offset + span.start)
 
 
 def running_checksums(contents: list[bytes], before: tuple[int, int], order: str) -> list[tuple[int, int]]:

@@ -254,6 +254,27 @@ def test_small_commits_share_a_private_file_and_its_syncs(copy):
     assert [it.stat().st_mode & 0o077 for it in (segment, copy.path)] == [0, 0]
 
 
+def test_small_commits_are_saved_as_differences_with_whole_pages_in_between(copy, monkeypatch):
+    """A damaged difference costs the states back to the last whole page, and yields no wrong state."""
+    monkeypatch.setattr(recorder, "WHOLE_INTERVAL_PAGES", 16)
+    apply(copy, insert(40))
+    for number in range(40):
+        apply(copy, f"UPDATE t SET n = {number + 2} WHERE rowid = 1", 60)
+    [segment] = copy.path.iterdir()
+    saved = [
+        it
+        for it in segments.read_segment(copy.path, segment.name)
+        if isinstance(it[1], records.ReplacedPages)
+    ]
+    offsets = [at for at, it in saved if it.bases and len(it.content) < 50]
+    assert len(offsets) >= 37
+    with segment.open("r+b") as file:
+        os.pwrite(file.fileno(), b"\xff" * 4, offsets[-3] + 20)
+    (first, _), (status, lost), (last, _) = copy.statuses()
+    assert (first, status, last) == ("recoverable", "lost", "recoverable") and lost <= 16
+    assert all(copy.recover(at_ms + 1) in copy.had for at_ms, _ in copy.had[::4])
+
+
 def test_an_update_of_every_row_is_saved_as_differences(copy, monkeypatch):
     """It takes little space, and its states survive a kill before an update, and a power cut after a later one."""
     monkeypatch.setattr(recorder, "RECORD_BYTES", 8192)

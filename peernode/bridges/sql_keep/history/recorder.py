@@ -1,9 +1,9 @@
 """Writes the history of a copy. A failure to write it never stops the copy from being updated.
 
-If a power cut took a replaced page with it, every earlier state would lack that page. As in a rollback journal, the
-log is therefore synced before a page is replaced for the first time in an *epoch*, which here is a period of
-`EPOCH_S`. A page that changes again needs no sync, so a power cut can cost the states of the last epoch, and no
-others. A page that was saved as a difference needs its successor, so its next change is synced too.
+A replaced page is normally saved as its difference from its successor. If a power cut took that record with it, every
+earlier state would lack the page. As in a rollback journal, the log is therefore synced before a page is replaced.
+A page that changes in quick succession is instead saved whole once in an *epoch*, which here is a period of
+`EPOCH_S`. Its further changes need no sync, so a power cut can cost the states of the last epoch, and no others.
 """
 
 from __future__ import annotations
@@ -33,14 +33,17 @@ from .records import Mark, ReplacedPages, difference
 from .segments import SegmentLog, expire_others, history_path, read_segment
 
 EPOCH_S = 5.0
+QUICK_SUCCESSION_S = 0.5
 PRUNE_INTERVAL_S = 10.0
 EXPIRE_OTHERS_INTERVAL_S = 600.0
 RECORD_BYTES = 256 << 10
-"""The size of the pages in one record, before compression. A larger change may be saved as differences."""
+"""The size of the pages in one record, before compression."""
 IMAGE_STEP_RECORDS = 32
 """How many records of a large file a new writer saves in one `step`, during which it publishes nothing."""
 IMAGE_FILE_BYTES_MAX = 32 << 20
 """The largest file that is saved whole in one go, while the copy or a failover waits."""
+WHOLE_INTERVAL_PAGES = 256
+"""A small change is saved whole after this many replaced pages. That limits the reach of a damaged difference."""
 CHANGES_PER_IMAGE = 16
 """A small file is saved whole once the replaced pages add up to this multiple of its size.
 
@@ -66,11 +69,15 @@ class HistoryRecorder:
         self._opened: SegmentLog | None = None
         self._mark: Mark | None = None
         self.problem = self.loss = self._last_logged = ""
-        self._epoch_end_s = self._next_prune_s = self._next_expiry_s = -math.inf
+        self._epoch_end_s = self._next_prune_s = self._next_expiry_s = self._replaced_s = -math.inf
         self._epoch_pages = 0
         """The size of the file when the epoch began. Earlier states need no page that was added since."""
         self._synced = PageSet()
-        self._pages_since_image = 0
+        """The pages that were saved whole and synced in this epoch."""
+        self._last_replaced = PageSet()
+        """The pages of the last change if it was small. It was saved at `_replaced_s`."""
+        self.pages_since_image = 0
+        """How many pages were replaced since the last image. The caller carries this over a restart."""
         self._pending: Iterator[None] = iter(())
         """Saves the rest of the image that `prepare_for_writes` has begun, one record for each item."""
 
@@ -129,23 +136,35 @@ class HistoryRecorder:
         old_count = len(self._file.checksums)
         numbers = PageSet(it for it in changed if it <= old_count)
         numbers.update(range(count + 1, old_count + 1))
-        self._pages_since_image += len(numbers)
-        if self._pages_since_image >= CHANGES_PER_IMAGE * old_count and self._is_small:
+        self.pages_since_image += len(numbers)
+        if self.pages_since_image >= CHANGES_PER_IMAGE * old_count and self._is_small:
             self.save_image()
-        elif len(numbers) * self._file.page_bytes <= RECORD_BYTES:
-            self._save(numbers, self._records(numbers))
-        else:
-            # The header on page 1 differs between replicas, so that page cannot be the base of a difference.
-            paired = PageSet(it for it in changed if 1 < it <= min(count, old_count))
-            others = PageSet(it for it in numbers if it not in paired)
-            self._save(numbers, chain(self._records(others), self._differences(paired, changed, read)))
-            self._synced.clear()
+            return
+        is_small = len(numbers) * self._file.page_bytes <= RECORD_BYTES
+        whole = self._pages_to_save_whole(numbers) if is_small else PageSet()
+        # The header on page 1 differs between replicas, so that page cannot be the base of a difference.
+        whole.update(it for it in numbers if not 1 < it <= count)
+        paired = PageSet(it for it in numbers if it not in whole)
+        self._save(numbers, chain(self._records(whole), self._differences(paired, changed, read)), whole)
+        self._last_replaced, self._replaced_s = numbers if is_small else PageSet(), time.monotonic()
+
+    def _pages_to_save_whole(self, numbers: PageSet) -> PageSet:
+        """Choose those pages of a small change at which a chain of differences should end."""
+        if self.pages_since_image % WHOLE_INTERVAL_PAGES < len(numbers):
+            return PageSet(numbers)
+        now_s = time.monotonic()
+        repeated = (
+            it
+            for it in numbers
+            if it in self._last_replaced and now_s < self._replaced_s + QUICK_SUCCESSION_S
+        )
+        return PageSet(it for it in repeated if now_s >= self._epoch_end_s or it not in self._synced)
 
     def save_image(self) -> None:
         """Save every page, so that the states up to now no longer depend on the file."""
-        self._pages_since_image, self._epoch_end_s = 0, -math.inf
+        self.pages_since_image, self._epoch_end_s = 0, -math.inf
         numbers = PageSet(range(1, len(self._file.checksums) + 1))
-        self._save(numbers, self._records(numbers))
+        self._save(numbers, self._records(numbers), numbers)
 
     def detach(self) -> None:
         """Prepare for changes that this history will not see, because the file was taken away."""
@@ -280,18 +299,18 @@ class HistoryRecorder:
         ):
             reader.executescript("BEGIN; PRAGMA schema_version")
             in_wal = PageSet(it for it in file.wal_pages() if it in numbers)
-            for _ in self._saving(in_wal, self._records(in_wal)):
+            for _ in self._saving(in_wal, self._records(in_wal), in_wal):
                 pass
-            self._pages_since_image, self._epoch_end_s = 0, -math.inf
-            yield from self._saving(PageSet(numbers), records())
+            self.pages_since_image, self._epoch_end_s = 0, -math.inf
+            yield from self._saving(everything := PageSet(numbers), records(), everything)
 
-    def _save(self, numbers: PageSet, records: Iterable[ReplacedPages]) -> None:
+    def _save(self, numbers: PageSet, records: Iterable[ReplacedPages], whole: PageSet) -> None:
         self._continue_image()
-        for _ in self._saving(numbers, records):
+        for _ in self._saving(numbers, records, whole):
             pass
 
-    def _saving(self, numbers: PageSet, records: Iterable[ReplacedPages]) -> Iterator[None]:
-        """Append the records of the pages `numbers`, and yield after each."""
+    def _saving(self, numbers: PageSet, records: Iterable[ReplacedPages], whole: PageSet) -> Iterator[None]:
+        """Append the records of the pages `numbers`, and yield after each. Those in `whole` are no differences."""
         if not self._age_s:
             return
         with self._tolerating_failure():
@@ -314,7 +333,7 @@ class HistoryRecorder:
                     return
                 segments.append(record)
                 yield
-            self._sync(segments, numbers)
+            self._sync(segments, numbers, whole)
             self.problem = self._last_logged = ""
 
     def _records(self, numbers: PageSet) -> Iterator[ReplacedPages]:
@@ -341,13 +360,13 @@ class HistoryRecorder:
             if pages := {it: page for it in batch if (page := file.read_page(it))}:
                 yield pages, [file.checksums.get(it) or 0 for it in pages]
 
-    def _sync(self, segments: SegmentLog, numbers: PageSet) -> None:
+    def _sync(self, segments: SegmentLog, numbers: PageSet, whole: PageSet) -> None:
         if is_new_epoch := time.monotonic() >= self._epoch_end_s:
             self._epoch_end_s, self._epoch_pages = time.monotonic() + EPOCH_S, len(self._file.checksums)
             self._synced.clear()
         if is_new_epoch or any(it <= self._epoch_pages and it not in self._synced for it in numbers):
             segments.sync()
-            self._synced.update(numbers)
+            self._synced.update(whole)
 
     @contextmanager
     def _tolerating_failure(self) -> Iterator[None]:
