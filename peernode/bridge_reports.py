@@ -192,7 +192,9 @@ def reports_agree(group: list[Report]) -> bool:
 
 def subtotals_request(subdirectories: Iterable[str]) -> bytes:
     """Return the data of a status request that also asks for the checksums of subdirectories, as far as they fit."""
-    names = sorted({it.encode() for it in subdirectories if _name(it) and it}, key=len)[:SUBTOTALS_MAX]
+    names = sorted({it.encode() for it in subdirectories if _name(it) and it and "\0" not in it}, key=len)[
+        :SUBTOTALS_MAX
+    ]
     sizes = accumulate(len(json.dumps(name.decode())) for name in names)
     return b"\0".join(
         name for name, size in zip(names, sizes, strict=True) if size <= SUBTOTAL_NAMES_BYTES_MAX

@@ -33,7 +33,10 @@ from .version_store import VersionStore, VersionWrite
 from .versions import ID_BYTES, ItemVersion, StoredVersions, WonConflict
 
 HORIZON_KEY = b"/forgotten"
-"""The key of a directory's horizon, and the prefix of a table's. It is no relative path, and no row's key."""
+"""The key of a directory's horizon, and the prefix of a table's. It is no relative path, and no row's key.
+
+The horizon of the subdirectory `a` is under `a//forgotten`.
+"""
 FORGOTTEN_CHANGE = bytes(ID_BYTES)
 SWEEPS_PER_AGE = 10
 SWEEP_INTERVAL_S = 60.0
@@ -80,6 +83,16 @@ def stored_ms_of(context: str, default_ms: int) -> int:
     return int(match[1], 16) if match else default_ms
 
 
+def new_horizon(at_ms: int) -> ItemVersion:
+    return ItemVersion(os.urandom(ID_BYTES), (), at_ms, "", None)
+
+
+def horizon_ms_of(stored: StoredVersions) -> int:
+    """Return a stored horizon, or 0. It is capped at the time of its own write, because no valid one can be later."""
+    contexts = ((it.at_ms, stored.sibling_contexts.get(it.change, stored.context)) for it in stored.versions)
+    return max((min(at_ms, stored_ms_of(it, at_ms)) for at_ms, it in contexts), default=0)
+
+
 class ForgottenDeletes:
     """The horizon of one directory or table. `delete_body` is the body of a delete in `store`."""
 
@@ -95,7 +108,8 @@ class ForgottenDeletes:
         """The horizon as of the last `refresh`, or 0 if no delete has been forgotten."""
         self.interval_s = SWEEP_INTERVAL_S
         """The pause after which `select` should be called again."""
-        self._may_remove = False
+        self.may_remove = False
+        """Whether `forget` removes keys, as of the last `select`."""
         self._age_ms = 0
 
     @property
@@ -130,17 +144,11 @@ class ForgottenDeletes:
         return roots - {root for at_ms, root in times_ms if at_ms < first_ms + self._age_ms}
 
     def refresh(self) -> str:
-        """Read the horizon from the keyspace, and return the context with which to raise it.
-
-        A stored horizon is capped at the time of its own write, because no valid one can be later.
-        """
+        """Read the horizon from the keyspace, and return the context with which to raise it."""
         stored = self._horizons.read([self._key])[self._key]
         if stored.doubt:
             raise NotAllowed(stored.doubt)
-        contexts = (
-            (it.at_ms, stored.sibling_contexts.get(it.change, stored.context)) for it in stored.versions
-        )
-        self.horizon_ms = max((min(at_ms, stored_ms_of(it, at_ms)) for at_ms, it in contexts), default=0)
+        self.horizon_ms = horizon_ms_of(stored)
         return stored.context
 
     def complete(
@@ -259,7 +267,7 @@ class ForgottenDeletes:
         self.refresh()
         kept = self._read_retention()
         by_age, until_ms = sorted(deletes, reverse=True), self.horizon_ms
-        self._may_remove = kept is not None and not is_read_only
+        self.may_remove = kept is not None and not is_read_only
         self.interval_s = self._age_ms / 1000 / SWEEPS_PER_AGE if kept else SWEEP_INTERVAL_S
         if kept and not is_read_only and len(by_age) > kept["count"]:
             until_ms = max(until_ms, min(by_age[kept["count"]][0], self.horizon_max_ms))
@@ -271,12 +279,12 @@ class ForgottenDeletes:
         current = {
             key: it
             for key, it in deletes.items()
-            if self._may_remove and stored[key].context == it.context and STORE_VERSION.fullmatch(it.context)
+            if self.may_remove and stored[key].context == it.context and STORE_VERSION.fullmatch(it.context)
         }
         gone = [
             key for key, it in deletes.items() if not stored[key].context and it.stored_ms <= self.horizon_ms
         ]
-        if not (self._may_remove and (current or gone)):
+        if not (self.may_remove and (current or gone)):
             return gone
         if not self._write_horizon(max((it.stored_ms for it in current.values()), default=0)):
             return []
@@ -298,7 +306,7 @@ class ForgottenDeletes:
 
     def _write_horizon(self, at_least_ms: int) -> bool:
         context = self.refresh()
-        horizon = ItemVersion(os.urandom(ID_BYTES), (), max(at_least_ms, self.horizon_ms), "", None)
+        horizon = new_horizon(max(at_least_ms, self.horizon_ms))
         is_written = bool(self._horizons.write([VersionWrite(self._key, horizon, context)]))
         if is_written:
             self.horizon_ms = horizon.at_ms

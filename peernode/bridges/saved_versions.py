@@ -88,7 +88,9 @@ def parse_saved(key: bytes, value: bytes) -> SavedVersion | None:
 
 
 def is_horizon(key: bytes, value: bytes) -> bool:
-    return key.startswith(HORIZON_KEY) and unpack_version(value) is not None
+    return (key.startswith(HORIZON_KEY) or key.endswith(b"/" + HORIZON_KEY)) and unpack_version(
+        value
+    ) is not None
 
 
 def winning_value(key: bytes, values: list[bytes]) -> bytes | None:

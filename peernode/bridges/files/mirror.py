@@ -152,6 +152,7 @@ class DirectoryMirror:
         """For each locally changed path, its latest stat signature and when that was first seen."""
         self._scan_began_s = self._last_scan_s = self._earliest_scan_s = -math.inf
         self._scan_interval_s = SCAN_INTERVAL_RANGE_S[0]
+        self._watch_error = ""
         self._missed_by_inotify: set[bytes] = set()
         """Changed paths that a periodic scan has found, and that inotify has not reported so far."""
         self._retries: dict[bytes, tuple[str, float]] = {}
@@ -478,10 +479,9 @@ class DirectoryMirror:
                 self._missed_by_inotify.add(path)
             if self._due.get(path, math.inf) == math.inf:
                 self._due[path] = now_s
-        if self._watcher.inotify_error and self._last_scan_s == -math.inf:
-            self._bridge.log(
-                f"{self._watcher.inotify_error}; scanning the directory every {FALLBACK_SCAN_INTERVAL_S:g} s"
-            )
+        if (error := self._watcher.inotify_error) and not self._watch_error:
+            self._watch_error = f"{error}; scanning the directory every {FALLBACK_SCAN_INTERVAL_S:g} s"
+            self._bridge.log(self._watch_error)
         self._scan_began_s, self._last_scan_s = now_s, time.monotonic()
         duration_s = self._last_scan_s - now_s
         self._earliest_scan_s = self._last_scan_s + 4 * duration_s
@@ -602,6 +602,7 @@ class DirectoryMirror:
             "bytes_remaining": bytes_remaining,
             "max_file_size": self._directory.file_bytes_max,
             "scanning": watcher.needs_full_scan,
+            **({"watch_error": self._watch_error} if self._watch_error else {}),
             "responds": True,
             "paused": self._root.pause_reason or None,
             **path_fields(state_db.conflicts, blocked | self._volumes.blocked),

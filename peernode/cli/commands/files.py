@@ -306,6 +306,7 @@ def status_notes(directory: dict[str, Any]) -> list[str]:
         *(f"changed only on {node}: {path}" for path in local_changes),
         *([f"changed only on {node}: {more_changes} more paths"] if more_changes else []),
         *database_notes(directory),
+        *([f"warning on {node}: {directory['watch_error']}"] if "watch_error" in directory else []),
         *([f"saved files on {node}: {directory['saved_in']}"] if directory["saved_in"] else []),
     ]
 

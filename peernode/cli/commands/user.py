@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import islice
 from typing import Any
 
 import click
 
+from ...client import PeernodeError
 from ...text.json_bytes import jsonable
 from ...text.pasted_input import as_utf8, normalize_pasted
 from ...text.point_in_time import format_time
@@ -15,6 +18,7 @@ from ..confirmations import confirmation_wait_ms
 from ..global_options import Context, Duration, client_command, plain_group
 
 PAGE_ROWS = 1000
+KEYS_SAMPLED = 4
 PASSWORD_FILE_BYTES_MAX = 16 << 10
 FROM_REVOKED = "from a revoked member"
 
@@ -133,11 +137,30 @@ def add_grant(context: Context, name: str, level: str, scope: dict[str, Any]) ->
     tell(context, response, f"added the grant to {name}: {text}", f"{name} has this grant already: {text}")
     if prefix.endswith(b"*"):
         context.note("warning: a prefix is not a pattern, so its * matches only a literal *")
+    if prefix and not prefix.endswith(b"/") and has_files(context, keyspace):
+        context.note(
+            "warning: this keyspace holds files, and a prefix without a final / also covers every other name that "
+            "begins with it; to grant one subdirectory, ungrant this and add the /"
+        )
     if keyspace.endswith("*"):
         context.note("warning: a keyspace name is not a pattern; to cover all keyspaces, use --all-keyspaces")
     if scope["scope"] == "scripts" and level == "read":
         context.note("warning: this grant allows nothing, because scripts need the level write")
     return response
+
+
+def has_files(context: Context, keyspace: str) -> bool:
+    """Return whether `peernode files` is known to use a keyspace."""
+    from ...bridges.files.large.large_format import unpack_file_version
+    from ...bridges.main_loop import read_reports
+
+    with suppress(PeernodeError), context.connect() as node:
+        if keyspace and node.keyspace(keyspace)["policy"] == "manual":
+            first = islice(node.scan(keyspace=keyspace, page=KEYS_SAMPLED), KEYS_SAMPLED)
+            return any(unpack_file_version(it.value or b"") for it in first) or any(
+                it["keyspace"] == keyspace for it in read_reports(node, "files")
+            )
+    return False
 
 
 @client_command("ungrant")

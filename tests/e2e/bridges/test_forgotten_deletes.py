@@ -72,7 +72,7 @@ class Site:
 
     def await_keys(self, *keys):
         def stored():
-            return {it.key for it in self.node.scan(keyspace=self.keyspace) if not it.key.startswith(b"/")}
+            return {it.key for it in self.node.scan(keyspace=self.keyspace) if b"/forgotten" not in it.key}
 
         wait_until(lambda: stored() == set(keys), TIMEOUT_S, f"the keys {keys}")
 

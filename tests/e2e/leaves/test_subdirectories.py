@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import json
 import shutil
+import unicodedata
 from pathlib import Path
 from random import Random
 
+import pytest
+
+from ...soak.store_growth import tombstone_gc_prefix
 from ..bridges.files import contents
 from ..bridges.running import BridgeProcess
+from ..harness.leaves import start_leaf, values_of
 from ..harness.patched_daemon import patched
 from .test_bridges import Fleet, fleet
 
@@ -33,6 +38,7 @@ def equality(fleet: Fleet) -> dict[str, list[bool | None]]:
     return {leaf["user"]: [it["equal"] for it in leaf["bridges"]] for leaf in leaves}
 
 
+@pytest.mark.rotating
 def test_a_leaf_follows_its_subdirectory_with_one_grant(fleet: Fleet, tmp_path: Path) -> None:
     """All kinds of paths and changes arrive, and the commands for a directory work on the copy."""
     fleet.leaf("shop1", "read private shop1/", prefix=UNPACED, private="manual")
@@ -68,3 +74,82 @@ def test_a_leaf_follows_its_subdirectory_with_one_grant(fleet: Fleet, tmp_path: 
     fleet.wait_for(lambda: list(contents(shop)) == ["local"])
     write(own, {"again": b"4"})
     fleet.wait_for(lambda: sorted(contents(shop)) == ["again", "local"])
+
+
+@pytest.mark.rotating
+def test_a_forgotten_delete_needs_no_other_grant(fleet: Fleet, tmp_path: Path) -> None:
+    """A leaf that has missed the delete sets the file aside. A removed directory leaves no key behind."""
+    fleet.hub.terminate()
+    fleet.hub.start(prefix=tombstone_gc_prefix(0, 1.0))
+    leaf = fleet.leaf("shop1", "read private north/shop1/", private="manual")
+    files = dict.fromkeys(("north/shop1/kept", "north/shop1/gone", "south/kept", "south/gone"), b"1")
+    server, shop = write(tmp_path / "server", files), tmp_path / "shop"
+    fleet.start("hub", "files", server, "-k", "private")
+    receive(fleet, "shop1", shop, "north/shop1")
+    fleet.wait_for(lambda: sorted(contents(shop)) == ["gone", "kept"])
+    fleet.bridges.pop().stop()
+    leaf.terminate()
+    (server / "north/shop1/gone").unlink()
+    (server / "south/gone").unlink()
+    fleet.wait_for(lambda: not any(key.endswith("gone") for key in values_of(fleet.hub, "private")))
+    assert "south//forgotten" in values_of(fleet.hub, "private")
+    shutil.rmtree(server / "south")
+    fleet.wait_for(lambda: not any(key.startswith("south") for key in values_of(fleet.hub, "private")))
+    start_leaf(leaf)
+    receive(fleet, "shop1", shop, "north/shop1")
+    fleet.wait_for(lambda: list(contents(shop)) == ["kept"])
+    assert [it.read_bytes() for it in fleet.daemons.home.glob(".files/*.saved/**/gone*")] == [b"1"]
+
+
+@pytest.mark.rotating
+def test_another_keyspace_or_subdirectory_loses_no_file(fleet: Fleet, tmp_path: Path) -> None:
+    """A member's copy moves from its own keyspace to a subdirectory, to another one, and back."""
+    cafe = unicodedata.normalize("NFD", "café")
+    files = {"a/both": b"a", "a/large": LARGE, "a/only-a": b"1", f"{cafe}/both": b"b", f"{cafe}/only-b": b"2"}
+    server, shop = write(tmp_path / "server", files), tmp_path / "shop"
+
+    def statuses() -> list[tuple[bool, list[str]]]:
+        rows = json.loads(fleet.command("hub", "files", "status", "--json").stdout)
+        return [(it["equal"], it["local_changes"]) for it in rows]
+
+    fleet.start("hub", "files", server / "a", "-k", "private/a")
+    fleet.start("hub", "files", shop, "-k", "private/a", "--receive-only")
+    fleet.wait_for(lambda: contents(shop) == contents(server / "a"))
+    inode = (shop / "large").stat().st_ino
+    while fleet.bridges:
+        fleet.bridges.pop().stop()
+    fleet.start("hub", "files", server, "-k", "private")
+    receive(fleet, "hub", shop, "/a")
+    fleet.wait_for(lambda: statuses() == [(True, [])] * 2)
+    for name, both, others in (("café", b"b", ["large", "only-a"]), ("a", b"a", ["only-b"])):
+        fleet.bridges.pop().stop()
+        receive(fleet, "hub", shop, name)
+        fleet.wait_for(lambda others=others: statuses() == [(False, []), (False, others)])
+        fleet.wait_for(lambda both=both: (shop / "both").read_bytes() == both and (shop / "only-b").exists())
+    assert sorted(contents(shop)) == ["both", "large", "only-a", "only-b"]
+    assert (shop / "large").stat().st_ino == inode
+    history = json.loads(fleet.command("hub", "files", "history", shop, "--json").stdout)
+    assert [it["path"] for it in history] == ["both", "both"]
+
+
+@pytest.mark.rotating
+def test_a_wrong_grant_is_named(fleet: Fleet, tmp_path: Path) -> None:
+    """The grant is too narrow, or lacks its slash, of which `user grant` warns."""
+    fleet.leaf("shop1", "read private shop1", "read private shop2/sub/", private="manual")
+    fleet.start("hub", "files", write(tmp_path / "server", {"shop1/a": b"1"}), "-k", "private")
+    fleet.wait_for(lambda: values_of(fleet.hub, "private"))
+    for name, reason in {
+        "shop1": "lacks the slash",
+        "shop1/x": "lacks the slash",
+        "shop2": "lacks the grant",
+    }.items():
+        words = ("-k", "private", "--receive-only", "--subdirectory", name)
+        result = fleet.command("shop1", "files", tmp_path / "shop", *words)
+        assert result.returncode and reason in result.stderr
+        assert f"peernode user grant shop1 read --keyspace private --prefix {name}/" in result.stderr
+    assert not (tmp_path / "shop").exists()
+    for prefix in ("shop3", "shop3/"):
+        result = fleet.command(
+            "hub", "user", "grant", "shop1", "read", "--keyspace", "private", "--prefix", prefix
+        )
+        assert ("without a final /" in result.stderr) == (prefix == "shop3")

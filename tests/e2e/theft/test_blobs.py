@@ -30,9 +30,13 @@ def receive(thief: Thief) -> Ask | Answer:
     return msgspec.msgpack.decode(thief.receive(BLOBS), type=Message).content
 
 
-def read_chunk(thief: Thief, keyspace: int, ref: bytes, chunk_hash: bytes) -> bytes:
+def ask_for_chunk(thief: Thief, keyspace: int, ref: bytes, chunk_hash: bytes) -> Ask | Answer:
     thief.send(BLOBS, encode(Message(Ask(1, ref, GetDelta(keyspace, chunk_hash, b"", may_compress=False)))))
-    return receive(thief).encoded
+    return receive(thief)
+
+
+def read_chunk(thief: Thief, keyspace: int, ref: bytes, chunk_hash: bytes) -> bytes:
+    return ask_for_chunk(thief, keyspace, ref, chunk_hash).encoded
 
 
 @pytest.mark.parametrize("name", ["sales", "both"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
@@ -24,9 +25,6 @@ def has_lost_all_files(
     """
     if state_db.file_count < at_least:
         return False
-    unreadable: dict[bytes, str] = {}
-    if has_files(synced.root, ignore_rules, unreadable):
-        return False
     recorded_files = (
         path for path, it in state_db.records.items() if it.local.kind not in (ABSENT, DIRECTORY)
     )
@@ -35,7 +33,13 @@ def has_lost_all_files(
         for path in recorded_files
         if not is_ignore_file(path) and not ignore_rules.is_ignored(path, False)
     )
-    return not unreadable and len(list(islice(lost, at_least))) == at_least
+    if len(first := list(islice(lost, at_least))) < at_least:
+        return False
+    with suppress(OSError):  # this usually saves listing the root, which may have thousands of subdirectories
+        if any(not stat.S_ISDIR(mode) for mode in synced.signature(first[0])[:1]):
+            return False
+    unreadable: dict[bytes, str] = {}
+    return not has_files(synced.root, ignore_rules, unreadable) and not unreadable
 
 
 def has_files(root: Path, ignore_rules: IgnoreRules, unreadable: dict[bytes, str] | None = None) -> bool:

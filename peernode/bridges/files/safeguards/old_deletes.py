@@ -1,14 +1,19 @@
-"""Bounds what `peernode files` remembers about deleted paths (see bridges/forgotten_deletes.py)."""
+"""Bounds what `peernode files` remembers about deleted paths (see bridges/forgotten_deletes.py).
+
+Each existing subdirectory also gets a horizon of the deletes below it. A leaf that receives only that subdirectory
+therefore needs no key outside it, and does not learn when other files were deleted.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 
-from ....client import Client
+from ....client import Client, Conflict, NotFound
 from ....limits import BRIDGE_BATCH_KEYS_MAX
-from ...forgotten_deletes import ForgottenDeletes, KnownVersion
+from ...forgotten_deletes import HORIZON_KEY, ForgottenDeletes, KnownVersion, horizon_ms_of, new_horizon
 from ...replica_freshness import has_all_writes, is_half_synced
-from ...version_store import VersionStore
+from ...version_store import VersionStore, VersionWrite
 from ...versions import StoredVersions
 from ..large.large_format import (
     file_version_store,
@@ -16,7 +21,7 @@ from ..large.large_format import (
     pack_without_owner,
     unpack_file_version,
 )
-from ..path_versions import ABSENT, PathRecord, PathState, body_of, is_valid_body
+from ..path_versions import ABSENT, DIRECTORY, PathRecord, PathState, body_of, is_valid_body, parents_of
 from ..state_db import StateDb
 
 MAYBE_RECREATED = (
@@ -47,6 +52,7 @@ class DirectoryStore(VersionStore):
         self._name, self._state_db, self._is_read_only = name, state_db, is_read_only
         plain = file_version_store(node, keyspace, prefix)
         self.forgotten = ForgottenDeletes(node, keyspace, plain, PathState())
+        self._horizons = VersionStore(node, keyspace, lambda body: body is None)
         self._selected: list[bytes] = []
         self.next_s = 0.0
         """The monotonic time at which `forget_old_deletes` next has work."""
@@ -92,11 +98,32 @@ class DirectoryStore(VersionStore):
         if not self._selected:
             times = ((it.stored_ms, path) for path, it in self._deletes(self._state_db.records).items())
             self._selected = self.forgotten.select(times, is_read_only=self._is_read_only)
-        paths = self.forgotten.forget(self._deletes(self._selected[-BRIDGE_BATCH_KEYS_MAX:]))
+        deletes = self._deletes(self._selected[-BRIDGE_BATCH_KEYS_MAX:])
+        if deletes and self.forgotten.may_remove:
+            self._update_subdirectory_horizons(deletes)
+        paths = self.forgotten.forget(deletes)
         del self._selected[-BRIDGE_BATCH_KEYS_MAX:]
         self._state_db.forget(paths)
         self.next_s = now_s if self._selected else now_s + self.forgotten.interval_s
         return paths
+
+    def _update_subdirectory_horizons(self, deletes: dict[bytes, KnownVersion]) -> None:
+        """Raise the horizons above the paths that are about to be forgotten, and remove those of the paths."""
+        times_ms: dict[bytes, int] = {}
+        for path, known in deletes.items():
+            for parent in parents_of(path):
+                if self._state_db.get(parent).local.kind == DIRECTORY and parent not in deletes:
+                    times_ms[parent] = max(times_ms.get(parent, 0), known.stored_ms)
+        keys = {path + b"/" + HORIZON_KEY: path for path in (*times_ms, *deletes)}
+        contexts = self._horizons.write(
+            VersionWrite(key, new_horizon(max(horizon_ms_of(it), times_ms.get(keys[key], 0))), it.context)
+            for key, it in self._horizons.read(keys).items()
+            if it.versions or keys[key] in times_ms
+        )
+        for key, context in contexts.items():
+            if keys[key] in deletes:  # the write has merged any siblings, which a delete cannot
+                with suppress(Conflict, NotFound):
+                    self._node.call("kv.delete", key=key, keyspace=self._keyspace, if_version=context)
 
     def _deletes(self, paths: Iterable[bytes]) -> dict[bytes, KnownVersion]:
         records = ((path, self._state_db.get(path)) for path in paths)
