@@ -83,8 +83,9 @@ def copies_of(node: Client, collector: Report) -> list[Report]:
         place = f"{own['place']}/{name}.db" if row["has_file"] else own["place"]
         return own | row | {"node": own["node"], "role": own["role"], "place": place}
 
-    is_complete = rows and page.get("has_more") is False
-    return [*map(report_of, rows), *([] if is_complete else [own])]
+    if page.get("has_more") is not False:
+        return [*map(report_of, rows), own]
+    return [*map(report_of, rows)] or [own | {"collects": False}]
 
 
 def refresh_reports(node: Client, stored: list[Report], data: bytes = b"") -> list[Report]:

@@ -3,13 +3,19 @@
 import json
 import shutil
 import sqlite3
+import threading
 from contextlib import closing
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
+from peernode.bridges.cluster_clock import ClusterClock
 from peernode.bridges.sql_keep import checksum_query
-from peernode.bridges.sql_keep.sent_format import record_key
+from peernode.bridges.sql_keep.collector import collected_copy, limits
+from peernode.bridges.sql_keep.collector.collected_copy import CollectedCopy, Collection, Lane, Source
+from peernode.bridges.sql_keep.collector.workers import Workers
+from peernode.bridges.sql_keep.sent_format import pack, record_key, unpack_record
 from peernode.bridges.sql_keep.sent_store import SentStore
 
 from ...waiting import wait_until
@@ -53,12 +59,14 @@ class Chain:
             for name in names:
                 node.create_keyspace(self.prefix + name, policy)
 
-    def clone(self, source, name):
-        """Write the image record of one till into another keyspace, which lacks the blob that it names."""
-        self.create(name)
+    def forge(self, name, *, skipping=0):
+        """Append the last record of a log again with a wrong checksum, after a gap if `skipping`."""
         with self.connect() as node:
-            for item in list(node.scan(b"image/", keyspace=self.prefix + source)):
-                node.put(item.key, item.value, keyspace=self.prefix + name)
+            epoch = SentStore(node, self.prefix + name).epochs()[0]
+            record = unpack_record(node.get(epoch.key(epoch.records - 1), keyspace=self.prefix + name).value)
+            forged = record._replace(commit=record.commit._replace(total=1))
+            key = record_key(epoch.id, epoch.records + skipping)
+            node.put(key, pack(forged), keyspace=self.prefix + name)
 
     def statuses(self):
         with self.connect() as node:
@@ -115,38 +123,37 @@ def test_a_collector_keeps_the_promises_of_a_single_copy(chain, bridges):
 
 @pytest.mark.rotating
 def test_bad_tills_are_named_and_delay_no_other(chain, bridges):
-    """Beside locked, foreign, damaged, incomplete and misnamed tills, a good one arrives, also after a restart."""
-    senders = {name: chain.send(name) for name in ("good", "locked", "foreign", "gap")}
+    """Beside locked, foreign, damaged, forged and misnamed tills, a good one arrives, also after a restart."""
+    senders = {name: chain.send(name) for name in ("good", "locked", "foreign", "gap", "wrong")}
     write(chain.copy("foreign"), "CREATE TABLE mine (a)")
     collector = chain.collect()
-    for name in ("good", "locked", "gap"):
+    for name in ("good", "locked", "gap", "wrong"):
         wait_for_values(chain.copy(name), "first")
-    chain.clone("good", "no-pages")
     chain.copy("link").symlink_to("good.db")
     refused = ("a/b", "../out", "", "ü" * 101)
     chain.create("link", "junk", *refused)
-    chain.create("policy", policy="siblings")
-    for value in ("second", "third"):
-        chain.sell("gap", value)
-        wait_until(partial(rows, chain.copy("gap"), f"SELECT 1 FROM t WHERE a = '{value}'"), TIMEOUT_S)
-    senders["gap"].kill()
+    chain.create("policy", policy="manual")
+    for name, skipping in (("gap", 1), ("wrong", 0)):
+        chain.sell(name, "second")
+        wait_for_values(chain.copy(name), "first", "second")
+        senders[name].kill()
+        chain.forge(name, skipping=skipping)
     with chain.connect() as node:
         node.put_many({f"image/{it}": "junk" for it in range(200)}, keyspace=f"{chain.prefix}junk")
-        epoch = SentStore(node, f"{chain.prefix}gap").epochs()[0]
-        node.put(record_key(epoch.id, epoch.records + 1), epoch.last_value, keyspace=f"{chain.prefix}gap")
     with closing(sqlite3.connect(chain.copy("locked"), isolation_level=None)) as reader:
         reader.executescript("BEGIN; SELECT * FROM t")
         for name in ("locked", "good"):
             chain.sell(name, "second")
             wait_for_values(chain.copy(name), "first", "second")
     expected = {"foreign": "--discard", "link": "is the copy of", "gap": "missing or damaged"}
-    expected |= {"no-pages": "not all arrived"} | dict.fromkeys(("policy", *refused), "not collected")
+    expected |= {"wrong": "do not match"} | dict.fromkeys(("policy", *refused), "not collected")
     for name, text in expected.items():
         chain.await_problem(name, text)
     chain.await_current(good=True, locked=True, junk=False, **dict.fromkeys(expected, False))
-    wait_until(lambda: f"{chain.prefix}no-pages" in bridges.command("health").stdout, TIMEOUT_S, "health")
+    wait_until(lambda: f"{chain.prefix}wrong" in bridges.command("health").stdout, TIMEOUT_S, "health")
     assert rows(chain.copy("foreign"), "SELECT * FROM mine") == []
     assert not (bridges.directory / "out.db-peernode.lock").exists()
+    assert rows(chain.copy("wrong"), "SELECT a FROM t") == [("first",), ("second",)]
     bridges.cluster.kill(["n1"])
     bridges.cluster.restart(["n1"])
     chain.sell("good", "third")
@@ -167,9 +174,12 @@ def test_keyspaces_come_and_go(chain):
     assert sender.stop() == 0
     with chain.connect() as node:
         node.drop_keyspace(name := f"{chain.prefix}shop", node.keyspace(name)["id"])
+        for item in list(node.scan(keyspace=name)):
+            node.delete(item.key, keyspace=name)
     collector.wait_for_output("was dropped")
     wait_until(lambda: chain.copy("shop").read_bytes()[18] == 2, TIMEOUT_S, "a writable file")
     write(chain.till("new"), f"{TABLE}; INSERT INTO t VALUES ('new')")
+    chain.create("shop", policy="coordinated")
     chain.start(chain.till("new"), "shop")
     wait_for_values(chain.copy("shop"), "first", "new")
     chain.sell("new", "later")
@@ -199,3 +209,59 @@ def test_a_star_is_a_pattern_only_for_a_directory(chain, bridges):
     for options in (("-k", "till", "--receive-only"), ("-k", "till/*"), ("-k", "till/*", "--send-only")):
         refused = bridges.command("sql", "keep", chain.directory, *options)
         assert refused.returncode == 2 and "is a directory" in refused.stderr
+
+
+def test_a_large_till_waits_for_space_and_for_the_slow_lane(chain, monkeypatch):
+    """A copy takes no more space than it leaves, and its large transfer keeps no worker for small updates busy."""
+    chain.send("huge", f"{TABLE} CREATE TABLE bulk AS SELECT randomblob(1000000)").wait_for_output("sends")
+    free = SimpleNamespace(free=1_500_000)
+    monkeypatch.setattr(collected_copy, "disk_usage", lambda _: free)
+    monkeypatch.setattr(collected_copy, "BRIDGE_RETRY_S", -1)
+    monkeypatch.setattr(limits, "UNCHECKED_BYTES", 500_000)
+    monkeypatch.setattr(limits, "SMALL_TRANSFER_BYTES", 500_000)
+    with chain.connect() as node:
+        host = SimpleNamespace(
+            name="n1", cluster_id="", clock=ClusterClock(node), log=print, is_stopped=False
+        )
+        shared = Collection(host, node, may_discard=False, history_s=0)
+        with closing(CollectedCopy(shared, f"{chain.prefix}huge", chain.copy("huge"))) as copy:
+            copy.source = Source("", has_sender=True)
+            copy.take_turn(Lane.SLOW)
+            assert "to leave room for the other copies" in copy.outcome.problems[0]
+            free.free *= 2
+            copy.take_turn(Lane.ORDINARY)
+            assert (copy.lane, copy.path.exists()) == (Lane.SLOW, False)
+            copy.take_turn(Lane.SLOW)
+            assert (copy.outcome.is_current, copy.outcome.problems) == (True, ())
+
+
+class HeldCopy:
+    """A copy whose turn lasts until it is released."""
+
+    rest_until_s, due_s = 0.0, float("inf")
+
+    def __init__(self, lane, release):
+        self.lane, self._release, self.turns = lane, release, 0
+
+    def take_turn(self, _):
+        self.turns += 1
+        self._release.wait()
+
+
+def test_one_worker_is_left_for_small_updates():
+    """Slow copies occupy two workers and first copies one more, and a change during a turn brings another turn."""
+    release, done = threading.Event(), threading.Event()
+    done.set()
+    slow, ordinary = ([HeldCopy(lane, release) for _ in range(4)] for lane in (Lane.SLOW, Lane.ORDINARY))
+    with closing(Workers()) as workers:
+        try:
+            for copies, running in ((slow, 2), (ordinary, 1)):
+                for copy in copies:
+                    workers.request(copy)
+                wait_for_value(lambda copies=copies: sum(it.turns for it in copies), running)
+            workers.request(sale := HeldCopy(Lane.URGENT, done))
+            wait_for_value(lambda: sale.turns, 1)
+            workers.request(slow[0])
+        finally:
+            release.set()
+        wait_for_value(lambda: [it.turns for it in slow + ordinary], [2] + [1] * 7)

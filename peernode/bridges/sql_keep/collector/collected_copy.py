@@ -12,7 +12,7 @@ import sqlite3
 import threading
 import time
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from enum import IntEnum
 from pathlib import Path
@@ -22,7 +22,7 @@ from ....client import Client, PeernodeError
 from ....limits import BRIDGE_RETRY_S
 from ....system.disk_usage import disk_usage
 from ....text.progress import size_text
-from ...database_lock import LOCK_SUFFIX, lock_path, restore_lock_file
+from ...database_lock import lock_path, restore_lock_file
 from ...history_space import SpaceNeeded
 from ...main_loop import TRANSIENT_CODES, Bridge, invalid_error
 from ..fixed_roles import copy_state, gap_problem, leave_writable, opened_copy
@@ -110,7 +110,7 @@ class CollectedCopy:
         self._collection, self.keyspace, self.path = collection, keyspace, path
         bridge = collection.bridge
         self.name, self.cluster_id, self.clock = bridge.name, bridge.cluster_id, bridge.clock
-        self.log = self._log
+        self.log: Callable[[str], None] = self._log
         self.source: Source | None = None
         """The keyspace to follow. Without one, the next turn closes the file."""
         self.changes = 0
@@ -126,7 +126,9 @@ class CollectedCopy:
         self._resources = ExitStack()
         self._opened: tuple[Source, LocalCopy, PageStore] | None = None
         self._file = os.path.realpath(path)
-        self._reach, self._is_slow = Lane.URGENT, False
+        self._reach = self._least_lane = Lane.URGENT
+        self._is_postponed = False
+        """Whether the running turn has found that it belongs in the slow lane."""
         self._state = self._gap = self._suspected_gap = ""
         self._audit_due_s = time.monotonic() + random.uniform(0, limits.AUDIT_INTERVAL_S)
         self._search_allowed_s = self._progress_s = -math.inf
@@ -142,21 +144,18 @@ class CollectedCopy:
 
     @property
     def lane(self) -> Lane:
-        if self._is_slow:
-            return Lane.SLOW
-        return Lane.URGENT if self.is_open and self.is_written else Lane.ORDINARY
+        return max(self._least_lane, Lane.URGENT if self.is_open and self.is_written else Lane.ORDINARY)
 
     def signature(self) -> Signature:
-        """Return values that change when the file, its WAL or its lock file is written, replaced or removed."""
-        return tuple(signature_of(self._file + suffix) for suffix in ("", "-wal", LOCK_SUFFIX))
+        """Return values that change when the file or its WAL is written, replaced or removed."""
+        return signature_of(self._file), signature_of(f"{self._file}-wal")
 
     def take_turn(self, reach: Lane) -> None:
         """Bring the file up to date, as far as a worker may whose slowest lane is `reach`. This never raises."""
-        began_s, changes, was_open, was_slow = time.monotonic(), self.changes, self.is_open, self._is_slow
-        self._reach, self._progress_s, self._is_slow = reach, began_s, False
+        began_s, changes, was_open = time.monotonic(), self.changes, self.is_open
+        self._reach, self._progress_s, self._is_postponed = reach, began_s, False
         outcome, awaited = self._attempt()
         now_s, self.transfer = time.monotonic(), None
-        is_postponed = self._is_slow
         self._behind_since_s = min(self._behind_since_s, now_s) if awaited else math.inf
         if awaited and not outcome.problems and now_s > self._behind_since_s + BRIDGE_RETRY_S:
             outcome = outcome._replace(problems=(f"{self.path.name} is not updated: {awaited}",))
@@ -165,14 +164,18 @@ class CollectedCopy:
                 self._log(problem)
         self.outcome = outcome._replace(changes=changes, signature=outcome.signature or self.signature())
         took_long = now_s > began_s + limits.SLOW_TURN_S and (was_open or bool(awaited))
-        self._is_slow = is_postponed or took_long or (was_slow and bool(awaited))
+        if self._is_postponed or (awaited and (took_long or self._least_lane == Lane.SLOW)):
+            self._least_lane = Lane.SLOW
+        else:
+            self._least_lane = Lane.ORDINARY if took_long else Lane.URGENT
         self.rest_until_s = now_s + min(now_s - began_s, limits.RETRY_RANGE_S[1]) * took_long
-        self.due_s = now_s if is_postponed else self._next_turn_s(now_s, now_s - began_s)
+        self.due_s = now_s if self._is_postponed else self._next_turn_s(now_s, now_s - began_s)
 
     def close(self, *, leaves_writable: bool = True) -> None:
         if self._opened is not None and leaves_writable:
             leave_writable(self._opened[1])
         self._opened = None
+        self._gap = self._suspected_gap = ""
         with suppress(OSError, sqlite3.Error, FileTampered):
             self._resources.close()
 
@@ -226,13 +229,17 @@ class CollectedCopy:
             self._check_growth(local, head)
             if local.follow(head):
                 local.file.set_read_only()
+            elif self._is_postponed:
+                raise TransferCancelled
         if self._reach > Lane.URGENT and time.monotonic() >= self._audit_due_s:
             self._audit_due_s = time.monotonic() + limits.AUDIT_INTERVAL_S
             local.history.expires_others = self._collection.claim_expiry()
             local.audit()
-        if isinstance(store, SentStore):
+        if isinstance(store, SentStore):  # a write that brings no new version may follow a gap
             self.wants_gap_search |= was_written and local.file.checksums.total == self.outcome.total
             self._search_for_gap(store, is_first=self.outcome.total is None)
+        else:
+            self.wants_gap_search = False
         self.log_state(copy_state(local, head))
         return self._judge(local, store, head)
 
@@ -307,7 +314,7 @@ class CollectedCopy:
 
     def _require_slow_lane(self) -> None:
         if self._reach < Lane.SLOW:
-            self._is_slow = True
+            self._is_postponed = True
             raise TransferCancelled
 
 

@@ -7,13 +7,15 @@ FILES_PER_COPY, FILES_SPARE = 12, 128
 TICK_S = 0.5
 """How often the main thread looks for copies whose turn is due. A change of a keyspace does not wait for this."""
 SURVEY_RANGE_S, SURVEY_SHARE = (2.0, 30.0), 0.01
-"""How often the keyspaces are listed and the times of the files are read, and the share of time for that."""
+"""How often the keyspaces are listed, and the share of the time that this may take."""
+SWEEP_S, SWEPT_COPIES_MIN = 30.0, 20
+"""The time within which the timestamps of all files are read, and the fewest copies for which one tick does that."""
 AUDIT_INTERVAL_S = 600.0
 """How often some pages of each copy are compared with their checksums, and its history is pruned."""
 SHORT_LOG_REST_S = 5.0
 """A log whose `audit_rest_s` is shorter is searched for a gap at the start. Longer logs take turns."""
 SLOW_TURN_S = 1.0
-"""A copy whose turn has taken longer has its next turn in the slow lane."""
+"""A copy whose turn has taken longer rests as long, and leaves the lane for small updates."""
 SMALL_TRANSFER_BYTES = 16 << 20
 """A larger transfer runs only in the slow lane."""
 RETRY_RANGE_S = 0.2, 30.0

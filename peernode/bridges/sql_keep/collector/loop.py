@@ -13,7 +13,7 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 from ....bridge_reports import KEEP_TOPIC, RECEIVES, Report
-from ....client import NoDaemon, PeernodeError
+from ....client import PeernodeError
 from ....client.answers import Event, Keyspace
 from ....client.many_keyspaces import ThreadClient, WatchGroup
 from ....system.resource_limits import files_max, raise_file_limit
@@ -23,7 +23,7 @@ from ..page_store import HEAD_KEY
 from ..preconditions import check_file_system
 from ..reporter import IN_TRANSFER
 from . import limits
-from .collected_copy import CollectedCopy, Collection, Source
+from .collected_copy import CollectedCopy, Collection, Outcome, Source
 from .workers import WORKER_LANES, Workers
 
 
@@ -56,6 +56,7 @@ class Collector:
         """Why each listed keyspace that has no copy is not collected."""
         self._watches: dict[str, WatchGroup] = {}
         self._group: WatchGroup | None = None
+        self._unswept: deque[CollectedCopy] = deque()
         self._unsearched: deque[CollectedCopy] = deque()
         self._survey_due_s = self._search_due_s = -math.inf
         self._workers = Workers()
@@ -85,6 +86,7 @@ class Collector:
         now_s = time.monotonic()
         if now_s >= self._survey_due_s or not all(group.is_open for group in {*self._watches.values()}):
             self._survey()
+        self._sweep()
         if now_s >= self._search_due_s and self._copies:
             self._request_gap_search(now_s)
         for copy in self._copies.values():
@@ -92,16 +94,13 @@ class Collector:
                 self._workers.request(copy)
 
     def _survey(self) -> None:
-        """Follow the list of keyspaces, and give a turn to each copy whose file another program has changed."""
-        began_s = time.monotonic()
+        """Follow the list of keyspaces, of whose changes the daemon does not tell."""
+        began_s, self._survey_due_s = time.monotonic(), -math.inf
         listed = {
             keyspace["name"]: keyspace
             for keyspace in self._bridge.node.keyspaces()
             if keyspace["name"].startswith(self._prefix) and keyspace["defined"]
         }
-        for copy in self._copies.values():
-            if copy.is_open and copy.signature() != copy.outcome.signature and not self._workers.has(copy):
-                self._workers.request(copy)
         shortest_s, longest_s = limits.SURVEY_RANGE_S
         rest_s = min(max(shortest_s, (time.monotonic() - began_s) / limits.SURVEY_SHARE), longest_s)
         self._adopt(listed)
@@ -119,13 +118,13 @@ class Collector:
             name: Source(listed[name]["id"], listed[name]["policy"] == "lww") for name in wanted[:room]
         }
         self._release(sources)
-        for name, source in sources.items():
-            if name not in self._watches:
+        with ExitStack() as turns:  # they begin last, because busy workers would slow this loop down
+            for name in sorted(sources.keys() - self._watches, reverse=True):
                 try:
-                    self._watch(name, source)
-                except NoDaemon:
-                    raise
+                    turns.callback(self._workers.request, self._watch(name, sources[name]))
                 except PeernodeError as error:
+                    if error.code in ("no_daemon", "timeout"):
+                        raise
                     refusals[name] = error.message
         for name in sorted(refusals.keys() - self._refusals):
             self._bridge.log(f"{name}: not collected: {refusals[name]}")
@@ -157,7 +156,7 @@ class Collector:
                 del self._copies[name]
         self._watches = {name: group for name, group in self._watches.items() if group.is_open}
 
-    def _watch(self, name: str, source: Source) -> None:
+    def _watch(self, name: str, source: Source) -> CollectedCopy:
         if self._group is None or not self._group.has_room:
             self._group = WatchGroup(self._bridge.node, self._on_change)
         self._group.add(name, b"" if source.has_sender else HEAD_KEY)
@@ -166,7 +165,7 @@ class Collector:
         copy, self._watches[name] = self._copies[name], self._group
         copy.source = source
         copy.changes += 1
-        self._workers.request(copy)
+        return copy
 
     def _path(self, keyspace: str) -> Path:
         return Path(self._bridge.location, f"{keyspace.removeprefix(self._prefix)}.db")
@@ -176,6 +175,20 @@ class Collector:
             copy.is_written = True
             copy.changes += 1
             self._workers.request(copy)
+
+    def _sweep(self) -> None:
+        """Look at the next few files, and give a turn to each that another program has changed."""
+        self._unswept = self._unswept or deque(self._copies.values())
+        count = max(limits.SWEPT_COPIES_MIN, math.ceil(len(self._copies) * limits.TICK_S / limits.SWEEP_S))
+        for copy in [self._unswept.popleft() for _ in range(min(count, len(self._unswept)))]:
+            if copy.is_open and not self._workers.has(copy):
+                self._is_unchanged(copy, copy.outcome)
+
+    def _is_unchanged(self, copy: CollectedCopy, outcome: Outcome) -> bool:
+        """Return whether the file is as its last turn has left it. If it is not, request another turn."""
+        if not (is_unchanged := copy.signature() == outcome.signature):
+            self._workers.request(copy)
+        return is_unchanged
 
     def _request_gap_search(self, now_s: float) -> None:
         """Have the next log searched for a gap. That reads the whole log, so all copies share one rate."""
@@ -208,7 +221,7 @@ class Collector:
         if not request.data.startswith(COPIES_AFTER):
             return answer
         if not (after := request.data.removeprefix(COPIES_AFTER).decode(errors="replace")):
-            self._survey()
+            self._survey()  # no keyspace that exists may be missing from the answer
         names = sorted(name for name in self._listed if name > after)
         rows, size = list[Report](), 0
         for name in names[: limits.PAGE_COPIES_MAX]:
@@ -224,7 +237,7 @@ class Collector:
         if name in self._watches:
             copy = self._copies[name]
             outcome, transfer = copy.outcome, copy.transfer
-            is_unchanged = outcome.signature == copy.signature()
+            is_unchanged = outcome.total is None or self._is_unchanged(copy, outcome)
             is_informed = self._watches[name].is_open and outcome.changes == copy.changes
             row |= {
                 "pages": outcome.pages,
