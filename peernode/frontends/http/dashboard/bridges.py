@@ -30,6 +30,7 @@ from ....bridge_reports import (
     decode_report,
     refreshed,
     reports_agree,
+    subtotals_request,
     topic_of,
     unreadable_report_doubt,
 )
@@ -118,7 +119,11 @@ async def _compare_directories(api: Api, request: HttpRequest, group: list[Repor
     running = [it for it in group if it["gone_ms"] is None]
     if running and not metered_names(api):
         await _confirm(api, request, running)
-    newest_ms = max(map(_changed_ms, group))
+    for report in running:
+        if "subdirectory" in report and report.get("equal"):
+            report["version"] = "current"
+    group = [it for it in group if "subdirectory" not in it]
+    newest_ms = max(map(_changed_ms, group), default=0)
     newest = [it for it in group if _changed_ms(it) == newest_ms and _is_settled(it)]
     totals = {it["total"] for it in [it for it in newest if it["gone_ms"] is None] or newest}
     for report in group:
@@ -145,7 +150,8 @@ async def _confirm(api: Api, request: HttpRequest, group: list[Report]) -> None:
     current, doubts = group, [OLD_BRIDGE_MESSAGE]
     if all(it.get("responds") for it in group):
         try:
-            replies = await _request_reports(api, request, "files", topic_of(group[0]["keyspace"]))
+            data = subtotals_request(it.get("subdirectory", "") for it in group)
+            replies = await _request_reports(api, request, "files", topic_of(group[0]["keyspace"]), data)
         except HttpError as problem:
             doubts = [problem.error.message]
         else:
@@ -157,8 +163,10 @@ async def _confirm(api: Api, request: HttpRequest, group: list[Report]) -> None:
         report.update(update | verdict | own | {"version": None, "gone_ms": None})
 
 
-async def _request_reports(api: Api, request: HttpRequest, kind: str, topic: str) -> list[Report]:
-    params = {"topic": topic, "timeout_ms": PEER_REPORT_TIMEOUT_MS}
+async def _request_reports(
+    api: Api, request: HttpRequest, kind: str, topic: str, data: bytes = b""
+) -> list[Report]:
+    params = {"topic": topic, "data": data, "timeout_ms": PEER_REPORT_TIMEOUT_MS}
     replies = (await call_for(api, request, "event.request", params))["replies"]
     return decode_replies(kind, ((it["origin"], it.get("data")) for it in replies))
 
