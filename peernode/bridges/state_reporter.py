@@ -28,6 +28,8 @@ class StateReporter:
         """Set by a bridge that is stopping, if its last look has found nothing unsent."""
         self.asked_s = -math.inf
         """When the latest question arrived."""
+        self.connections = 0
+        """Rises whenever the daemon may have forgotten this bridge. Before version 0.6, that is at each call."""
         self._question: int | None = None
         self._answered, self._unsent = 0, ""
         self._sent: dict[str, object] = {}
@@ -73,5 +75,6 @@ class StateReporter:
         except PeernodeError as error:
             if error.code != "unknown_method":  # a daemon of version 0.5 or earlier
                 raise
-            return None
+            response = {}
+        self.connections += not response.get("is_known")
         return response.get("question")

@@ -54,7 +54,10 @@ class BridgeState(Params, frozen=True):
 
 
 class BridgeQuestion(TypedDict):
+    """`is_known` is false in the first response on a connection, which then lacks its heartbeat and its report."""
+
     question: int | None
+    is_known: bool
 
 
 class BridgeDismiss(Params, frozen=True):
@@ -68,6 +71,7 @@ class Dismissed(TypedDict):
 def state(api: Api, params: BridgeState, respond: Responder[BridgeQuestion], sink: NotificationSink) -> None:
     """Record the state of a bridge, and tell it whether someone waits for its answer."""
     expected, questions = EXPECTED_BRIDGES.get(api), QUESTIONS.get(api)
+    is_known = sink in expected.running
     if params.exit:
         # On a member, the operator sees the error of a command that has never worked.
         is_harmless = params.is_retired or not expected.has_ever_started(params.bridge)
@@ -78,7 +82,7 @@ def state(api: Api, params: BridgeState, respond: Responder[BridgeQuestion], sin
         expected.note_running(
             sink, BridgeConnection(params.bridge, params.has_started, answered, params.unsent)
         )
-    respond({"question": questions.latest if questions.askers else None})
+    respond({"question": questions.latest if questions.askers else None, "is_known": is_known})
 
 
 def dismiss(api: Api, params: BridgeDismiss, respond: Responder[Dismissed]) -> None:

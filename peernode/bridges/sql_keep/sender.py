@@ -62,6 +62,10 @@ CONFIRMATION_DELAY_RANGE_S = 0.2, 300.0
 """The first and the longest pause between checks of whether another node holds an image. Each costs a round trip."""
 AUDIT_INTERVAL_S = 5.0
 """The shortest pause between two searches for damage in the stored log."""
+AUDIT_REST_RATIO = 10
+"""A sender reads its log again at a tenth of the rate of `SentStore.audit_rest_s`, to spare a small machine."""
+SETTLED_REST_S, CUT_OFF_REST_S = 30.0, 2.0
+"""The pause between steps while nothing changes: if the cluster has confirmed all, and if it is out of reach."""
 IMAGE_COST_RATIO = 4
 """A large change becomes a new image if the chunks that it touches are at most this many times its size."""
 
@@ -100,6 +104,8 @@ class Sender:
         self._published: Commit | FileHead | None = None
         self._step_s = self._matched_s = -math.inf
         """When the current step began, and when the last step began that found the file equal to `_published`."""
+        self.due_s = -math.inf
+        """Until then, `rest` can take the place of `step`, unless the file or the keyspace changes."""
 
     def close(self) -> None:
         self._spool.close()
@@ -110,17 +116,21 @@ class Sender:
         """What the operator should look at, although sending continues."""
         return self._succession.problems
 
+    def rest(self, now_s: float) -> None:
+        """Note that the file has just been looked at, so that the next commit can tell whether states were missed."""
+        if self._file.obstacle is None:
+            self._step_s = now_s
+        if self._published and self._published.total == self._file.checksums.total:
+            self._matched_s = self._step_s  # also while the daemon is down
+
     def step(self, now_s: float) -> str:
         """Publish the file's last snapshot. Return what it waits for, or "" if the cluster has it.
 
         Raises SendingRefused, NoSnapshot and the errors of the disk and the daemon. It is safe to call again after
         any of them.
         """
-        file = self._file
-        if file.obstacle is None:
-            self._step_s = now_s
-        if self._published and self._published.total == file.checksums.total:
-            self._matched_s = self._step_s  # also while the daemon is down
+        file, self.due_s = self._file, -math.inf
+        self.rest(now_s)
         if file.first_page and has_page_trailer(file.first_page):
             raise SendingRefused(
                 f"not sending, because the pages of {file.path.name} have checksums or are encrypted, "
@@ -131,7 +141,7 @@ class Sender:
             self._log = None
         if is_audit_due := now_s >= self._audit_due_s:
             self._log = self._log if self._store.audit() else None
-            self._audit_due_s = now_s + AUDIT_INTERVAL_S + self._store.audit_rest_s
+            self._audit_due_s = now_s + AUDIT_INTERVAL_S + AUDIT_REST_RATIO * self._store.audit_rest_s
         epochs = self._store.epochs()
         if not self._succession.check(epochs):
             return f"an application to write to {file.path.name}"
@@ -149,11 +159,20 @@ class Sender:
             self._succession.may_take_over = False
             self._published, self._matched_s = latest.head, self._step_s
             self._spool.close()
+            if self._confirmed_fence == latest.fence and self._has_seen_all(epochs):
+                self.due_s = min(now_s + SETTLED_REST_S, math.inf if is_audit_due else self._audit_due_s)
+            elif is_cut_off:
+                self.due_s = now_s + CUT_OFF_REST_S
             return ""
         if epochs and is_cut_off:
             self._spool.close()
+            self.due_s = now_s + CUT_OFF_REST_S
             return "a connection to another member"
         return self._publish(latest, epochs)
+
+    def _has_seen_all(self, epochs: list[Epoch]) -> bool:
+        """Return whether no epoch of a predecessor waits to be saved."""
+        return all(self._state.has_seen(it.fence, it.records) for it in epochs)
 
     def _open_log(self, epoch: Epoch | None) -> OpenLog | None:
         """Return the log that this process writes, if `epoch` has all of it."""

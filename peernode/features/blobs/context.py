@@ -24,7 +24,7 @@ from ...net.bulk_connection import BulkError
 from ...runtime.bulk import BulkTransport
 from ...runtime.data_dir import DataDir
 from ...runtime.data_loss_log import DataLossLog
-from ...runtime.time_and_random import Environment
+from ...runtime.time_and_random import Environment, sleep_aligned
 from .chunk_files import ChunkFiles
 from .chunk_holds import ChunkHolds
 from .disk import ChunkDisk
@@ -149,7 +149,7 @@ class BlobContext:
 
     async def abandon_silent_members(self) -> None:
         while True:
-            await trio.sleep(BLOB_POLL_S)
+            await sleep_aligned(BLOB_POLL_S)
             for scope, peer in self._requests.items():
                 if self._is_silent(peer):
                     scope.cancel()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from itertools import count
 
 import trio
 
@@ -13,6 +14,7 @@ from peernode.protocol.types import LinkId
 
 from ...api.api import Api, FeatureState
 from ...responses import NodeFinding
+from ...runtime.time_and_random import sleep_aligned
 from .link import LeafLink
 from .summary import (
     SUMMARY_BURST,
@@ -26,6 +28,8 @@ from .token_bucket import TokenBucket
 
 SUMMARY_CHECK_S = 2.0
 """How often a connected leaf checks whether its summary has changed, and a member its own description."""
+QUIET_CHECKS_MAX = 4
+"""A leaf without problems checks its health only in one of so many checks, unless a bridge's report has changed."""
 PATIENCE_S = (60.0, 3600.0)
 """How long a leaf stays with a member that reports trouble, at first and at most.
 
@@ -81,7 +85,7 @@ class SummaryReceiver(ChannelHandler):
 
     async def _announce_changes(self) -> None:
         while self._rates:
-            await trio.sleep(SUMMARY_CHECK_S)
+            await sleep_aligned(SUMMARY_CHECK_S)
             if (description := self._describe()) != self._description:
                 self._description = description
                 for link in SWITCHBOARD.get(self._api).links.values():
@@ -123,15 +127,21 @@ class SummarySender(ChannelHandler):
     async def _watch(self, link: LeafLink) -> None:
         schedule = SummarySchedule(is_metered=self._api.node.record.is_metered)
         jitter, well_s = self._api.runtime.environment.random().uniform(0.5, 1), trio.current_time()
-        while True:
-            await trio.sleep(SUMMARY_CHECK_S)
+        quiet_reports: list[bytes | None] | None = None
+        await trio.sleep(SUMMARY_CHECK_S)
+        for check in count():
             if link.end is not None:
                 return
-            current = summarize(self._api, list(self._check_health(self._api)))
-            if summary := schedule.take(current, now_s := trio.current_time()):
-                link.send(self._channel, summary)
+            reports = [entry.value for _, entry in self._api.store.queries.ephemeral_entries()]
+            now_s = trio.current_time()
+            if reports != quiet_reports or not check % QUIET_CHECKS_MAX:
+                current = summarize(self._api, list(self._check_health(self._api)))
+                quiet_reports = None if current.problems else reports
+                if summary := schedule.take(current, now_s):
+                    link.send(self._channel, summary)
             if not self._notes.member_trouble:
                 self._patience_s, well_s = PATIENCE_S[0], now_s
             elif now_s >= well_s + jitter * self._patience_s:  # the dialer tries the other members first
                 self._patience_s = min(2 * self._patience_s, PATIENCE_S[1])
                 link.close(None, f"the member {self._notes.member_trouble}")
+            await sleep_aligned(SUMMARY_CHECK_S)

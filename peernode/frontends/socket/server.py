@@ -27,7 +27,7 @@ from .connection import SocketConnection
 from .connection_registry import ClientRegistry
 from .rpc import connection_error, encode
 
-SOCKET_CHECK_INTERVAL_S = 1.0
+SOCKET_CHECK_INTERVAL_S = 2.0
 
 RestoreListener = Callable[[], socket.socket | None]
 """A function that returns a new listening socket if the socket file was removed, and otherwise None."""

@@ -194,5 +194,6 @@ def test_a_power_cut_takes_nothing_that_was_sent(daemons, tmp_path, mode, log):
             os.kill(sender, signal.SIGKILL)
             tracer.wait()
     calls = trace.read_text()[earlier:]
+    calls = calls.rpartition("image/")[2]  # the sale may begin an epoch that inherits the log
     synced = re.findall(r"fsync\(\d+<.*/(.*?)>", calls[: re.search(r"kv\.put.*log/", calls).start()])
     assert synced == [log, "till.db", "till", "state"]

@@ -7,27 +7,23 @@ from __future__ import annotations
 
 import errno
 import os
-import select
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 from inotify_simple import INotify, flags
 
+from ...inotify_listener import ENTRY_EVENTS, InotifyListener
 from ..ignore.rules import TEMP_PREFIX, IgnoreRules
 from ..path_versions import StatSignature
 from .directory_io import MISSING_PATH_ERRNOS, SyncedDirectory, signature_of
 from .read_only import real_mode
 from .staged_file import STAGED_PREFIX
 
-ENTRY_EVENTS = flags.CREATE | flags.DELETE | flags.MOVED_FROM | flags.MOVED_TO
 RESCAN_EVENTS = flags.Q_OVERFLOW | flags.UNMOUNT | flags.DELETE_SELF | flags.MOVE_SELF
 WATCHED_EVENTS = (
     ENTRY_EVENTS | flags.MODIFY | flags.ATTRIB | flags.CLOSE_WRITE | flags.DELETE_SELF | flags.MOVE_SELF
 )
-COALESCE_MS = 20
-"""How long inotify events accumulate before they are read, since every write to a file produces one."""
 
 
 class FileWatcher:
@@ -47,11 +43,9 @@ class FileWatcher:
         self._lock = threading.Lock()
         self._inotify: INotify | None = None
         try:
-            self._inotify = INotify()
+            self._inotify = InotifyListener(self._on_events).inotify
         except (OSError, AttributeError):
             self.inotify_error = "inotify is unavailable (check fs.inotify.max_user_instances)"
-        else:
-            threading.Thread(target=self._listen, args=(self._inotify,), daemon=True).start()
 
     def walk(self, ignore_rules: IgnoreRules) -> Iterator[tuple[bytes, StatSignature]]:
         """Yield all paths that are synchronized, and renew the watches and `unreadable`."""
@@ -102,14 +96,9 @@ class FileWatcher:
                     elif prefix is not None and name and not name.startswith(TEMP_PREFIX):
                         self.changed_paths.add(prefix + name)
 
-    def _listen(self, inotify: INotify) -> None:
-        readable = select.poll()
-        readable.register(inotify, select.POLLIN)
-        while True:
-            readable.poll()
-            time.sleep(COALESCE_MS / 1000)
-            self.collect()
-            self._wake()
+    def _on_events(self, _: INotify) -> None:
+        self.collect()
+        self._wake()
 
 
 def walk(

@@ -45,8 +45,8 @@ LASTING_S = 1.0
 SCANNED_TWICE_BYTES_MAX = 16 << 20
 """A larger file is not scanned twice, because waiting for its stamp to settle takes less time."""
 RETRY_S = 0.01
-AUDIT_PAGES = 64
-"""The number of pages that one call of `PassiveFile.audit` verifies against their checksums."""
+AUDIT_BYTES = 256 << 10
+"""The size of the pages that one call of `PassiveFile.audit` verifies against their checksums."""
 
 
 class PassiveFile:
@@ -158,7 +158,7 @@ class PassiveFile:
     def audit(self) -> None:
         """Read the next few pages, so that `refresh` finds changes that have left no trace in the timestamps."""
         start = self._audited if self._audited < self.page_count else 0
-        self._audited = min(start + AUDIT_PAGES, self.page_count)
+        self._audited = min(start + AUDIT_BYTES // max(self.page_bytes, min(PAGE_SIZES)), self.page_count)
         with suppress(NoSnapshot, PermissionError):
             for number in range(start + 1, self._audited + 1):
                 self._read_from_disk(number)

@@ -85,6 +85,11 @@ class WalHolder:
         return self._process is not None
 
     @property
+    def is_active(self) -> bool:
+        """Whether `update` must be called often, although the database may be idle."""
+        return self.is_holding or self._monitor.is_started
+
+    @property
     def awaits_snapshot(self) -> bool:
         """Whether a connection is being kept, even through pauses, for a snapshot that has not been sent yet."""
         return self.is_holding and not self._has_told
