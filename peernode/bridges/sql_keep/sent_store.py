@@ -239,11 +239,11 @@ class SentStore(PageStore):
     def lasting_gap(self, now_s: float) -> str:
         """Return a `gap` that was found twice in a row, and so is no mere reordering. This is rate-limited."""
         if now_s >= self._gap_due_s:
-            self._gaps = self._gaps[1], self._look_for_gap(now_s)
+            self._gaps = self._gaps[1], self.look_for_gap(now_s)
             self._gap_due_s = now_s + self.audit_rest_s + (GAP_LASTING_S if self._gaps[1] else GAP_INTERVAL_S)
         return self._gaps[0] if self._gaps[0] == self._gaps[1] else ""
 
-    def _look_for_gap(self, now_s: float) -> str:
+    def look_for_gap(self, now_s: float) -> str:
         """Return `gap` if that is cheap, overdue or suggested by a probe. Skipped records are then audited too."""
         self._scanned_s = now_s if self._scanned_s is None else self._scanned_s
         is_due = now_s >= self._scanned_s + min(LONG_LOG_REST_RATIO * self.audit_rest_s, LONG_LOG_REST_S_MAX)
