@@ -45,6 +45,8 @@ REPORT_INTERVAL_S = 0.25
 """The minimum interval between two status reports."""
 REPORT_REFRESH_S = 2.0
 """The interval between heartbeats, and between checks that restore a report lost with its connection."""
+LEAF_REFRESH_S = 10.0
+"""That interval on a leaf. Only a new connection loses them there, and the response to `bridge.state` shows that."""
 RESPONSE_TIMEOUT_S = 3.0
 """How long a status command waits for the bridges, and for the voters of each keyspace."""
 RETRY_DELAY_S = 0.2
@@ -130,7 +132,7 @@ class Bridge:
         self._heartbeat: tuple[list[str], float] = [], -math.inf
         """The problems in the last heartbeat, and when it was sent."""
         self.is_read_only, self.may_report = is_read_only, True
-        self.is_on_leaf = False
+        self.is_on_leaf, self._connections = False, 0
         self._role = RECEIVES if is_read_only else role
         self._place = location if location.startswith("/") else without_passwords(location)
         names = {"kind": kind, "place": self._place, "keyspace": keyspace, "role": self._role}
@@ -255,11 +257,18 @@ class Bridge:
             "it continues when you have removed the cause"
         ]
 
+    @property
+    def _refresh_s(self) -> float:
+        return LEAF_REFRESH_S if self.is_on_leaf else REPORT_REFRESH_S
+
     def _send_heartbeat(self, problems: list[str]) -> None:
         """Tell the daemon that this bridge is running, and which problems `health` should show for it."""
         self.state.send()
+        if self._connections != self.state.connections:
+            self._connections = self.state.connections
+            self._heartbeat, self._reported_s = ([], -math.inf), -math.inf
         sent, sent_s = self._heartbeat
-        if problems == sent and time.monotonic() < sent_s + REPORT_REFRESH_S:
+        if problems == sent and time.monotonic() < sent_s + self._refresh_s:
             return
         try:
             self.node.call(
@@ -376,7 +385,7 @@ class Bridge:
             return
         report, now_s = json.loads(value), time.monotonic()
         is_due = self._pacer.is_due(report, now_s)
-        if value == self._reported and now_s < self._reported_s + REPORT_REFRESH_S:
+        if value == self._reported and now_s < self._reported_s + self._refresh_s:
             return
         self._reported_s = now_s
         stored = None if is_due else self.node.get(self._key, keyspace=REPORTS_KEYSPACE)

@@ -5,14 +5,16 @@ reports.
 from __future__ import annotations
 
 import json
+import threading
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
 from ...bridge_reports import KEEP_TOPIC as TOPIC
 from ...bridge_reports import SENDS, WRITER_ROLES, Report, refreshed
-from ...client import Client, PeernodeError
+from ...client import Client, Event, PeernodeError
 from ..cluster_clock import ClusterClock
-from ..main_loop import RESPONSE_TIMEOUT_S, request_reports, survey_reports
+from ..main_loop import RESPONSE_TIMEOUT_S, Bridge, request_reports, survey_reports
 from ..replica_freshness import leaf_doubts
 from .page_checksums import FileHead
 from .sent_store import SentStore, open_page_store
@@ -22,22 +24,32 @@ COPIES_AFTER = b"copies after "
 """A request that begins with this asks each collector for the copies whose keyspaces sort after the rest of it."""
 PAGES_MAX = 256
 """The replies that are read from one collector."""
+REQUESTS_MAX = 64
+"""The status requests that wait for a busy bridge. Older ones are dropped."""
 
 
 class SqlStatusResponder:
-    """Serves `sql status` requests within one `sql keep` bridge."""
+    """Serves `sql status` requests within one `sql keep` bridge. A thread receives them, and wakes the bridge."""
 
-    def __init__(self, node: Client) -> None:
-        self._requests = node.subscribe(TOPIC, answers=True)
+    def __init__(self, bridge: Bridge) -> None:
+        self._bridge, self._queue = bridge, deque[Event](maxlen=REQUESTS_MAX)
+        self._requests = bridge.node.subscribe(TOPIC, answers=True)
+        threading.Thread(target=self._listen, daemon=True).start()
 
     def close(self) -> None:
         self._requests.close()
 
     def respond(self, report: Callable[[], Report]) -> None:
         """Respond to all queued status requests. `report` is called for each one, and must reread the file."""
-        while (request := self._requests.hear(0)) is not None:
+        for _ in range(len(self._queue)):
             with suppress(PeernodeError):  # the caller has stopped waiting
-                self._requests.reply(request, json.dumps(report()).encode())
+                self._requests.reply(self._queue.popleft(), json.dumps(report()).encode())
+
+    def _listen(self) -> None:
+        with suppress(PeernodeError):  # the subscription is closed, or the user has lost its login
+            for request in self._requests:
+                self._queue.append(request)
+                self._bridge.wake()
 
 
 def statuses(node: Client) -> list[Report]:

@@ -14,15 +14,17 @@ from ...bridge_reports import RECEIVES, SENDS, Report
 from ...client import Changes, PeernodeError
 from ...text.progress import ProgressBar
 from ..database_lock import locked_for_sending
-from ..main_loop import Bridge, invalid_error, read_reports, shortened
+from ..main_loop import REPORT_REFRESH_S, Bridge, invalid_error, read_reports, shortened
 from ..replica_freshness import is_behind
 from .database import SqliteFile
 from .failover import exclusive_use
+from .keyspace_watcher import KeyspaceWatcher
 from .page_checksums import READ_ONLY_MODE, FileHead, flags_of
 from .page_store import PageStore
 from .passive.obstacles import NoSnapshot, Obstacle
 from .passive.reader import PassiveFile
 from .passive.wal_holder import WalHolder
+from .passive.write_watcher import WriteWatcher
 from .preconditions import check_file_system, check_size
 from .reporter import Reporter
 from .sender import Sender
@@ -34,13 +36,15 @@ from .tamper_detection import FileTampered
 from .transfer import Transfer, TransferCancelled
 
 POLL_S = 0.05
-"""The interval at which a sender looks for new commits, and at which a copy answers `sql status`."""
+"""The least interval at which a sender looks for new commits, and that at which a copy answers `sql status`."""
 BUSY_POLL_S = 0.01
 """The interval at which a sender looks for a pause once a write has kept it from reading."""
 LAST_READ_S = 1.0
 """How long a sender that is being stopped tries to read the last commit."""
 CHECK_INTERVAL_S = 0.5
-"""How often both roles read the local node's keys, and a sender audits its file, even without a known change."""
+"""How often a copy, and a sender that waits for something, read the local node's keys."""
+FILE_AUDIT_INTERVAL_S = 5.0
+"""How often a sender verifies the next few pages of its file."""
 BEHIND_LOGGED_S, BEHIND_WARNING_S = 2.0, 30.0
 """How long a sender's changes wait before it logs why, and before it reports that as a problem."""
 
@@ -128,9 +132,12 @@ class SendingLoop:
         store = SentStore(bridge.node, bridge.keyspace)
         self._sender = Sender(bridge, file, store, SystemRandom(), may_take_over=may_take_over)
         self._holder = WalHolder(file.path)
+        self._writes = WriteWatcher(file.path, bridge.wake)
+        self._keys = KeyspaceWatcher(bridge)
         self._reporter = Reporter(bridge, file, bar, self._describe, stores_version=False)
         self._has_keyspace = self._has_started = False
-        self._due_s, self._current_s = 0.0, time.monotonic()
+        self._due_s, self._audit_due_s, self._current_s = 0.0, 0.0, time.monotonic()
+        self._report_due_s = 0.0
         self._stepped_total: int | None = None
         """The checksum of the snapshot that the last step of the sender has dealt with."""
         self._awaited: str | Obstacle | None = ""
@@ -140,20 +147,41 @@ class SendingLoop:
     def run(self) -> None:
         with (
             closing(self._reporter),
+            closing(self._writes),
+            closing(self._keys),
             closing(self._holder),
             closing(self._sender),
             suppress(TransferCancelled),
         ):
             while not self._bridge.is_stopped:
+                self._writes.renew()
                 with self._bridge.tolerating(OSError), self._bridge.state.answering(self._unsent):
                     self._step()
-                with self._bridge.tolerating():
-                    self._reporter.publish()
-                self._bridge.wait(BUSY_POLL_S if self._file.awaits_pause else POLL_S)
+                self._report_if_due()
+                self._pause()
             with suppress(OSError, NoSnapshot, PeernodeError):
                 if self._has_keyspace and self._file.await_snapshot(LAST_READ_S):
                     awaited = self._sender.step(time.monotonic())
                     self._bridge.state.is_drained = not (awaited and self._file.has_data)
+
+    def _report_if_due(self) -> None:
+        if time.monotonic() >= self._report_due_s:
+            with self._bridge.tolerating():
+                self._reporter.publish()
+                if not self._bridge.is_report_deferred:
+                    self._report_due_s = time.monotonic() + REPORT_REFRESH_S
+
+    def _pause(self) -> None:
+        """Wait for the next look. However often the application writes, it is not due before `POLL_S`."""
+        file, began_s = self._file, time.monotonic()
+        if file.obstacle == Obstacle.BUSY or self._awaited == Obstacle.BUSY or self._holder.is_active:
+            self._writes.note_activity()
+        shortest_s = BUSY_POLL_S if file.awaits_pause else POLL_S
+        self._bridge.wait(pause_s := BUSY_POLL_S if file.awaits_pause else self._writes.pause_s)
+        if time.monotonic() < began_s + pause_s or file.obstacle:  # a status request may have ended the wait
+            self._report_due_s = 0.0
+        if (rest_s := began_s + shortest_s - time.monotonic()) > 0:
+            time.sleep(rest_s)
 
     def _unsent(self) -> str:
         """Return why the step that has just ended has not published the file's last commit, or ""."""
@@ -171,17 +199,22 @@ class SendingLoop:
             self._has_keyspace = True
         if is_due := time.monotonic() >= self._due_s:
             self._due_s = time.monotonic() + CHECK_INTERVAL_S
-        if is_due and file.obstacle is None:
+        if time.monotonic() >= self._audit_due_s and file.obstacle is None:
+            self._audit_due_s = time.monotonic() + FILE_AUDIT_INTERVAL_S
             file.audit()
         file.refresh()
+        self._sender.rest(time.monotonic())
+        is_due = is_due and (
+            self._keys.has_changed() or file.is_suspect or time.monotonic() >= self._sender.due_s
+        )
+        if is_changed := file.has_snapshot and file.checksums.total != self._stepped_total:
+            self._writes.note_activity()
         if file.obstacle == Obstacle.NO_DATABASE and not self._has_started:
             raise invalid_error(f"{file.path} is not a SQLite database", file.obstacle.remedy(file.path.name))
         is_asked = self._bridge.state.is_asked
         is_retry = file.obstacle is None and self._awaited == Obstacle.BUSY
         try:
-            if file.has_snapshot and (
-                is_due or is_retry or is_asked or file.checksums.total != self._stepped_total
-            ):
+            if file.has_snapshot and (is_due or is_retry or is_asked or is_changed):
                 self._stepped_total = file.checksums.total
                 self._send()
         finally:
@@ -190,7 +223,7 @@ class SendingLoop:
             self._note_progress(self._awaited or file.obstacle or "")
 
     def _send(self) -> None:
-        bridge, self._awaited = self._bridge, None
+        bridge, self._awaited, self._report_due_s = self._bridge, None, 0.0
         try:
             self._awaited = self._sender.step(time.monotonic())
         except NoSnapshot as overwritten:

@@ -71,7 +71,7 @@ class Reporter:
     def _respond(self, stored: Callable[[], Report], current: Callable[[], Report]) -> None:
         if isinstance(self._file, SqliteFile):
             restore_lock_file(self._file.path)
-        self._responder = self._responder or SqlStatusResponder(self._bridge.node)
+        self._responder = self._responder or SqlStatusResponder(self._bridge)
         self._bridge.report(stored)
         self._responder.respond(current)
 
