@@ -1,9 +1,9 @@
 """The machines of the recipe, and its commands as the page has them.
 
-Each machine has a network namespace, and private mounts over /etc/hosts and /etc/systemd/system. Its /srv is a
-directory of the test. These programs are stand-ins: `systemctl` (see systemctl.py), `mail`, which appends its subject
-to a file, and `pip`, which makes a dummy wheel and installs nothing. A power cut kills processes, but does not
-lose unsynced writes, which is the subject of tests/sim/power_loss.
+Each machine has a network namespace, and private mounts over /etc/hosts, /etc/systemd/system and /srv, so the
+recipe's scripts run unchanged. These programs are stand-ins: `systemctl` (see systemctl.py), `mail`, which appends
+its subject to a file, and `pip`, which makes a dummy wheel and installs nothing. A power cut kills processes, but
+does not lose unsynced writes, which is the subject of tests/sim/power_loss.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from random import Random
 
-from peernode.cli.commands.leaf import leaf_row
+from peernode.bridges.main_loop import survey_reports
+from peernode.cli.commands.leaf import confirm_equality, leaf_row
 from peernode.cli.leaf_list import all_leaves
 from peernode.client import Client
 
@@ -41,7 +42,10 @@ PROGRAMS = {
         install) for wheel; do :; done; cp "$wheel" "$root/opt/installed" ;;
     esac""",
 }
-MOUNTS = 'mount -n --bind "$1" /etc/hosts && mount -n --bind "$2" /etc/systemd/system && exec sh -ec "$3"'
+MOUNTS = (
+    'mount -n --bind "$1" /etc/hosts && mount -n --bind units /etc/systemd/system && mount -n --bind srv /srv '
+    '&& exec sh -ec "$2"'
+)
 SCHEMA = """
     CREATE TABLE sale (id INTEGER PRIMARY KEY AUTOINCREMENT, receipt, at, total);
     CREATE INDEX sale_at ON sale (at);
@@ -53,9 +57,9 @@ SCHEMA = """
 class Recipe:
     """The commands of the page's `sh` blocks, by the first word of their heading."""
 
-    def __init__(self) -> None:
+    def __init__(self, page: Path = PAGE) -> None:
         self._blocks: dict[str, list[str]] = {}
-        for section in PAGE.read_text().split("\n## ")[1:]:
+        for section in page.read_text().split("\n## ")[1:]:
             self._blocks[section.split()[0].rstrip(".")] = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
 
     def commands(self, step: str, block: int = 0) -> list[str]:
@@ -103,20 +107,10 @@ class Box:
         self._chain.used.add(command)
         for old, new in (replacing or {}).items():
             command = command.replace(old, new)
-        # Services work in the directory of this shell, so relative paths also suit the commands sent to a shop.
-        command = command.replace("/srv/", "srv/").replace("/opt/peernode/bin/", "")
-        variables = {"HOME": str(self.root), "PATH": f"{self.root}/bin:{os.environ['PATH']}"}
+        command = command.replace("/opt/peernode/bin/", "")
+        variables = {"HOME": str(self.root), "PATH": f"{self.root}/bin:{PAGE.parent}:{os.environ['PATH']}"}
         return subprocess.run(
-            [
-                *self.host.prefix,
-                "sh",
-                "-c",
-                MOUNTS,
-                "sh",
-                self._chain.hosts_file,
-                self.root / "units",
-                command,
-            ],
+            [*self.host.prefix, "sh", "-c", MOUNTS, "sh", self._chain.hosts_file, command],
             cwd=self.root,
             env=environment(self.root / "home") | variables,
             stdin=subprocess.DEVNULL,
@@ -139,6 +133,9 @@ class Box:
             "nft 'flush chain ip router through; add rule ip router through ct state established,related accept; "
             "add rule ip router through iifname != eth0 ct state new accept'"
         )
+
+    def total(self) -> int:
+        return query(self.till, "SELECT sum(total) FROM sale")[0][0]
 
     def sell(self, count: int) -> None:
         """Commit sales of three items each, in one transaction."""
@@ -174,13 +171,18 @@ class Chain:
 
     def add_shop(self, name: str, sales: int) -> Box:
         """Follow step 1 for a shop whose till has this many sales already."""
+        shop = self.new_shop(name, sales)
+        ticket = self.server.run(*self.recipe.commands("1"), replacing={"shop17": name}).strip()
+        shop.run(*self.recipe.commands("1", 1), replacing={"shop17": name, "TICKET": ticket})
+        return shop
+
+    def new_shop(self, name: str, sales: int) -> Box:
+        """Return a machine that has a till, and has not joined."""
         shop = self.new_box(name)
         shop.till.parent.mkdir()
         with closing(sqlite3.connect(shop.till)) as till:
             till.executescript(SCHEMA)
         shop.sell(sales)
-        ticket = self.server.run(*self.recipe.commands("1"), replacing={"shop17": name}).strip()
-        shop.run(*self.recipe.commands("1", 1), replacing={"shop17": name, "TICKET": ticket})
         return shop
 
     def push_prices(self, text: str) -> None:
@@ -192,8 +194,11 @@ class Chain:
         with Client(self.server.root / "home/dev/server/sock", timeout_s=DEADLINE_S) as node:
 
             def is_listed() -> bool:
-                rows = (leaf_row(it, 0) for it in all_leaves(node) if it["user"] == shop.name)
-                line = " ".join(next(rows, ())).replace(str(shop.root), "")
+                reports = survey_reports(node, "files")[0]
+                confirm_equality(
+                    node, leaves := [it for it in all_leaves(node) if it["user"] == shop.name], reports
+                )
+                line = " ".join(leaf_row(leaves[0], 0)) if leaves else ""
                 return all(it in line for it in texts)
 
             with explained(lambda: str(list(all_leaves(node)))):
@@ -211,16 +216,29 @@ class Chain:
             lambda: query(self.copy_of(shop), "SELECT * FROM sale") == expected, 2 * DEADLINE_S, "the sales"
         )
 
+    def await_total(self, total: float, *doubts: str) -> None:
+        """Wait until `total-sales` prints this total, and has exactly these lines about shops."""
+        expected, seen = (8 if doubts else 0, f"{total:.2f}\n", [*doubts]), []
+
+        def is_printed() -> bool:
+            done = self.server.attempt(self.recipe.commands("4")[1])
+            seen.append((done.returncode, done.stdout, done.stderr.splitlines()))
+            return seen[-1] == expected
+
+        with explained(lambda: f"{seen[-1:]} is not {expected}"):
+            wait_until(is_printed, 2 * DEADLINE_S, "the total")
+
     def mail(self) -> list[str]:
         return text_of(self.server.root / "mail").splitlines()
 
 
 @contextmanager
-def chain_in(net: Internet, directory: Path) -> Iterator[Chain]:
+def chain_in(net: Internet, directory: Path, *, is_set_up: bool = True) -> Iterator[Chain]:
     """Yield a chain without shops. At the end, kill all services. Their logs stay beside their units."""
     chain = Chain(net, directory)
     try:
-        chain.server.run(*chain.recipe.commands("Set"))
+        if is_set_up:
+            chain.server.run(*chain.recipe.commands("Set"))
         yield chain
     finally:
         for box in chain.boxes:

@@ -1,10 +1,10 @@
 """A stand-in for `systemctl`, because the machines of these tests have no systemd.
 
-    systemctl.py STATE_DIRECTORY enable [--now] | restart | boot | power-cut | list [UNIT...]
+    systemctl.py STATE_DIRECTORY VERB [--now] [UNIT...]
 
 It runs a unit's `ExecStart` with its `Environment`, `EnvironmentFile` and `WorkingDirectory`, and waits for readiness
 if it has `Type=notify`. It ignores all other settings. In particular it restarts nothing by itself, so a service that
-exits stays down. The verbs `boot`, `power-cut` and `list` are its own.
+exits stays down. It knows `enable`, `disable` and `restart`. The verbs `boot`, `power-cut` and `list` are its own.
 """
 
 from __future__ import annotations
@@ -97,13 +97,15 @@ def main(state: Path, verb: str, *arguments: str) -> None:
         if "*" not in pattern and not any(it.name == pattern for it in units):
             sys.exit(f"Unit {pattern}.service not found.")
     selected = [it for it in units if any(fnmatch(it.name, pattern) for pattern in patterns)]
-    stop_signals = {"restart": signal.SIGTERM, "power-cut": signal.SIGKILL}
+    stop_signals = {"restart": signal.SIGTERM, "disable": signal.SIGTERM, "power-cut": signal.SIGKILL}
     for unit in reversed(selected) if verb in stop_signals else ():
         unit.stop(stop_signals[verb])
     for unit in selected:
         if verb == "enable":
             unit.enabled.touch()
-        if verb == "restart" or "--now" in arguments or (verb == "boot" and unit.enabled.exists()):
+        if verb == "disable":
+            unit.enabled.unlink(missing_ok=True)
+        elif verb == "restart" or "--now" in arguments or (verb == "boot" and unit.enabled.exists()):
             unit.start()
         if verb == "list":
             print(unit.name, unit.pid or 0)

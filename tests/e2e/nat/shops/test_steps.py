@@ -21,9 +21,9 @@ TILL_UNIT = "[Service]\nExecStart=/bin/true\n"
 
 @pytest.mark.fast
 def test_page_is_short() -> None:
-    """Adding a shop takes at most five commands on each side."""
-    assert [len(Recipe().commands("1", side)) for side in (0, 1)] == [5, 5]
-    assert len(PAGE.read_text().split()) <= 1300
+    """Adding a shop takes one command on each side."""
+    assert [len(Recipe().commands("1", side)) for side in (0, 1)] == [1, 1]
+    assert len(PAGE.read_text().split()) <= 1400
 
 
 @pytest.mark.sampled(0)
@@ -38,7 +38,9 @@ def test_owner_follows_the_page(chain: Chain) -> None:
     upgrade(chain, first, second)
     undo_mistakes(chain, first)
     first = replace_a_stolen_box(chain, first)
+    closed = close_a_shop(chain, first, second)
     replace_the_server(chain, first, second)
+    chain.await_total(first.total() + second.total() + closed.total())
 
     assert chain.recipe.all_commands() - chain.used == set()
     for box in (chain.server, first, second):
@@ -55,8 +57,9 @@ def distribute_files(chain: Chain, first: Box, second: Box) -> None:
         chain.await_listing(shop, SHARED)
         chain.await_sales(shop)
     wait_until(lambda: text_of(first.srv / "private/till.conf") == "pin of the card reader")
-    second.run("peernode get till.conf --keyspace private/shop17", code=7)
-    assert chain.server.run(*chain.recipe.commands("4")) == "100\n"
+    second.run("peernode get shop17/till.conf --keyspace private", code=7)
+    assert chain.server.run(chain.recipe.commands("4")[0]) == "100\n"
+    chain.await_total(first.total() + second.total())
 
 
 def run_a_command(chain: Chain, first: Box, second: Box) -> None:
@@ -146,15 +149,12 @@ def replace_a_stolen_box(chain: Chain, stolen: Box) -> Box:
     wait_until(lambda: chain.mail() == ["shop17 away"], what="the alert")
     chain.server.run(*chain.recipe.commands("9"))
 
-    _, add_user, _, _, invite = chain.recipe.commands("1")
-    *services, sender = chain.recipe.commands("1", 1)
-    ticket, new = chain.server.run(add_user, invite).strip(), chain.new_box("shop17")
+    ticket, new = chain.server.run(*chain.recipe.commands("1")).strip(), chain.new_box("shop17")
     new.router.run("tc qdisc add dev port0 root tbf rate 1mbit burst 8kb latency 400ms")
-    new.run(*services, *chain.recipe.commands("9", 1), replacing={"TICKET": ticket, "till:": "4242:4242"})
+    new.run(*chain.recipe.commands("9", 1), replacing={"TICKET": ticket, "till:": "4242:4242"})
     assert query(new.till, "SELECT * FROM sale") == query(stolen.till, "SELECT * FROM sale")
     new.router.run("tc qdisc del dev port0 root")
     new.run(SALE_AS_TILL)
-    new.run(sender)
     chain.await_sales(new)
     wait_until(lambda: text_of(new.srv / "private/till.conf") == "pin of the card reader")
 
@@ -167,10 +167,20 @@ def replace_a_stolen_box(chain: Chain, stolen: Box) -> Box:
     return new
 
 
+def close_a_shop(chain: Chain, *others: Box) -> Box:
+    """Step 10, for a third shop."""
+    shop = chain.add_shop("shop19", sales=5)
+    chain.await_listing(shop, SHARED, "sql keep /srv/till/till.db: idle")
+    chain.server.run(*chain.recipe.commands("10"), replacing={"shop17": shop.name})
+    shop.run("systemctl power-cut")
+    chain.await_total(sum(it.total() for it in (shop, *others)))
+    return shop
+
+
 def replace_the_server(chain: Chain, *shops: Box) -> None:
-    """Step 10. The new server has another address, and its backup lacks the last prices and sales."""
+    """Step 11. The new server has another address, and its backup lacks the last prices and sales."""
     old = chain.server
-    old.run(*chain.recipe.commands("10"))
+    old.run(*chain.recipe.commands("11"))
     chain.push_prices("tea,5\n")
     add_receipts(chain, shops[0])
     for shop in shops:
@@ -186,7 +196,7 @@ def replace_the_server(chain: Chain, *shops: Box) -> None:
         shutil.rmtree(old.root / directory)
         (old.root / directory).mkdir()
     old.host = chain.net.add_hub("hub2")
-    chain.server.run(*chain.recipe.commands("10", 1))
+    chain.server.run(*chain.recipe.commands("11", 1))
     wait_until(lambda: text_of(old.srv / "shared/prices.csv") == "tea,4\n", what="the saved prices")
     chain.push_prices("tea,5\n")
     chain.point_name_at(chain.server)
