@@ -47,6 +47,8 @@ from .policies import LWW
 from .shard_directory import NAME_PREFIX, PLACEMENT_PREFIX, PURGED_PREFIX, ShardDirectory
 from .voter_identity import VoterId
 
+LEAF_ROW_PREFIX = b"\0leaf-"
+"""The rows about leaves in the system keyspace. One is written for each upload, and the index needs none."""
 CONFLICT_IDS_SHOWN = 4
 """The maximum number of ids listed in the error about conflicting definitions of a keyspace.
 
@@ -107,10 +109,12 @@ class Keyspaces:
             return False
         if is_access_key(key):
             self.users.apply_entry(key, None)
-        return is_access_key(key) or key.startswith(b"\0leaf-")
+        return is_access_key(key) or key.startswith(LEAF_ROW_PREFIX)
 
     def apply_entry(self, key: bytes, value: bytes | None, timestamp: int = 0) -> None:
         """Update the index with the current value of a system keyspace key. None means a deleted key."""
+        if key.startswith(LEAF_ROW_PREFIX):
+            return  # a new `version` makes other components go through all keyspaces and all credentials
         self.version += 1
         if key.startswith(INTERNAL_KEY_PREFIX):
             self.epochs.apply_entry(key, value)
