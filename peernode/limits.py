@@ -457,7 +457,7 @@ SENT_LOG_BYTES_MIN = 64 << 10
 A full log is replaced by a new image.
 """
 SENT_LOG_RECORDS_MAX = 100_000
-"""Records in a sender's log, all of which a copy reads when it starts."""
+"""Records in a sender's log, all of which a new copy reads."""
 SENT_RECORD_BYTES_MAX = 192 << 10
 """The pages in one record of a sender's log. They fit into a value even if they do not compress."""
 SENT_PAGE_CACHE_BYTES = 4 << 20

@@ -53,6 +53,8 @@ WAL_FRAMES_MAX = 1000
 """A longer WAL is worth delaying new connections for. This is SQLite's default for `wal_autocheckpoint`."""
 SAMPLE_PAGES = 128
 """After a checkpoint, this many recently changed pages and this many others are compared with their checksums."""
+UNCACHED_FILE_BYTES_MAX = 32 << 20
+"""A larger file stays in the kernel's cache, because its readers would take long to load it again."""
 AUDIT_PAGES = 256
 """The number of pages that one call of `SqliteFile.audit` verifies against their checksums."""
 
@@ -92,7 +94,7 @@ class SqliteFile:
         """How often all pages had to be read again, because the WAL was reset before its commits were read."""
         self._recent: dict[int, None] = {}
         """The most recently changed pages. An older backup is most likely to differ in these."""
-        self._audited = 0
+        self._audited, self._is_uncached = 0, False
         self._fingerprints: dict[range, bytes] = {}
         """For the pages of each chunk, their `fingerprint` when the whole file was last read."""
         self._created: tuple[int, int] | None = None
@@ -205,8 +207,20 @@ class SqliteFile:
             with self.snapshot() as read:
                 start = self._audited if self._audited < len(self.checksums) else 0
                 self._audited = min(start + AUDIT_PAGES, len(self.checksums))
+                size = self.page_bytes
+                advise(self._file, "POSIX_FADV_WILLNEED", start * size, AUDIT_PAGES * size)
                 for number in range(start + 1, self._audited + 1):
                     self.verified(number, read(number))
+
+    def uncache(self) -> None:
+        """Drop a small file from the kernel's cache, and read it without readahead from now on.
+
+        Readahead caches a file in units of up to 2 MiB, and changing one page makes its whole unit dirty.
+        """
+        if not self._is_uncached and 0 < self.page_count * self.page_bytes <= UNCACHED_FILE_BYTES_MAX:
+            self._is_uncached = True
+            advise(self._file, "POSIX_FADV_DONTNEED")
+            advise(self._file, "POSIX_FADV_RANDOM")
 
     def assign_owner(self, owner: FileOwner | None) -> list[str]:
         """Chown a root-owned database file to `owner`, and give the WAL the same owner as the file.
@@ -453,6 +467,7 @@ class SqliteFile:
         self.page_count, self._created, self._frames = 0, None, PageMap()
         self.changed.clear()
         self._fingerprints.clear()
+        self._is_uncached = False
 
     def _connect(self) -> sqlite3.Connection:
         if self._connection is None:
@@ -602,3 +617,9 @@ class SqliteFile:
     def _current_signature(self) -> tuple[int, int]:
         status = os.fstat(self._file)
         return status.st_size, status.st_mtime_ns
+
+
+def advise(file: int, advice: str, offset: int = 0, size: int = 0) -> None:
+    """Give the kernel the advice with this name, if the platform has it. A size of 0 means the rest of the file."""
+    if hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(file, offset, size, getattr(os, advice))
