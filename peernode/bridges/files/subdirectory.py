@@ -11,7 +11,6 @@ import shlex
 import unicodedata
 
 from ...client import Client, Conflict, NotAllowed, NotFound, PeernodeError
-from ..main_loop import invalid_error
 from ..version_store import is_refusal_of_leaf
 from .path_versions import PATH_BYTES_MAX, is_safe_path, parents_of
 
@@ -55,10 +54,10 @@ def _require_slash(node: Client, keyspace: str, subdirectory: str) -> None:
         refusal = _refusal(node, keyspace, prefix_of(os.fsdecode(parent)) + b"\0")
         if refusal and not _refusal(node, keyspace, path):
             user = _user(refusal)
-            raise invalid_error(
+            raise NotAllowed(
                 f"a grant of {user} lacks the slash at the end of its prefix, so this leaf also receives every "
                 f"directory whose name begins with {os.fsdecode(path)}",
-                f"on a member, ungrant it (see: peernode user show {user}), and run: "
+                hint=f"on a member, ungrant it (see: peernode user show {user}), and run: "
                 f"peernode user grant {user} {_grant(keyspace, subdirectory)}",
             )
         path = parent

@@ -55,7 +55,10 @@ class FileSize(Size):
         return size
 
 
-def parse_subdirectory(_context: click.Context, _parameter: click.Parameter, text: str | None) -> str:
+def parse_subdirectory(context: click.Context, _parameter: click.Parameter, text: str | None) -> str:
+    """Check --subdirectory while the options are parsed, so that `service` also refuses a mistake."""
+    if text is not None and context.params.get("receive_only", True) is not True:
+        raise click.UsageError("--subdirectory needs --receive-only", context)
     try:
         return "" if text is None else normal_subdirectory(text)
     except ValueError as error:
@@ -85,7 +88,9 @@ def parse_subdirectory(_context: click.Context, _parameter: click.Parameter, tex
     default=f"{FILE_HISTORY_DEFAULT_S // 86400}d",
     help="Keep replaced and deleted versions for this long, for `files recover`. 0 keeps none.",
 )
-@click.option("--receive-only", is_flag=True, help="Apply the cluster's changes, and send none.")
+@click.option(
+    "--receive-only", is_flag=True, is_eager=True, help="Apply the cluster's changes, and send none."
+)
 @click.option(
     "--subdirectory",
     metavar="PATH",
@@ -118,8 +123,6 @@ def keep(
     peernode files /srv/www --receive-only
     peernode files /srv/private -k private --subdirectory shop17 --receive-only
     """
-    if subdirectory and not receive_only:
-        raise click.UsageError("--subdirectory needs --receive-only")
     if not folder.exists() and len(folder.parts) == 1:  # may be a mistyped subcommand
         raise invalid_error(
             f"the directory {folder} does not exist",

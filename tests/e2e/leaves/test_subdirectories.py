@@ -13,12 +13,23 @@ import pytest
 from ...soak.store_growth import tombstone_gc_prefix
 from ..bridges.files import contents
 from ..bridges.running import BridgeProcess
-from ..harness.leaves import start_leaf, values_of
+from ..harness.leaves import add_leaf, start_leaf, values_of
 from ..harness.patched_daemon import patched
+from ..http.http_client import HttpClient
+from .test_blobs import METERED, traffic
 from .test_bridges import Fleet, fleet
 
 __all__ = ["fleet"]
 UNPACED = patched("import peernode.features.leaves.summary as summary; summary.SUMMARY_BURST = 1000")
+NO_WATCHES = patched("""
+import errno, os, inotify_simple
+add_watch = inotify_simple.INotify.add_watch
+def add_or_fail(self, path, mask):
+    if path.endswith(b"/late/"):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    return add_watch(self, path, mask)
+inotify_simple.INotify.add_watch = add_or_fail
+""")
 LARGE = Random(0).randbytes(1_500_000)
 
 
@@ -41,7 +52,9 @@ def equality(fleet: Fleet) -> dict[str, list[bool | None]]:
 @pytest.mark.rotating
 def test_a_leaf_follows_its_subdirectory_with_one_grant(fleet: Fleet, tmp_path: Path) -> None:
     """All kinds of paths and changes arrive, and the commands for a directory work on the copy."""
-    fleet.leaf("shop1", "read private shop1/", prefix=UNPACED, private="manual")
+    fleet.hub.terminate()
+    web = HttpClient(fleet.hub).start()
+    leaf = add_leaf(fleet.daemons, fleet.hub, "shop1", "read private shop1/", options=METERED, prefix=UNPACED)
     server = write(tmp_path / "server", {"shop17/moved": LARGE[::-1], "shop17/secret": b"2", "top": b"3"})
     own, shop, reloaded = server / "shop1", tmp_path / "shop", tmp_path / "reloaded"
     fleet.start("hub", "files", server, "-k", "private")
@@ -54,7 +67,10 @@ def test_a_leaf_follows_its_subdirectory_with_one_grant(fleet: Fleet, tmp_path: 
     (own / "link").symlink_to("deep/large")
     fleet.wait_for(lambda: contents(shop) == contents(own) and reloaded.exists())
 
-    write(own, {"deep/large": LARGE + b"more"})
+    before = traffic(web)
+    write(own, {"deep/large": LARGE[:9] + b"edit" + LARGE[13:]})
+    fleet.wait_for(lambda: contents(shop) == contents(own))
+    assert 0 < traffic(web) - before < 100_000
     (own / "gone").rename(server / "shop17/gone")
     (server / "shop17/moved").rename(own / "moved")
     fleet.wait_for(lambda: contents(shop) == contents(own))
@@ -69,6 +85,12 @@ def test_a_leaf_follows_its_subdirectory_with_one_grant(fleet: Fleet, tmp_path: 
     write(shop, {"moved": LARGE})
     repair = json.loads(fleet.command("shop1", "files", "verify", shop, "--repair", "--json").stdout)
     assert (repair["repaired"], repair["differences"]) == (["gone", "moved"], [])
+
+    fleet.wait_for(lambda: equality(fleet) == {"shop1": [True]})
+    leaf.kill()
+    write(own, {"small": b"missed"})
+    fleet.wait_for(lambda: equality(fleet) == {"shop1": [False]})
+    start_leaf(leaf)
 
     shutil.rmtree(own)
     fleet.wait_for(lambda: list(contents(shop)) == ["local"])
@@ -112,6 +134,16 @@ def test_another_keyspace_or_subdirectory_loses_no_file(fleet: Fleet, tmp_path: 
         rows = json.loads(fleet.command("hub", "files", "status", "--json").stdout)
         return [(it["equal"], it["local_changes"]) for it in rows]
 
+    fleet.hub.terminate()
+    web = HttpClient(fleet.hub).start()
+
+    def versions() -> list[str | None]:
+        return [
+            it["version"]
+            for it in web.get("/v1/overview/clients").json["bridges"]["items"]
+            if it["keyspace"] == "private"
+        ]
+
     fleet.start("hub", "files", server / "a", "-k", "private/a")
     fleet.start("hub", "files", shop, "-k", "private/a", "--receive-only")
     fleet.wait_for(lambda: contents(shop) == contents(server / "a"))
@@ -121,6 +153,7 @@ def test_another_keyspace_or_subdirectory_loses_no_file(fleet: Fleet, tmp_path: 
     fleet.start("hub", "files", server, "-k", "private")
     receive(fleet, "hub", shop, "/a")
     fleet.wait_for(lambda: statuses() == [(True, [])] * 2)
+    fleet.wait_for(lambda: versions() == ["current"] * 2)
     for name, both, others in (("café", b"b", ["large", "only-a"]), ("a", b"a", ["only-b"])):
         fleet.bridges.pop().stop()
         receive(fleet, "hub", shop, name)
@@ -153,3 +186,17 @@ def test_a_wrong_grant_is_named(fleet: Fleet, tmp_path: Path) -> None:
             "hub", "user", "grant", "shop1", "read", "--keyspace", "private", "--prefix", prefix
         )
         assert ("without a final /" in result.stderr) == (prefix == "shop3")
+
+
+@pytest.mark.rotating
+def test_a_subdirectory_beyond_the_watch_limit_is_reported(fleet: Fleet, tmp_path: Path) -> None:
+    """The limit is reached long after the start, and the files are still sent."""
+    server, home = write(tmp_path / "server", {"first/a": b"1"}), f"PEERNODE_HOME={fleet.daemons.home}"
+    bridge = BridgeProcess(tmp_path / "log", "hub", ["files", str(server)], prefix=("env", home, *NO_WATCHES))
+    fleet.bridges.append(bridge)
+    bridge.wait_for_output("synchronizing")
+    (server / "late").mkdir()
+    bridge.wait_for_output("fs.inotify.max_user_watches")
+    write(server, {"late/a": b"2"})
+    fleet.wait_for(lambda: "late/a" in values_of(fleet.hub, "files"))
+    fleet.wait_for(lambda: "max_user_watches" in fleet.command("hub", "files", "status").stdout)

@@ -22,6 +22,8 @@ from peernode.cli.commands.leaf import equals_subtotal
 from peernode.features.leaves.summary import BridgeSummary, _bridge_summary
 from peernode.protocol.limits import VALUE_BYTES_MAX
 
+from ...e2e.harness.daemons import Daemons
+
 
 @pytest.mark.parametrize("typed", ["a/b", "a/b/", "./a/b", "/a/b", "a//./b/."])
 def test_a_name_has_one_spelling(typed: str) -> None:
@@ -34,6 +36,14 @@ def test_a_name_must_lie_below_the_top(typed: str) -> None:
     """An empty variable in a script must not select the whole directory."""
     with pytest.raises(ValueError, match="no path below"):
         normal_subdirectory(typed)
+
+
+@pytest.mark.parametrize("command", [["files"], ["service", "files"]])
+def test_the_option_needs_receive_only(command: list[str], tmp_path: Path) -> None:
+    """A service is refused before it is installed."""
+    result = Daemons(tmp_path).command(*command, str(tmp_path / "shop"), "--subdirectory", "a")
+    assert result.returncode == 2
+    assert "--subdirectory needs --receive-only" in result.stderr
 
 
 def test_a_copy_is_compared_with_its_own_subtotal() -> None:
