@@ -102,8 +102,8 @@ class Collection:
 class CollectedCopy:
     """The copy of `keyspace` at `path`, and the `CopyHost` of its `LocalCopy`.
 
-    Only the thread that has the turn uses the file. Other threads set `source`, `changes`, `is_written` and
-    `wants_gap_search`, and read `outcome` and `transfer`.
+    Only the thread that has the turn uses the file. Other threads set `source`, `changes` and `is_written`, and read
+    `outcome` and `transfer`.
     """
 
     def __init__(self, collection: Collection, keyspace: str, path: Path) -> None:
@@ -115,14 +115,12 @@ class CollectedCopy:
         """The keyspace to follow. Without one, the next turn closes the file."""
         self.changes = 0
         """Counts the reasons to think that the store has changed."""
-        self.is_written = self.wants_gap_search = False
-        """Whether a watch has reported a write since the last turn began, and whether the log should be searched."""
+        self.is_written = False
+        """Whether a watch has reported a write since the last turn began."""
         self.outcome = Outcome()
         self.transfer: Transfer | None = None
         self.due_s, self.rest_until_s = math.inf, -math.inf
         """When the copy needs a turn even without a change, and the earliest time for any turn."""
-        self.search_rest_s = 0.0
-        """The pause that should follow a search of this log for a gap."""
         self._resources = ExitStack()
         self._opened: tuple[Source, LocalCopy, PageStore] | None = None
         self._file = os.path.realpath(path)
@@ -132,6 +130,7 @@ class CollectedCopy:
         self._state = self._gap = self._suspected_gap = ""
         self._audit_due_s = time.monotonic() + random.uniform(0, limits.AUDIT_INTERVAL_S)
         self._search_allowed_s = self._progress_s = -math.inf
+        self._wants_gap_search = False
         self._behind_since_s = math.inf
 
     @property
@@ -234,12 +233,13 @@ class CollectedCopy:
         if self._reach > Lane.URGENT and time.monotonic() >= self._audit_due_s:
             self._audit_due_s = time.monotonic() + limits.AUDIT_INTERVAL_S
             local.history.expires_others = self._collection.claim_expiry()
+            self._wants_gap_search = True
             local.audit()
         if isinstance(store, SentStore):  # a write that brings no new version may follow a gap
-            self.wants_gap_search |= was_written and local.file.checksums.total == self.outcome.total
-            self._search_for_gap(store, is_first=self.outcome.total is None)
+            self._wants_gap_search |= was_written and local.file.checksums.total == self.outcome.total
+            self._search_for_gap(store)
         else:
-            self.wants_gap_search = False
+            self._wants_gap_search = False
         self.log_state(copy_state(local, head))
         return self._judge(local, store, head)
 
@@ -255,7 +255,7 @@ class CollectedCopy:
             local = LocalCopy(self, file, store, shared.may_discard, shared.history_s, is_receive_only=True)
             stack.enter_context(closing(local.history))
             file.on_progress = self._on_progress
-            self._resources = stack.pop_all()
+            self._resources, self._wants_gap_search = stack.pop_all(), True
         return source, local, store
 
     def _check_growth(self, local: LocalCopy, head: FileHead) -> None:
@@ -269,15 +269,15 @@ class CollectedCopy:
                     needed,
                 )
 
-    def _search_for_gap(self, store: SentStore, *, is_first: bool) -> None:
+    def _search_for_gap(self, store: SentStore) -> None:
         """Search the log if that is wanted and allowed. A gap that is found only once may be a reordering."""
-        self.search_rest_s = store.audit_rest_s
-        self.wants_gap_search |= is_first and self.search_rest_s < limits.SHORT_LOG_REST_S
-        if self.wants_gap_search and self._reach > Lane.URGENT and time.monotonic() >= self._search_allowed_s:
-            found = store.gap()
+        began_s = time.monotonic()
+        if self._wants_gap_search and self._reach > Lane.URGENT and began_s >= self._search_allowed_s:
+            found = store.gap() if self._suspected_gap else store.look_for_gap(began_s)
             self._gap = found if found == self._suspected_gap else ""
-            self._suspected_gap, self.wants_gap_search = found, bool(found)
-            self._search_allowed_s = time.monotonic() + self.search_rest_s + GAP_LASTING_S
+            self._suspected_gap, self._wants_gap_search = found, bool(found)
+            rest_s = GAP_LASTING_S + (store.audit_rest_s if self._gap else 0)
+            self._search_allowed_s = began_s + max(rest_s, limits.REST_RATIO * (time.monotonic() - began_s))
 
     def _judge(self, local: LocalCopy, store: PageStore, head: FileHead | None) -> tuple[Outcome, str]:
         signature, file = self.signature(), local.file
@@ -300,8 +300,10 @@ class CollectedCopy:
             return math.inf
         if self._behind_since_s <= now_s:
             shortest_s, longest_s = limits.RETRY_RANGE_S
-            return now_s + min(max(shortest_s, (now_s - self._behind_since_s) / 10, 10 * took_s), longest_s)
-        return min(self._audit_due_s, self._search_allowed_s if self.wants_gap_search else math.inf)
+            return now_s + min(
+                max(shortest_s, (now_s - self._behind_since_s) / 10, limits.REST_RATIO * took_s), longest_s
+            )
+        return min(self._audit_due_s, self._search_allowed_s if self._wants_gap_search else math.inf)
 
     def _on_progress(self, transfer: Transfer) -> None:
         if transfer != self.transfer:

@@ -11,9 +11,9 @@ SURVEY_RANGE_S, SURVEY_SHARE = (2.0, 30.0), 0.01
 SWEEP_S, SWEPT_COPIES_MIN = 30.0, 20
 """The time within which the timestamps of all files are read, and the fewest copies for which one tick does that."""
 AUDIT_INTERVAL_S = 600.0
-"""How often some pages of each copy are compared with their checksums, and its history is pruned."""
-SHORT_LOG_REST_S = 5.0
-"""A log whose `audit_rest_s` is shorter is searched for a gap at the start. Longer logs take turns."""
+"""How often some pages of each copy are compared with their checksums, its log is probed, and its history pruned."""
+REST_RATIO = 10
+"""A failed attempt or a search for a gap is not repeated before this multiple of its duration has passed."""
 SLOW_TURN_S = 1.0
 """A copy whose turn has taken longer rests as long, and leaves the lane for small updates."""
 SMALL_TRANSFER_BYTES = 16 << 20

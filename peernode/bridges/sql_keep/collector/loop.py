@@ -57,8 +57,7 @@ class Collector:
         self._watches: dict[str, WatchGroup] = {}
         self._group: WatchGroup | None = None
         self._unswept: deque[CollectedCopy] = deque()
-        self._unsearched: deque[CollectedCopy] = deque()
-        self._survey_due_s = self._search_due_s = -math.inf
+        self._survey_due_s = -math.inf
         self._workers = Workers()
 
     def run(self) -> None:
@@ -87,8 +86,6 @@ class Collector:
         if now_s >= self._survey_due_s or not all(group.is_open for group in {*self._watches.values()}):
             self._survey()
         self._sweep()
-        if now_s >= self._search_due_s and self._copies:
-            self._request_gap_search(now_s)
         for copy in self._copies.values():
             if copy.due_s <= now_s and not self._workers.has(copy):
                 self._workers.request(copy)
@@ -189,15 +186,6 @@ class Collector:
         if not (is_unchanged := copy.signature() == outcome.signature):
             self._workers.request(copy)
         return is_unchanged
-
-    def _request_gap_search(self, now_s: float) -> None:
-        """Have the next log searched for a gap. That reads the whole log, so all copies share one rate."""
-        self._unsearched = self._unsearched or deque(self._copies.values())
-        copy = self._unsearched.popleft()
-        if copy.is_open and copy.source is not None and copy.source.has_sender:
-            copy.wants_gap_search = True
-            self._workers.request(copy)
-        self._search_due_s = now_s + max(limits.AUDIT_INTERVAL_S / len(self._copies), copy.search_rest_s)
 
     def _problems(self, name: str) -> list[str]:
         if name in self._refusals:
