@@ -12,9 +12,11 @@ import pytest
 
 from peernode.bridges.cluster_clock import ClusterClock
 from peernode.bridges.sql_keep import checksum_query
+from peernode.bridges.sql_keep.backups import prepare_restore
 from peernode.bridges.sql_keep.collector import collected_copy, limits
 from peernode.bridges.sql_keep.collector.collected_copy import CollectedCopy, Collection, Lane, Source
 from peernode.bridges.sql_keep.collector.workers import Workers
+from peernode.bridges.sql_keep.page_store import PageStore
 from peernode.bridges.sql_keep.sent_format import pack, record_key, unpack_record
 from peernode.bridges.sql_keep.sent_store import SentStore
 
@@ -167,7 +169,7 @@ def test_bad_tills_are_named_and_delay_no_other(chain, bridges):
 
 @pytest.mark.rotating
 def test_keyspaces_come_and_go(chain):
-    """A dropped keyspace leaves a writable file, and its name can be used again, also with failover."""
+    """A dropped keyspace leaves a writable file, and its name can be used again, also with failover and a restore."""
     sender = chain.send("shop")
     collector = chain.collect()
     chain.await_current(shop=True)
@@ -180,10 +182,13 @@ def test_keyspaces_come_and_go(chain):
     wait_until(lambda: chain.copy("shop").read_bytes()[18] == 2, TIMEOUT_S, "a writable file")
     write(chain.till("new"), f"{TABLE}; INSERT INTO t VALUES ('new')")
     chain.create("shop", policy="coordinated")
-    chain.start(chain.till("new"), "shop")
+    writer = chain.start(chain.till("new"), "shop")
     wait_for_values(chain.copy("shop"), "first", "new")
     chain.sell("new", "later")
     wait_for_values(chain.copy("shop"), "first", "new", "later")
+    assert writer.stop() == 0
+    with chain.connect() as node:
+        assert "is in use" in prepare_restore(node, name, PageStore(node, name).head(), overwrite=True)
 
 
 @pytest.mark.rotating
