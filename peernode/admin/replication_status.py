@@ -7,7 +7,7 @@ initial sync when no peer is left to sync from.
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated, TypedDict
+from typing import Annotated, NotRequired, TypedDict
 
 import msgspec
 
@@ -15,7 +15,8 @@ from peernode.protocol.core.blob_format import reference_in
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.inputs import SkipFirstSync
-from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
+from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, KeyspaceDefinition
+from peernode.protocol.keyspaces.policies import LWW
 from peernode.protocol.kv.conflicts.siblings import MergedEntry
 from peernode.protocol.kv.reads import ScanPage
 from peernode.protocol.limits import SCAN_ITEMS_MAX, SCAN_ROWS_MAX
@@ -65,6 +66,8 @@ class KeySyncState(KeyCopies):
 class SyncKeysResponse(TypedDict):
     items: list[KeySyncState]
     next: bytes | None
+    deleted: NotRequired[str]
+    """The version of the tombstone, if the prefix itself is a deleted key."""
 
 
 def status(api: Api, params: SyncStatusParams, respond: Responder[SyncStatus]) -> None:
@@ -154,7 +157,13 @@ def keys(api: Api, params: SyncKeys, respond: Responder[SyncKeysResponse]) -> No
             key_sync_view(api, params.keyspace, it, held, SCAN_ROWS_MAX // len(page.items))
             for it in page.items
         ]
-        return {"items": records, "next": page.next}
+        response: SyncKeysResponse = {"items": records, "next": page.next}
+        keyspace = api.store.queries.resolve_locally(params.keyspace)
+        if isinstance(keyspace, KeyspaceDefinition) and keyspace.policy == LWW:
+            entry = api.store.queries.newest(keyspace.id, params.prefix)
+            if entry and entry.value is None and entry.key not in (it.key for it in page.items):
+                response["deleted"] = version_of(api, entry)
+        return response
 
     if unconfirmed_peers(api):
         survey_stores(api, lambda _: api.when_durable(find_holders))

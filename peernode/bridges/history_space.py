@@ -6,6 +6,7 @@ import errno
 
 from ..limits import FILE_HISTORY_BYTES_MIN, FILE_HISTORY_FREE_BYTES
 from ..system.disk_usage import DiskUsage, chunk_reserve_bytes
+from ..text.point_in_time import format_time
 
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 PINNED_S = 86400
@@ -18,6 +19,9 @@ A copy of a busy file always skips some of the published states.
 HEADROOM_SHARE = 1 / 4
 """How far a history stays above the free space at which the daemon stops receiving chunks, as a share of that."""
 
+EVICTED_WARNING = "later states were dropped for lack of space; try another copy"
+WRONG_CLOCK_WARNING = "a later state had arrived by that time, so the writer's clock was wrong"
+
 
 class SpaceNeeded(OSError):
     """An operation was not begun, because its disk has less than `needed` bytes free."""
@@ -25,6 +29,19 @@ class SpaceNeeded(OSError):
     def __init__(self, text: str, needed: int) -> None:
         super().__init__(text)
         self.errno, self.needed = errno.ENOSPC, needed
+
+
+def late_arrival_warning(at_ms: int, arrived_ms: int, before_ms: int) -> str:
+    """Return a warning if only the writer's clock dates a state before `before_ms`, or else an empty string.
+
+    An arrival within `GAP_MS_MIN` is ordinary transit, and confirms that clock as closely as a history resolves time.
+    """
+    if not at_ms < before_ms <= arrived_ms or arrived_ms - at_ms < GAP_MS_MIN:
+        return ""
+    return (
+        f"this state arrived only at {format_time(arrived_ms)}, "
+        "so the writer was offline or slow, or its clock was set back"
+    )
 
 
 def available_bytes(disk: DiskUsage, used: int, leaving: int) -> int:

@@ -12,11 +12,12 @@ from typing import Any
 import click
 
 from ...bridges.cluster_clock import ClusterClock
-from ...bridges.history_space import GAP_MS_MIN
+from ...bridges.history_space import EVICTED_WARNING, GAP_MS_MIN, WRONG_CLOCK_WARNING, late_arrival_warning
 from ...bridges.main_loop import invalid_error
 from ...bridges.sql_keep.history.reader import Period, State, open_history, periods
 from ...bridges.sql_keep.history.segments import history_path, list_pinned, list_segments
 from ...bridges.sql_keep.kept_files import keyspace_of_file
+from ...bridges.sql_keep.later_versions import CopyPositions, deleted_tail
 from ...bridges.sql_keep.recovery import await_image, check_target, write_current, write_database
 from ...bridges.sql_keep.sender_state import SenderFiles, successor_state, write_sidecar
 from ...bridges.sql_keep.sent_store import SentStore, open_page_store
@@ -154,7 +155,7 @@ def recover_earlier(
     if lost is not None:
         warnings.append(f"the later state of {format_time(lost.mark.at_ms)} is lost; try another copy")
     elif state.precedes_eviction:
-        warnings.append("later states were dropped for lack of space; try another copy")
+        warnings.append(EVICTED_WARNING)
     if doubt := clock_warning(state, arrived, before_ms):
         warnings.append(doubt)
     if by_arrival and not state.mark.has_arrival:
@@ -179,16 +180,16 @@ def clock_warning(chosen: State, arrived: State | None, before_ms: int) -> str:
 
     `arrived` was the copy's state at `before_ms`. A writer's clock may be `GAP_MS_MIN` ahead without a warning.
     """
-    if chosen.mark.arrived_ms >= before_ms:
-        doubt = f"this state arrived only at {format_time(chosen.mark.arrived_ms)}, "
-        doubt += "so the writer was offline or slow, or its clock was set back"
-    elif (
+    if arrived and arrived.mark.total == chosen.mark.total:
+        return ""
+    doubt = late_arrival_warning(chosen.mark.at_ms, chosen.mark.arrived_ms, before_ms)
+    if (
         arrived
         and arrived.position > chosen.position
         and not 0 <= arrived.mark.at_ms - before_ms < GAP_MS_MIN
     ):
-        doubt = "a later state had arrived by that time, so the writer's clock was wrong"
-    else:
+        doubt = doubt or WRONG_CLOCK_WARNING
+    if not doubt:
         return ""
     if arrived is None:
         return f"{doubt}; this history has no state that had arrived before {format_time(before_ms)}"
@@ -216,8 +217,9 @@ def recover_current(
         page_store, warnings = open_page_store(node, keyspace), list[str]()
         if take_over and not page_store.has_sender:
             raise invalid_error(f"the keyspace {keyspace!r} has failover, and no sender", "omit --take-over")
-        absent, notes = list[str](), list[str]()
+        absent, notes, copies = list[str](), list[str](), None
         if isinstance(page_store, SentStore):  # there are no voters to ask
+            copies = CopyPositions(node, keyspace)
             caught_up = catch_up(node, context.output, [])
             warnings += (it["reason"] for it in awaited_parts(caught_up))
             warnings += ["it reaches no other member"] * page_store.is_cut_off()
@@ -233,7 +235,7 @@ def recover_current(
                     hint="check `peernode sync status`, and try again",
                 )
             notes += [f"a later version has not arrived: {why}"] * bool(why)
-            warnings += filter(None, [page_store.gap()])
+            warnings += filter(None, [page_store.gap() or deleted_tail(node, keyspace, page_store)])
         try:
             head = page_store.head(quorum=True)
         except PeernodeError as error:
@@ -251,6 +253,8 @@ def recover_current(
                 f"the keyspace {keyspace!r} has no complete database", hint="see `peernode sql status`"
             )
         head = write_current(page_store, head, target, listener)
+        if copies and isinstance(page_store, SentStore):
+            warnings += filter(None, [copies.later_than(head, page_store)])
         if take_over and isinstance(page_store, SentStore):
             fence = highest_fence(page_store.epochs())
             # Next to the file, a sender finds this whichever user and home it runs with.

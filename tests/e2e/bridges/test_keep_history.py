@@ -37,7 +37,7 @@ def check_recovery(bridges, copy, states):
         (new := bridges.directory / "new.db").unlink(missing_ok=True)
         code, result = sql("recover", copy, "--before", head.at_ms + 1, "--to", new)
         assert (result["at_ms"], dump(new) == content) == (head.at_ms, True)
-        assert code == (8 if result["arrived_ms"] > head.at_ms else 0), result
+        assert code == (8 if result["arrived_ms"] >= head.at_ms + GAP_MS_MIN else 0), result
         assert rows(new, "PRAGMA integrity_check") == [("ok",)]
         write(new, "CREATE TABLE writable (a)")
 

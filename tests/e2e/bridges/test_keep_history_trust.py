@@ -5,6 +5,7 @@ from contextlib import ExitStack, closing, suppress
 
 import pytest
 
+from peernode.bridges.history_space import GAP_MS_MIN
 from peernode.system.disk_usage import chunk_reserve_bytes, disk_usage
 
 from ...waiting import wait_until
@@ -50,6 +51,10 @@ def test_a_thief_can_neither_backdate_nor_displace_the_history(bridges, monkeypa
     honest = recover("now")[2]
     theft_ms = honest["arrived_ms"] + 2
     assert sender.stop() == 0
+    with bridges.cluster.connect("n2", timeout_s=TIMEOUT_S) as node:
+        wait_until(
+            lambda: node.info()["time_ms"] > theft_ms + GAP_MS_MIN, TIMEOUT_S, "more than a transit time"
+        )
     monkeypatch.setenv("FORGED_MS", str(theft_ms - 1))
     bridges.start("n1", "sql", "keep", till, "--send-only", changes=("forges_the_time",))
     write(till, "UPDATE t SET n = 1")

@@ -89,6 +89,27 @@ def test_a_hole_in_the_log_is_reported_and_repaired(fleet: Fleet) -> None:  # no
         fleet.wait_for(lambda: stored_total() == epoch.head.total)
 
 
+def test_a_recovery_admits_that_the_last_record_is_gone(fleet: Fleet) -> None:  # noqa: F811
+    """The sender is stopped. The running copy shows it, and so does the tombstone on both nodes."""
+    fleet.leaf("shop", "write till", till="lww")
+    till, copy = database(fleet.directory / "till.db", SCHEMA), fleet.directory / "copy.db"
+    sender = fleet.start("shop", "sql", "keep", till, "-k", "till", "--send-only")
+    fleet.start("hub", "sql", "keep", copy, "-k", "till", "--receive-only", "--keep-history", "0")
+    fleet.wait_for(lambda: rows(copy, COUNT) == [(0,)])
+    sell(fleet, till, copy, 4)
+    assert sender.stop() == 0
+    assert recover(fleet, "hub", "whole.db")[::2] == (0, [(4,)])
+    with fleet.hub.connect() as node:
+        epoch = SentStore(node, "till").epochs()[0]
+        node.delete(key := epoch.key(epoch.records - 1), keyspace="till")
+    code, messages, sales = recover(fleet, "hub", "short.db")
+    assert (code, sales) == (8, [(3,)]) and key.decode() in messages and "copy.db on hub" in messages, (
+        messages
+    )
+    code, messages, sales = recover(fleet, "shop", "on-the-leaf.db")
+    assert (code, sales) == (8, [(3,)]) and key.decode() in messages, messages
+
+
 def test_restarts_write_their_sales_under_the_same_ids(fleet: Fleet) -> None:  # noqa: F811
     """Each process sells until it has left its own id, whose keys would remain as tombstones."""
     fleet.leaf("shop", "write till", till="lww")

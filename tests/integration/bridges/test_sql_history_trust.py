@@ -12,6 +12,7 @@ import pytest
 
 from peernode.bridges import history_space
 from peernode.bridges.sql_keep.history import pinning, recorder, records, segments
+from peernode.bridges.sql_keep.history.reader import State
 from peernode.cli.commands import sql_history
 from peernode.system.disk_usage import DiskUsage, chunk_reserve_bytes
 
@@ -105,6 +106,21 @@ def test_a_thief_with_a_false_clock_is_noticed():
             assert at_ms == honest_ms and "arrived only at" in warning, f"forged: {forged_ms} is believed"
             assert forged_ms > 1 or "clock was wrong" in recover(copy.now_ms() + 1)[1]
         assert "clock was wrong" in recover(copy.now_ms() + 1)[1]
+
+
+@pytest.mark.parametrize(
+    ("delay_ms", "total", "is_doubted"), [(370, 2, False), (2000, 2, True), (60_000, 1, False)]
+)
+def test_a_late_arrival_is_doubted_only_if_it_matters(delay_ms, total, is_doubted):
+    """Ordinary transit is not, and neither is a state with the content of the one that had arrived."""
+
+    def state(at_ms, arrived_ms, total):
+        return State(
+            records.Mark(at_ms, 1, 0, total, 1, 512, 0, arrived_ms, True), ("", at_ms), True, None, False
+        )
+
+    warning = sql_history.clock_warning(state(5000, 5000 + delay_ms, total), state(10, 20, 1), 5001)
+    assert bool(warning) == is_doubted
 
 
 def test_the_history_yields_before_chunks_stop_and_reports_its_last_state():

@@ -20,6 +20,10 @@ class Row(NamedTuple):
     timestamp: tuple[int, str]
     value: bytes | None
 
+    @property
+    def version(self):
+        return "{:x}-{}".format(*self.timestamp)
+
 
 class Node:
     """One member, with the methods of `Client`, `Blobs` and `Upload` that the roles call.
@@ -29,7 +33,7 @@ class Node:
 
     def __init__(self, name, cluster, clock=0):
         self.name, self._cluster, self.clock = name, cluster, clock
-        self.rows, self.chunks_held = {}, {}
+        self.rows, self.chunks_held, self.run = {}, {}, 0
         self._is_online, self.writes, self.questions = True, 0, 0
         self.fault = lambda has_written: None
         self._upload = []
@@ -73,6 +77,7 @@ class Node:
     def boot(self, disk=({}, {})):
         """Start from a result of `disk`, or without any data."""
         self.rows, self.chunks_held = map(dict, disk)
+        self.run += 1
 
     def _store(self, key, row):
         replaced, self.rows[key] = self.rows.get(key), row
@@ -101,7 +106,9 @@ class Node:
 
     def get_many(self, keys, keyspace):
         rows = ((key, self.rows.get(key)) for key in keys)
-        return [Item(key, row.value, "") if row and row.value is not None else None for key, row in rows]
+        return [
+            Item(key, row.value, row.version) if row and row.value is not None else None for key, row in rows
+        ]
 
     def scan(self, prefix=b"", *, keyspace, damaged):
         keys = sorted(it for it in self.rows if it.startswith(prefix)) if keyspace == KEYSPACE else []
@@ -122,6 +129,8 @@ class Node:
             return self.catch_up()
         assert method == "sync.keys"
         key = params["prefix"]
+        if (row := self.rows.get(key)) is None or row.value is None:
+            return {"items": [], "deleted": row and row.version}
         return {"items": [{"key": key, "state": "syncing", "holders": self.holders(key)}]}
 
     def catch_up(self):
@@ -157,7 +166,13 @@ class Node:
 
     def status(self):
         state = "isolated" if self.is_cut_off() else "alive"
-        return {"name": self.name, "cluster_id": "c", "state": state, "completeness": "current"}
+        return {
+            "name": self.name,
+            "cluster_id": "c",
+            "state": state,
+            "completeness": "current",
+            "run": self.run,
+        }
 
     def sync_status(self):
         lags = (len(self.rows_missing_from(it)) * self.reaches(it) for it in self._peers())

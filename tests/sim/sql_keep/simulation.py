@@ -25,7 +25,7 @@ from types import SimpleNamespace
 
 from pytest import MonkeyPatch
 
-from peernode.bridges.sql_keep import base_image, recovery, sent_format, standby
+from peernode.bridges.sql_keep import base_image, later_versions, recovery, sent_format, standby
 from peernode.bridges.sql_keep.database import SqliteFile
 from peernode.bridges.sql_keep.fixed_roles import update_copy
 from peernode.bridges.sql_keep.page_checksums import ROLLBACK_MODE, PageChecksums, with_header
@@ -215,6 +215,15 @@ class Shop(Machine):
     def remove_saved_versions(self):
         for path in self.files.directory.glob("*.lost-*"):
             path.unlink()
+
+    def replaced_rows(self, table):
+        """Return the rows of a table that the sender has kept at its starts, the oldest first."""
+        found = []
+        for path in sorted(self.files.directory.glob("rows-*.db")):
+            with closing(sqlite3.connect(path)) as database:
+                if database.execute("SELECT 1 FROM sqlite_master WHERE name = ?", [table]).fetchall():
+                    found += database.execute(f"SELECT * FROM {table}").fetchall()
+        return found
 
     def saved_versions(self):
         return [*map(read, self.files.directory.glob("*.lost-*"))]
@@ -425,6 +434,7 @@ def simulated(seed=0):
         patch.setattr(file_scan, "BLOCK_BYTES", 2 * PAGE_BYTES)
         patch.setattr(Simulation, "has_leaves", Simulation.has_leaves or seed % 2 == 1)
         patch.setattr(sql_history, "catch_up", lambda node, *_: node.catch_up())
+        patch.setattr(later_versions, "read_reports", lambda *_: [])
         patch.setattr(recovery, "CATCH_UP_S", -1)
         patch.setattr(recovery, "ARRIVAL_STALL_S", -1)
         patch.setattr(standby, "MISMATCH_WARNING_S", -1)

@@ -8,6 +8,7 @@ from peernode.bridges.sql_keep.sender_state import SenderFiles, SenderState
 from peernode.bridges.sql_keep.sent_format import TERM_SHIFT
 from peernode.bridges.sql_keep.sent_store import SentStore
 from peernode.bridges.sql_keep.succession import Succession
+from peernode.cli.commands import sql_history
 
 from ..mutation import caught_by, despite, mutants_of, noop, scripts_of, wrap
 from . import schedules, scripts
@@ -299,6 +300,7 @@ def never_reads_its_log_again(patch):
 def overlooks_a_hole(patch):
     """A log ends at its first missing record."""
     patch.setattr(SentStore, "gap", lambda _: "")
+    patch.setattr(sql_history, "deleted_tail", lambda *_: "")
 
 
 @caught_by(despite(leaves, one_office_is_down), "newest")

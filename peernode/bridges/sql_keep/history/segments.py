@@ -23,13 +23,15 @@ from ...age_clock import DOWNTIME_SHARE, AgeClock, Reading
 from ...database_lock import home_directory, name_in_home
 from ...history_space import PINNED_S, available_bytes
 from ..wal import write_all
-from .records import Record, decode, encode
+from .records import Mark, Record, decode, encode
 
 SEGMENT_NAME = re.compile(r"(\d{20})-(\d+)\.undo")
 SEGMENT_BYTES = 4 << 20
 """The size at which a segment is closed. A reader holds one segment in memory."""
 SEGMENTS_MIN = 16
 """A segment covers at most 1/`SEGMENTS_MIN` of the history's age and size, because it is dropped as a whole."""
+TAIL_BYTES = 4096
+"""How much of a segment is searched for its last mark, which normally ends it."""
 
 
 def history_path(database: Path) -> Path:
@@ -58,6 +60,17 @@ def read_segment(directory: Path, name: str) -> list[tuple[int, Record]]:
         return list(decode((directory / name).read_bytes(), name))
     except OSError:
         return []
+
+
+def last_mark(directory: Path) -> Mark | None:
+    """Return the last state that a history has recorded, if the end of a segment has one. This reads little."""
+    with suppress(OSError):
+        for name, size in reversed(list_segments(directory).items()):
+            with (directory / name).open("rb") as file:
+                file.seek(max(0, size - TAIL_BYTES))
+                if marks := [it for _, it in decode(file.read(TAIL_BYTES), name) if isinstance(it, Mark)]:
+                    return marks[-1]
+    return None
 
 
 def expire_others(own: Path) -> None:

@@ -1,0 +1,72 @@
+"""Finds evidence that a sender has published a later version than the one that a node now holds.
+
+A log whose last records were deleted is a valid, shorter log, so its rows alone do not show the loss. Tombstones
+show it until they are purged, and so do the copies that had applied those records.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from ...bridge_reports import RECEIVES, Report
+from ...client import Client, PeernodeError
+from ...text.point_in_time import format_time
+from ..database_lock import home_directory
+from ..main_loop import read_reports
+from .checksum_query import refresh_reports
+from .history.segments import last_mark
+from .page_checksums import FileHead
+from .sent_format import IMAGE_PREFIX
+from .sent_store import SentStore
+
+
+class CopyPositions:
+    """How far the histories on this machine and the running copies of a keyspace have come.
+
+    Create this before the node catches up, so that a copy which is merely faster does not count as evidence.
+    """
+
+    def __init__(self, node: Client, keyspace: str) -> None:
+        self._marks = [it for it in map(last_mark, home_directory().glob("*.history")) if it]
+        self._reports = list[Report]()
+        with suppress(PeernodeError):  # the user may not read reports
+            stored = (it for it in read_reports(node, "keep") if it["role"] == RECEIVES)
+            self._reports = refresh_reports(node, [it for it in stored if it["keyspace"] == keyspace])
+
+    def later_than(self, head: FileHead, store: SentStore) -> str:
+        """Describe a copy that has had a later version than `head`, or return an empty string."""
+        known = {total for it in store.epochs() for total in it.totals} | {head.total, None}
+        for report in self._reports:
+            if report["total"] not in known and (report["at_ms"] or 0) > head.at_ms:
+                place = f"{Path(report['place']).name} on {report['node']}"
+                return f"the copy {place} has the state of {format_time(report['at_ms'])}"
+        for mark in self._marks:  # a fence has random bits, so it identifies the keyspace too
+            if mark.fence == head.fence and mark.end > head.end:
+                return (
+                    f"a copy on this machine has had the state of {format_time(mark.at_ms)}, "
+                    "which `sql recover FILE --before now` writes"
+                )
+        return ""
+
+
+def deleted_tail(node: Client, keyspace: str, store: SentStore) -> str:
+    """Describe a delete of the record that follows the current log, or return an empty string.
+
+    Logs reuse their keys, so only a tombstone that is later than the log's last row counts.
+    """
+    if (epoch := next(filter(store.has_image, store.epochs()), None)) is None:
+        return ""
+    key = epoch.key(epoch.records)
+    if not (deleted := node.call("sync.keys", prefix=key, limit=1, keyspace=keyspace).get("deleted")):
+        return ""
+    is_continued = epoch.records > max((it.end for it in epoch.image.inherited), default=0)
+    last_key = epoch.key(epoch.records - 1) if is_continued else IMAGE_PREFIX + epoch.id
+    (last,) = node.get_many([last_key], keyspace=keyspace)
+    if last and _timestamp(last.version) > _timestamp(deleted):
+        return ""
+    return f"the log has been deleted from the record {key.decode(errors='replace')!r} on"
+
+
+def _timestamp(version: str) -> int:
+    return int(version.partition("-")[0], 16)
