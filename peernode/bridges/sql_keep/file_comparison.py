@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from enum import Enum, auto
 from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
@@ -32,6 +33,17 @@ COMPARED_CHANGE_BYTES_MAX = 4 << 20
 
 Cell = tuple[int | None, bytes]
 """A row id and a record. Entries of indexes and of tables WITHOUT ROWID have no row id."""
+
+
+class Trace(Enum):
+    """What a file shows of a change that was sent. A backup from before the change would lack it."""
+
+    PRESENT = auto()
+    OVERWRITTEN = auto()
+    """The change has added no row, and all that it wrote has changed again, as a hot row does."""
+    UNCERTAIN = auto()
+    """A row that the change has added is missing or differs, or the change could not be examined."""
+    REVERTED = auto()
 
 
 class Version(NamedTuple):
@@ -97,11 +109,10 @@ def lacks_last_rows(file: PassiveFile, patch: PagePatch, head: FileHead) -> bool
     return bool(lost_ids & predecessors)
 
 
-def has_change(file: PassiveFile, spool: Spool, before: Version, after: Version) -> bool | None:
-    """Return whether the file has the change between two versions, which a backup from before it would lack.
+def find_change(file: PassiveFile, spool: Spool, before: Version, after: Version) -> Trace:
+    """Look in the file for the change between two versions.
 
-    Returns None if later writes may have overwritten all of it. The file has at least the pages of `after`.
-    Raises NoSnapshot and OSError.
+    The file has at least the pages of `after`. Raises NoSnapshot and OSError.
     """
     new_pages = range(before.head.pages + 1, file.page_count + 1)
     numbers = PageSet(chain(before.patch.checksums, after.patch.checksums, new_pages))
@@ -113,7 +124,7 @@ def has_change(file: PassiveFile, spool: Spool, before: Version, after: Version)
         if it <= after.head.pages and (it in new_pages or old_sums.get(it) != new_sums.get(it))
     )
     if len(changed) * file.page_bytes > COMPARED_CHANGE_BYTES_MAX:
-        return None
+        return Trace.UNCERTAIN
     read = spool.hold(numbers)
 
     def cells_in(version: Version) -> set[Cell]:
@@ -126,15 +137,13 @@ def has_change(file: PassiveFile, spool: Spool, before: Version, after: Version)
 
     old, new = cells_in(before), cells_in(after)
     is_migrated = header_word(file.first_page, SCHEMA_COOKIE_OFFSET) != after.head.schema
-    return _has_cells(
+    return _find_cells(
         (cell for it in numbers for cell in _cells(read(it))), new - old, old - new, is_migrated
     )
 
 
-def _has_cells(
-    found: Iterator[Cell], written: set[Cell], removed: set[Cell], is_migrated: bool
-) -> bool | None:
-    """Return whether `found` shows a change that has replaced the cells `removed` by `written`, or None if in doubt.
+def _find_cells(found: Iterator[Cell], written: set[Cell], removed: set[Cell], is_migrated: bool) -> Trace:
+    """Return what `found` shows of a change that has replaced the cells `removed` by `written`.
 
     Every new row must be there, because the change may consist of many commits. An updated row may have been updated
     again, and a migration may have added columns.
@@ -144,7 +153,7 @@ def _has_cells(
     missing, lost = set(inserted), set(written)
     for cell in found:
         if cell in removed:
-            return False
+            return Trace.REVERTED
         lost.discard(cell)
         row_id, record = cell
         if row_id in missing and (
@@ -152,9 +161,11 @@ def _has_cells(
         ):
             missing.remove(row_id)
     if inserted:
-        return not missing or None
+        return Trace.UNCERTAIN if missing else Trace.PRESENT
     lost_keys, replaced_keys = (sum(row_id is None for row_id, _ in it) for it in (lost, removed))
-    return (lost != written and lost_keys <= replaced_keys) or None
+    if lost_keys > replaced_keys:
+        return Trace.UNCERTAIN
+    return Trace.OVERWRITTEN if lost == written else Trace.PRESENT
 
 
 def is_intact(database: Path) -> bool:

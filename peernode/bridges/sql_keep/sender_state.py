@@ -81,6 +81,11 @@ class SenderState:
         """Return whether an epoch with this many records is this sender's own, or one that it has taken over."""
         return fence < self.floor or records <= self.sent.get(fence, -1)
 
+    def has_forgotten(self, fence: int) -> bool:
+        """Return whether an epoch is so old that this sender would not remember having written it."""
+        remembered = sorted(self.sent)[-WRITER_TERMS_KEPT:]
+        return fence not in self.sent and len(remembered) == WRITER_TERMS_KEPT and fence < remembered[0]
+
     def owns(self, fence: int) -> bool:
         return fence in self.sent and fence >= self.floor
 
@@ -169,6 +174,20 @@ class SenderFiles:
             last_write, series = (self.directory / "series").read_text().splitlines()
             return series if last_write == _last_write(state) else None
         return None
+
+    def share_series(self, series: str, daemon_run: str) -> str:
+        """Return the series of an earlier process that has used the same run of the daemon, or else record `series`.
+
+        That process may have crashed, but the daemon still has all of its rows, so this disk is no old copy.
+        """
+        path = self.directory / "run"
+        with suppress(OSError, ValueError):
+            run, earlier = path.read_text().splitlines()
+            if run == daemon_run:
+                return earlier
+        with suppress(OSError):
+            path.write_text(f"{daemon_run}\n{series}")
+        return series
 
     def saved_paths(self, state: SenderState) -> list[Path]:
         """Return the saved versions that the operator has not removed. Version 0.5 put them next to the database."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sqlite3
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -16,9 +17,10 @@ from ..history_space import NO_SPACE
 from ..main_loop import Bridge
 from ..replica_freshness import is_behind
 from .file_comparison import (
+    Trace,
     Version,
+    find_change,
     has_all_rows,
-    has_change,
     holds_less,
     is_intact,
     is_older,
@@ -29,11 +31,21 @@ from .page_collections import PageSet
 from .page_fetcher import PageFetcher
 from .page_patch import PagePatch
 from .passive.file_mark import FileMark
+from .passive.obstacles import NoSnapshot
 from .passive.reader import PassiveFile
 from .passive.spool import SparingPatch, Spool, check_room
 from .recovery import ordinary_header
+from .replaced_rows import keep_replaced_rows
 from .sender_state import SenderFiles, SenderState
-from .sent_format import FENCE_CEILING, FENCE_LIMIT, IMAGE_PREFIX, RANDOM_BITS, TERM_SHIFT
+from .sent_format import (
+    FENCE_CEILING,
+    FENCE_LIMIT,
+    IMAGE_PREFIX,
+    RANDOM_BITS,
+    TERM_SHIFT,
+    unpack_record,
+    with_commit,
+)
 from .sent_store import Epoch, SentStore
 
 DAMAGE_CHECK_REST = 20
@@ -78,7 +90,7 @@ class Succession:
         self.may_take_over, self.is_admitted = may_take_over, False
         self._files, owner = SenderFiles(file.path), f"{bridge.cluster_id} {bridge.keyspace}"
         self.state = self._files.load_for(owner) or SenderState(owner, 0, {})
-        self._may_have_lost_state = True
+        self._may_have_lost_state = self._is_starting = True
         file.mark = self.state.mark
         self._rival = self._unsaved = ""
         self._was_current = False
@@ -258,9 +270,16 @@ class Succession:
         Of two senders, only the one with the highest fence continues.
         """
         state = self.state
+        if epochs and not (state.sent or state.floor):
+            self._adopt_state_of_old_cluster(epochs[0])
         rivals = [it for it in epochs if not state.may_replace(it.fence, it.records)]
         self._rival = ""
-        if rivals and self._file.has_data and (self.may_take_over or self._continues_own(epochs[0])):
+        may_send = self.is_admitted or (
+            rivals[:1] == epochs[:1] and self._file.has_data and not state.is_refused
+        )
+        if rivals and may_send and all(self._may_be_from_backup(state, it) for it in rivals):
+            self._take_over(epochs)
+        elif rivals and self._file.has_data and (self.may_take_over or self._continues_own(epochs[0])):
             if not self.may_take_over:
                 state.saved_total = epochs[0].head.total
             self._take_over(epochs)
@@ -273,6 +292,18 @@ class Succession:
             if rivals[0] is epochs[0]:
                 raise self._refusal(text)
             self._rival = f"{text}; stop the wrong sender, and restart the right one with --take-over"
+
+    def _may_be_from_backup(self, state: SenderState, epoch: Epoch) -> bool:
+        """Return whether `epoch` seems to be an own one that `state` has forgotten, and that was restored."""
+        return epoch.head.writer == self._bridge.name and state.has_forgotten(epoch.fence)
+
+    def _adopt_state_of_old_cluster(self, epoch: Epoch) -> None:
+        """Continue with the state that has sent `epoch` to the cluster from whose backup this one was restored."""
+        file, old = self._file, self._files.load()
+        if old and (epoch.records <= old.sent.get(epoch.fence, -1) or self._may_be_from_backup(old, epoch)):
+            vars(self.state).update(vars(old), of=self.state.of)
+            file.is_suspect |= bool(file.mark and old.mark and not file.mark.may_follow(old.mark))
+            self.save_state()
 
     def _continues_own(self, epoch: Epoch) -> bool:
         """Return whether this node has sent `epoch` with a state that is lost, and the file lacks no row of it."""
@@ -313,12 +344,15 @@ class Succession:
             state.is_refused, state.was_missing, state.mark = False, False, file.mark
             self.save_state()
         self.is_admitted, file.is_suspect, file.was_swapped = bool(epochs), False, False
-        self._may_have_lost_state = not epochs
+        self._may_have_lost_state, self._is_starting = not epochs, False
         return True
 
     def _check_succession(self, epoch: Epoch) -> None:
         """Refuse a file that cannot have come from the cluster's version, and save that version if in doubt."""
         file, state, head = self._file, self.state, epoch.head
+        if self._is_starting and not state.is_refused and self._is_last_sent_file(epoch):
+            self._keep_as_precaution(head, is_doubtful=False)
+            return
         is_new_file = state.was_missing and not (
             file.mark and state.mark and file.mark.is_same_file(state.mark)
         )
@@ -340,6 +374,34 @@ class Succession:
             if not self._store.has_image(epoch):
                 self._disown(epoch.fence)
             self._save_current(unless_within=copy if is_rebuilt else None)
+
+    def _is_last_sent_file(self, epoch: Epoch) -> bool:
+        """Return whether a file that may seem old is the one that was last sent, or a continued copy of that.
+
+        The cluster may have been restored from a backup, or the file moved to another disk.
+        """
+        file, mark, last, sent = self._file, self._file.mark, self.state.mark, self.state.sent
+        if not (mark and last and file.has_data and epoch.records <= sent.get(epoch.fence, -1)):
+            return False
+        if mark.total == last.total:
+            return (epoch.fence, epoch.records) < max(sent.items())
+        is_rebuilt = header_word(file.first_page, SCHEMA_COOKIE_OFFSET) != epoch.head.schema
+        if (
+            mark.is_same_file(last)
+            or mark.counter < last.next_counter
+            or is_rebuilt
+            or self._sign_of_age(epoch)
+        ):
+            return False
+        if (trace := self._find_last_change(epoch)) is Trace.REVERTED or not (copy := self._intact_copy()):
+            return False
+        if trace is Trace.PRESENT:
+            return True
+        if not (version := self._write_version(epoch.head)):
+            return False
+        is_complete = has_all_rows(copy, version)
+        version.unlink()
+        return is_complete
 
     def _has_all_rows_of(self, head: FileHead) -> bool:
         """Return whether a file that seems old lacks no row of a version, which is then kept as a precaution.
@@ -365,34 +427,50 @@ class Succession:
         mark = self.state.mark
         if is_smaller:
             self._keep_as_precaution(epoch.head, is_doubtful=True, is_smaller=True)
-        elif mark is not None and mark.total != self._file.checksums.total:
-            if (is_later := self._has_last_change(epoch)) is False:
+        elif mark is None or mark.total != self._file.checksums.total:
+            if (trace := self._find_last_change(epoch)) is Trace.REVERTED:
                 self._intact_copy()
                 self._save_current()
-            else:
-                self._keep_as_precaution(epoch.head, is_doubtful=not is_later)
+                return
+            is_kept = self._keep_as_precaution(epoch.head, is_doubtful=trace is Trace.UNCERTAIN)
+            if trace is Trace.OVERWRITTEN and not is_kept:
+                self._files.note_unsaved()
 
-    def _has_last_change(self, epoch: Epoch) -> bool | None:
-        """Return whether the file has the last change that was sent, or None if nothing shows that.
+    def _find_last_change(self, epoch: Epoch) -> Trace:
+        """Look in the file for the last change that was sent, and for earlier ones while those are overwritten.
 
         The file has changed while no sender watched it. A restore in place leaves no trace in its inode.
         """
         file, mark, head = self._file, self.state.mark, epoch.head
         with self.fetched(head, file.checksums) as patch:
             if patch is None:
-                return None
+                return Trace.UNCERTAIN
             if mark is not None and mark.total == head.total:
                 differing = (it for it in patch.checksums if it <= head.pages)
                 if (is_explained := file.wal_explains(mark, differing)) is not None:
-                    return is_explained
-            if epoch.previous is None:
-                return (
-                    head.fence >> RANDOM_BITS == 1 or None
-                )  # the first version has no change that could be lost
-            with self.fetched(epoch.previous, file.checksums) as earlier:
-                if earlier is None:
-                    return None
-                return has_change(file, self._spool, Version(epoch.previous, earlier), Version(head, patch))
+                    return Trace.PRESENT if is_explained else Trace.REVERTED
+            if epoch.previous is None and head.fence >> RANDOM_BITS != 1:  # the first version has no change
+                return Trace.UNCERTAIN
+            for before in self._earlier_versions(epoch):
+                with self.fetched(before, file.checksums) as earlier:
+                    if earlier is None:
+                        return Trace.UNCERTAIN
+                    trace = find_change(file, self._spool, Version(before, earlier), Version(head, patch))
+                if trace is not Trace.OVERWRITTEN:
+                    return trace
+        return Trace.OVERWRITTEN
+
+    def _earlier_versions(self, epoch: Epoch) -> Iterator[FileHead]:
+        """Yield versions of an epoch at growing distances from its last one, and finally its image."""
+        if epoch.previous is None:
+            return
+        yield epoch.previous
+        records = map(unpack_record, self._store.values(epoch, 0, max(0, epoch.previous.end - 1)))
+        commits = [(it.commit, end) for end, it in enumerate(records, 1) if it and it.commit]
+        for power in range(len(commits).bit_length()):
+            yield with_commit(epoch.head, *commits[-(1 << power)])
+        if epoch.previous.end:
+            yield with_commit(epoch.head, epoch.image.commit, 0)
 
     def _remember_refusal(self) -> None:
         state, before = self.state, (self.state.was_missing, self.state.is_refused)
@@ -405,8 +483,8 @@ class Succession:
 
     def _keep_as_precaution(
         self, head: FileHead, store: SentStore | None = None, *, is_doubtful: bool, is_smaller: bool = False
-    ) -> None:
-        """Keep the version before changes that no sender has watched, if there is room. Sending never waits for that.
+    ) -> bool:
+        """Keep the version before changes that no sender has watched. Return False if there is no room for it.
 
         If the file `is_doubtful` and lacks a row of that version, this is reported as a problem. If the file
         `is_smaller`, as after an ordinary delete, the report ends by itself.
@@ -417,11 +495,28 @@ class Succession:
         if not (has_room and (version := self._write_version(head, store))):
             if is_doubtful:
                 self._files.note_unsaved()
-        elif is_doubtful and not (copy and has_all_rows(copy, version)):
+            return False
+        if is_doubtful and not (copy and has_all_rows(copy, version)):
             self.state.saved_total = head.total
             self._report_saved(version, is_larger=is_smaller)
         else:
+            if not is_doubtful:
+                self._keep_replaced_rows(version)
             self._keep_previous(version, "has changed while it was not being sent")
+        return True
+
+    def _keep_replaced_rows(self, version: Path) -> None:
+        """Keep the rows of a version that the file lacks. Sending does not wait for a file that is too busy."""
+        try:
+            rows = keep_replaced_rows(self._spool.hold_database(), version, self._files.temporary("rows"))
+        except (NoSnapshot, OSError, sqlite3.Error) as error:
+            self._bridge.log(f"cannot list the rows that {self._file.path.name} has replaced: {error!r}")
+            return
+        if rows:
+            self._bridge.log(
+                f"rows of {self._file.path.name} were changed or removed while it was not being sent; "
+                f"if a backup was restored, {rows} has those that it lacked"
+            )
 
     def _keep_previous(self, version: Path, event: str) -> None:
         kept = version.replace(self._files.previous_path)

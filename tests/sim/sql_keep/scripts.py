@@ -195,7 +195,15 @@ def older_file_after_updates(simulation):
 @scripted
 def older_file_after_further_updates(simulation):
     """Nothing tells this file from a newer one, because the only row of the last change was overwritten."""
-    loses(simulation, "UPDATE mark SET n = n", "UPDATE mark SET n = n")
+    shop, backup = simulation.shop, simulation.shop.backup()
+    shop.write("UPDATE mark SET n = n")
+    simulation.end()
+    newest, simulation.may_go_back = read(shop.path), True
+    shop.replace_database(backup)
+    for _ in range(3):
+        shop.write("UPDATE mark SET n = n")
+    simulation.end()
+    assert shop.replaced_rows("mark") == [(newest[0],)], "newest: the row was not saved"
 
 
 @scripted

@@ -8,6 +8,7 @@ import pytest
 
 from peernode.bridges.sql_keep import sender, sender_state, sent_store, succession
 from peernode.bridges.sql_keep.base_image import pack_chunk
+from peernode.bridges.sql_keep.file_comparison import Trace
 from peernode.bridges.sql_keep.page_checksums import page_checksum
 from peernode.bridges.sql_keep.passive.file_mark import FileMark
 from peernode.bridges.sql_keep.passive.recent_pages import RecentPages
@@ -211,11 +212,16 @@ def ignores_the_mark(patch):
     patch.setattr(FileMark, "may_follow", lambda *_: True)
 
 
-@caught_by(scripts.older_file_after_further_updates, "newest")
 @caught_by(scripts.older_file_with_one_lost_row, "newest")
 def needs_no_evidence(patch):
     """A file that has changed without a sender counts as newer unless something speaks against it."""
-    patch.setattr(Succession, "_has_last_change", lambda *_: True)
+    patch.setattr(Succession, "_find_last_change", lambda *_: Trace.PRESENT)
+
+
+@caught_by(scripts.older_file_after_further_updates, "newest")
+def keeps_no_rows(patch):
+    """Only the latest version before unwatched changes is kept, which the next start replaces."""
+    patch.setattr(Succession, "_keep_replaced_rows", noop)
 
 
 @caught_by(scripts.updates_without_a_sender, "newest")

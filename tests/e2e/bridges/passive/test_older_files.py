@@ -161,6 +161,26 @@ def test_ordinary_work_without_a_sender_causes_no_alarm(bridges):
     assert till.saved() == []
 
 
+def test_a_hot_row_and_a_new_disk_cause_no_alarm(bridges):
+    """The values that the row had are kept, because a restore could have left the same file."""
+    till = Till(bridges)
+    for cents in (10, 20):
+        write(till.path, f"UPDATE sale SET cents = {cents} WHERE id = 1")
+        till.wait_for_copy()
+        if cents == 20:
+            till.go_on()
+        assert till.sender.stop() == 0
+        if cents == 20:
+            subprocess.run(
+                "cp -a n1 disk && rm -r n1 && mv disk n1", shell=True, cwd=bridges.directory, check=True
+            )
+        write(till.path, "UPDATE sale SET cents = cents + 1 WHERE id = 1")
+        till.sender.start()
+        till.wait_for_copy()
+    kept = sorted(sender_directory(till.path).glob("rows-*.db"))
+    assert till.saved() == [] and [rows(it, "SELECT cents FROM sale") for it in kept] == [[(10,)], [(20,)]]
+
+
 def test_a_restore_is_noticed_if_row_ids_are_times(bridges):
     """The lost rows are missing, and not rewritten."""
     till = Till(bridges)
