@@ -95,7 +95,7 @@ class Sender:
         self._log: OpenLog | None = None
         self._take_private_ids()
         self._series = self._files.series_of(self._state) or self._id_prefix.decode()
-        """Names the processes that have followed each other without a crash."""
+        """Names the processes that have followed each other without a crash, or with one run of the daemon."""
         self._verified: Epoch | None = None
         """The last epoch that was found whole although this process is not writing its log."""
         self._audit_due_s = -math.inf
@@ -272,6 +272,7 @@ class Sender:
             holders &= {it["name"] for it in bridge.node.sync_status()["peers"] if it.get("compared", True)}
         if not (holders and self._succession.has_current_view()):
             return None
+        self._series = self._files.share_series(self._series, str(bridge.node.status()["run"]))
         return b"%08x-" % zlib.crc32(f"{self._series} {state.floor} {min(holders)}".encode())
 
     def _reaches_all_members(self, may_be_away: Container[str] = ()) -> bool:

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from peernode.bridges.sql_keep import recovery, sent_format
+from peernode.bridges.sql_keep.sender_state import SenderFiles
 from peernode.bridges.sql_keep.sent_format import ROW_OVERHEAD_BYTES
 from peernode.bridges.sql_keep.sent_store import SentStore
 from peernode.client import PeernodeError
@@ -44,6 +45,13 @@ def test_restarts_leave_two_rows_each_and_none_for_a_sale():
 @on_member_and_leaf
 def test_restarts_reuse_keys_while_an_office_is_away():
     """The office returns only after the last start."""
+    check_restarts(15, is_office_away=True)
+
+
+@on_member_and_leaf
+def test_crashes_of_the_sender_reuse_keys_while_an_office_is_away(monkeypatch):
+    """No process records its end, and the daemon keeps running."""
+    monkeypatch.setattr(SenderFiles, "pass_on_series", lambda *_: None)
     check_restarts(15, is_office_away=True)
 
 
