@@ -8,6 +8,7 @@ from contextlib import closing
 from itertools import takewhile
 
 from ..bridges.sql_keep.backups import ConsistentCopy, is_file_key, prepare_restore
+from ..bridges.sql_keep.later_versions import deleted_tail
 from ..bridges.sql_keep.page_store import BASE_KEY, HEAD_KEY, PageStore, unpack_head
 from ..bridges.sql_keep.sent_format import IMAGE_PREFIX, unpack_image
 from ..bridges.sql_keep.sent_store import SentStore
@@ -75,7 +76,7 @@ def save_sent_database(node: Client, keyspace: str, saver: KeyspaceSaver, report
             saver.add(Item(epoch.key(count), value, ""))
             count += 1
         if count == epoch.head.end:
-            if gap := store.gap():
+            if gap := store.gap() or deleted_tail(node, keyspace, store):
                 text = f"only an earlier version of the database is saved, because {gap}"
                 report.skip(Skipped(keyspace.encode(), text, is_failure=True))
             return True

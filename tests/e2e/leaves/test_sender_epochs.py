@@ -106,6 +106,8 @@ def test_a_recovery_admits_that_the_last_record_is_gone(fleet: Fleet) -> None:  
     assert (code, sales) == (8, [(3,)]) and key.decode() in messages and "copy.db on hub" in messages, (
         messages
     )
+    saved = fleet.command("hub", "backup", fleet.directory / "all.jsonl")
+    assert saved.returncode == 1 and "only an earlier version" in saved.stderr, saved
     code, messages, sales = recover(fleet, "shop", "on-the-leaf.db")
     assert (code, sales) == (8, [(3,)]) and key.decode() in messages, messages
 
