@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from peernode.bridges.history_space import GAP_MS_MIN
 from peernode.client import PeernodeError
 from peernode.version import VERSION
 
@@ -185,7 +186,7 @@ def test_copy_continues_its_history_and_follows_the_page_log(
         target.unlink(missing_ok=True)
         words = ("--node", office.daemon.name, "sql", "recover", *arguments, "--to", target, "--json")
         result = json.loads((done := daemons.command(*map(str, words))).stdout)
-        is_late = result.get("arrived_ms", 0) > result["at_ms"]
+        is_late = result.get("arrived_ms", 0) >= result["at_ms"] + GAP_MS_MIN
         assert done.returncode == (8 if is_late else 0), done
         return result["at_ms"], dump(target)
 

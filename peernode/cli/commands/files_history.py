@@ -34,6 +34,7 @@ from ...bridges.files.path_versions import DIRECTORY, is_within
 from ...bridges.files.safeguards.missing_files import has_files
 from ...bridges.files.safeguards.root_monitor import refill_key
 from ...bridges.files.settings import read_settings
+from ...bridges.history_space import EVICTED_WARNING
 from ...bridges.main_loop import invalid_error, own_name, read_reports
 from ...bridges.replica_freshness import POLL_S
 from ...client import Client, NoDaemon, NotAllowed, NotFound
@@ -203,7 +204,7 @@ def doubts(selection: Selection, choice: Choice, before_ms: int, clock: ClusterC
     found = clock_warnings(selection.history, selection.scope, choice, before_ms)
     warnings = [f"{printable(path)}: {why}" for path, why in found]
     if clock.from_local(int(max(marked_s(selection.archive, ".evicted"), 0) * 1000)) > before_ms:
-        warnings.append("later states were dropped for lack of space; try another copy")
+        warnings.append(EVICTED_WARNING)
     return warnings
 
 

@@ -2,7 +2,11 @@
 
 import pytest
 
+from peernode.bridges.history_space import GAP_MS_MIN
+
+from ...waiting import wait_until
 from .directories import DirectoryPair, texts, write
+from .running import TIMEOUT_S
 from .test_files_history import FILES, on_n2
 
 
@@ -19,6 +23,9 @@ def test_a_backdated_change_is_noticed(bridges, monkeypatch):
     (row,) = on_n2(pair, "history")
     theft_ms = max(row["arrived_ms"], row["at_ms"]) + 2
     (sender := bridges.all[0]).stop()
+    wait_until(
+        lambda: pair.node.info()["time_ms"] > theft_ms + GAP_MS_MIN, TIMEOUT_S, "more than a transit time"
+    )
     monkeypatch.setenv("FORGED_MS", str(theft_ms - 1))
     sender.changes = ("backdates_edits",)
     sender.start()

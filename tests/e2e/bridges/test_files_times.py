@@ -82,7 +82,7 @@ def test_changes_are_dated_when_they_are_made_although_sent_later(bridges):
     (pair.one.parent / "prepared").rename(pair.one / "sub/deep")
     write(pair.two, {"incoming": "new"})  # changes the other directory before its delete is sent
     wait_until(lambda: pair.node.get("incoming", keyspace=bridges.keyspace), TIMEOUT_S)
-    wait_until(lambda: time.time() > before_s + 1, TIMEOUT_S)
+    wait_until(lambda: time.time() > before_s + 2.5, TIMEOUT_S)
     sender.start()
     expected = {"a": "deliberate", "incoming": "new", "sub/c": "c", "sub/deep/d": "bad"}
     pair.wait_for_files(expected | {"mistake": "better"})

@@ -20,9 +20,10 @@ DAY_S = 86400
     [
         ([(FILE, 1, 5, 6), (FILE, 5, 20, 21)], "", 6),
         ([(FILE, 1, 5, 0), (FILE, 5, 20, 0)], "", 5),
-        ([(FILE, 1, 5, 15)], "arrived only", 1),
-        ([(FILE, 1, 5, 15), (FILE, 5, 20, 21)], "arrived only", 1),
-        ([(ABSENT, 0, 5, 15), (FILE, 5, 20, 21)], "arrived only", None),
+        ([(FILE, 1, 5, 375)], "", 1),
+        ([(FILE, 1, 5, 2005)], "arrived only", 1),
+        ([(FILE, 1, 5, 2005), (FILE, 5, 20, 2021)], "arrived only", 1),
+        ([(ABSENT, 0, 5, 2005), (FILE, 5, 20, 2021)], "arrived only", None),
         ([(FILE, 1, 9000, 6), (FILE, 9000, 9001, 21)], "clock was wrong", 6),
     ],
 )

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from ....client.blobs import Chunk, chunk_of, reference_of
 from ....text.point_in_time import format_time
-from ...history_space import GAP_MS_MIN
+from ...history_space import GAP_MS_MIN, WRONG_CLOCK_WARNING, late_arrival_warning
 from ..disk.directory_io import UnsupportedPath, open_fd
 from ..ignore.databases import Databases
 from ..large.large_format import read_chunks
@@ -110,11 +110,12 @@ def clock_warnings(
     """Yield each path in `scope` for which `choice` is right only if a writer's clock was, with the reason."""
     for path in sorted(it for it in history if is_within(it, [scope])):
         entries = history[path] if path in choice.versions else without_gaps(history[path])
-        if late := [it for it in entries if it.at_ms < before_ms <= it.arrived_ms]:
-            doubt = f"this state arrived only at {format_time(late[-1].arrived_ms)}, "
-            doubt += "so the writer was offline or slow, or its clock was set back"
+        if late := [
+            why for it in entries if (why := late_arrival_warning(it.at_ms, it.arrived_ms, before_ms))
+        ]:
+            doubt = late[-1]
         elif any(it.arrived_ms < before_ms <= it.at_ms - GAP_MS_MIN for it in entries):
-            doubt = "a later state had arrived by that time, so the writer's clock was wrong"
+            doubt = WRONG_CLOCK_WARNING
         else:
             continue
         yield path, f"{doubt}; --arrived writes the last state that had arrived"
