@@ -19,7 +19,7 @@ from .transport.resume_state import WatchResumeState
 
 
 class ThreadChannels(Channels, threading.local):
-    """Channels that are opened anew, with the same arguments, in each thread that uses them."""
+    """Channels that are opened again, with the same arguments, in each thread that uses them."""
 
 
 class ThreadClient(Client):
