@@ -16,6 +16,7 @@ from ..features.events import methods as event
 from ..features.locks import lease_tracking as lock_lease_tracking
 from ..features.sharding import routing as sharding
 from ..features.sharding import token_pruning
+from . import free_memory
 
 Service = Callable[[Api], None]
 
@@ -38,4 +39,5 @@ SERVICES: tuple[Service, ...] = (
     lock_lease_tracking.start,
     ttl_cache_methods.start_sweeping,
     voter_availability.start,
+    free_memory.start,
 )

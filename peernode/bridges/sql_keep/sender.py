@@ -27,6 +27,7 @@ from ...limits import (
     SENT_LOG_RECORDS_MAX,
     SENT_SEGMENTS_MAX,
 )
+from ...system.memory import release_free_memory
 from ...text.progress import size_text
 from ..history_space import GAP_MS_MIN
 from ..main_loop import Bridge
@@ -237,6 +238,7 @@ class Sender:
             self._append(log, self._spool.hold(self._file.changed))
         else:
             self._store_image(epochs)
+            release_free_memory()
         return ""
 
     def _take_private_ids(self) -> None:
