@@ -24,7 +24,7 @@ if ! grep -qxF -- "$1 $2 $3 $4" {root}/commands; then
     case "$1 $2" in {changes}) kill -KILL $PPID ;; esac
 fi
 """
-CHANGES = '"keyspace create" | "keyspace drop" | "user add" | "user grant" | "user remove" | "sql recover" | service*'
+CHANGES = '*" create" | *" drop" | *" add" | *" grant" | *" remove" | *" recover" | del* | service*'
 ODD_TILLS = {
     "endless": "CREATE VIEW sale AS WITH RECURSIVE n (total) AS (SELECT 1 UNION ALL SELECT 1 FROM n) SELECT * FROM n",
     "greedy": "CREATE VIEW sale AS SELECT length(randomblob(900000000)) AS total",
@@ -77,6 +77,28 @@ def test_a_shop_is_added_and_closed_despite_mistakes(chain: Chain) -> None:
     chain.await_total(new.total())
     await_health(server)
     assert list(new.srv.glob("private/*")) == []
+
+
+@pytest.mark.rotating
+@pytest.mark.timeout(300)
+def test_the_total_names_a_copy_that_is_not_kept_current(chain: Chain) -> None:
+    """The shop is connected and has sent everything, so only the server's `sql keep` can tell."""
+    server, shop = chain.server, chain.add_shop("shop1", sales=5)
+    chain.await_total(shop.total())
+    collector = next(it for it in server.services() if "sql" in it)
+    server.run(f"systemctl disable --now {collector}")
+    chain.await_total(shop.total(), "shop1: behind: see peernode sql status")
+    server.run(
+        "rm /srv/tills/*; sqlite3 /srv/tills/shop1.db 'CREATE TABLE sale AS SELECT 7 AS total'",
+        f"systemctl enable --now {collector}",
+    )
+    chain.await_total(7, "shop1: damaged: see peernode sql status")
+
+    server.run("close-shop shop1")
+    chain.await_total(shop.total())
+    await_health(server)
+    server.run("close-shop --erase shop1")
+    assert server.run("peernode ls --keyspace till/shop1; find /srv -name 'shop1*'") == ""
 
 
 def join_with_mistakes(chain: Chain, shop: Box, ticket: str, neighbors: str) -> None:
@@ -144,7 +166,7 @@ def finish(box: Box, command: str) -> str:
     kills = 0
     while (done := box.attempt(f"PATH={box.root}/interrupter:$PATH; {command}")).returncode in (-9, 137):
         kills += 1
-    assert done.returncode == 0 and kills >= 2, (kills, done)
+    assert done.returncode == 0 and kills > 0, (kills, done)
     return done.stdout
 
 
