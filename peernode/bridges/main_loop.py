@@ -199,9 +199,9 @@ class Bridge:
         with suppress(RuntimeError):  # a wakeup is already pending
             self._wakeup.release()
 
-    def wait(self, timeout_s: float) -> None:
-        """Sleep until `wake` is called or `timeout_s` has elapsed."""
-        self._wakeup.acquire(timeout=max(0.0, timeout_s))
+    def wait(self, timeout_s: float) -> bool:
+        """Sleep until `wake` is called or `timeout_s` has elapsed. Return whether it was called."""
+        return self._wakeup.acquire(timeout=max(0.0, timeout_s))
 
     def log_state(self, state: str) -> None:
         """Log a description of the bridge's state, unless it repeats the previous one."""

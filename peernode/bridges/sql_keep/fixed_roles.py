@@ -177,8 +177,8 @@ class SendingLoop:
         if file.obstacle == Obstacle.BUSY or self._awaited == Obstacle.BUSY or self._holder.is_active:
             self._writes.note_activity()
         shortest_s = BUSY_POLL_S if file.awaits_pause else POLL_S
-        self._bridge.wait(pause_s := BUSY_POLL_S if file.awaits_pause else self._writes.pause_s)
-        if time.monotonic() < began_s + pause_s or file.obstacle:  # a status request may have ended the wait
+        is_woken = self._bridge.wait(BUSY_POLL_S if file.awaits_pause else self._writes.pause_s)
+        if is_woken or file.obstacle:  # a status request may have ended the wait
             self._report_due_s = 0.0
         if (rest_s := began_s + shortest_s - time.monotonic()) > 0:
             time.sleep(rest_s)
