@@ -265,7 +265,8 @@ class Sender:
         holds its epoch, so that member knows of any later one. An earlier one has ended with all its rows on record.
         """
         state, bridge = self._state, self._bridge
-        if is_behind(bridge.node, allows_lag=bridge.is_on_leaf):  # a leaf shows no lag, and asking delays a sale
+        # A leaf reports no lag, so asking its member would only delay the commit.
+        if is_behind(bridge.node, allows_lag=bridge.is_on_leaf):
             return None
         if self._reaches_all_members():
             return b"t%x-" % (state.term_start or state.term)
