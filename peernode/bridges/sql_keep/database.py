@@ -23,6 +23,7 @@ from ..sqlite_sharing import is_wal_newer, passes_integrity_check, save_without_
 from . import page_checksums
 from .base_image import chunk_ranges, fingerprint
 from .file_permissions import PERMISSIONS, FileOwner, assign_owner, copy_owner
+from .kernel_cache import KernelCache
 from .page_checksums import (
     CHANGE_COUNTER_OFFSET,
     FLAGS_OFFSET,
@@ -42,7 +43,7 @@ from .page_patch import PagePatch
 from .raw_file_writer import create, remove_logs, rename
 from .tamper_detection import QUIET_S, FileTampered, TruncationTripwire, is_same_file, lstat_or_none
 from .transfer import ProgressListener, Transfer, copy_reader, ignore_progress, with_progress
-from .wal import DatabaseBusy, WalFiles, WalIndexHeader, prevent_checkpoint_on_close
+from .wal import DatabaseBusy, WalFiles, WalIndexHeader, has_wal, prevent_checkpoint_on_close
 
 BUSY_TIMEOUT_S = 2.0
 CHECKPOINT_TIMEOUT_MS = 20
@@ -53,8 +54,6 @@ WAL_FRAMES_MAX = 1000
 """A longer WAL is worth delaying new connections for. This is SQLite's default for `wal_autocheckpoint`."""
 SAMPLE_PAGES = 128
 """After a checkpoint, this many recently changed pages and this many others are compared with their checksums."""
-UNCACHED_FILE_BYTES_MAX = 32 << 20
-"""A larger file stays in the kernel's cache, because its readers would take long to load it again."""
 AUDIT_PAGES = 256
 """The number of pages that one call of `SqliteFile.audit` verifies against their checksums."""
 
@@ -94,7 +93,8 @@ class SqliteFile:
         """How often all pages had to be read again, because the WAL was reset before its commits were read."""
         self._recent: dict[int, None] = {}
         """The most recently changed pages. An older backup is most likely to differ in these."""
-        self._audited, self._is_uncached = 0, False
+        self._audited = 0
+        self.cache = KernelCache(self._file)
         self._fingerprints: dict[range, bytes] = {}
         """For the pages of each chunk, their `fingerprint` when the whole file was last read."""
         self._created: tuple[int, int] | None = None
@@ -207,20 +207,9 @@ class SqliteFile:
             with self.snapshot() as read:
                 start = self._audited if self._audited < len(self.checksums) else 0
                 self._audited = min(start + AUDIT_PAGES, len(self.checksums))
-                size = self.page_bytes
-                advise(self._file, "POSIX_FADV_WILLNEED", start * size, AUDIT_PAGES * size)
+                self.cache.prefetch(start * self.page_bytes, AUDIT_PAGES * self.page_bytes)
                 for number in range(start + 1, self._audited + 1):
                     self.verified(number, read(number))
-
-    def uncache(self) -> None:
-        """Drop a small file from the kernel's cache, and read it without readahead from now on.
-
-        Readahead caches a file in units of up to 2 MiB, and changing one page makes its whole unit dirty.
-        """
-        if not self._is_uncached and 0 < self.page_count * self.page_bytes <= UNCACHED_FILE_BYTES_MAX:
-            self._is_uncached = True
-            advise(self._file, "POSIX_FADV_DONTNEED")
-            advise(self._file, "POSIX_FADV_RANDOM")
 
     def assign_owner(self, owner: FileOwner | None) -> list[str]:
         """Chown a root-owned database file to `owner`, and give the WAL the same owner as the file.
@@ -446,12 +435,6 @@ class SqliteFile:
         )
 
     @property
-    def _has_wal(self) -> bool:
-        """Whether a nonempty WAL file exists. SQLite uses one regardless of the mode in the database header."""
-        status = lstat_or_none(Path(f"{self.path}-wal"))
-        return status is not None and status.st_size > 0
-
-    @property
     def _temporary(self) -> Path:
         return Path(f"{self.path}-saving")
 
@@ -467,11 +450,11 @@ class SqliteFile:
         self.page_count, self._created, self._frames = 0, None, PageMap()
         self.changed.clear()
         self._fingerprints.clear()
-        self._is_uncached = False
 
     def _connect(self) -> sqlite3.Connection:
         if self._connection is None:
             self._file = os.open(self.path, os.O_RDWR | os.O_NOFOLLOW)
+            self.cache = KernelCache(self._file)
             self._connection = sqlite3.connect(  # the workers of a collector take turns with a file
                 self.path, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False
             )
@@ -485,7 +468,7 @@ class SqliteFile:
         if (
             self._wal is None
             and header
-            and (header[FLAGS_OFFSET + 1 : FLAGS_OFFSET + 2] == b"\2" or self._has_wal)
+            and (header[FLAGS_OFFSET + 1 : FLAGS_OFFSET + 2] == b"\2" or has_wal(self.path))
         ):
             self._tripwire = self._tripwire or TruncationTripwire(self._file)
             self._wal = WalFiles(self.path, size)
@@ -617,9 +600,3 @@ class SqliteFile:
     def _current_signature(self) -> tuple[int, int]:
         status = os.fstat(self._file)
         return status.st_size, status.st_mtime_ns
-
-
-def advise(file: int, advice: str, offset: int = 0, size: int = 0) -> None:
-    """Give the kernel the advice with this name, if the platform has it. A size of 0 means the rest of the file."""
-    if hasattr(os, "posix_fadvise"):
-        os.posix_fadvise(file, offset, size, getattr(os, advice))

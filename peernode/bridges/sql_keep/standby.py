@@ -497,7 +497,7 @@ class LocalCopy:
         self.history.mark(head)
         if self._sent_store:
             self._record_received(self._sent_store, head)
-            self.file.uncache()
+            self.file.cache.drop_once(self.file.page_count * self.file.page_bytes)
         else:
             self.record_snapshots(head.snapshot)
         self.file.changed.clear()

@@ -22,7 +22,7 @@ from typing import NamedTuple
 from ..sqlite_locks import ATTACHED_BYTE, SHARED_BYTES, WAL_WRITE_BYTE, is_read_locked, packed_lock
 from .file_permissions import copy_owner
 from .page_collections import PageSet
-from .tamper_detection import is_same_file
+from .tamper_detection import is_same_file, lstat_or_none
 
 HEADER = struct.Struct(">IIII8s")
 FRAME = struct.Struct(">II8s")
@@ -267,6 +267,12 @@ class WalFiles:
 
     def _offset(self, frame_index: int) -> int:
         return HEADER_BYTES + frame_index * (FRAME_BYTES + self._page_bytes)
+
+
+def has_wal(database: Path) -> bool:
+    """Return whether a nonempty WAL file exists. SQLite uses one regardless of the mode in the database header."""
+    status = lstat_or_none(Path(f"{database}-wal"))
+    return status is not None and status.st_size > 0
 
 
 def prevent_checkpoint_on_close(database: int) -> None:
