@@ -184,7 +184,7 @@ class Sender:
         """Return whether the records of `epoch` yield its last version, and none is stranded after a gap."""
         if self._open_log(epoch) or epoch is self._verified:
             return True
-        with self._succession.fetched(epoch.head, self._file.checksums) as patch:
+        with self._succession.versions.fetched(epoch.head, self._file.checksums) as patch:
             self._verified = epoch if patch is not None and not self._store.gap() else None
         return epoch is self._verified
 
@@ -308,7 +308,7 @@ class Sender:
         is_last = max(self._state.sent.items()) == (epoch.fence, head.end)
         if not is_last or (head.page_bytes, head.writer) != (file.page_bytes, self._bridge.name):
             return None
-        with self._succession.fetched(head, file.checksums) as patch:
+        with self._succession.versions.fetched(head, file.checksums) as patch:
             if patch is None:
                 return None
             # No checksum shows whether the journal mode in page 1 has changed.

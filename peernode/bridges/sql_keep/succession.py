@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from enum import Enum, auto
 from pathlib import Path
 from shlex import quote
@@ -18,35 +17,28 @@ from ..main_loop import Bridge
 from ..replica_freshness import is_behind
 from .file_comparison import (
     Trace,
-    Version,
-    find_change,
     has_all_rows,
     holds_less,
     is_intact,
     is_older,
     lacks_last_rows,
 )
-from .page_checksums import SCHEMA_COOKIE_OFFSET, FileHead, PageChecksums, header_word
+from .page_checksums import SCHEMA_COOKIE_OFFSET, FileHead, header_word
 from .page_collections import PageSet
-from .page_fetcher import PageFetcher
-from .page_patch import PagePatch
 from .passive.file_mark import FileMark
 from .passive.obstacles import NoSnapshot
 from .passive.reader import PassiveFile
-from .passive.spool import SparingPatch, Spool, check_room
-from .recovery import ordinary_header
+from .passive.spool import Spool
 from .replaced_rows import keep_replaced_rows
 from .sender_state import SenderFiles, SenderState
 from .sent_format import (
     FENCE_CEILING,
     FENCE_LIMIT,
     IMAGE_PREFIX,
-    RANDOM_BITS,
     TERM_SHIFT,
-    unpack_record,
-    with_commit,
 )
 from .sent_store import Epoch, SentStore
+from .stored_versions import EpochStore, StoredVersions
 
 DAMAGE_CHECK_REST = 20
 """The least interval between two checks of a damaged file that is being written, as a multiple of their duration."""
@@ -69,17 +61,6 @@ class SendingRefused(PeernodeError):
     code = "conflict"
 
 
-class EpochStore(SentStore):
-    """Presents one epoch as the current one, so that its version can be read after another has superseded it."""
-
-    def __init__(self, bridge: Bridge, epoch: Epoch) -> None:
-        super().__init__(bridge.node, bridge.keyspace)
-        self._epochs = [epoch]
-
-    def epochs(self) -> list[Epoch]:
-        return self._epochs
-
-
 class Succession:
     """The safeguards of one sender. With `may_take_over`, it replaces the senders that it finds at its start."""
 
@@ -87,6 +68,7 @@ class Succession:
         self, bridge: Bridge, file: PassiveFile, store: SentStore, spool: Spool, *, may_take_over: bool
     ) -> None:
         self._bridge, self._file, self._store, self._spool = bridge, file, store, spool
+        self.versions = StoredVersions(file, store, spool)
         self.may_take_over, self.is_admitted = may_take_over, False
         self._files, owner = SenderFiles(file.path), f"{bridge.cluster_id} {bridge.keyspace}"
         self.state = self._files.load_for(owner) or SenderState(owner, 0, {})
@@ -170,20 +152,6 @@ class Succession:
             )
             self._store.delete(lambda fence, _: fence in fences)
 
-    @contextmanager
-    def fetched(
-        self, head: FileHead, local: PageChecksums, store: SentStore | None = None
-    ) -> Iterator[PagePatch | None]:
-        """Yield the pages in which a version differs from `local`, or None if they are missing or have no room."""
-        with (
-            SparingPatch(local, self._files.temporary("version")) as patch,
-            PageFetcher(store or self._store, patch, self._file.on_progress) as fetcher,
-        ):
-            matched = None
-            with _unless_full():
-                matched = fetcher.fetch(head)
-            yield patch if matched else None
-
     def has_current_view(self) -> bool:
         """Return whether this node has compared its keys with a member that it reaches, and lacks none."""
         node = self._bridge.node
@@ -230,7 +198,7 @@ class Succession:
                 self._keep_as_precaution(epoch.head, store, is_doubtful=True, is_smaller=True)
             return True
         has_place = earlier or self._files.has_place(self.state)
-        version = self._write_version(epoch.head, store) if has_place else None
+        version = self.versions.write(epoch.head, store) if has_place else None
         if version is None:
             self._unsaved = (
                 f"the keyspace {self._bridge.keyspace!r} keeps a version from {epoch.head.writer} that "
@@ -316,7 +284,7 @@ class Succession:
             return False
         is_continued = file.checksums.total == head.total
         may_be_later = not (self.state.sent or file.checksums.total in epoch.totals or is_older(file, head))
-        if may_be_later and (copy := self._intact_copy()) and (version := self._write_version(head)):
+        if may_be_later and (copy := self._intact_copy()) and (version := self.versions.write(head)):
             if is_continued := has_all_rows(copy, version):
                 self._keep_previous(version, "has lost its sender's state, but no row")
             elif is_continued := has_all_rows(copy, version, allows_updates=True):
@@ -393,11 +361,13 @@ class Succession:
             or self._sign_of_age(epoch)
         ):
             return False
-        if (trace := self._find_last_change(epoch)) is Trace.REVERTED or not (copy := self._intact_copy()):
+        if (trace := self.versions.find_last_change(epoch, self.state.mark)) is Trace.REVERTED or not (
+            copy := self._intact_copy()
+        ):
             return False
         if trace is Trace.PRESENT:
             return True
-        if not (version := self._write_version(epoch.head)):
+        if not (version := self.versions.write(epoch.head)):
             return False
         is_complete = has_all_rows(copy, version)
         version.unlink()
@@ -414,7 +384,7 @@ class Succession:
         copy = None
         with suppress(SendingRefused):  # the caller refuses it, and remembers that
             copy = self._intact_copy()
-        if copy and (version := self._write_version(head)):
+        if copy and (version := self.versions.write(head)):
             if has_all_rows(copy, version):
                 self._keep_previous(version, "was replaced by a file that lacks no row")
                 return True
@@ -428,49 +398,13 @@ class Succession:
         if is_smaller:
             self._keep_as_precaution(epoch.head, is_doubtful=True, is_smaller=True)
         elif mark is None or mark.total != self._file.checksums.total:
-            if (trace := self._find_last_change(epoch)) is Trace.REVERTED:
+            if (trace := self.versions.find_last_change(epoch, self.state.mark)) is Trace.REVERTED:
                 self._intact_copy()
                 self._save_current()
                 return
             is_kept = self._keep_as_precaution(epoch.head, is_doubtful=trace is Trace.UNCERTAIN)
             if trace is Trace.OVERWRITTEN and not is_kept:
                 self._files.note_unsaved()
-
-    def _find_last_change(self, epoch: Epoch) -> Trace:
-        """Look in the file for the last change that was sent, and for earlier ones while those are overwritten.
-
-        The file has changed while no sender watched it. A restore in place leaves no trace in its inode.
-        """
-        file, mark, head = self._file, self.state.mark, epoch.head
-        with self.fetched(head, file.checksums) as patch:
-            if patch is None:
-                return Trace.UNCERTAIN
-            if mark is not None and mark.total == head.total:
-                differing = (it for it in patch.checksums if it <= head.pages)
-                if (is_explained := file.wal_explains(mark, differing)) is not None:
-                    return Trace.PRESENT if is_explained else Trace.REVERTED
-            if epoch.previous is None and head.fence >> RANDOM_BITS != 1:  # the first version has no change
-                return Trace.UNCERTAIN
-            for before in self._earlier_versions(epoch):
-                with self.fetched(before, file.checksums) as earlier:
-                    if earlier is None:
-                        return Trace.UNCERTAIN
-                    trace = find_change(file, self._spool, Version(before, earlier), Version(head, patch))
-                if trace is not Trace.OVERWRITTEN:
-                    return trace
-        return Trace.OVERWRITTEN
-
-    def _earlier_versions(self, epoch: Epoch) -> Iterator[FileHead]:
-        """Yield versions of an epoch at growing distances from its last one, and finally its image."""
-        if epoch.previous is None:
-            return
-        yield epoch.previous
-        records = map(unpack_record, self._store.values(epoch, 0, max(0, epoch.previous.end - 1)))
-        commits = [(it.commit, end) for end, it in enumerate(records, 1) if it and it.commit]
-        for power in range(len(commits).bit_length()):
-            yield with_commit(epoch.head, *commits[-(1 << power)])
-        if epoch.previous.end:
-            yield with_commit(epoch.head, epoch.image.commit, 0)
 
     def _remember_refusal(self) -> None:
         state, before = self.state, (self.state.was_missing, self.state.is_refused)
@@ -492,7 +426,7 @@ class Succession:
         has_room = disk_usage(self._files.directory).free > PRECAUTION_ROOM * head.pages * head.page_bytes
         has_room &= not is_smaller or self._files.has_place(self.state)
         copy = self._intact_copy() if has_room and is_doubtful else None
-        if not (has_room and (version := self._write_version(head, store))):
+        if not (has_room and (version := self.versions.write(head, store))):
             if is_doubtful:
                 self._files.note_unsaved()
             return False
@@ -552,7 +486,7 @@ class Succession:
             return Sign.GONE_BACK
         if len(file.checksums) < head.pages:
             return Sign.SMALLER
-        with self.fetched(head, file.checksums, store) as patch:
+        with self.versions.fetched(head, file.checksums, store) as patch:
             if patch is None:
                 return None
             read = self._spool.hold(PageSet(it for it in patch.checksums if it <= head.pages))
@@ -571,7 +505,7 @@ class Succession:
         file, head = self._file, self._store.head()
         if head is None or not head.is_whole or head.total == file.checksums.total:
             return
-        if (saved := self._write_version(head)) is None:
+        if (saved := self.versions.write(head)) is None:
             if not self.may_take_over:
                 raise self._refusal(f"{file.path.name} may be old, and the cluster's version cannot be saved")
             self._disown(*(it.fence for it in self._store.epochs() if it.head.fence == head.fence))
@@ -596,18 +530,6 @@ class Succession:
         self._bridge.log(f"the cluster's version, which {self._file.path.name} replaces, is saved in {saved}")
         return saved
 
-    def _write_version(self, head: FileHead, store: SentStore | None = None) -> Path | None:
-        """Write a version as a temporary database. Return None if this node cannot supply it, or has no room."""
-        (path := self._files.temporary("saved")).unlink(missing_ok=True)
-        with _unless_full():
-            check_room(path.parent, head.pages * head.page_bytes, "saving a version")
-            with self.fetched(head, PageChecksums(), store) as patch:
-                if patch is not None:
-                    patch.check_space(max(0, head.pages - head.base_pages) * head.page_bytes)
-                    patch.install(path, ordinary_header(patch.read(1), head), head.pages, lambda _: None)
-                    return path
-        return None
-
     def _refusal(self, text: str) -> SendingRefused:
         hint = (
             f"to get the cluster's version, run: peernode sql recover -k {self._bridge.keyspace} --to NEW; "
@@ -619,16 +541,6 @@ class Succession:
 def highest_fence(epochs: list[Epoch]) -> int:
     """Return the fence that a successor must exceed, so that both senders and copies prefer its epochs."""
     return max((max(it.fences) for it in epochs), default=0)
-
-
-@contextmanager
-def _unless_full() -> Iterator[None]:
-    """End the block quietly if the disk has no room for it."""
-    try:
-        yield
-    except OSError as error:
-        if error.errno not in NO_SPACE:
-            raise
 
 
 def _is_answered(caught_up: CaughtUp) -> bool:

@@ -24,6 +24,7 @@ from peernode.bridges.sql_keep.sent_format import (
 )
 from peernode.bridges.sql_keep.sent_store import Epoch, SentStore
 from peernode.bridges.sql_keep.standby import LocalCopy
+from peernode.bridges.sql_keep.stored_versions import StoredVersions
 from peernode.bridges.sql_keep.succession import Succession
 
 from ..mutation import Seeded, after_init, caught_by, mutants_of, noop, scripts_of, wrap
@@ -215,7 +216,7 @@ def ignores_the_mark(patch):
 @caught_by(scripts.older_file_with_one_lost_row, "newest")
 def needs_no_evidence(patch):
     """A file that has changed without a sender counts as newer unless something speaks against it."""
-    patch.setattr(Succession, "_find_last_change", lambda *_: Trace.PRESENT)
+    patch.setattr(StoredVersions, "find_last_change", lambda *_: Trace.PRESENT)
 
 
 @caught_by(scripts.older_file_after_further_updates, "newest")

@@ -1,0 +1,119 @@
+"""Reads the cluster's versions for a sender, to compare them with its file or to save them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from ..history_space import NO_SPACE
+from ..main_loop import Bridge
+from .file_comparison import (
+    Trace,
+    Version,
+    find_change,
+)
+from .page_checksums import FileHead, PageChecksums
+from .page_fetcher import PageFetcher
+from .page_patch import PagePatch
+from .passive.file_mark import FileMark
+from .passive.reader import PassiveFile
+from .passive.spool import SparingPatch, Spool, check_room
+from .recovery import ordinary_header
+from .sender_state import SenderFiles
+from .sent_format import (
+    RANDOM_BITS,
+    unpack_record,
+    with_commit,
+)
+from .sent_store import Epoch, SentStore
+
+
+class EpochStore(SentStore):
+    """Presents one epoch as the current one, so that its version can be read after another has superseded it."""
+
+    def __init__(self, bridge: Bridge, epoch: Epoch) -> None:
+        super().__init__(bridge.node, bridge.keyspace)
+        self._epochs = [epoch]
+
+    def epochs(self) -> list[Epoch]:
+        return self._epochs
+
+
+class StoredVersions:
+    """The versions in `store`, as the sender of `file` reads them. Temporary files go to its directory."""
+
+    def __init__(self, file: PassiveFile, store: SentStore, spool: Spool) -> None:
+        self._file, self._store, self._spool, self._files = file, store, spool, SenderFiles(file.path)
+
+    @contextmanager
+    def fetched(
+        self, head: FileHead, local: PageChecksums, store: SentStore | None = None
+    ) -> Iterator[PagePatch | None]:
+        """Yield the pages in which a version differs from `local`, or None if they are missing or have no room."""
+        with (
+            SparingPatch(local, self._files.temporary("version")) as patch,
+            PageFetcher(store or self._store, patch, self._file.on_progress) as fetcher,
+        ):
+            matched = None
+            with _unless_full():
+                matched = fetcher.fetch(head)
+            yield patch if matched else None
+
+    def write(self, head: FileHead, store: SentStore | None = None) -> Path | None:
+        """Write a version as a temporary database. Return None if this node cannot supply it, or has no room."""
+        (path := self._files.temporary("saved")).unlink(missing_ok=True)
+        with _unless_full():
+            check_room(path.parent, head.pages * head.page_bytes, "saving a version")
+            with self.fetched(head, PageChecksums(), store) as patch:
+                if patch is not None:
+                    patch.check_space(max(0, head.pages - head.base_pages) * head.page_bytes)
+                    patch.install(path, ordinary_header(patch.read(1), head), head.pages, lambda _: None)
+                    return path
+        return None
+
+    def find_last_change(self, epoch: Epoch, mark: FileMark | None) -> Trace:
+        """Look in the file for the last change that was sent, and for earlier ones while those are overwritten.
+
+        The file has changed while no sender watched it. A restore in place leaves no trace in its inode.
+        """
+        file, head = self._file, epoch.head
+        with self.fetched(head, file.checksums) as patch:
+            if patch is None:
+                return Trace.UNCERTAIN
+            if mark is not None and mark.total == head.total:
+                differing = (it for it in patch.checksums if it <= head.pages)
+                if (is_explained := file.wal_explains(mark, differing)) is not None:
+                    return Trace.PRESENT if is_explained else Trace.REVERTED
+            if epoch.previous is None and head.fence >> RANDOM_BITS != 1:  # the first version has no change
+                return Trace.UNCERTAIN
+            for before in self._earlier_versions(epoch):
+                with self.fetched(before, file.checksums) as earlier:
+                    if earlier is None:
+                        return Trace.UNCERTAIN
+                    trace = find_change(file, self._spool, Version(before, earlier), Version(head, patch))
+                if trace is not Trace.OVERWRITTEN:
+                    return trace
+        return Trace.OVERWRITTEN
+
+    def _earlier_versions(self, epoch: Epoch) -> Iterator[FileHead]:
+        """Yield versions of an epoch at growing distances from its last one, and finally its image."""
+        if epoch.previous is None:
+            return
+        yield epoch.previous
+        records = map(unpack_record, self._store.values(epoch, 0, max(0, epoch.previous.end - 1)))
+        commits = [(it.commit, end) for end, it in enumerate(records, 1) if it and it.commit]
+        for power in range(len(commits).bit_length()):
+            yield with_commit(epoch.head, *commits[-(1 << power)])
+        if epoch.previous.end:
+            yield with_commit(epoch.head, epoch.image.commit, 0)
+
+
+@contextmanager
+def _unless_full() -> Iterator[None]:
+    """End the block quietly if the disk has no room for it."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in NO_SPACE:
+            raise
