@@ -8,6 +8,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
+SECTOR_BYTES = 512
+
 
 @contextmanager
 def replace_file(
@@ -41,6 +43,21 @@ def replace_file(
         with suppress(OSError):  # a full disk can refuse even this
             temporary.unlink()
         raise
+
+
+def overwrite_sector(path: Path, content: bytes) -> bool:
+    """Overwrite a file durably if it and `content` have `SECTOR_BYTES`, and return whether they do.
+
+    A disk writes one sector whole or not at all. Unlike a rename, this needs no commit of the file system's journal.
+    """
+    try:
+        file = os.open(path, os.O_WRONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_DSYNC)
+    except OSError:
+        return False
+    try:
+        return len(content) == os.fstat(file).st_size == SECTOR_BYTES == os.pwrite(file, content, 0)
+    finally:
+        os.close(file)
 
 
 def sync_directory(path: Path) -> None:

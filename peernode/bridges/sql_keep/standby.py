@@ -15,7 +15,7 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 
 from ...client import PeernodeError
-from ...system.atomic_files import replace_file
+from ...system.atomic_files import SECTOR_BYTES, overwrite_sector, replace_file
 from ..main_loop import CopyHost, invalid_error
 from .database import SqliteFile
 from .file_permissions import RECEIVED_PERMISSIONS, FileOwner
@@ -244,9 +244,13 @@ class LocalCopy:
         bookmark = self._sent_store.bookmark if self._sent_store else None
         wal = {"salt": self._salt, "frames": self._frames, "checkpointed": is_checkpointed}
         progress = {"bookmark": bookmark.text if bookmark else "", "replaced": self.history.pages_since_image}
-        temporary = Path(f"{self._sidecar}.new")
-        with replace_file(self._sidecar, temporary, mode=0o666, is_synced=False) as file:
-            file.write(json.dumps({"of": self._owner, "moments": snapshots, **wal, **progress}).encode())
+        record = {"of": self._owner, "moments": snapshots, **wal, **progress}
+        content, temporary = json.dumps(record).encode().ljust(SECTOR_BYTES), Path(f"{self._sidecar}.new")
+        if self._writer_name or not overwrite_sector(
+            self._sidecar, content
+        ):  # a writer must not wait for a sync
+            with replace_file(self._sidecar, temporary, mode=0o666, is_synced=False) as file:
+                file.write(content)
         self._snapshots, self._is_checkpointed, self._saved_bookmark = snapshots, is_checkpointed, bookmark
 
     def follow(self, head: FileHead, *, quorum: bool = False) -> bool:

@@ -165,7 +165,7 @@ def test_a_probe_finds_what_a_copy_cannot_apply(chain, lost):
     assert "missing or damaged" in chain.gap()
 
 
-def test_a_sale_writes_one_sidecar_and_little_history(chain, monkeypatch):
+def test_a_sale_overwrites_the_sidecar_and_writes_little_history(chain, monkeypatch):
     """The replaced pages are saved as differences, and the count that leads to an image outlasts a restart."""
     office, renames = chain.office, []
     chain.simulation.history_s = 86400
@@ -181,6 +181,8 @@ def test_a_sale_writes_one_sidecar_and_little_history(chain, monkeypatch):
     before = sum(list_segments(history_path(office.path)).values())
     chain.sell("UPDATE sale SET id = id + 1 WHERE id = (SELECT max(id) FROM sale)")
     wrap(monkeypatch, os, "replace", lambda replace, *paths: renames.append(paths[1]) or replace(*paths))
+    recorded = sidecar_path(office.path).read_bytes()
     chain.update()
-    assert [*map(Path, renames)].count(sidecar_path(office.path)) == 1
+    assert sidecar_path(office.path) not in map(Path, renames)
+    assert sidecar_path(office.path).read_bytes() != recorded
     assert sum(list_segments(history_path(office.path)).values()) - before < 350
