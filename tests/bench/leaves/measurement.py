@@ -26,7 +26,7 @@ from peernode.client.tunnel.client_certificate import Credential
 from peernode.features.leaves.summary import BridgeSummary, Summary
 from peernode.text.leaves import Leaf
 
-from .chain import Chain, timed
+from .chain import Chain
 from .imitation import ImitatedShop, dialing
 from .machines import PATIENCE_S, Machine, bytes_in, recipe_commands
 from .tills import Till, checksum_of, last_sale
@@ -81,13 +81,18 @@ class Measurement:
             self._measure_rest()
             self._measure_sales(token)
             self._measure_real_sales()
-            with timed("Comparing all copies with their tills"):
-                self._check_copies()
-            self._measure_commands()
-            self._note_memory()
-            self._measure_request(node)
-            self._measure_price_change()
-            self._measure_backup()
+            run_all(
+                self._check_copies,
+                self._measure_leaf_list,
+                self._measure_sql_status,
+                *(partial(self._run_command, it) for it in ("health", "doctor", "status")),
+                partial(self._measure, "dashboard", self._refresh_dashboard),
+                self._measure_metrics,
+                self._note_memory,
+                partial(self._measure_request, node),
+                self._measure_price_change,
+                self._measure_backup,
+            )
         return self.figures
 
     def _next_sale(self, shop: ImitatedShop) -> tuple[bytes, bytes]:
@@ -190,20 +195,21 @@ class Measurement:
             name for name, checksum in expected.items() if checksum_of(chain.copy_of(name)) != checksum
         ]
         assert not differing, f"these copies differ from their tills: {differing}"
+        print(f"  All {len(expected):,} copies equal their tills.", flush=True)
 
-    def _measure_commands(self) -> None:
-        names = self._chain.names
+    def _measure_leaf_list(self) -> None:
         lines = self._run_command("leaf list").splitlines()[1:]
         listed = [it.split()[0] for it in lines if it.split()[1] == "current" and it.count(": equal") == 2]
-        assert listed == names, f"`leaf list` shows {len(listed)} shops as current and equal"
+        assert listed == self._chain.names, f"`leaf list` shows {len(listed)} shops as current and equal"
+
+    def _measure_sql_status(self) -> None:
         lines = self._run_command("sql status").splitlines()[1:]
         listed = sorted(it.split()[0].removesuffix(".db") for it in lines if it.split()[-1] == "yes")
-        assert listed == names, f"`sql status` shows {len(listed)} copies as equal: {lines[:3]}"
-        for command in ("health", "doctor", "status"):
-            self._run_command(command)
-        self._measure("dashboard", self._refresh_dashboard)
+        assert listed == self._chain.names, f"`sql status` shows {len(listed)} copies as equal: {lines[:3]}"
+
+    def _measure_metrics(self) -> None:
         metrics = self._measure("metrics", partial(self._fetch, "metrics")).decode()
-        assert f'peernode_leaves{{state="current"}} {len(names)}.0' in metrics
+        assert f'peernode_leaves{{state="current"}} {self._chain.sizes.shops}.0' in metrics
 
     def _run_command(self, command: str) -> str:
         return self._measure(command, partial(self._server.run, f"peernode {command}"))
@@ -273,6 +279,13 @@ class Measurement:
     def _note(self, **figures: float) -> None:
         self.figures |= figures
         print("  " + ", ".join(f"{name} = {amount:.3g}" for name, amount in figures.items()), flush=True)
+
+
+def run_all(*steps: Callable[[], object]) -> None:
+    """Run each step even if an earlier one has found a wrong answer, and then raise all their errors."""
+    with ExitStack() as stack:
+        for step in reversed(steps):
+            stack.callback(step)
 
 
 def is_in_order(leaf: Leaf) -> bool:
