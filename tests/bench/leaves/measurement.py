@@ -160,8 +160,7 @@ class Measurement:
     def _measure_sales(self, token: trio.lowlevel.TrioToken) -> None:
         """Let the imitated shops sell in turn, and find what that adds to the costs of the idle server."""
         sellers = list(islice(cycle(self._shops), min(SALES_MAX, ROUNDS_MAX * len(self._shops))))
-        histories = {self._chain.history_of(it.name) for it in sellers}
-        history_bytes, before, started_s = bytes_in(histories), self._server.usage(), time.monotonic()
+        before, started_s = self._server.usage(), time.monotonic()
         for number, shop in enumerate(sellers):
             Event().wait(max(0.0, started_s + number / SALES_PER_S - time.monotonic()))
             if number >= len(self._shops):  # two sales that arrive together cost less
@@ -174,10 +173,13 @@ class Measurement:
             it: (after[it] - before[it] - seconds * rate) / len(sellers)
             for it, rate in self._idle_rates.items()
         }
+        # A history saves whole pages now and then, so only a day's sales give its average.
+        name = sellers[0].name
+        logged_sales = self._last_sales[name] - self._chain.sizes.old_sales
         self._note(
             sale_cpu_ms=1000 * each["cpu_s"],
             sale_written_kb=each["written"] / 1e3,
-            sale_history_kb=(bytes_in(histories) - history_bytes) / len(sellers) / 1e3,
+            sale_history_kb=bytes_in([self._chain.history_of(name)]) / logged_sales / 1e3,
         )
 
     def _measure_real_sales(self) -> None:
