@@ -85,7 +85,7 @@ class CopyHost(Protocol):
     @property
     def is_stopped(self) -> bool: ...
 
-    def wait(self, timeout_s: float) -> None:
+    def wait(self, timeout_s: float) -> object:
         """Sleep before another attempt to fetch pages, or raise TransferCancelled."""
 
     def log_state(self, state: str) -> None: ...
@@ -282,8 +282,8 @@ class Bridge:
     def has_keyspace(self, policy: str, *, is_partial: bool = False) -> bool:
         """Return whether the bridge's keyspace has been created.
 
-        Raises PeernodeError if the keyspace is sharded, or is in use with a policy other than `policy`. A leaf needs a
-        grant on all of it, except for `sql sync` and for a bridge that `is_partial`.
+        Raises PeernodeError if the keyspace is sharded, or is in use with a policy other than `policy`. A leaf needs
+        a grant on all of it, except for `sql sync` and for a bridge that `is_partial`.
         """
         if self.node.keyspace(self.keyspace).get("placement"):
             text = (
