@@ -8,7 +8,6 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 
 from ..limits import CLIENT_SUBSCRIPTIONS_MAX
-from .answers import Notice
 from .blocking import Client
 from .calls import requests
 from .errors import PeernodeError
@@ -29,7 +28,7 @@ class ThreadClient(Client):
         self._channels = ThreadChannels(node.path, node.timeout_s, DEFAULT_RECONNECT_POLICY)
 
 
-class WatchGroup:
+class WatchGroup(SubscriptionChannel):
     """Watches up to `CLIENT_SUBSCRIPTIONS_MAX` keyspaces over one connection, which is not restored when it is lost.
 
     A thread calls `on_change` with the name of each keyspace that changes. Methods raise PeernodeError.
@@ -37,8 +36,8 @@ class WatchGroup:
 
     def __init__(self, node: Client, on_change: Callable[[str], None]) -> None:
         unused = WatchResumeState(b"", None, None, True)
-        self._channel = SubscriptionChannel(node.path, unused, node.timeout_s, DEFAULT_RECONNECT_POLICY)
-        self._on_change = on_change
+        super().__init__(node.path, unused, node.timeout_s, DEFAULT_RECONNECT_POLICY)
+        self._on_change, self._reporting = on_change, threading.Lock()
         self._names: dict[int, str] = {}
         self.is_open = True
         threading.Thread(target=self._listen, daemon=True).start()
@@ -49,17 +48,25 @@ class WatchGroup:
 
     def add(self, keyspace: str, prefix: bytes) -> None:
         """Watch the keys under `prefix`. A change that precedes the return of this call may not be reported."""
-        self._names[self._channel.call(requests.watch(prefix, keyspace, None, True))["watch"]] = keyspace
+        self._names[self.call(requests.watch(prefix, keyspace, None, True))["watch"]] = keyspace
+
+    def catch_up(self) -> None:
+        """Return once `on_change` has been called for the changes that precede this call."""
+        for _ in range(2):  # the daemon holds notifications back until the first response has left its buffer
+            self.call(requests.info())
+        self._report_changes()
 
     def close(self) -> None:
         self.is_open = False
-        self._channel.close()
+        super().close()
 
     def _listen(self) -> None:
         with closing(self), suppress(PeernodeError):
-            while True:
-                self._channel.deliver_next(self._on_notification, math.inf)
+            while self._connection.wait(lambda: bool(self._connection.notices), math.inf):
+                self._report_changes()
 
-    def _on_notification(self, notice: Notice) -> None:
-        if (name := self._names.get(notice.params.get("watch", -1))) is not None:
-            self._on_change(name)
+    def _report_changes(self) -> None:
+        with self._reporting:
+            for _ in range(len(notices := self._connection.notices)):
+                if (name := self._names.get(notices.popleft().params.get("watch", -1))) is not None:
+                    self._on_change(name)

@@ -71,6 +71,7 @@ class SqliteFile:
     def __init__(self, path: Path) -> None:
         self.path, self.checksums, self.changed = path, PageChecksums(), PageSet()
         self.on_progress: ProgressListener = ignore_progress
+        self.busy_timeout_s = BUSY_TIMEOUT_S
         self.on_switch: Callable[[], None] = lambda: None
         """Called when the file has been switched to WAL mode."""
         self.page_count = 0
@@ -308,7 +309,7 @@ class SqliteFile:
         self.refresh()
         if self.first_page and self.is_read_only != is_read_only and not self.is_replaced:
             self.use_wal()
-            until_s = time.monotonic() + BUSY_TIMEOUT_S
+            until_s = time.monotonic() + self.busy_timeout_s
             while True:
                 try:
                     self._commit(
@@ -456,7 +457,7 @@ class SqliteFile:
             self._file = os.open(self.path, os.O_RDWR | os.O_NOFOLLOW)
             self.cache = KernelCache(self._file)
             self._connection = sqlite3.connect(  # the workers of a collector take turns with a file
-                self.path, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False
+                self.path, timeout=self.busy_timeout_s, isolation_level=None, check_same_thread=False
             )
             self._connection.execute("PRAGMA writable_schema=ON")  # the schema may come from a newer SQLite
         return self._connection
@@ -593,7 +594,7 @@ class SqliteFile:
         self.check()
         self._connection.executescript(
             f"PRAGMA busy_timeout={CHECKPOINT_TIMEOUT_MS}; PRAGMA wal_checkpoint(TRUNCATE);"
-            f"PRAGMA busy_timeout={BUSY_TIMEOUT_S * 1000:.0f}"
+            f"PRAGMA busy_timeout={self.busy_timeout_s * 1000:.0f}"
         )
         self._signature = self._current_signature()
 

@@ -228,6 +228,7 @@ def test_a_large_till_waits_for_space_and_for_the_slow_lane(chain, monkeypatch):
         host = SimpleNamespace(
             name="n1", cluster_id="", clock=ClusterClock(node), log=print, is_stopped=False
         )
+        host.location = str(chain.directory)
         shared = Collection(host, node, may_discard=False, history_s=0)
         with closing(CollectedCopy(shared, f"{chain.prefix}huge", chain.copy("huge"))) as copy:
             copy.source = Source("", has_sender=True)

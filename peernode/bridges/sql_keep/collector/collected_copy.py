@@ -30,8 +30,8 @@ from ..page_checksums import FileHead
 from ..page_store import PageStore
 from ..sent_store import GAP_LASTING_S, SentStore
 from ..standby import LocalCopy
-from ..tamper_detection import FileTampered
-from ..transfer import Transfer, TransferCancelled
+from ..tamper_detection import FileTampered, lstat_or_none
+from ..transfer import Activity, Transfer, TransferCancelled
 from . import limits
 
 Signature = tuple[tuple[int, int, int] | None, ...]
@@ -70,26 +70,45 @@ class Collection:
     def __init__(self, bridge: Bridge, node: Client, *, may_discard: bool, history_s: float) -> None:
         self.bridge, self.node, self.may_discard, self.history_s = bridge, node, may_discard, history_s
         self._lock = threading.Lock()
-        self._holders: dict[tuple[int, int], str] = {}
-        """The keyspace of each open copy, by the device and inode of its lock file."""
+        self._holders: dict[tuple[int, int], tuple[str, Path]] = {}
+        """The keyspace and the path of each open copy, by the device and inode of its lock file."""
         self._expiry_due_s = -math.inf
+        self._directory = Path(bridge.location).stat()
+
+    @property
+    def has_directory(self) -> bool:
+        """Whether the bridge's path still names the directory that the collector has locked."""
+        with suppress(OSError):
+            return os.path.samestat(self._directory, Path(self.bridge.location).stat())
+        return False
 
     @contextmanager
     def reserving(self, path: Path, keyspace: str) -> Iterator[None]:
         """Keep the other copies from a file, which its POSIX lock does not. Raises PeernodeError and OSError.
 
-        Two names mean one file through a symbolic link, or on a file system that ignores case.
+        Two names mean one file through a symbolic or a hard link, or on a file system that ignores case.
         """
         with self._lock:
             restore_lock_file(path)
             status = lock_path(path).stat()
             key = status.st_dev, status.st_ino
-            if (holder := self._holders.setdefault(key, keyspace)) != keyspace:
-                raise invalid_error(f"{path} is the copy of {holder}", "give each keyspace a file of its own")
+            if holder := self._holders.get(key) or self._holder_of_link(path):
+                raise invalid_error(
+                    f"{path} is the copy of {holder[0]}", "give each keyspace a file of its own"
+                )
+            self._holders[key] = keyspace, path
         try:
             yield
         finally:
-            del self._holders[key]
+            with self._lock:
+                del self._holders[key]
+
+    def _holder_of_link(self, path: Path) -> tuple[str, Path] | None:
+        if (status := lstat_or_none(path)) is not None and status.st_nlink > 1:
+            for holder in self._holders.values():
+                if (other := lstat_or_none(holder[1])) is not None and os.path.samestat(status, other):
+                    return holder
+        return None
 
     def claim_expiry(self) -> bool:
         """Return whether the caller should expire the histories of stopped bridges, which is needed only rarely."""
@@ -125,6 +144,8 @@ class CollectedCopy:
         self._opened: tuple[Source, LocalCopy, PageStore] | None = None
         self._file = os.path.realpath(path)
         self._reach = self._least_lane = Lane.URGENT
+        self._slow_turns = 0
+        self._postponable: Activity = "receiving"
         self._is_postponed = False
         """Whether the running turn has found that it belongs in the slow lane."""
         self._state = self._gap = self._suspected_gap = ""
@@ -143,11 +164,12 @@ class CollectedCopy:
 
     @property
     def lane(self) -> Lane:
-        return max(self._least_lane, Lane.URGENT if self.is_open and self.is_written else Lane.ORDINARY)
+        is_urgent = self.is_written and (self.is_open or self.outcome == Outcome())
+        return max(self._least_lane, Lane.URGENT if is_urgent else Lane.ORDINARY)
 
     def signature(self) -> Signature:
         """Return values that change when the file or its WAL is written, replaced or removed."""
-        return signature_of(self._file), signature_of(f"{self._file}-wal")
+        return signature_of(self.path), signature_of(Path(f"{self._file}-wal"))
 
     def take_turn(self, reach: Lane) -> None:
         """Bring the file up to date, as far as a worker may whose slowest lane is `reach`. This never raises."""
@@ -158,12 +180,16 @@ class CollectedCopy:
         self._behind_since_s = min(self._behind_since_s, now_s) if awaited else math.inf
         if awaited and not outcome.problems and now_s > self._behind_since_s + BRIDGE_RETRY_S:
             outcome = outcome._replace(problems=(f"{self.path.name} is not updated: {awaited}",))
+        took_long = now_s > began_s + limits.SLOW_TURN_S and (was_open or bool(awaited))
+        self._slow_turns = self._slow_turns + 1 if took_long else 0
+        if (is_slow := self._slow_turns >= limits.SLOW_TURNS_NAMED) and not outcome.problems:
+            problem = f"{self.path.name} is slow: each update takes more than {limits.SLOW_TURN_S:g} s"
+            outcome = outcome._replace(problems=(problem,))
         for problem in outcome.problems:
             if problem not in self.outcome.problems:
                 self._log(problem)
         self.outcome = outcome._replace(changes=changes, signature=outcome.signature or self.signature())
-        took_long = now_s > began_s + limits.SLOW_TURN_S and (was_open or bool(awaited))
-        if self._is_postponed or (awaited and (took_long or self._least_lane == Lane.SLOW)):
+        if self._is_postponed or is_slow or (awaited and (took_long or self._least_lane == Lane.SLOW)):
             self._least_lane = Lane.SLOW
         else:
             self._least_lane = Lane.ORDINARY if took_long else Lane.URGENT
@@ -171,7 +197,7 @@ class CollectedCopy:
         self.due_s = now_s if self._is_postponed else self._next_turn_s(now_s, now_s - began_s)
 
     def close(self, *, leaves_writable: bool = True) -> None:
-        if self._opened is not None and leaves_writable:
+        if self._opened is not None and leaves_writable and self._collection.has_directory:
             leave_writable(self._opened[1])
         self._opened = None
         self._gap = self._suspected_gap = ""
@@ -217,13 +243,24 @@ class CollectedCopy:
 
     def _update(self) -> tuple[Outcome, str]:
         source, was_written, self.is_written = self.source, self.is_written, False
-        if self._opened is not None and self._opened[0] != source:
+        if source is not None and not self._collection.has_directory:
+            raise OSError(
+                "its directory was moved, replaced or unmounted; put it back, or restart the command"
+            )
+        if self._opened is not None and (self._opened[0], self._file) != (
+            source,
+            os.path.realpath(self.path),
+        ):
             self.close()
         if source is None:
             return Outcome(), ""
         _, local, store = self._opened = self._opened or self._open(source)
         restore_lock_file(local.file.path)
-        local.refresh()
+        try:
+            self._postponable = "reading"  # only here, because saving the history must not be interrupted
+            local.refresh()
+        finally:
+            self._postponable = "receiving"
         if (head := store.head()) is not None:
             self._check_growth(local, head)
             if local.follow(head):
@@ -254,7 +291,7 @@ class CollectedCopy:
             file = stack.enter_context(opened_copy(path, may_discard=shared.may_discard))
             local = LocalCopy(self, file, store, shared.may_discard, shared.history_s, is_receive_only=True)
             stack.enter_context(closing(local.history))
-            file.on_progress = self._on_progress
+            file.on_progress, file.busy_timeout_s = self._on_progress, limits.LOCK_WAIT_S
             self._resources, self._wants_gap_search = stack.pop_all(), True
         return source, local, store
 
@@ -268,6 +305,12 @@ class CollectedCopy:
                     "to leave room for the other copies",
                     needed,
                 )
+        wal_bytes = file.frames * file.page_bytes
+        is_short = wal_bytes > limits.UNCHECKED_BYTES and disk_usage(file.path.parent).free < wal_bytes
+        if is_short and head.total != file.checksums.total and not file.checkpoint():
+            raise SpaceNeeded(
+                "its WAL would fill the disk; end the read transaction that is open on it", wal_bytes
+            )
 
     def _search_for_gap(self, store: SentStore) -> None:
         """Search the log if that is wanted and allowed. A gap that is found only once may be a reordering."""
@@ -303,16 +346,17 @@ class CollectedCopy:
             return now_s + min(
                 max(shortest_s, (now_s - self._behind_since_s) / 10, limits.REST_RATIO * took_s), longest_s
             )
+        if self._slow_turns >= limits.SLOW_TURNS_NAMED:  # a quick turn ends the report
+            return now_s + limits.REST_RATIO * took_s
         return min(self._audit_due_s, self._search_allowed_s if self._wants_gap_search else math.inf)
 
     def _on_progress(self, transfer: Transfer) -> None:
         if transfer != self.transfer:
             self.transfer, self._progress_s = transfer, time.monotonic()
-        if transfer.activity == "receiving":
-            if self.is_stopped:
-                raise TransferCancelled
-            if transfer.bytes_remaining > limits.SMALL_TRANSFER_BYTES:
-                self._require_slow_lane()
+        if transfer.activity == "receiving" and self.is_stopped:
+            raise TransferCancelled
+        if transfer.activity == self._postponable and transfer.bytes_remaining > limits.SMALL_TRANSFER_BYTES:
+            self._require_slow_lane()
 
     def _require_slow_lane(self) -> None:
         if self._reach < Lane.SLOW:
@@ -320,9 +364,9 @@ class CollectedCopy:
             raise TransferCancelled
 
 
-def signature_of(path: str) -> tuple[int, int, int] | None:
+def signature_of(path: Path) -> tuple[int, int, int] | None:
     try:
-        status = os.lstat(path)
+        status = path.stat()
     except OSError:
         return None
     return status.st_ino, status.st_size, status.st_mtime_ns

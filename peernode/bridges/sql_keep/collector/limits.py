@@ -16,14 +16,18 @@ REST_RATIO = 10
 """A failed attempt or a search for a gap is not repeated before this multiple of its duration has passed."""
 SLOW_TURN_S = 1.0
 """A copy whose turn has taken longer rests as long, and leaves the lane for small updates."""
+SLOW_TURNS_NAMED = 3
+"""After this many such turns in a row, a copy moves to the slow lane and is reported."""
+LOCK_WAIT_S = 0.02
+"""How long a turn waits for another program's lock on its file."""
 SMALL_TRANSFER_BYTES = 16 << 20
-"""A larger transfer runs only in the slow lane."""
+"""A larger transfer, also one that only reads the file, runs only in the slow lane."""
 RETRY_RANGE_S = 0.2, 30.0
 """The interval between the turns of a copy that is behind. It is a tenth of the time for which that has lasted."""
 STALL_S = 30.0
 """How long a turn waits for the next page of a keyspace with failover, whose pages arrive after its head record."""
 UNCHECKED_BYTES = 64 << 20
-"""A larger copy grows only if it leaves as much free space as it takes, so one sender cannot fill the disk."""
+"""A larger copy or WAL grows only if it leaves as much free space as it takes, so one sender cannot fill the disk."""
 PROBLEMS_DETAILED_MAX = 3
 """The copies whose problems `health` quotes. It names the others in one further problem."""
 PAGE_BYTES_MAX, PAGE_COPIES_MAX = 200_000, 1000

@@ -210,6 +210,8 @@ class Collector:
             return answer
         if not (after := request.data.removeprefix(COPIES_AFTER).decode(errors="replace")):
             self._survey()  # no keyspace that exists may be missing from the answer
+            for group in {*self._watches.values()}:
+                group.catch_up()
         names = sorted(name for name in self._listed if name > after)
         rows, size = list[Report](), 0
         for name in names[: limits.PAGE_COPIES_MAX]:
