@@ -190,6 +190,12 @@ def reports_agree(group: list[Report]) -> bool:
     )
 
 
+def equals_subtotal(bridge: Mapping[str, Any], current: list[Report]) -> bool | None:
+    """Return whether a leaf's copy of a subdirectory equals the members', or None if they have no common checksum."""
+    totals = {it.get("subtotals", {}).get(bridge["subdirectory"]) for it in current}
+    return bridge["subtotal"] == str(totals.pop()) if len(totals) == 1 and None not in totals else None
+
+
 def subtotals_request(subdirectories: Iterable[str]) -> bytes:
     """Return the data of a status request that also asks for the checksums of subdirectories, as far as they fit."""
     names = sorted({it.encode() for it in subdirectories if _name(it) and it and "\0" not in it}, key=len)[

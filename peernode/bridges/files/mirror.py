@@ -50,6 +50,7 @@ from .path_versions import (
 )
 from .reload.command import Reloader
 from .report import RecentChanges, local_change_fields
+from .safeguards.granted_subdirectories import GrantedSubdirectories
 from .safeguards.missing_files import is_ignore_file
 from .safeguards.mount_monitor import RESUME_FILE, VolumeMonitor
 from .safeguards.old_deletes import DirectoryStore
@@ -95,6 +96,8 @@ class DirectoryMirror:
         self._directory = directory
         self._state_db = state_db
         self._reloader = reloader
+        self._ignore_rules = IgnoreRules(directory.root)
+        self._granted = GrantedSubdirectories(bridge, directory, state_db, self._ignore_rules)
         self._store = DirectoryStore(
             bridge.node,
             bridge.keyspace,
@@ -103,6 +106,7 @@ class DirectoryMirror:
             is_read_only=bridge.is_read_only,
             is_on_leaf=bridge.is_on_leaf,
             prefix=prefix_of(subdirectory),
+            granted_subdirectories=self._granted.read,
         )
         self._refused = RefusedWrites(bridge)
         self._large = LargeFiles(bridge, directory, state_db)
@@ -126,7 +130,6 @@ class DirectoryMirror:
         )
         blobs = None if bridge.is_read_only else Blobs(bridge.node, bridge.keyspace)
         self._scrubber = FileScrubber(directory, state_db, self._store, blobs)
-        self._ignore_rules = IgnoreRules(directory.root)
         self._watcher = FileWatcher(directory, bridge.wake)
         self._root = RootMonitor(
             bridge, directory, state_db, volumes, self._ignore_rules, self._distrust_root
@@ -170,9 +173,13 @@ class DirectoryMirror:
                 if bridge.may_report and not responder:
                     responder = FilesStatusResponder(bridge)
                 with (
-                    responder.responding(self._report, self._subtotals) if responder else nullcontext(),
+                    responder.responding(self._report, self._subtotals)
+                    if responder
+                    else nullcontext() as is_asked,
                     bridge.state.answering(lambda: self._unsent(bridge.state.asked_s)),
                 ):
+                    if is_asked and self._watcher.inotify_error:  # only a scan finds the latest changes
+                        self._watcher.needs_full_scan = True
                     next_s = self._process_due()
                 self._refused.give_up_superseded(file_version_store(bridge.node, bridge.keyspace))
                 self._archive.step()
@@ -201,7 +208,7 @@ class DirectoryMirror:
         """Return why the keyspace may lack a change that was made before the monotonic time `since_s`, or ""."""
         watcher = self._watcher
         watcher.collect()
-        if self._root.pause_reason or self._merger.blocked or watcher.unreadable or self._volumes.blocked:
+        if self._root.pause_reason or self._merger.blocked or watcher.unreadable or self._suspended:
             return "it is paused, or skips paths; see: peernode files status"
         if watcher.needs_full_scan or (watcher.inotify_error and self._scan_began_s < since_s):
             return "the directory has yet to be scanned"
@@ -278,6 +285,8 @@ class DirectoryMirror:
         self._restores.detect(signatures, ready, now_s)
         if undecided := self._restores.undecided:
             ready = {path: signature for path, signature in ready.items() if not is_within(path, undecided)}
+        if self._has_paused_or_resumed(ready, now_s):
+            return now_s
         self._defer_rename_sources(ready, now_s)
         order = write_order(
             {
@@ -406,6 +415,24 @@ class DirectoryMirror:
         self._watcher.needs_full_scan = True
         return True
 
+    def _has_paused_or_resumed(self, ready: dict[bytes, StatSignature], now_s: float) -> bool:
+        """Return whether the pause of a granted subdirectory has begun or ended, and if so request a full scan."""
+        if refilled := self._granted.refilled():
+            self._restores.distrust(refilled, Distrust.INTERRUPTED, now_s)
+        if changed := self._granted.check((path for path, it in ready.items() if not it), refilled):
+            self._recheck(it for it in self._stored_keys if is_within(it, changed))
+            self._watcher.needs_full_scan = True
+        return bool(changed)
+
+    @property
+    def _suspended(self) -> dict[bytes, str]:
+        """The directories in which nothing is synchronized, each with the reason."""
+        return self._granted.paused | self._volumes.blocked
+
+    def _is_suspended(self, path: bytes) -> bool:
+        paused = self._granted.paused
+        return self._volumes.is_blocked(path) or (bool(paused) and is_within(path, paused))
+
     def _accept_volume(self, path: bytes) -> None:
         self._restores.distrust([path], Distrust.FOREIGN, time.monotonic())
 
@@ -418,7 +445,7 @@ class DirectoryMirror:
             path in self._due
             or path in self._remote_changes
             or path in self._watcher.changed_paths
-            or self._volumes.is_blocked(path)
+            or self._is_suspended(path)
         ):
             return False
         return not self._ignore_rules.is_ignored(path, self._state_db.get(path).local.kind == DIRECTORY)
@@ -491,11 +518,11 @@ class DirectoryMirror:
     def _examine(self, path: bytes, now_s: float, interrupted: list[bytes]) -> StatSignature | None:
         """Return a path's stat signature, and restart its debounce timer if the signature has changed.
 
-        Returns None if the path is ignored, unreadable, or on a blocked volume. If its record must be distrusted for
+        Returns None if the path is ignored, unreadable, or suspended. If its record must be distrusted for
         that reason, the path is added to `interrupted`.
         """
         record = self._state_db.get(path)
-        if path == RESUME_FILE or self._volumes.is_blocked(path):
+        if path == RESUME_FILE or self._is_suspended(path):
             self._unschedule(path)
             return None
         try:
@@ -605,7 +632,7 @@ class DirectoryMirror:
             **({"watch_error": self._watch_error} if self._watch_error else {}),
             "responds": True,
             "paused": self._root.pause_reason or None,
-            **path_fields(state_db.conflicts, blocked | self._volumes.blocked),
+            **path_fields(state_db.conflicts, blocked | self._suspended),
             "saved_in": str(self._saved.path) if self._saved.path.exists() else None,
             "problems": self._problems(failed),
         }
@@ -615,9 +642,10 @@ class DirectoryMirror:
         watcher, state_db = self._watcher, self._state_db
         if self._subdirectory or self._root.pause_reason or watcher.needs_full_scan:
             return {}
-        unsettled = {*self._due, *self._merger.blocked, *watcher.unreadable, *self._volumes.blocked}
+        unsettled = {*self._due, *self._merger.blocked, *watcher.unreadable, *self._suspended}
         unsettled |= state_db.local_changes if self._bridge.is_read_only else set()
-        unsettled |= {path for path in asked if state_db.get(path).local.kind not in (ABSENT, DIRECTORY)}
+        above = asked.union(*map(parents_of, asked))
+        unsettled |= {path for path in above if state_db.get(path).local.kind not in (ABSENT, DIRECTORY)}
         settled = asked.difference(*map(parents_of, unsettled))
         return self._databases.subtotals(
             self._stored_keys, (it for it in settled if not is_within(it, unsettled))
@@ -627,5 +655,5 @@ class DirectoryMirror:
         """Return the problem messages for the status report. A path is included after its second failure."""
         blocked = {path: reason for path, reason in failed.items() if self._retries.get(path, ("",))[0]}
         blocked |= self._watcher.unreadable
-        problems = self._root.pause_reason, *self._volumes.blocked.values(), skipped_problem(blocked)
+        problems = self._root.pause_reason, *self._suspended.values(), skipped_problem(blocked)
         return list(filter(None, problems))

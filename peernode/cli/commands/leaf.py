@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import click
 
-from ...bridge_reports import Report, reports_agree
+from ...bridge_reports import Report, equals_subtotal, reports_agree
 from ...bridges.files.comparison.convergence_check import current_reports
 from ...bridges.main_loop import survey_reports
 from ...client import Client, PeernodeError
@@ -102,12 +102,6 @@ def confirm_equality(node: Client, leaves: list[Leaf], reports: list[Report]) ->
                 for bridge in bridges:
                     is_part = "subdirectory" in bridge
                     bridge["equal"] = equals_subtotal(bridge, current) if is_part else is_confirmed or None
-
-
-def equals_subtotal(bridge: LeafBridge, current: list[Report]) -> bool | None:
-    """Return whether a copy of a subdirectory equals the members', or None if they have no common checksum."""
-    totals = {it.get("subtotals", {}).get(bridge["subdirectory"]) for it in current}
-    return bridge["subtotal"] == str(totals.pop()) if len(totals) == 1 and None not in totals else None
 
 
 def leaf_row(row: Leaf, time_ms: int) -> tuple[str, ...]:

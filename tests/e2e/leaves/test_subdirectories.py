@@ -92,9 +92,9 @@ def test_a_leaf_follows_its_subdirectory_with_one_grant(fleet: Fleet, tmp_path: 
     fleet.wait_for(lambda: equality(fleet) == {"shop1": [False]})
     start_leaf(leaf)
 
-    shutil.rmtree(own)
-    fleet.wait_for(lambda: list(contents(shop)) == ["local"])
     write(own, {"again": b"4"})
+    for path in set(own.iterdir()) - {own / "again"}:
+        path.rename(tmp_path / path.name)
     fleet.wait_for(lambda: sorted(contents(shop)) == ["again", "local"])
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from peernode.bridge_reports import reports_agree, subtotals_request
+from peernode.bridge_reports import equals_subtotal, reports_agree, subtotals_request
 from peernode.bridges.files.disk.directory_io import SyncedDirectory
 from peernode.bridges.files.ignore.rules import IgnoreRules
 from peernode.bridges.files.path_versions import FILE, PathRecord, PathState
@@ -18,7 +18,6 @@ from peernode.bridges.files.safeguards.missing_files import has_lost_all_files
 from peernode.bridges.files.settings import DirectorySettings, read_settings, save_settings
 from peernode.bridges.files.state_db import StateDb
 from peernode.bridges.files.subdirectory import normal_subdirectory
-from peernode.cli.commands.leaf import equals_subtotal
 from peernode.features.leaves.summary import BridgeSummary, _bridge_summary
 from peernode.protocol.limits import VALUE_BYTES_MAX
 

@@ -128,10 +128,10 @@ class FilesStatusResponder:
     @contextmanager
     def responding(
         self, report: Callable[[], Report], subtotals: Callable[[set[bytes]], dict[bytes, int]]
-    ) -> Iterator[None]:
-        """After the block, respond to the requests that had arrived before it."""
+    ) -> Iterator[bool]:
+        """After the block, respond to the requests that had arrived before it. Yield whether there are any."""
         requests = [self._requests.popleft() for _ in range(len(self._requests))]
-        yield
+        yield bool(requests)
         if requests:
             fields = {
                 name: value

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -25,15 +26,7 @@ def has_lost_all_files(
     """
     if state_db.file_count < at_least:
         return False
-    recorded_files = (
-        path for path, it in state_db.records.items() if it.local.kind not in (ABSENT, DIRECTORY)
-    )
-    lost = (
-        path
-        for path in recorded_files
-        if not is_ignore_file(path) and not ignore_rules.is_ignored(path, False)
-    )
-    if len(first := list(islice(lost, at_least))) < at_least:
+    if len(first := list(islice(recorded_files(state_db, ignore_rules), at_least))) < at_least:
         return False
     with suppress(OSError):  # this usually saves listing the root, which may have thousands of subdirectories
         if any(not stat.S_ISDIR(mode) for mode in synced.signature(first[0])[:1]):
@@ -42,9 +35,21 @@ def has_lost_all_files(
     return not has_files(synced.root, ignore_rules, unreadable) and not unreadable
 
 
-def has_files(root: Path, ignore_rules: IgnoreRules, unreadable: dict[bytes, str] | None = None) -> bool:
+def recorded_files(state_db: StateDb, ignore_rules: IgnoreRules, prefix: bytes = b"") -> Iterator[bytes]:
+    """Yield the recorded files with a prefix, except for ignore files and ignored ones."""
+    return (
+        path
+        for path, it in state_db.records.items()
+        if path.startswith(prefix) and it.local.kind not in (ABSENT, DIRECTORY)
+        if not is_ignore_file(path) and not ignore_rules.is_ignored(path, False)
+    )
+
+
+def has_files(
+    root: Path, ignore_rules: IgnoreRules, unreadable: dict[bytes, str] | None = None, start: bytes = b""
+) -> bool:
     """Return whether a directory has a file other than ignore files. Errors are added to `unreadable`."""
-    entries = walk(os.fsencode(root), ignore_rules, {} if unreadable is None else unreadable)
+    entries = walk(os.fsencode(root), ignore_rules, {} if unreadable is None else unreadable, start=start)
     return any(
         signature and not stat.S_ISDIR(signature[0]) and not is_ignore_file(path)
         for path, signature in entries

@@ -1,12 +1,12 @@
 """Bounds what `peernode files` remembers about deleted paths (see bridges/forgotten_deletes.py).
 
-Each existing subdirectory also gets a horizon of the deletes below it. A leaf that receives only that subdirectory
+Each existing or granted subdirectory also gets a horizon of the deletes below it. A leaf that receives only that one
 therefore needs no key outside it, and does not learn when other files were deleted.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from ....client import Client, Conflict, NotFound
@@ -45,10 +45,11 @@ class DirectoryStore(VersionStore):
         is_read_only: bool,
         is_on_leaf: bool = False,
         prefix: bytes = b"",
+        granted_subdirectories: Callable[[], set[bytes]] = set,
     ) -> None:
         pack = pack_without_owner if is_on_leaf else pack_file_version
         super().__init__(node, keyspace, is_valid_body, pack, unpack_file_version, prefix)
-        self.is_on_leaf = is_on_leaf
+        self.is_on_leaf, self._granted_subdirectories = is_on_leaf, granted_subdirectories
         self._name, self._state_db, self._is_read_only = name, state_db, is_read_only
         plain = file_version_store(node, keyspace, prefix)
         self.forgotten = ForgottenDeletes(node, keyspace, plain, PathState())
@@ -110,18 +111,20 @@ class DirectoryStore(VersionStore):
     def _update_subdirectory_horizons(self, deletes: dict[bytes, KnownVersion]) -> None:
         """Raise the horizons above the paths that are about to be forgotten, and remove those of the paths."""
         times_ms: dict[bytes, int] = {}
+        granted = self._granted_subdirectories()
+        removed = deletes.keys() - granted
         for path, known in deletes.items():
             for parent in parents_of(path):
-                if self._state_db.get(parent).local.kind == DIRECTORY and parent not in deletes:
+                if parent in granted or self._state_db.get(parent).local.kind == DIRECTORY:
                     times_ms[parent] = max(times_ms.get(parent, 0), known.stored_ms)
-        keys = {path + b"/" + HORIZON_KEY: path for path in (*times_ms, *deletes)}
+        keys = {path + b"/" + HORIZON_KEY: path for path in (*times_ms, *removed)}
         contexts = self._horizons.write(
             VersionWrite(key, new_horizon(max(horizon_ms_of(it), times_ms.get(keys[key], 0))), it.context)
             for key, it in self._horizons.read(keys).items()
             if it.versions or keys[key] in times_ms
         )
         for key, context in contexts.items():
-            if keys[key] in deletes:  # the write has merged any siblings, which a delete cannot
+            if keys[key] in removed:  # the write has merged any siblings, which a delete cannot
                 with suppress(Conflict, NotFound):
                     self._node.call("kv.delete", key=key, keyspace=self._keyspace, if_version=context)
 

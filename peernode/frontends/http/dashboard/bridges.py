@@ -151,7 +151,7 @@ async def _confirm(api: Api, request: HttpRequest, group: list[Report]) -> None:
     if all(it.get("responds") for it in group):
         try:
             data = subtotals_request(it.get("subdirectory", "") for it in group)
-            replies = await _request_reports(api, request, "files", topic_of(group[0]["keyspace"]), data)
+            replies = await request_reports(api, request, "files", topic_of(group[0]["keyspace"]), data)
         except HttpError as problem:
             doubts = [problem.error.message]
         else:
@@ -163,7 +163,7 @@ async def _confirm(api: Api, request: HttpRequest, group: list[Report]) -> None:
         report.update(update | verdict | own | {"version": None, "gone_ms": None})
 
 
-async def _request_reports(
+async def request_reports(
     api: Api, request: HttpRequest, kind: str, topic: str, data: bytes = b""
 ) -> list[Report]:
     params = {"topic": topic, "data": data, "timeout_ms": PEER_REPORT_TIMEOUT_MS}
@@ -181,7 +181,7 @@ async def _compare_files(api: Api, request: HttpRequest, groups: list[list[Repor
     if asked and not metered_names(api):
         with suppress(HttpError):  # the versions stay unknown
             replies = defaultdict[str, list[Report]](list)
-            for reply in await _request_reports(api, request, "keep", KEEP_TOPIC):
+            for reply in await request_reports(api, request, "keep", KEEP_TOPIC):
                 replies[reply["place"]].append(reply)
             for report in asked:
                 if report["gone_ms"] is None and (
