@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import shlex
+import signal
 import sqlite3
 import subprocess
 import textwrap
@@ -82,8 +84,17 @@ def test_a_shop_is_added_and_closed_despite_mistakes(chain: Chain) -> None:
 @pytest.mark.rotating
 @pytest.mark.timeout(300)
 def test_the_total_names_a_copy_that_is_not_kept_current(chain: Chain) -> None:
-    """The shop is connected and has sent everything, so only the server's `sql keep` can tell."""
-    server, shop = chain.server, chain.add_shop("shop1", sales=5)
+    """The shop is listed as current throughout: first its sender hangs, and then the server's `sql keep` stops."""
+    server = chain.server
+    assert server.run("total-sales") == "0.00\n"
+    shop = chain.add_shop("shop1", sales=5)
+    chain.await_total(shop.total())
+    sender = next(pid for name, pid in shop.services().items() if "sql" in name)
+    os.kill(sender, signal.SIGSTOP)
+    shop.sell(1)
+    done = server.attempt("total-sales")
+    os.kill(sender, signal.SIGCONT)
+    assert (done.returncode, done.stderr[:7]) == (8, "shop1: ")
     chain.await_total(shop.total())
     collector = next(it for it in server.services() if "sql" in it)
     server.run(f"systemctl disable --now {collector}")
@@ -95,6 +106,7 @@ def test_the_total_names_a_copy_that_is_not_kept_current(chain: Chain) -> None:
     chain.await_total(7, "shop1: damaged: see peernode sql status")
 
     server.run("close-shop shop1")
+    server.run("add-shop shop1", code=6)
     chain.await_total(shop.total())
     await_health(server)
     server.run("close-shop --erase shop1")
