@@ -219,7 +219,7 @@ def voters(api: Api, params: KeyspaceVoters, respond: Responder[Keyspace]) -> No
     if params.voters:
         request = SetVoters(respond, params.name, params.voters, params.force, params.timeout_ms)
         if blob_service(api.runtime).is_in_use and not params.force:
-            api.runtime.nursery.start_soon(hand_over_blobs, api, request, respond)
+            api.runtime.start_task(lambda: hand_over_blobs(api, request, respond))
         else:
             replace_voters(api, request, respond)
     else:

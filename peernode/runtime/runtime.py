@@ -240,8 +240,13 @@ class Runtime:
         self._subscribers[effect_type].remove(callback)
 
     def start_task(self, task: Callable[[], Awaitable[None]]) -> None:
-        """Run a background task until the daemon stops."""
-        self.nursery.start_soon(task)
+        """Run a background task until the daemon stops. What it has responded to clients is sent when it ends."""
+
+        async def run() -> None:
+            await task()
+            self.flush_clients()
+
+        self.nursery.start_soon(run)
 
     def restart(self) -> None:
         """Stop the daemon and have it start again, unless it has been asked to stop."""

@@ -284,7 +284,7 @@ def reports(api: Api, params: MembersReports, respond: Responder[MembersReportsR
         ]
         respond({"replies": views})
 
-    api.runtime.nursery.start_soon(gather)
+    api.runtime.start_task(gather)
 
 
 def start(api: Api) -> None:

@@ -94,7 +94,7 @@ def survey_peers(
                         nursery.start_soon(ask, member.node)
         on_reports(reports)
 
-    api.runtime.nursery.start_soon(ask_all)
+    api.runtime.start_task(ask_all)
 
 
 def answer_surveys(runtime: Runtime) -> None:

@@ -462,7 +462,7 @@ def when_established(api: Api, callback: Callable[[], None], respond: Responder[
     if is_established(api):
         callback()
     else:
-        api.runtime.nursery.start_soon(wait)
+        api.runtime.start_task(wait)
 
 
 def is_established(api: Api) -> bool:
