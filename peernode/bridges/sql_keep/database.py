@@ -71,14 +71,13 @@ class SqliteFile:
     def __init__(self, path: Path) -> None:
         self.path, self.checksums, self.changed = path, PageChecksums(), PageSet()
         self.on_progress: ProgressListener = ignore_progress
-        self.busy_timeout_s = BUSY_TIMEOUT_S
         self.on_switch: Callable[[], None] = lambda: None
         """Called when the file has been switched to WAL mode."""
         self.page_count = 0
         """The size of the database in pages. Unlike `checksums`, it is known while the pages are being read."""
         self.first_page = b""
         self._connection: sqlite3.Connection | None = None
-        self._file, self._signature = -1, (0, 0)
+        self._file, self._signature, self.busy_timeout_s = -1, (0, 0), BUSY_TIMEOUT_S
         self._wal: WalFiles | None = None
         self._last_index: WalIndexHeader | None = None
         self._frames = PageMap()
