@@ -41,6 +41,12 @@ class Leaf(TypedDict):
     """When the leaf was last heard. For a connected leaf this is a lower bound, as a silent link is closed."""
     last_upload_ms: int | None
     away_ms: int
+    site_problems: list[str]
+    """Everything that is wrong with the site now, worst first. The texts are untrusted."""
+    problem_ms: int
+    """For how long the site has been away or has had any problem, or 0 if it is fine."""
+    replaced: bool
+    """Whether this is the old identity of a machine that has been replaced. It then has no `site_problems`."""
     name: str
     version: str
     tags: dict[str, str]

@@ -47,7 +47,8 @@ def visible_leaf(login: Login | None, leaf: Leaf) -> Leaf:
     """Return a row of `leaf.list` as `login` may see it. A leaf's problems can name its files and rows."""
     if _may_see_keys(login) or not leaf["problems"]:
         return leaf
-    return {**leaf, "problems": [f"the leaf has a problem; {DETAILS_HINT}"]}
+    hidden = [f"the leaf has a problem; {DETAILS_HINT}"]
+    return {**leaf, "problems": hidden, "site_problems": hidden if leaf["site_problems"] else []}
 
 
 def _leaves(login: Login, page: LeafPage) -> LeafPage:

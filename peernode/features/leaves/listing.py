@@ -17,7 +17,7 @@ from ...api.api import Api
 from ...api.display_names import name_of
 from ...api.rpc_types import Params, Responder
 from ...bridge_reports import OUT_OF_SYNC_FIELDS
-from ...text.leaves import Leaf, LeafBridge, LeafPage
+from ...text.leaves import Leaf, LeafBridge, LeafPage, leaf_remarks, leaf_state, needs_attention
 from .summary import BridgeSummary, bridge_reports, decode_summary, total_of
 
 LEAF_PAGE_MAX = 200
@@ -65,7 +65,7 @@ def leaf_views(api: Api, leaves: Iterable[KnownLeaf]) -> Iterator[Leaf]:
         summary = decode_summary(leaf.summary)
         if summary and summary.bridges and totals is None:
             totals = _totals_on_members(api)
-        yield {
+        view: Leaf = {
             "user": leaf.user,
             "id": node_text(leaf.client),
             "member": name_of(api, leaf.member),
@@ -76,6 +76,9 @@ def leaf_views(api: Api, leaves: Iterable[KnownLeaf]) -> Iterator[Leaf]:
             "last_contact_ms": contact_ms or None,
             "last_upload_ms": leaf.last_upload_ms or None,
             "away_ms": 0 if leaf.is_connected else away_ms,
+            "site_problems": [],
+            "problem_ms": 0 if leaf.is_connected else away_ms,
+            "replaced": False,
             "name": summary.name if summary else "",
             "version": summary.version if summary else "",
             "tags": summary.tags if summary else {},
@@ -84,6 +87,9 @@ def leaf_views(api: Api, leaves: Iterable[KnownLeaf]) -> Iterator[Leaf]:
             "bridges": [_bridge_view(it, totals or {}) for it in summary.bridges] if summary else [],
             "truncated": bool(summary and summary.is_cut),
         }
+        if needs_attention(view):
+            view["site_problems"] = [leaf_state(view)] * (not leaf.is_current) + leaf_remarks(view)
+        yield view
 
 
 def _outages(api: Api) -> dict[NodeId, Outage]:
