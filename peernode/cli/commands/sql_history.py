@@ -166,6 +166,8 @@ def recover_earlier(
     if state.has_gap and lost is None:
         until = "" if state.next_ms is None else f", until {format_time(state.next_ms)}"
         warnings.append(f"this copy may have missed later states{until}; another copy may have them")
+    elif state.next_ms is None and lost is None and not by_arrival:
+        warnings.append("that is this copy's latest state, so it lacks any change that has not arrived yet")
     return {
         "at_ms": state.mark.at_ms,
         "arrived_ms": state.mark.arrived_ms,

@@ -69,6 +69,18 @@ def test_a_thief_can_neither_backdate_nor_displace_the_history(bridges, monkeypa
     assert (code, found) == (8, [(0,)]) and "dropped for lack of space" in result["warnings"][0]
 
 
+def test_the_last_state_of_a_copy_is_not_taken_for_the_requested_one(bridges):
+    """A copy that has stopped receiving cannot know what the database held later, and `sql recover` says so."""
+    till, copy, _, receiver = start_pair(bridges, 10)
+    rewrite(till, copy, 1)
+    assert receiver.stop() == 0
+    write(till, "UPDATE t SET n = 2")
+    _, result = sql("recover", copy, "--before", "now", "--to", new := copy.with_name("new.db"))
+    assert rows(new, "SELECT n FROM t") == [(1,)] and "latest state" in " ".join(result["warnings"])
+    _, result = sql("recover", copy, "--before", "now", "--arrived", "--to", copy.with_name("arrived.db"))
+    assert result["warnings"] == []
+
+
 @pytest.mark.rotating
 def test_a_reader_of_the_copy_fails_after_a_new_page_size(bridges):
     """A transaction keeps its snapshot, the next query fails, and the log says why."""
