@@ -153,6 +153,8 @@ class SentStore(PageStore):
         """Where `read_log` has stopped, so that it can continue from there."""
         self._gaps, self._gap_due_s = ("", ""), -math.inf
         """The last two results of `gap` in `lasting_gap`, and when it looks again."""
+        self._gap_heads: list[FileHead] = []
+        """The versions at that last look. A new one may have closed the gap."""
         self.bookmark: Bookmark | None = None
         """The part of the log that the copy has applied."""
         self._is_for_copy = self._has_skipped = False
@@ -238,8 +240,9 @@ class SentStore(PageStore):
 
     def lasting_gap(self, now_s: float) -> str:
         """Return a `gap` that was found twice in a row, and so is no mere reordering. This is rate-limited."""
-        if now_s >= self._gap_due_s:
-            self._gaps = self._gaps[1], self.look_for_gap(now_s)
+        heads = [it.head for it in self._epochs]
+        if now_s >= self._gap_due_s or (all(self._gaps) and heads != self._gap_heads):
+            self._gaps, self._gap_heads = (self._gaps[1], self.look_for_gap(now_s)), heads
             self._gap_due_s = now_s + self.audit_rest_s + (GAP_LASTING_S if self._gaps[1] else GAP_INTERVAL_S)
         return self._gaps[0] if self._gaps[0] == self._gaps[1] else ""
 

@@ -20,7 +20,7 @@ from ..global_options import Context, client_command, plain_group
 from ..log_timestamps import with_timestamps
 from ..output import EXIT_DEGRADED, one_line
 from .sql_history import history, recover
-from .sql_keep import is_kept, keep, show_keep_status, verify_replica
+from .sql_keep import collection_doubts, is_kept, keep, show_keep_status, verify_replica
 
 DATABASE = "FILE_OR_URL"
 
@@ -112,7 +112,7 @@ def status(context: Context, database: str | None, with_synced: bool) -> None:
         keep_reports = statuses(node)
         stored, doubts = survey_reports(node, "sync")
         sync_reports = [report | {"incoming": verifying.count_incoming(node, report)} for report in stored]
-        doubts += survey_reports(node, "keep")[1]
+        doubts += survey_reports(node, "keep")[1] + collection_doubts(node, keep_reports)
     for doubt in doubts:
         context.output.notice(doubt)
     if context.output.is_json:

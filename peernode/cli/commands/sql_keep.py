@@ -22,7 +22,7 @@ from ...bridges.sql_keep.sender_state import SenderFiles
 from ...bridges.sql_keep.standby import sidecar_path
 from ...bridges.sql_keep.transfer import show_progress
 from ...bridges.sql_keep.verify import differences
-from ...client import NoDaemon
+from ...client import Client, NoDaemon, NotAllowed
 from ...limits import FILE_HISTORY_DEFAULT_S
 from ...text.progress import ProgressBar, progress_text
 from .. import argument_parsers
@@ -213,11 +213,25 @@ def show_keep_status(context: Context, reports: list[dict[str, Any]]) -> None:
         context.output.notice(collection_summary(collected))
 
 
+def collection_doubts(node: Client, reports: list[dict[str, Any]]) -> list[str]:
+    """Name the absent members if there are collected copies, because sites may have uploaded only to them."""
+    absent = []
+    if any(it["current"] for it in reports):
+        with suppress(NotAllowed):
+            members = (it for it in node.members() if "witness" not in it["roles"])
+            absent = [it["name"] for it in members if it["state"] not in ("alive", "left")]
+    text = f"the collected copies may lack changes that are only on absent members: {first_names(absent)}"
+    return [text] if absent else []
+
+
+def first_names(names: list[str]) -> str:
+    return ", ".join(names[:BEHIND_NAMED_MAX]) + ", ..." * (len(names) > BEHIND_NAMED_MAX)
+
+
 def collection_summary(copies: list[dict[str, Any]]) -> str:
     behind = [it["keyspace"] for it in copies if not it["current"]]
     counts = f"{len(copies) - len(behind)} of {len(copies)} collected copies are current"
-    named = ", ".join(behind[:BEHIND_NAMED_MAX]) + ", ..." * (len(behind) > BEHIND_NAMED_MAX)
-    return f"not current: {named}; {counts}" if behind else counts
+    return f"not current: {first_names(behind)}; {counts}" if behind else counts
 
 
 def keep_status_row(report: dict[str, Any]) -> tuple[object, ...]:

@@ -152,6 +152,8 @@ class CollectedCopy:
         self._audit_due_s = time.monotonic() + random.uniform(0, limits.AUDIT_INTERVAL_S)
         self._search_allowed_s = self._progress_s = -math.inf
         self._wants_gap_search = False
+        self._searched: tuple[FileHead | None, float] = None, -math.inf
+        """The version at the last search for a gap, and when another version allows the next one."""
         self._behind_since_s = math.inf
 
     @property
@@ -274,7 +276,7 @@ class CollectedCopy:
             local.audit()
         if isinstance(store, SentStore):  # a write that brings no new version may follow a gap
             self._wants_gap_search |= was_written and local.file.checksums.total == self.outcome.total
-            self._search_for_gap(store)
+            self._search_for_gap(store, head)
         else:
             self._wants_gap_search = False
         self.log_state(copy_state(local, head))
@@ -312,15 +314,18 @@ class CollectedCopy:
                 "its WAL would fill the disk; end the read transaction that is open on it", wal_bytes
             )
 
-    def _search_for_gap(self, store: SentStore) -> None:
+    def _search_for_gap(self, store: SentStore, head: FileHead | None) -> None:
         """Search the log if that is wanted and allowed. A gap that is found only once may be a reordering."""
         began_s = time.monotonic()
+        if head != self._searched[0]:
+            self._search_allowed_s = self._searched[1]
         if self._wants_gap_search and self._reach > Lane.URGENT and began_s >= self._search_allowed_s:
             found = store.gap() if self._suspected_gap else store.look_for_gap(began_s)
             self._gap = found if found == self._suspected_gap else ""
             self._suspected_gap, self._wants_gap_search = found, bool(found)
-            rest_s = GAP_LASTING_S + (store.audit_rest_s if self._gap else 0)
-            self._search_allowed_s = began_s + max(rest_s, limits.REST_RATIO * (time.monotonic() - began_s))
+            earliest_s = began_s + max(GAP_LASTING_S, limits.REST_RATIO * (time.monotonic() - began_s))
+            self._searched = head, earliest_s
+            self._search_allowed_s = earliest_s + (store.audit_rest_s if self._gap else 0)
 
     def _judge(self, local: LocalCopy, store: PageStore, head: FileHead | None) -> tuple[Outcome, str]:
         signature, file = self.signature(), local.file
