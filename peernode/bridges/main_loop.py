@@ -360,12 +360,13 @@ class Bridge:
             return
         if self._error_streak is not None and time.monotonic() > self._error_streak.last_s + RECOVERED_S:
             self._error_streak = None
-        self.warn("link", self._link_problem())
+        self.warn("link", self.link_problem())
         self._report = {"node": self.name, "place": self._place, "keyspace": self.keyspace, **fields()}
         self.state.has_started = True
         self.publish()
 
-    def _link_problem(self) -> str:
+    def link_problem(self) -> str:
+        """Return a problem if the path that the user gave no longer leads to `location`."""
         if self._path is None or (target := os.path.realpath(self._path)) == self.location:
             return ""
         return (
