@@ -17,6 +17,7 @@ from peernode.protocol.membership.table import MemberState
 
 from ....api.api import Api
 from ....bridge_reports import (
+    COMMANDS,
     KEEP_TOPIC,
     NO_MAJORITY_MESSAGE,
     OUT_OF_SYNC_FIELDS,
@@ -94,9 +95,8 @@ async def bridge_rows(
         groups.setdefault((report["command"], report["keyspace"]), []).append(report)
     async with trio.open_nursery() as nursery:
         if not doubts:
-            nursery.start_soon(
-                _compare_files, api, request, [it for key, it in groups.items() if key[0] == "sql keep"]
-            )
+            kept = [group for (command, _), group in groups.items() if command == COMMANDS["keep"]]
+            nursery.start_soon(_compare_files, api, request, kept)
         for (command, _), group in groups.items():
             for report in group:
                 report["doubts"] = doubts
