@@ -110,6 +110,8 @@ class MemberResult(msgspec.Struct, frozen=True):
     exit_code: int | None = None
     stderr: str = ""
     is_truncated: bool = False
+    is_skipped: bool = False
+    """Whether the member has not run the request for a reason that lets the next batch start."""
 
 
 class MemberResults(Outcome, frozen=True):

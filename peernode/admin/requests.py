@@ -44,8 +44,12 @@ def request(
         respond(error)
     elif has_selection:
         request_selected(api, params, respond, sink)
-    elif params.batch or params.stream:
-        respond(RequestError("invalid", "`batch` and `stream` need a selection: `to`, `tags` or `all`"))
+    elif params.batch or params.stream or params.skip_away:
+        respond(
+            RequestError(
+                "invalid", "`batch`, `stream` and `skip_away` need a selection: `to`, `tags` or `all`"
+            )
+        )
     else:
         request_plain(api, params, respond, sink, is_internal=is_internal)
 

@@ -312,6 +312,7 @@ class AsyncClient(DataCalls, ClusterCalls, AsyncCaller):
         tags: Mapping[str, str] | None = None,
         all: bool = False,
         batch: int | None = None,
+        skip_away: bool = False,
         on_result: Callable[[MemberResult], object] = requests.no_result,
     ) -> list[MemberResult]:
         """Send a request to the members that are named in `to`, that have all `tags`, or to `all`.
@@ -319,9 +320,9 @@ class AsyncClient(DataCalls, ClusterCalls, AsyncCaller):
         Returns a result for each selected member, even one that is stopped or dead. With `batch`, that many members
         run the request at a time, and no further batch starts once a member has not succeeded. `timeout_s` applies to
         each batch, and `on_result` gets each result as soon as it is known. Leaves count as members if their users
-        may read the topic.
+        may read the topic. With `skip_away`, an absent member gets "not_delivered" at once, and stops no batch.
         """
-        state = SelectionState(topic, data, to, tags, all, batch, self.timeout_s)
+        state = SelectionState(topic, data, to, tags, all, batch, self.timeout_s, skip_away=skip_away)
         await self._channel.ensure_ready()  # this client's own responders have then subscribed
         async with open_subscription(self._channel, state) as channel:
             while state.remaining:

@@ -10,9 +10,11 @@ from __future__ import annotations
 import math
 import os
 import select
+import selectors
 import shutil
 import signal
 import socket
+import stat
 import struct
 import subprocess
 import time
@@ -23,7 +25,7 @@ from math import inf
 from pathlib import Path
 from threading import Thread
 from types import FrameType
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 import click
 
@@ -72,16 +74,20 @@ class ProcessTree:
         self.pid = process.pid
         return process
 
-    def terminate(self, grace_s: float, sleep: Callable[[float], object] = time.sleep) -> bool:
+    def terminate(
+        self, grace_s: float, sleep: Callable[[float], object] = time.sleep, known: Collection[int] = ()
+    ) -> bool:
         """Send SIGTERM to the whole tree, then SIGKILL after `grace_s`. Return whether SIGKILL was needed.
 
-        `sleep` is called to wait between checks. A signal handler may call this method.
+        `known` has further pids of the tree. `sleep` is called to wait between checks. A signal handler may call
+        this method.
         """
         is_overdue = False
         until_s = boot_time_s() + grace_s
         signalled: set[int] = set()
         forbidden: set[int] = set()
-        while pids := running_pids(self.tag, self.pid) - forbidden:
+        pids = set(known)  # a process stays in the tree when the signal has ended its parent
+        while pids := running_pids(self.tag, self.pid, pids) - forbidden:
             is_overdue = boot_time_s() >= until_s
             for pid in pids if is_overdue else pids - signalled:
                 try:
@@ -107,8 +113,8 @@ def check_command(command: list[str]) -> None:
         raise PeernodeError(f"cannot run {command[0]}: there is no such program", code="invalid", hint=hint)
 
 
-def running_pids(tag: str, root_pid: int | None) -> set[int]:
-    """Return the live pids of a tree: `root_pid`, processes whose environment has `tag`, and descendants."""
+def running_pids(tag: str, root_pid: int | None, known: Collection[int] = ()) -> set[int]:
+    """Return the live pids of a tree: `root_pid`, `known`, processes whose environment has `tag`, and descendants."""
     if not PROC_DIR.exists():
         return {root_pid} if root_pid is not None else set()
     parents: dict[int, int] = {}
@@ -118,7 +124,7 @@ def running_pids(tag: str, root_pid: int | None) -> set[int]:
             state, parent, *_ = (PROC_DIR / f"{pid}/stat").read_bytes().rpartition(b")")[2].split()
             if state not in b"ZX":
                 parents[pid] = int(parent)
-                pids |= {pid} if pid == root_pid else set()
+                pids |= {pid} if pid == root_pid or pid in known else set()
                 pids |= {pid} if tag.encode() in (PROC_DIR / f"{pid}/environ").read_bytes() else set()
     while children := {pid for pid, parent in parents.items() if parent in pids} - pids:
         pids |= children
@@ -136,39 +142,64 @@ def run_to_completion(
     If this process receives a termination signal, it terminates the command first. Raises PeernodeError if the
     command cannot start.
     """
-    with supervised(command, variables, stdin=subprocess.PIPE) as process:
+    with supervised(command, variables, stdin=subprocess.PIPE) as (process, _):
         process.communicate(stdin)
     return subprocess.CompletedProcess(command, process.returncode)
 
 
+class Captured(NamedTuple):
+    """The result of `run_capturing`. `exit_code` is None if the command could not be killed."""
+
+    exit_code: int | None
+    stdout: bytes
+    stderr: bytes
+    is_overdue: bool
+
+
 def run_capturing(
-    command: list[str], variables: Mapping[str, object], stdin: bytes, stdout_bytes_max: int
-) -> subprocess.CompletedProcess[bytes]:
+    command: list[str],
+    variables: Mapping[str, object],
+    stdin: bytes,
+    stdout_bytes_max: int,
+    kill_after_s: float = inf,
+) -> Captured:
     """Like `run_to_completion`, but return the start of the command's output and the end of its error output.
 
     The error output is also passed on, for as long as any process that the command has left behind writes it.
+    After `kill_after_s`, a command that still runs is terminated with its whole tree. Of one that has exited, only
+    the processes that `_drain` describes are.
     """
-    tail = deque[int](maxlen=STDERR_TAIL_BYTES)
+    tail, deadline_s = deque[int](maxlen=STDERR_TAIL_BYTES), time.monotonic() + kill_after_s
     with supervised(
         command, variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
-    ) as process:
+    ) as (process, tree):
+        assert process.stdout is not None
+        pipe_inode = os.fstat(process.stdout.fileno()).st_ino
         copier = Thread(target=_pass_on, args=(process.stderr, tail), daemon=True)
         copier.start()
         Thread(target=_feed, args=(process.stdin, stdin), daemon=True).start()
-        output = _read_until_exit(process, stdout_bytes_max)
-        Thread(target=_discard, args=(process.stdout,), daemon=True).start()
-        process.wait()
+        output = _read_until_exit(process, stdout_bytes_max, deadline_s)
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(None if deadline_s == inf else deadline_s - time.monotonic())
+        is_overdue = process.returncode is None
+        Thread(target=_drain, args=(process.stdout, inf if is_overdue else deadline_s), daemon=True).start()
+        if is_overdue:
+            killer = Thread(
+                target=tree.terminate, args=(GRACE_S, time.sleep, _writers_of(pipe_inode)), daemon=True
+            )
+            killer.start()
+            killer.join(2 * GRACE_S)  # a process that waits for a broken disk survives SIGKILL
     copier.join(OUTPUT_WAIT_S)
-    return subprocess.CompletedProcess(command, process.returncode, output, bytes(tail.copy()))
+    return Captured(process.poll(), output, bytes(tail.copy()), is_overdue)
 
 
-def _read_until_exit(process: subprocess.Popen[bytes], bytes_max: int) -> bytes:
-    """Read a command's output until it ends or the command has exited, and return the first `bytes_max` bytes.
+def _read_until_exit(process: subprocess.Popen[bytes], bytes_max: int, deadline_s: float) -> bytes:
+    """Read a command's output until it ends, exits or reaches its deadline, and return the first `bytes_max` bytes.
 
     After the exit, reading continues for `OUTPUT_WAIT_S`, and a last read takes what is left in the pipe.
     """
     assert process.stdout is not None
-    output, deadline_s, is_last = b"", inf, False
+    output, is_last = b"", False
     while not is_last:
         if process.poll() is not None:
             deadline_s = min(deadline_s, time.monotonic() + OUTPUT_WAIT_S)
@@ -180,11 +211,42 @@ def _read_until_exit(process: subprocess.Popen[bytes], bytes_max: int) -> bytes:
     return output
 
 
-def _discard(pipe: IO[bytes]) -> None:
-    """Read and discard the rest of a pipe, so that a background process neither blocks nor dies of SIGPIPE."""
-    with pipe:
-        while os.read(pipe.fileno(), PIPE_BYTES):
-            pass
+def _drain(pipe: IO[bytes], deadline_s: float) -> None:
+    """Read and discard the rest of a pipe, so that a background process neither blocks nor dies of SIGPIPE.
+
+    The processes that still write to it at the deadline are terminated, unless they would survive a logout: one that
+    has its own session or ignores SIGHUP is a daemon that was meant to stay.
+    """
+    with pipe, selectors.PollSelector() as selector:
+        selector.register(pipe, selectors.EVENT_READ)
+        while True:
+            if (left_s := deadline_s - time.monotonic()) <= 0:
+                writers = _writers_of(os.fstat(pipe.fileno()).st_ino)
+                ProcessTree().terminate(GRACE_S, known={it for it in writers if not _ignores_hang_up(it)})
+                deadline_s = inf
+            elif selector.select(min(left_s, 3600)) and not os.read(pipe.fileno(), PIPE_BYTES):
+                return
+
+
+def _writers_of(pipe_inode: int) -> set[int]:
+    """Return the processes of this session that have a pipe open for writing."""
+    writers, target = set(), Path(f"pipe:[{pipe_inode}]")
+    for directory in PROC_DIR.glob("[0-9]*"):
+        with suppress(OSError):  # the process has exited, or belongs to another user
+            if os.getsid(pid := int(directory.name)) == os.getsid(0):
+                for link in (directory / "fd").iterdir():
+                    with suppress(FileNotFoundError):
+                        if link.readlink() == target and link.lstat().st_mode & stat.S_IWUSR:
+                            writers.add(pid)
+    return writers
+
+
+def _ignores_hang_up(pid: int) -> bool:
+    try:
+        mask = (PROC_DIR / f"{pid}/status").read_bytes().partition(b"\nSigIgn:")[2].split()[0]
+    except (OSError, IndexError):
+        return False
+    return bool(int(mask, 16) >> (signal.SIGHUP - 1) & 1)
 
 
 def _feed(pipe: IO[bytes], data: bytes) -> None:
@@ -203,14 +265,14 @@ def _pass_on(pipe: IO[bytes], tail: deque[int]) -> None:
 @contextmanager
 def supervised(
     command: list[str], variables: Mapping[str, object], **pipes: int
-) -> Iterator[subprocess.Popen[bytes]]:
+) -> Iterator[tuple[subprocess.Popen[bytes], ProcessTree]]:
     """Start a command, and terminate it first if this process receives a termination signal during the block."""
     process_tree = ProcessTree()
     with terminate_on_signal(process_tree) as early:
         process = process_tree.start(command, variables, **pipes)
         if early:
             signal.raise_signal(early.pop())
-        yield process
+        yield process, process_tree
 
 
 @contextmanager

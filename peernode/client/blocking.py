@@ -319,6 +319,7 @@ class Client(DataCalls, ClusterCalls, BlockingCaller):
         tags: Mapping[str, str] | None = None,
         all: bool = False,
         batch: int | None = None,
+        skip_away: bool = False,
         on_result: Callable[[MemberResult], object] = requests.no_result,
     ) -> list[MemberResult]:
         """Send a request to the members that are named in `to`, that have all `tags`, or to `all`.
@@ -326,9 +327,9 @@ class Client(DataCalls, ClusterCalls, BlockingCaller):
         Returns a result for each selected member, even one that is stopped or dead. With `batch`, that many members
         run the request at a time, and no further batch starts once a member has not succeeded. `timeout_s` applies to
         each batch, and `on_result` gets each result as soon as it is known. Leaves count as members if their users
-        may read the topic.
+        may read the topic. With `skip_away`, an absent member gets "not_delivered" at once, and stops no batch.
         """
-        state = SelectionState(topic, data, to, tags, all, batch, self.timeout_s)
+        state = SelectionState(topic, data, to, tags, all, batch, self.timeout_s, skip_away=skip_away)
         notices: list[Notice] = []
         with self._channels.subscribe(state) as channel:
             while state.remaining:

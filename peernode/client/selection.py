@@ -27,6 +27,8 @@ class SelectionState:
         everyone: bool,
         batch: int | None,
         timeout_s: float,
+        *,
+        skip_away: bool,
     ) -> None:
         names = None if to is None else [to] if isinstance(to, str) else list(to)
         selection = {
@@ -34,6 +36,7 @@ class SelectionState:
             "tags": None if tags is None else dict(tags),
             "all": everyone,
             "batch": batch,
+            "skip_away": skip_away or None,
         }
         self._params = {"topic": topic, "data": data, "timeout_ms": milliseconds(timeout_s), **selection}
         self.wait_s = timeout_s + TIMEOUT_S

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from itertools import islice
+from math import inf
 from shlex import quote
 
 import click
@@ -15,8 +16,9 @@ from ...client.events import Events
 from ...client.limits import VALUE_BYTES_MAX
 from ...text.json_bytes import jsonable
 from .. import argument_parsers
-from ..global_options import Context, client_command
+from ..global_options import Context, Duration, client_command
 from ..output import EXIT_DEGRADED, Output, one_line, printable_line
+from ..request_data import has_unread_input, invocation, read_data
 from .events import event_environment
 from .kv_crud import encoded
 
@@ -35,6 +37,12 @@ def selecting_tags(
 @client_command("request")
 @click.argument("topic")
 @click.argument("data", default="")
+@click.option(
+    "--file",
+    metavar="PATH",
+    type=argument_parsers.FileName(allow_dash=True),
+    help="Send this file as DATA, or standard input for -. A script loses its CRLF line ends and byte order mark.",
+)
 @click.option(
     "--want",
     type=click.IntRange(1),
@@ -62,15 +70,22 @@ def selecting_tags(
     metavar="N",
     help="Run on N selected members at a time, and stop after a batch in which one does not succeed.",
 )
+@click.option(
+    "--skip-away",
+    is_flag=True,
+    help="Do not wait for absent members, and let no batch stop at them. The exit code is still 8.",
+)
 def request(
     context: Context,
     topic: str,
     data: str,
+    file: str | None,
     want: int | None,
     to: tuple[str, ...],
     tags: dict[str, str],
     everyone: bool,
     batch: int | None,
+    skip_away: bool,
 ) -> int:
     """Send a request to responders and print their replies.
 
@@ -93,11 +108,16 @@ def request(
     """
     if sum(map(bool, (to, tags, everyone, want))) > 1:
         raise click.UsageError("use only one of --to, --tag, --all and --want")
-    if batch and not (to or tags or everyone):
-        raise click.UsageError("--batch needs --to, --tag or --all")
+    if (batch or skip_away) and not (to or tags or everyone):
+        raise click.UsageError(f"{'--batch' if batch else '--skip-away'} needs --to, --tag or --all")
+    if data and file is not None:
+        raise click.UsageError("give either DATA or --file")
+    if file is None and has_unread_input(counts_pipe=data in ("", "-")):
+        context.note("standard input is ignored; to send it, use: --file -")
+    content = encoded(data) if file is None else read_data(file)
     with context.connect() as node:
         if not (to or tags or everyone):
-            report_replies(context.output, topic, node.request(topic, encoded(data), want=want), want)
+            report_replies(context.output, topic, node.request(topic, content, want=want), want)
             return 0
         results: list[MemberResult] = []
 
@@ -108,11 +128,12 @@ def request(
         try:
             results = node.request_members(
                 topic,
-                encoded(data),
+                content,
                 to=to or None,
                 tags=tags or None,
                 all=everyone,
                 batch=batch,
+                skip_away=skip_away,
                 on_result=on_result,
             )
         except KeyboardInterrupt:
@@ -183,7 +204,16 @@ def as_json(reply: Reply | MemberResult) -> object:
 @click.argument("topic")
 @click.argument("command", nargs=-1, required=True, metavar="-- CMD...")
 @click.option("--count", type=click.IntRange(1), metavar="N", help="Exit after N replies.")
-def reply(context: Context, topic: str, command: tuple[str, ...], count: int | None) -> None:
+@click.option(
+    "--kill-after",
+    "kill_after_ms",
+    type=Duration(),
+    metavar="T",
+    help="End a command that runs for longer than T, with its children, and answer that it has failed.",
+)
+def reply(
+    context: Context, topic: str, command: tuple[str, ...], count: int | None, kill_after_ms: int | None
+) -> None:
     """Reply to requests with the output of CMD, until interrupted.
 
     CMD runs for each `peernode request` to TOPIC, unless that request has already ended. TOPIC can be a pattern. CMD
@@ -194,33 +224,43 @@ def reply(context: Context, topic: str, command: tuple[str, ...], count: int | N
     \b
     peernode reply uptime -- uptime -p
     """
+    if kill_after_ms == 0:
+        raise click.UsageError(
+            "--kill-after must be longer than 0; omit it to let commands run without a limit"
+        )
+    kill_after_s = kill_after_ms / 1000 if kill_after_ms else inf
     with context.connect_persistent() as node, node.subscribe(topic, answers=True) as requests:
         context.output.notice("answering requests; press Ctrl-C to stop")
         for event in islice(context.stream(requests.hear), count):
             try:
-                run_and_reply(context.output, requests, event, list(command))
+                run_and_reply(context.output, requests, event, list(command), kill_after_s)
             except NotFound:
                 context.output.notice(
                     f"discarded the reply to {event.topic}: the requester is no longer waiting"
                 )
 
 
-def run_and_reply(output: Output, requests: Events, event: Event, command: list[str]) -> None:
+def run_and_reply(
+    output: Output, requests: Events, event: Event, command: list[str], kill_after_s: float
+) -> None:
+    command, stdin = invocation(command, event.data)
     try:
-        result = run_capturing(command, event_environment(event), event.data, VALUE_BYTES_MAX + 2)
+        result = run_capturing(command, event_environment(event), stdin, VALUE_BYTES_MAX + 2, kill_after_s)
     except PeernodeError as failure:
         requests.reply(event, error=failure.message)
         raise
     data = result.stdout.removesuffix(b"\n")
-    if not result.returncode and len(data) <= VALUE_BYTES_MAX:
+    if not (result.exit_code or result.is_overdue) and len(data) <= VALUE_BYTES_MAX:
         requests.reply(event, data)
         return
-    error = f"exit {result.returncode}"
-    if not result.returncode:
+    error = f"exit {result.exit_code}"
+    if result.is_overdue:
+        error = f"{'still running' if result.exit_code is None else 'killed'} after {kill_after_s:g} s (--kill-after)"
+    elif not result.exit_code:
         error += f", but the output exceeds the limit of {VALUE_BYTES_MAX} bytes"
     output.notice(f"{command[0]} failed for {event.topic}: {error}")
     stderr = result.stderr.decode(errors="backslashreplace").rstrip()
-    requests.reply(event, error=error, exit_code=result.returncode, stderr=stderr)
+    requests.reply(event, error=error, exit_code=result.exit_code or None, stderr=stderr)
 
 
 COMMANDS = {"request": request, "reply": reply}

@@ -87,7 +87,8 @@ class EventRequest(Params, frozen=True):
     """Parameters of `event.request`. `want` is the number of replies to wait for, or None for all.
 
     `to`, `tags` or `all` selects members, of which `batch` run at a time. With `stream`, the response comes at once,
-    and each member's result follows as a notification.
+    and each member's result follows as a notification. With `skip_away`, absent members are not awaited, and stop no
+    batch.
     """
 
     topic: bytes
@@ -99,6 +100,7 @@ class EventRequest(Params, frozen=True):
     all: bool = False
     batch: Annotated[int, msgspec.Meta(ge=1)] | None = None
     stream: bool = False
+    skip_away: bool = False
 
 
 class ClaimParams(Params, frozen=True):

@@ -134,7 +134,9 @@ class StagedRequest:
         """Receive the outcome of a batch."""
         if isinstance(outcome, MemberResults):
             self._report_new(outcome)
-            has_succeeded = all(result.verdict is Verdict.OK for result in outcome.results)
+            has_succeeded = all(
+                result.verdict is Verdict.OK or result.is_skipped for result in outcome.results
+            )
             if has_succeeded and self._remaining and not self._is_abandoned:
                 self._run_batch()
                 return
@@ -162,6 +164,7 @@ class StagedRequest:
                 self._total,
                 self._report_new,
                 self._leaves,
+                params.skip_away,
             )
         )
 

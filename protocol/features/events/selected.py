@@ -38,6 +38,7 @@ DIALS_MAX = NEEDED_LINKS_MAX // 2
 """How many links one request may ask for at a time. In a large cluster, more would displace each other."""
 REFUSALS = {OfferOutcome.NO_RESPONDER: Verdict.NO_RESPONDER, OfferOutcome.TOO_OLD: Verdict.TOO_OLD}
 AWAY = "the leaf is away"
+SKIPPED = "skipped, because it is away"
 
 
 class RequestMembers(Input, frozen=True):
@@ -45,7 +46,7 @@ class RequestMembers(Input, frozen=True):
 
     `total` is the number of members in all batches, which share the limit on the size of the results.
     `progress_ref` also gets `MemberResults` with each result that is final before the end of the batch.
-    Those of the `members` that are in `leaves` are leaves.
+    Those of the `members` that are in `leaves` are leaves. With `skips_away`, an absent member is not awaited.
     """
 
     ref: object
@@ -56,6 +57,7 @@ class RequestMembers(Input, frozen=True):
     total: int = 1
     progress_ref: object = None
     leaves: frozenset[NodeId] = frozenset()
+    skips_away: bool = False
 
 
 class LeafPlace(NamedTuple):
@@ -70,6 +72,7 @@ class Target(msgspec.Struct):
 
     due_s: float = 0.0
     sent_count: int = 0
+    has_responded: bool = False
     refusal: Verdict | None = None
     result: MemberResult | None = None
     path: tuple[LeafPlace, LinkId | None] | None = None
@@ -160,7 +163,11 @@ class SelectedRequests(Component):
             if node not in batch.pending or node in batch.permits.holders:
                 continue
             is_leaf = node in batch.request.leaves
-            if (member := self._follow_leaf(turn, node, target) if is_leaf else node) is None:
+            member = self._follow_leaf(turn, node, target) if is_leaf else node
+            if member is None or (batch.request.skips_away and self._is_absent(member)):
+                if batch.request.skips_away:
+                    target.result = MemberResult(node, Verdict.NOT_DELIVERED, error=SKIPPED, is_skipped=True)
+                    self._conclude(turn, batch, node)
                 continue
             if self._cluster.is_alive(node) and self._cluster.is_below(node, PERMITS_SINCE):
                 self._conclude(turn, batch, node)
@@ -180,6 +187,9 @@ class SelectedRequests(Component):
         ]:
             self._cluster.demand_link(node, turn.now.mono_s)
 
+    def _is_absent(self, member: NodeId) -> bool:
+        return not (self._courier.is_linked(member) or self._cluster.is_alive(member))
+
     def _follow_leaf(self, turn: Turn, leaf: NodeId, target: Target) -> NodeId | None:
         """Update a leaf's path, and return its member, or None if it is away."""
         place = self._locate_leaf(leaf, turn.now.mono_s)
@@ -193,7 +203,7 @@ class SelectedRequests(Component):
         if batch is None or node not in batch.pending or node in batch.permits.holders:
             return
         target = batch.targets[node]
-        target.refusal = REFUSALS.get(status.outcome)
+        target.has_responded, target.refusal = True, REFUSALS.get(status.outcome)
         target.due_s = inf if status.outcome is OfferOutcome.ACCEPTED else turn.now.mono_s + REDIAL_S
         if target.refusal is not None and not status.is_starting:
             self._conclude(turn, batch, node)
@@ -235,6 +245,8 @@ class SelectedRequests(Component):
             return MemberResult(node, Verdict.NOT_DELIVERED, error=AWAY)
         if self._cluster.is_below(node, PERMITS_SINCE):
             return MemberResult(node, Verdict.TOO_OLD)
+        if batch.request.skips_away and not target.has_responded:  # a dead link is noticed only after minutes
+            return MemberResult(node, Verdict.NOT_DELIVERED, error=SKIPPED, is_skipped=True)
         return MemberResult(node, target.refusal or Verdict.NOT_DELIVERED)
 
 

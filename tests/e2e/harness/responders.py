@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import NamedTemporaryFile
+from typing import IO
 
 from ...waiting import DEADLINE_S, wait_until
 from .daemons import Daemon
@@ -19,9 +20,9 @@ def command_for(daemon: Daemon, *arguments: str) -> list[str]:
 
 
 @contextmanager
-def replying(daemon: Daemon, topic: str, script: str) -> Iterator[subprocess.Popen[bytes]]:
+def replying(daemon: Daemon, topic: str, script: str, *options: str) -> Iterator[subprocess.Popen[bytes]]:
     """Reply to a topic with a shell script during the block, which starts once the responder has subscribed."""
-    command = command_for(daemon, "reply", topic, "--", "sh", "-c", script)
+    command = command_for(daemon, "reply", topic, *options, "--", "sh", "-c", script)
     with NamedTemporaryFile() as log, subprocess.Popen(command, stderr=log) as process:
         try:
             wait_until(lambda: b"answering requests" in Path(log.name).read_bytes(), what="the responder")
@@ -30,9 +31,13 @@ def replying(daemon: Daemon, topic: str, script: str) -> Iterator[subprocess.Pop
             process.kill()
 
 
-def request(daemon: Daemon, *arguments: str) -> subprocess.CompletedProcess[str]:
+def request(
+    daemon: Daemon, *arguments: str, stdin: IO[str] | int = subprocess.DEVNULL
+) -> subprocess.CompletedProcess[str]:
     command = command_for(daemon, "request", *arguments)
-    return subprocess.run(command, capture_output=True, text=True, timeout=2 * DEADLINE_S, check=False)
+    return subprocess.run(
+        command, stdin=stdin, capture_output=True, text=True, timeout=2 * DEADLINE_S, check=False
+    )
 
 
 def statuses(done: subprocess.CompletedProcess[str]) -> dict[str, str]:

@@ -215,3 +215,26 @@ def test_grants_cover_permits_and_answers(fleet):
     wait_until(
         lambda: [it for it in hub.log.read_text().splitlines() if "fleet.disk" in it and "operator" in it]
     )
+
+
+def test_skip_away_goes_past_an_absent_member(fleet):
+    """The stopped member is named without a wait, the next batch runs, and the exit code is still 8."""
+    with replying(fleet[1], "past", "echo done"):
+        done = request(fleet[0].daemon, "past", "--tag=role=shop", "--batch=1", "--skip-away", "--timeout=1h")
+    lines = ["off  not delivered: skipped, because it is away", "shop  done"]
+    assert (done.returncode, done.stdout.splitlines()) == (8, lines)
+
+
+def test_hung_command_is_killed_and_the_next_one_runs(fleet, tmp_path):
+    """The scripts come from a file and from standard input, which is reported as ignored without `--file -`."""
+    hub, script = fleet[0].daemon, tmp_path / "script"
+    script.write_text("tail -f /dev/null")
+    with replying(fleet[1], "hang", 'eval "$(cat)"', "--kill-after=2s"):
+        hung = request(hub, "hang", "--to=shop", f"--file={script}", PATIENT)
+        script.write_text("echo next")
+        with script.open() as stdin:
+            ignored = request(hub, "hang", "--to=shop", PATIENT, stdin=stdin)
+            sent = request(hub, "hang", "--to=shop", "--file=-", PATIENT, stdin=stdin)
+    assert (hung.returncode, hung.stdout) == (8, "shop  failed: killed after 2 s (--kill-after)\n")
+    assert "standard input is ignored; to send it, use: --file -" in ignored.stderr
+    assert (sent.returncode, sent.stdout, sent.stderr) == (0, "shop  next\n", "")

@@ -1,0 +1,81 @@
+"""Reads the data of `peernode request` from a file, and hands a request to a shell as a script.
+
+A shell that reads its script from standard input shares that input with the script's commands. One that reads it,
+such as `ssh` or `apt-get`, would swallow the rest of the script, and the shell would still exit with 0.
+"""
+
+from __future__ import annotations
+
+import codecs
+import os
+import re
+import select
+import stat
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import click
+
+from ..client.errors import PeernodeError
+from ..client.limits import VALUE_BYTES_MAX
+
+SHELLS = {"sh", "ash", "dash", "bash", "ksh", "zsh"}
+SHELL_FLAGS = re.compile(r"-[aefuvxl]+|-s")
+"""Matches the options with which a shell still reads its script from standard input, and which take no value."""
+
+
+def read_data(path: str) -> bytes:
+    """Return the content of a file, or of standard input for `-`. A script is passed through `plain_script`.
+
+    Raises `PeernodeError` if the file is unreadable, empty or too large.
+    """
+    name = "standard input" if path == "-" else path
+    try:
+        with click.open_file(path, "rb") as file:
+            data: bytes = file.read(VALUE_BYTES_MAX + 1)
+    except OSError as error:
+        raise PeernodeError(f"cannot read {name}: {error.strerror}", code="invalid") from None
+    if not data:
+        raise PeernodeError(f"{name} is empty, so nothing was sent", code="invalid")
+    if len(data) > VALUE_BYTES_MAX:
+        text = f"{name} has more than {VALUE_BYTES_MAX} bytes, the limit of a request, so nothing was sent"
+        hint = "distribute it with `peernode files`, and send a request that names it"
+        raise PeernodeError(text, code="too_large", hint=hint)
+    script = plain_script(data)
+    return script if script.startswith(b"#!") or path.endswith(".sh") else data
+
+
+def plain_script(data: bytes) -> bytes:
+    """Undo what a Windows editor does to a script: UTF-16, a byte order mark, and CRLF at the end of its first line.
+
+    If the first line ends with a bare line feed, later carriage returns are the script's own data, and stay.
+    """
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        with suppress(UnicodeError):
+            data = data.decode("utf-16").encode()
+    data = data.removeprefix(codecs.BOM_UTF8)
+    return data.replace(b"\r\n", b"\n") if data.partition(b"\n")[0].endswith(b"\r") else data
+
+
+def has_unread_input(*, counts_pipe: bool) -> bool:
+    """Return whether standard input is a file with unread content or, with `counts_pipe`, a pipe that has data."""
+    with suppress(OSError):
+        status = os.fstat(fd := sys.stdin.fileno())
+        if stat.S_ISREG(status.st_mode):
+            return status.st_size > os.lseek(fd, 0, os.SEEK_CUR)
+        if counts_pipe and stat.S_ISFIFO(status.st_mode):
+            poll = select.poll()
+            poll.register(fd, select.POLLIN)
+            return any(events & select.POLLIN for _, events in poll.poll(0))
+    return False
+
+
+def invocation(command: list[str], data: bytes) -> tuple[list[str], bytes]:
+    """Return the command that handles a request, and its standard input.
+
+    A bare shell is made to read the whole script before it runs any of it.
+    """
+    if Path(command[0]).name in SHELLS and all(map(SHELL_FLAGS.fullmatch, command[1:])):
+        return [*(it for it in command if it != "-s"), "-c", 'eval "$(cat)"'], plain_script(data)
+    return command, data

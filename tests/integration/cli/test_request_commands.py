@@ -1,0 +1,113 @@
+"""How `peernode reply` runs and ends a command, and how `peernode request` reads a file."""
+
+from __future__ import annotations
+
+import codecs
+import os
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from peernode.bridges import child_command
+from peernode.bridges.child_command import Captured, run_capturing, running_pids
+from peernode.cli.request_data import invocation, read_data
+from peernode.client import PeernodeError
+from peernode.client.limits import VALUE_BYTES_MAX
+
+from ...waiting import wait_until
+
+SLEEP = "sh -c 'trap \"\" TERM; echo $$ >>{pids}; exec sleep 600'"
+
+
+@pytest.fixture
+def pids(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """A file to which processes add their pids. Those that are left at the end are killed."""
+    monkeypatch.setattr(child_command, "GRACE_S", 0.5)
+    (path := tmp_path / "pids").touch()
+    yield path
+    for pid in alive(path):
+        os.kill(pid, signal.SIGKILL)
+
+
+def alive(path: Path) -> set[int]:
+    return running_pids("no mark", None, set(map(int, path.read_text().split())))
+
+
+def run(script: bytes, kill_after_s: float = 600, shell: str = "sh") -> Captured:
+    command, stdin = invocation([shell], script)
+    return run_capturing(command, {}, stdin, 1000, kill_after_s)
+
+
+def test_an_overdue_command_ends_with_all_its_children(pids: Path) -> None:
+    """The children ignore SIGTERM, and some leave the session, the environment, the output or their parent."""
+    forms = ("{} &", "(setsid {} >/dev/null &)", "env -i {} >/dev/null &", "(env -i {} &)")
+    script = "\n".join(("echo begun", *(it.format(SLEEP.format(pids=pids)) for it in forms), "sleep 600"))
+    result = run(script.encode(), 2)
+    assert (result.is_overdue, result.stdout) == (True, b"begun\n")
+    wait_until(lambda: not alive(pids))
+
+
+@pytest.mark.parametrize(
+    "script", [b"exec >&- 2>&-; sleep 600", b"yes", b"trap 'exit 0' TERM; sleep 600 & wait"]
+)
+def test_no_output_or_exit_code_hides_the_deadline(script: bytes) -> None:
+    """A command is overdue also if it has closed its output, never stops writing, or exits with 0 on the signal."""
+    assert run(script, 0.2).is_overdue
+
+
+def test_a_finished_command_keeps_only_its_daemons(pids: Path, tmp_path: Path) -> None:
+    """A process that merely holds the output ends at the deadline. One that was detached in any way stays."""
+    (holder := tmp_path / "holder").touch()
+    daemon = SLEEP.format(pids=pids)
+    script = f"setsid {daemon} &\nnohup {daemon} &\n{daemon} >/dev/null &\nsleep 600 & echo $! >{holder}"
+    result = run(script.encode(), 3)
+    assert (result.exit_code, result.is_overdue) == (0, False)
+    wait_until(lambda: not alive(holder))
+    wait_until(lambda: len(alive(pids)) == 3)
+
+
+@pytest.mark.parametrize("shell", ["sh", "bash"])
+@pytest.mark.parametrize(
+    "script",
+    [
+        b"cat >/dev/null\n" + b"# padding\n" * 20_000 + b"echo end",
+        codecs.BOM_UTF8 + b"if true; then\r\necho end\r\nfi\r\n",
+        "true\r\necho end\r\n".encode("utf-16"),
+    ],
+    ids=["reads its input", "crlf", "utf-16"],
+)
+def test_a_shell_runs_the_whole_script(shell: str, script: bytes) -> None:
+    """Neither a command that reads standard input nor a Windows editor keeps the last line from running."""
+    assert run(script, shell=shell) == Captured(0, b"end\n", b"", False)
+
+
+@pytest.mark.parametrize("command", [["cat"], ["sh", "upgrade.sh"], ["sh", "-c", "cat"]])
+def test_other_commands_get_the_exact_data(command: list[str]) -> None:
+    """Only a bare shell takes the data for a script."""
+    assert invocation(command, b"a\r\n") == (command, b"a\r\n")
+
+
+def test_only_a_script_file_is_converted(tmp_path: Path) -> None:
+    """A script is recognized by its name or its first line, so that an older responder can run it too."""
+    for name, content, sent in (
+        ("a.sh", b"true\r\n", b"true\n"),
+        ("a", codecs.BOM_UTF8 + b"#!/bin/sh\r\ntrue", b"#!/bin/sh\ntrue"),
+        ("b.sh", b"cat <<END\na\r\nEND\n", b"cat <<END\na\r\nEND\n"),
+        ("a.csv", codecs.BOM_UTF8 + b"a,b\r\n", codecs.BOM_UTF8 + b"a,b\r\n"),
+    ):
+        (tmp_path / name).write_bytes(content)
+        assert read_data(str(tmp_path / name)) == sent
+
+
+@pytest.mark.parametrize(
+    ("size", "code"), [(None, "invalid"), (0, "invalid"), (VALUE_BYTES_MAX + 1, "too_large")]
+)
+def test_an_unusable_file_is_refused(tmp_path: Path, size: int | None, code: str) -> None:
+    """A missing, empty or oversized file is an error, because a request without it would seem to succeed."""
+    if size is not None:
+        (tmp_path / "a").write_bytes(bytes(size))
+    with pytest.raises(PeernodeError) as refused:
+        read_data(str(tmp_path / "a"))
+    assert refused.value.code == code
