@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from ..client import Client, Conflict, NotFound, PeernodeError
 from ..limits import BRIDGE_BATCH_BYTES_MAX, BRIDGE_BATCH_KEYS_MAX
+from ..text.grants import grant_warning
 from .versions import ItemVersion, StoredVersions, unpack_version
 
 
@@ -109,14 +110,19 @@ class VersionStore:
         return StoredVersions((version,) if version else (), response["version"])
 
     def _refusal_text(self, error: PeernodeError, level: str) -> str:
-        text, command = error.message, error.hint
-        if command and self.granted_prefix is not None:
-            grant = f"{level} --keyspace {shlex.quote(self._keyspace)}"
-            prefix = os.fsdecode(self.prefix) or self.granted_prefix
-            grant += f" --prefix {shlex.quote(prefix)}" if prefix else ""
-            text = f"this node is a leaf, and lacks the grant: {grant}"
-            command = f"peernode user grant {error.details['leaf_of']} {grant}"
-        return f"{text}; a member grants it with: {command}" if command else text
+        if not error.hint or self.granted_prefix is None:
+            return f"{error.message}; hint: {error.hint}" if error.hint else error.message
+        if level == "write":
+            return (
+                f"this site may only read the keyspace {self._keyspace!r}; restart the command with "
+                "--receive-only, and undo the change with: peernode files verify --repair DIR"
+            )
+        prefix = os.fsdecode(self.prefix) or self.granted_prefix
+        grant = f"read --keyspace {shlex.quote(self._keyspace)}"
+        grant += f" --prefix {shlex.quote(prefix)}" if prefix else ""
+        command = f"peernode user grant {error.details['leaf_of']} {grant}"
+        command += "" if prefix else f"  {grant_warning('read')}"
+        return f"this node is a leaf, and lacks the grant: {grant}; a member grants it with: {command}"
 
     def parse(self, value: bytes) -> ItemVersion | None:
         """Decode a value. Return None unless it is a valid version for this store."""

@@ -63,4 +63,8 @@ def grant_command(grant: Permission, user: str) -> str:
         and grant.prefix in (b"", SERVICES_PREFIX)
     )
     comment = "  # this lets the user take over every service" if is_unsafe else ""
+    if grant.level is Level.ADMIN and not comment:
+        comment = (
+            "  # this also lets the user drop the keyspace; an administrator can make the request instead"
+        )
     return f"peernode user grant {user} {grant.arguments()}{comment}"

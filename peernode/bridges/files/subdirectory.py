@@ -40,7 +40,8 @@ def find_subdirectory(node: Client, keyspace: str, typed: str) -> str:
         grant = _grant(keyspace, typed)
         raise NotAllowed(
             f"this node is a leaf, and lacks the grant: {grant}",
-            hint=f"check --subdirectory, or run on a member: peernode user grant {_user(refusal)} {grant}",
+            hint="check --subdirectory; only if that is this site's own, run on a member: "
+            f"peernode user grant {_user(refusal)} {grant}",
         )
     used = (name for name in granted if next(node.scan(prefix_of(name), keyspace=keyspace, page=1), None))
     _require_slash(node, keyspace, name := next(used, granted[0]))

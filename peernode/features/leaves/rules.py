@@ -6,6 +6,7 @@ its writes uploadable: the members enforce the grants themselves.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 
 from msgspec.structs import replace
@@ -21,6 +22,7 @@ from peernode.protocol.limits import KEY_BYTES_MAX
 from ...api.access.needs import grant_command, suggested_grant
 from ...api.api import Api, FeatureState
 from ...api.data.kv import KvMput, KvPut
+from ...text.grants import grant_warning
 
 LISTINGS = frozenset(
     (
@@ -151,7 +153,8 @@ class LeafRules:
         text = f"this node is a leaf of the user {user}, and lacks the grant: {grant.arguments()}"
         if unreplicated:
             text += f"; these grants have no effect on a leaf: {', '.join(unreplicated)}"
-        return RequestError("not_allowed", text, grant_command(grant, user), details=(("leaf_of", user),))
+        held = [it for it in self._uplink.ranges if it.keyspace == need.keyspace]
+        return RequestError("not_allowed", text, _grant_hint(grant, user, held), details=(("leaf_of", user),))
 
 
 LEAF_RULES: FeatureState[LeafRules | None] = FeatureState(
@@ -167,6 +170,24 @@ def stays_at_site(keyspace: str, key: bytes) -> bool:
 def grant_text(held: LeafRange) -> str:
     """Return a range as the arguments of `peernode user grant NAME`."""
     return Permission(held.level, Scope.KEYS, held.keyspace, held.prefix).arguments()
+
+
+def _grant_hint(grant: Permission, user: str, held: list[LeafRange]) -> str:
+    """Return the remedy for a missing grant, given the ranges that the leaf holds in that keyspace.
+
+    Whoever has limited a site to reading, or to a prefix, has meant that. No command that undoes it is suggested.
+    """
+    name = f"{grant.keyspace}/{grant.prefix.decode(errors='replace')}"
+    if re.search(rf"(?<![\w.-]){re.escape(user)}(?![\w-])", name) and (grant.prefix or not held):
+        return grant_command(grant, user)
+    if any(grant.prefix.startswith(it.prefix) for it in held):
+        return "this site may only read these keys, which other sites may share; change them on a member"
+    if held and not grant.prefix:
+        return (
+            "this site is granted only a part of the keyspace, and the rest may belong to other sites; "
+            "stay within that part, as with: peernode files DIR --receive-only --subdirectory NAME"
+        )
+    return f"{grant_command(grant, user)}  {grant_warning(grant.level.name.lower())}"
 
 
 def _is_local(need: Permission) -> bool:

@@ -241,7 +241,7 @@ def test_sql_sync_on_prefixes(fleet: Fleet, tmp_path: Path) -> None:
     sales = [("other", "1", "secret"), ("shop", "1", "tea")]
     fleet.wait_for(lambda: query(office, "SELECT * FROM sale ORDER BY 1") == sales)
     fleet.wait_for(
-        lambda: len(query(shop, "SELECT 1 FROM _pn_rows WHERE held LIKE '%user grant shop%'")) == 2
+        lambda: len(query(shop, "SELECT 1 FROM _pn_rows WHERE held LIKE '%lacks the grant: write%'")) == 2
     )
     values = [
         version(RowBody({"shop": "other", "id": "1", "note": "forged"}, "last")),

@@ -10,6 +10,7 @@ from typing import NamedTuple
 import pytest
 
 from peernode.client import NotAllowed, PeernodeError
+from peernode.text.grants import grant_warning
 
 from ...waiting import wait_until
 from ..access.users import grant_params
@@ -62,7 +63,6 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         ("kv.get", {"key": "secret/key"}, "read --keyspace default --prefix secret/"),
         ("kv.get", {"key": "prices"}, "read --keyspace default --prefix PREFIX"),
         ("kv.mget", {"keys": ["prices/tea", "secret/key"]}, "read --keyspace default --prefix secret/"),
-        ("kv.put", {"key": "prices/tea", "value": "0"}, "write --keyspace default --prefix prices/"),
         ("kv.incr", {"key": "a/n", "keyspace": "other"}, "write --keyspace other --prefix a/"),
         ("kv.scan", {"keyspace": "other"}, "read --keyspace other"),
         ("kv.watch", {"prefix": "secret/"}, "read --keyspace default --prefix secret/"),
@@ -74,7 +74,7 @@ def test_a_request_outside_the_grants_names_the_grant(
     """It is never answered with "not found" or an empty list."""
     with site.leaf.connect() as node, pytest.raises(NotAllowed) as refusal:
         node.call(method, **params)
-    assert refusal.value.hint == f"peernode user grant shop {grant}"
+    assert refusal.value.hint == f"peernode user grant shop {grant}  {grant_warning(grant.split()[0])}"
 
 
 @pytest.mark.parametrize(
@@ -116,7 +116,7 @@ def test_redis_applies_the_same_rules(site: Site) -> None:
         assert client.ask(("GET", "prices/tea"), ("SET", "shop/a", 1)) == [b"$1\r\n3\r\n", b"+OK\r\n"]
         for request in (("GET", "secret/key"), ("SET", "prices/tea", 0), ("FLUSHDB",), ("EVAL", script, 0)):
             for reply in client.ask(*[request] * 10):
-                assert reply.startswith(b"-NOPERM") and b"peernode user grant shop" in reply
+                assert reply.startswith(b"-NOPERM") and b"lacks the grant" in reply
         *_, executed = client.ask(("MULTI",), ("SET", "shop/b", 1), ("SET", "other", 1), ("EXEC",))
         assert executed.startswith(b"-EXECABORT")
         assert client("MGET", "shop/b", "prices/tea") == b"*2\r\n$-1\r\n$1\r\n3\r\n"
@@ -129,7 +129,7 @@ def test_http_applies_the_same_rules(site: Site) -> None:
     assert site.web.get("/v1/kv/prices/tea").body == b"3"
     assert site.web.get("/v1/kv/secret/key").status == 403
     refused = site.web.ask("PUT", "/v1/kv/prices/tea", b"0", if_none_match="*")
-    assert (refused.status, b"user grant shop write" in refused.body) == (403, True)
+    assert (refused.status, b"may only read" in refused.body) == (403, True)
     for path in ("/readyz", "/metrics", "/v1/overview", "/v1/overview/clients", "/v1/overview/leaves"):
         assert site.web.get(path).status == 200
 
