@@ -33,10 +33,12 @@ from ..bridge_reports import (
 from ..client import Client, NotAllowed, PeernodeError
 from ..limits import BRIDGE_PROBLEM_CHARS_MAX, BRIDGE_PROBLEMS_MAX, BRIDGE_RETRY_S
 from ..system import daemon_registry
+from ..text.grants import grant_warning
 from ..text.url_passwords import without_passwords
 from .child_command import TERMINATION_SIGNALS
 from .cluster_clock import ClusterClock
 from .report_pacing import ReportPacer
+from .stalls import StallMonitor
 from .state_reporter import StateReporter
 from .version_store import is_refusal_of_leaf
 
@@ -123,7 +125,7 @@ class Bridge:
         self._state = ""
         self._reported, self._reported_s = b"", -math.inf
         self._kind = kind
-        self._pacer = ReportPacer(kind)
+        self._pacer, self._stalls = ReportPacer(kind), StallMonitor(kind)
         self.is_report_deferred = False
         self._command = f"{COMMANDS[kind]} {location}"
         self._error_streak: ErrorStreak | None = None
@@ -154,14 +156,12 @@ class Bridge:
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         if not self.may_report:
             return
-        if isinstance(error, PeernodeError):
-            why = error.message
-        elif error is not None:
-            why = f"{type(error).__name__}: {error}"
+        if error is not None:
+            why = exit_reason(error)
         else:
             why = f"it got {signal.Signals(self._signal).name}" if self._signal else "its command has ended"
         is_retired = error is None and (self._role != SENDS or self.state.is_drained)
-        self.state.send_exit(shortened(without_passwords(why)), is_retired=is_retired)
+        self.state.send_exit(why, is_orderly=error is None, is_retired=is_retired)
 
     def _introduce(self) -> tuple[str, str]:
         """Send the first heartbeat. Return the node's name, and the id of its cluster if the user may read it."""
@@ -318,10 +318,19 @@ class Bridge:
                 raise
             name, user = shlex.quote(self.keyspace), error.details["leaf_of"]
             raise NotAllowed(
-                f"this node is a leaf, so a member must create the keyspace {self.keyspace!r} and grant it",
-                hint=f"on a member: {self.creation_command(policy)}; "
-                f"peernode user grant {user} write --keyspace {name}",
+                f"this node is a leaf, and may not create or write all of the keyspace {self.keyspace!r}",
+                hint="check --keyspace; to receive shared data, pass --receive-only, and --subdirectory NAME for "
+                f"this site's part. For a new keyspace, run on a member: {self.creation_command(policy)} && "
+                f"peernode user grant {user} write --keyspace {name}  {grant_warning('write')}"
+                if not self._is_partly_granted()
+                else "other sites may share it; pass --receive-only, with --subdirectory NAME if only a prefix is "
+                "granted, or use another --keyspace",
             ) from None
+
+    def _is_partly_granted(self) -> bool:
+        """Return whether this leaf holds the keyspace with less than the right to write all of it."""
+        grants, scope = self.node.status()["leaf"]["grants"], f" --keyspace {shlex.quote(self.keyspace)} "
+        return any(scope in f"{it} " for it in grants) and f"write{scope.rstrip()}" not in grants
 
     def claim_default_keyspace(self, *resources: str) -> None:
         """Reserve `resources`, such as tables, of the default keyspace for this directory or database.
@@ -362,6 +371,7 @@ class Bridge:
             self._error_streak = None
         self.warn("link", self.link_problem())
         self._report = {"node": self.name, "place": self._place, "keyspace": self.keyspace, **fields()}
+        self.warn("stall", self._stalls.problem(self._report, time.monotonic(), is_on_leaf=self.is_on_leaf))
         self.state.has_started = True
         self.publish()
 
@@ -448,6 +458,11 @@ def exclusive_lock(lock: Path, location: str) -> Iterator[None]:
         except (BlockingIOError, PermissionError):
             raise already_replicating_error(location) from None
         yield
+
+
+def exit_reason(error: BaseException) -> str:
+    text = error.message if isinstance(error, PeernodeError) else f"{type(error).__name__}: {error}"
+    return shortened(without_passwords(text))
 
 
 def already_replicating_error(location: str) -> PeernodeError:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import math
+import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -16,6 +17,13 @@ STATE_INTERVAL_S = 1.0
 """The least time between two calls that only look for a question."""
 EXIT_TIMEOUT_S = 2.0
 """How long a bridge that exits waits for its daemon."""
+
+
+def is_service() -> bool:
+    """Return whether systemd has started this very process. Its variables are inherited, also by a person's shell."""
+    if (pid := os.environ.get("SYSTEMD_EXEC_PID")) is not None:
+        return pid == str(os.getpid())
+    return "INVOCATION_ID" in os.environ and os.getppid() == 1  # before systemd 248
 
 
 class StateReporter:
@@ -64,10 +72,10 @@ class StateReporter:
             self._wake()
         self._question = question
 
-    def send_exit(self, why: str, *, is_retired: bool) -> None:
+    def send_exit(self, why: str, *, is_orderly: bool, is_retired: bool) -> None:
         with suppress(PeernodeError):  # the daemon then knows only that the bridge is gone
             self._node.timeout_s = min(self._node.timeout_s, EXIT_TIMEOUT_S)
-            self._call(exit=why, is_retired=is_retired)
+            self._call(exit=why, is_orderly=is_orderly, is_retired=is_retired, is_service=is_service())
 
     def _call(self, **state: object) -> int | None:
         try:

@@ -1,4 +1,4 @@
-"""The bridges that a node expects to be running. It remembers them in its data directory, across restarts.
+"""The bridges and `reply` commands that a node expects to be running. It remembers them across restarts.
 
 A bridge is expected from its first call of `bridge.state`, so one that fails at its start is known too. It is
 forgotten when an operator dismisses it, or when a new bridge has started on its directory or database. Bridges
@@ -7,9 +7,11 @@ that have run there side by side do not replace each other.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Annotated, Literal
 
 import msgspec
@@ -22,20 +24,27 @@ from ..runtime.data_dir import DataDir
 
 EXPECTED_BRIDGES_MAX = 2048
 """The bridges that a node remembers across restarts. Beyond that it forgets the oldest, and senders last."""
+CRASH_LOOP_FAILURES, CRASH_LOOP_APART_S, CRASH_LOOP_QUIET_S = 3, 300.0, 10.0
+"""So many failures, at most so far apart, are a crash loop. It ends after twice their longest distance, or later."""
+VANISHED = "it was killed, or has not started since the node did"
 BoundedText = Annotated[str, msgspec.Meta(max_length=BRIDGE_PROBLEM_CHARS_MAX)]
 
 
 class BridgeIdentity(msgspec.Struct, frozen=True):
-    """What tells the bridges of a node apart. `role` is "sends", "receives" or "failover"."""
+    """What tells the bridges of a node apart. `role` is "sends", "receives", "failover" or "replies"."""
 
-    kind: Literal["files", "keep", "sync"]
+    kind: Literal["files", "keep", "sync", "reply"]
     place: BoundedText
     keyspace: BoundedText
     role: BoundedText
 
     @property
+    def program(self) -> str:
+        return COMMANDS.get(self.kind, self.kind)
+
+    @property
     def command(self) -> str:
-        return f"{COMMANDS[self.kind]} {self.place}"
+        return f"{self.program} {self.place}"
 
     @property
     def sends(self) -> bool:
@@ -53,53 +62,92 @@ class BridgeConnection:
     unsent: str
 
 
+class Expectation(msgspec.Struct, frozen=True, array_like=True):
+    """What a node remembers about a bridge. `why` it has last exited is "" if the bridge has not said so."""
+
+    why: str = ""
+    has_ever_started: bool = False
+    is_excused: bool = False
+    """Whether its absence is no problem for `health`, because a person has ended it."""
+
+
 class ExpectedBridges:
     """The remembered bridges of one node, and the connections of those that are running."""
 
-    def __init__(self, data_dir: DataDir) -> None:
-        self._data_dir = data_dir
+    def __init__(self, data_dir: DataDir, now_s: Callable[[], float]) -> None:
+        self._data_dir, self._now_s = data_dir, now_s
         self.running: dict[NotificationSink, BridgeConnection] = {}
-        self._exits: dict[BridgeIdentity, str] = {}
-        """Why each bridge has last exited, oldest bridge first. It is "" if the bridge has not said so."""
-        self._established: set[BridgeIdentity] = set()
-        """Those of them that have ever started."""
+        self._expected: dict[BridgeIdentity, Expectation] = {}
+        """The oldest bridge comes first."""
+        self._failures: dict[BridgeIdentity, deque[tuple[float, str]]] = {}
+        """When and why each bridge has last failed, in this run of the daemon."""
         self._is_saved = True
         with suppress(OSError, msgspec.DecodeError):
-            saved = msgspec.json.decode(
-                data_dir.expected_bridges(), type=list[tuple[BridgeIdentity, str, bool]]
+            self._expected = dict(
+                msgspec.json.decode(
+                    data_dir.expected_bridges(), type=list[tuple[BridgeIdentity, Expectation]]
+                )
             )
-            self._exits = {bridge: why for bridge, why, _ in saved}
-            self._established = {bridge for bridge, _, has_started in saved if has_started}
 
     def stopped(self) -> dict[BridgeIdentity, str]:
         """Return the expected bridges that are not connected, each with why it has exited, or with ""."""
         running = {it.identity for it in self.running.values()}
-        return {bridge: why for bridge, why in self._exits.items() if bridge not in running}
+        return {bridge: it.why for bridge, it in self._expected.items() if bridge not in running}
+
+    def failing(self, *, counts_loops: bool) -> dict[BridgeIdentity, str]:
+        """Return the bridges that are a problem, each with why it has exited.
+
+        A bridge that is restarted after each failure stays among them, so that the problem is seen to last.
+        """
+        started = {it.identity for it in self.running.values() if it.has_started}
+        stopped, failing = self.stopped(), {}
+        for bridge, expectation in self._expected.items():
+            failures = self._failures.get(bridge)
+            if bridge in stopped and not expectation.is_excused:
+                failing[bridge] = expectation.why or VANISHED
+            elif (
+                failures
+                and bridge not in stopped
+                and (bridge not in started or (counts_loops and self._is_looping(failures)))
+            ):
+                failing[bridge] = failures[-1][1]
+        return failing
 
     def has_ever_started(self, bridge: BridgeIdentity) -> bool:
-        return bridge in self._established
+        return self._expected.get(bridge, Expectation()).has_ever_started
 
     def note_running(self, sink: NotificationSink, connection: BridgeConnection) -> None:
         """Expect a connected bridge. A new one replaces the stopped ones in its place, any other the failed."""
         bridge, has_started, before = connection.identity, connection.has_started, self.running.get(sink)
         self.running[sink] = connection
-        sink.call_on_close(BridgeConnection, lambda: self.running.pop(sink, None))
-        self._remember(bridge, "" if has_started else self._exits.get(bridge, ""))
+        is_known = self.has_ever_started(bridge)
+        # Keeping the reason until the bridge works saves a crash loop two writes to the disk in each round.
+        why = self._failures[bridge][-1][1] if bridge in self._failures and not has_started else ""
+        self._remember(bridge, Expectation(why, is_known or has_started))
+        sink.call_on_close(BridgeConnection, lambda: self._note_close(sink))
         if has_started and not (before and before.has_started):
-            neighbors = self._established if bridge in self._established else set()
-            if not neighbors:
-                self._established.add(bridge)
-                self._is_saved = False
-            self.dismiss(lambda it: it.place == bridge.place and it not in neighbors)
+            self.dismiss(lambda it: it.place == bridge.place and not (is_known and self.has_ever_started(it)))
         self._save()
 
-    def note_exit(self, sink: NotificationSink, bridge: BridgeIdentity, why: str | None) -> None:
+    def note_exit(
+        self,
+        sink: NotificationSink,
+        bridge: BridgeIdentity,
+        why: str | None,
+        *,
+        is_failure: bool = True,
+        is_excused: bool = False,
+    ) -> None:
         """Record why a bridge exits, or forget it if `why` is None. The exit of a duplicate changes nothing."""
         self.running.pop(sink, None)
         if why is None or self._is_second_sender(bridge):
             self.dismiss(lambda it: it == bridge)
         elif all(it.identity != bridge for it in self.running.values()):
-            self._remember(bridge, why)
+            self._remember(bridge, Expectation(why, self.has_ever_started(bridge), is_excused))
+            if is_failure:
+                self._note_failure(bridge, why)
+            else:
+                self._failures.pop(bridge, None)
             self._save()
 
     def dismiss(self, is_chosen: Callable[[BridgeIdentity], bool]) -> list[BridgeIdentity]:
@@ -110,11 +158,26 @@ class ExpectedBridges:
         self._save()
         return chosen
 
+    def _note_close(self, sink: NotificationSink) -> None:
+        if (connection := self.running.pop(sink, None)) is not None:
+            self._note_failure(connection.identity, VANISHED)
+
+    def _note_failure(self, bridge: BridgeIdentity, why: str) -> None:
+        if bridge in self._expected:
+            self._failures.setdefault(bridge, deque(maxlen=CRASH_LOOP_FAILURES)).append((self._now_s(), why))
+
+    def _is_looping(self, failures: deque[tuple[float, str]]) -> bool:
+        if len(failures) < CRASH_LOOP_FAILURES:
+            return False
+        apart_s = max(later[0] - earlier[0] for earlier, later in pairwise(failures))
+        quiet_s = self._now_s() - failures[-1][0]
+        return apart_s <= CRASH_LOOP_APART_S and quiet_s < max(2 * apart_s, CRASH_LOOP_QUIET_S)
+
     def _is_second_sender(self, bridge: BridgeIdentity) -> bool:
         """Whether a `sql keep` has never started, on a file that a running one sends."""
         return (
             bridge.kind == "keep"
-            and bridge not in self._established
+            and not self.has_ever_started(bridge)
             and any(
                 it.has_started
                 and it.identity.sends
@@ -124,22 +187,21 @@ class ExpectedBridges:
         )
 
     def _forget(self, bridge: BridgeIdentity) -> None:
-        del self._exits[bridge]
-        self._established.discard(bridge)
+        del self._expected[bridge]
+        self._failures.pop(bridge, None)
         self._is_saved = False
 
-    def _remember(self, bridge: BridgeIdentity, why: str) -> None:
-        if self._exits.get(bridge) != why:
-            self._exits[bridge], self._is_saved = why, False
-        if len(self._exits) > EXPECTED_BRIDGES_MAX:
-            self._forget(min(self._exits, key=lambda it: it.sends))
+    def _remember(self, bridge: BridgeIdentity, expectation: Expectation) -> None:
+        if self._expected.get(bridge) != expectation:
+            self._expected[bridge], self._is_saved = expectation, False
+        if len(self._expected) > EXPECTED_BRIDGES_MAX:
+            self._forget(min(self._expected, key=lambda it: it.sends))
 
     def _save(self) -> None:
         if not self._is_saved:
             with suppress(OSError):  # on a full disk, the next call of any bridge tries again
-                saved = [(bridge, why, bridge in self._established) for bridge, why in self._exits.items()]
-                self._data_dir.save_expected_bridges(msgspec.json.encode(saved))
+                self._data_dir.save_expected_bridges(msgspec.json.encode([*self._expected.items()]))
                 self._is_saved = True
 
 
-EXPECTED_BRIDGES = FeatureState(lambda api: ExpectedBridges(api.runtime.data_dir))
+EXPECTED_BRIDGES = FeatureState(lambda api: ExpectedBridges(api.runtime.data_dir, lambda: api.now().mono_s))

@@ -6,24 +6,33 @@ The store cannot show a change that is still in a bridge's directory or database
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TypedDict
 
 import trio
 
 from ...api.api import Api, FeatureState
-from ...api.findings import bridge_prefix
+from ...api.findings import bridge_prefix, bridge_problem
 from ...api.rpc_types import Params, Responder
 from ...api.subscriptions import NotificationSink
-from ...features.expected_bridges import EXPECTED_BRIDGES, BoundedText, BridgeConnection, BridgeIdentity
+from ...features.access.redaction import visible_finding
+from ...features.expected_bridges import (
+    EXPECTED_BRIDGES,
+    VANISHED,
+    BoundedText,
+    BridgeConnection,
+    BridgeIdentity,
+)
 from ...limits import BRIDGE_ANSWER_S, BRIDGE_PROBLEMS_SHOWN_MAX, CLAIM_POLL_S
+from ...responses import NodeFinding
 from ..bridge_heartbeat import BRIDGES
 
 SILENT = "it has not confirmed that all its changes are sent"
-HAS_STOPPED = (
-    "it has stopped, and may have changes that the keyspace {keyspace!r} lacks; "
-    "start it, or dismiss it with: peernode health --seen"
-)
+HAS_STOPPED = "it has stopped ({why}){loss}; start it, or dismiss it with: peernode health --seen"
+MAY_HOLD_CHANGES = ", and may have changes that the keyspace {keyspace!r} lacks"
+RETURN_S = 15.0
+"""How long after its own start a member stays healthy without its bridges, so that a restart raises no alarm."""
 TOO_OLD = "it is older than 0.6, and cannot tell whether all its changes are sent; restart it"
 
 
@@ -42,7 +51,8 @@ QUESTIONS = FeatureState(lambda api: Questions(1000 * max(0, api.now().wall_ms))
 class BridgeState(Params, frozen=True):
     """Parameters of `bridge.state`. `unsent` says what the bridge held back after the question `answered`.
 
-    `exit` says why the bridge is exiting. `is_retired` means that a signal has ended it with nothing unsent.
+    `exit` says why the bridge is exiting. `is_orderly` means that no error has ended it, and `is_retired` that
+    nothing is unsent either. A bridge that `is_service` is run by a service manager, and so meant to return.
     """
 
     bridge: BridgeIdentity
@@ -51,6 +61,8 @@ class BridgeState(Params, frozen=True):
     unsent: BoundedText = ""
     exit: BoundedText = ""
     is_retired: bool = False
+    is_orderly: bool = False
+    is_service: bool = False
 
 
 class BridgeQuestion(TypedDict):
@@ -73,10 +85,16 @@ def state(api: Api, params: BridgeState, respond: Responder[BridgeQuestion], sin
     expected, questions = EXPECTED_BRIDGES.get(api), QUESTIONS.get(api)
     is_known = sink in expected.running
     if params.exit:
-        # On a member, the operator sees the error of a command that has never worked.
+        # A person who runs a command on a member sees it end. A responder never holds any data.
+        is_watched = not params.is_service and (not api.node.config.is_leaf or params.bridge.kind == "reply")
         is_harmless = params.is_retired or not expected.has_ever_started(params.bridge)
-        is_forgotten = is_harmless and not api.node.config.is_leaf
-        expected.note_exit(sink, params.bridge, None if is_forgotten else params.exit)
+        expected.note_exit(
+            sink,
+            params.bridge,
+            None if is_watched and is_harmless else params.exit,
+            is_failure=not params.is_orderly,
+            is_excused=is_watched and params.is_orderly,
+        )
     else:
         answered = params.answered if params.answered <= questions.latest else 0
         expected.note_running(
@@ -91,12 +109,24 @@ def dismiss(api: Api, params: BridgeDismiss, respond: Responder[Dismissed]) -> N
     respond({"dismissed": [it.command for it in bridges]})
 
 
-async def ask_bridges(api: Api, *, counts_stopped: bool = True) -> tuple[list[str], list[str]]:
+def stopped_bridge_problems(api: Api) -> Iterator[NodeFinding]:
+    """Yield a finding for each expected bridge or responder that has stopped, or keeps failing."""
+    is_leaf = api.node.config.is_leaf
+    if is_leaf or api.uptime_ms >= 1000 * RETURN_S:
+        for bridge, why in EXPECTED_BRIDGES.get(api).failing(counts_loops=is_leaf).items():
+            yield bridge_problem(bridge.command, HAS_STOPPED.format(why=why, loss=""))
+
+
+async def ask_bridges(
+    api: Api, *, counts_stopped: bool = True, stopper: NotificationSink | None = None
+) -> tuple[list[str], list[str]]:
     """Wait until the bridges have stored all earlier changes. Return the reasons to doubt that, and warnings.
 
-    A bridge that has vanished is waited for too, because it may be reconnecting after a restart of the daemon.
+    A bridge that has vanished is waited for too, because it may be reconnecting after a restart of the daemon. The
+    `stopper` is a caller of `ok-to-stop`, which learns why a bridge has exited, and on a leaf misses any bridge.
     """
     expected, questions = EXPECTED_BRIDGES.get(api), QUESTIONS.get(api)
+    counts_receivers = stopper is not None and api.node.config.is_leaf
     number = questions.latest = questions.latest + 1
 
     def holders() -> dict[BridgeIdentity, str]:
@@ -107,7 +137,8 @@ async def ask_bridges(api: Api, *, counts_stopped: bool = True) -> tuple[list[st
         }
 
     def stopped() -> dict[BridgeIdentity, str]:
-        return {bridge: why for bridge, why in expected.stopped().items() if bridge.sends and counts_stopped}
+        bridges = expected.stopped() if counts_stopped else {}
+        return {bridge: why for bridge, why in bridges.items() if bridge.sends or counts_receivers}
 
     questions.askers += 1
     try:
@@ -116,8 +147,12 @@ async def ask_bridges(api: Api, *, counts_stopped: bool = True) -> tuple[list[st
                 await trio.sleep(CLAIM_POLL_S)
     finally:
         questions.askers -= 1
-    doubts = holders() | {it: HAS_STOPPED.format(keyspace=it.keyspace) for it in stopped()}
-    reasons = [bridge_prefix(bridge.command) + text for bridge, text in doubts.items()]
+    reasons = [bridge_prefix(bridge.command) + text for bridge, text in holders().items()]
+    for bridge, why in stopped().items():
+        loss = MAY_HOLD_CHANGES.format(keyspace=bridge.keyspace) * bridge.sends
+        text = HAS_STOPPED.format(why=why or VANISHED if stopper else "see: peernode health", loss=loss)
+        finding = bridge_problem(bridge.command, text)  # the reason may name a key
+        reasons.append((visible_finding(stopper.login, finding) if stopper else finding)["text"])
     warnings: list[str] = []
     # A rolling upgrade of the members restarts each daemon before its bridges.
     (reasons if api.node.config.is_leaf else warnings).extend(

@@ -34,6 +34,8 @@ from .interface import CatchUp, Comparison, KeyCopies, NodeClaims
 ANY_MEMBER = "any member"
 NOT_SERVED = "no member serves this leaf yet"
 NOT_COMPARED = "this leaf has not yet compared all its ranges with a member"
+UPLOAD_STALL_S = 600.0
+"""How long the rows that wait for upload on a connected leaf may fail to get fewer."""
 UNASKED = Standing("", is_behind=False, unreachable=[])
 """A member's answer that raises no objection. It is used in a report that must cause no traffic."""
 
@@ -44,6 +46,8 @@ class LeafClaims(NodeClaims):
     def __init__(self, api: Api, uplink: Uplink) -> None:
         self._api, self._node, self._uplink, self._notes = api, api.node, uplink, UPLINK_NOTES.get(api)
         self._questions = 0
+        self._outbox = 0, 0.0
+        """The number of waiting rows at the last check of `health`, and since when it has not fallen."""
 
     def is_cut_off(self) -> bool:
         return self._uplink.member is None
@@ -94,6 +98,11 @@ class LeafClaims(NodeClaims):
         for text in _waiting_reasons(status)[:1]:
             remedy = f"it is retried by itself; to see the cause, on {member}: peernode health"
             yield problem("sync", "waiting keys", text, remedy)
+        if self._is_upload_stalled(status) and not (status.upload_problem or status.waiting_keys):
+            text = f"the rows that wait for upload have not got fewer for {UPLOAD_STALL_S / 60:g} min"
+            yield problem(
+                "sync", "uploads", text, "check the speed of the link, and see: peernode sync status"
+            )
         if status.refused_keys:
             text = f"writes that no member has taken are kept in the keyspace {REFUSED_KEYSPACE}"
             text += f", the latest because {status.refusal}" * bool(status.refusal)
@@ -178,6 +187,12 @@ class LeafClaims(NodeClaims):
     @property
     def _member_name(self) -> str:
         return self._notes.member_name or ANY_MEMBER
+
+    def _is_upload_stalled(self, status: UplinkStatus) -> bool:
+        (before, since_s), now_s = self._outbox, self._api.now().mono_s
+        waiting = 0 if self.is_cut_off() else status.waiting_rows
+        self._outbox = waiting, since_s if 0 < before <= waiting else now_s
+        return now_s - self._outbox[1] > UPLOAD_STALL_S
 
     async def _await_empty_outbox(self) -> bool:
         """Wait briefly until a member has all earlier writes. On a busy leaf, later ones are always on their way."""

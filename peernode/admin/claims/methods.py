@@ -10,6 +10,7 @@ import trio
 from ...api.api import Api, FeatureState
 from ...api.rpc_types import NoParams, Params, Responder
 from ...api.session_tokens import encode_token
+from ...api.subscriptions import NotificationSink
 from ...features.blobs.service import blob_service
 from ...features.sharding.sync_wait import wait_for_shards
 from ...limits import SYNC_WAIT_MS_MAX
@@ -31,11 +32,12 @@ class SyncWait(Params, frozen=True):
     timeout_ms: Annotated[int, msgspec.Meta(ge=0, le=SYNC_WAIT_MS_MAX)] = 1000
 
 
-def ok_to_stop(api: Api, _: NoParams, respond: Responder[OkToStop]) -> None:
+def ok_to_stop(api: Api, _: NoParams, respond: Responder[OkToStop], sink: NotificationSink) -> None:
     """Report whether everything stays available without this node, with all writes that were acknowledged so far."""
 
     async def judge() -> None:
-        reasons, warnings = await ask_bridges(api)  # first, because their changes become writes of this node
+        # The bridges come first, because their changes become writes of this node.
+        reasons, warnings = await ask_bridges(api, stopper=sink)
         verdict = await CLAIMS.get(api).stop_verdict(api.node.own_reports())
         reasons, warnings = verdict.reasons + reasons, verdict.warnings + warnings
         if (

@@ -16,10 +16,12 @@ from peernode.protocol.versions import PROFILES_SINCE
 
 from ...api.api import Api, FeatureState
 from ...api.findings import warning
+from ...features.leaves.listing import leaf_views
 from ...limits import CLIENTS_MAX, MEMORY_EXCESS_FACTOR, RESTART_LOOP_MIN, RESTARTS_APART_S
 from ...responses import NodeFinding
 from ...runtime.connection_limit import RAISE_FILE_LIMIT_HINT, files_for_clients
 from ...system.memory import resident_bytes
+from ...text.site_warning import site_warning
 from .health import network_remedy
 
 CLIENTS_WARNING_FRACTION = 0.75
@@ -73,6 +75,14 @@ def advisory_findings(api: Api) -> Iterator[NodeFinding]:
             f"check why {limit.all.busiest_client()}{more}",
             is_public=True,
         )
+
+
+def check_sites(api: Api) -> Iterator[NodeFinding]:
+    """Warn of leaves with lasting problems. One absent site must not make a member unhealthy."""
+    if not api.node.config.is_leaf and (
+        text := site_warning(leaf_views(api, api.node.known_leaves(api.now())))
+    ):
+        yield warning("members", "sites", text, is_public=True)
 
 
 def check_memory(api: Api) -> Iterator[NodeFinding]:

@@ -41,7 +41,7 @@ from ...responses import NodeFinding, ProbeReport
 from ...runtime.data_dir import DataDirError
 from ...system.disk_usage import disk_usage
 from ..keyspace import voter_view
-from .advisories import advisory_findings
+from .advisories import advisory_findings, check_sites
 from .health import full_disk_finding, health_findings, slow_disk_finding
 from .voter_availability import count_available_voters
 
@@ -102,6 +102,7 @@ class ProbeRunner:
             *check_free_space(api),
             *check_merged_users(api),
             *advisory_findings(api),
+            *check_sites(api),
         ]
         return report
 

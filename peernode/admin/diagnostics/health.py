@@ -27,6 +27,7 @@ from ...runtime.foreign_cluster import SAME_SECRET_REMEDY
 from ...store.wal import pinning_readers
 from ...system.disk_usage import UNLIMITED_BYTES, disk_usage
 from ..bridge_heartbeat import bridge_problems
+from ..claims.bridges import stopped_bridge_problems
 from ..claims.methods import CLAIMS
 from ..members import live_names
 from ..store_check import store_problems
@@ -190,7 +191,7 @@ def check_certificate(api: Api) -> Iterator[NodeFinding]:
 
 
 def check_bridges(api: Api) -> Iterator[NodeFinding]:
-    findings = list(bridge_problems(api))
+    findings = [*stopped_bridge_problems(api), *bridge_problems(api)]
     yield from findings[:BRIDGE_PROBLEMS_SHOWN_MAX]
     if (more := len(findings) - BRIDGE_PROBLEMS_SHOWN_MAX) > 0:
         text = (

@@ -25,6 +25,7 @@ from ..forgotten_deletes import HORIZON_KEY
 from ..main_loop import REPORT_INTERVAL_S, REPORT_REFRESH_S, Bridge
 from ..refused_writes import RefusedWrites
 from ..replica_freshness import require_caught_up
+from ..stalls import PathStallMonitor
 from .comparison.convergence_check import FilesStatusResponder, path_fields, skipped_problem
 from .comparison.database_report import DatabaseReport
 from .comparison.verify import FileScrubber
@@ -49,7 +50,7 @@ from .path_versions import (
     parents_of,
 )
 from .reload.command import Reloader
-from .report import RecentChanges, local_change_fields
+from .report import RecentChanges, local_change_fields, stall_problem
 from .safeguards.granted_subdirectories import GrantedSubdirectories
 from .safeguards.missing_files import is_ignore_file
 from .safeguards.mount_monitor import RESUME_FILE, VolumeMonitor
@@ -135,6 +136,7 @@ class DirectoryMirror:
             bridge, directory, state_db, volumes, self._ignore_rules, self._distrust_root
         )
         self._recent = RecentChanges()
+        self._stalls = PathStallMonitor(lambda path: state_db.get(path).context)
         self._databases = DatabaseReport(self._ignore_rules, state_db, self._store, bridge.log)
         if "has_git_rules" not in state_db.meta:
             was_ignored = ignored_by_version_0_2(directory.root)
@@ -609,7 +611,8 @@ class DirectoryMirror:
         failed = {path: it for path, it in self._merger.blocked.items() if not self._large.is_advancing(path)}
         blocked = failed | watcher.unreadable
         bytes_done, bytes_remaining = self._large.progress()
-        pending = len(self._due.keys() - blocked.keys())
+        pending = self._due.keys() - blocked.keys()
+        stalled = self._stalls.stalled_path(pending, bytes_done, time.monotonic())
         return {
             "files": state_db.file_count,
             **({"subdirectory": self._subdirectory} if self._subdirectory else {}),
@@ -624,7 +627,7 @@ class DirectoryMirror:
             "recent": list(self._recent.items),
             "is_emptied": self._root.is_emptied,
             **self._databases.fields(),
-            "pending": pending,
+            "pending": len(pending),
             "bytes_done": bytes_done,
             "bytes_remaining": bytes_remaining,
             "max_file_size": self._directory.file_bytes_max,
@@ -634,7 +637,7 @@ class DirectoryMirror:
             "paused": self._root.pause_reason or None,
             **path_fields(state_db.conflicts, blocked | self._suspended),
             "saved_in": str(self._saved.path) if self._saved.path.exists() else None,
-            "problems": self._problems(failed),
+            "problems": self._problems(failed) or stall_problem(stalled, self._large.is_transferring),
         }
 
     def _subtotals(self, asked: set[bytes]) -> dict[bytes, int]:

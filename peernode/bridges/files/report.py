@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from typing import Any
 
 from ...limits import RECENT_CHANGES_MAX, REPORTED_NAMES_MAX
 from ..forgotten_deletes import stored_ms_of
+from ..stalls import STALLED
 from .ignore.rules import IgnoreRules
 from .path_versions import DIRECTORY, FILE, LINK, PathRecord, display_path
 from .safeguards.missing_files import is_ignore_file
@@ -33,6 +35,18 @@ class RecentChanges:
                     "at_ms": at_ms,
                 }
             )
+
+
+def stall_problem(path: bytes | None, is_transferring: Callable[[bytes], bool]) -> list[str]:
+    """Return the message for a path that has been pending without progress, if there is one."""
+    if path is None:
+        return []
+    cause = (
+        "its transfer does not advance; see: peernode sync status"
+        if is_transferring(path)
+        else "it keeps changing, or waits for another path; stop its writer, or list it in .peernodeignore"
+    )
+    return [f"{display_path(path)} has not been synchronized {STALLED}: {cause}"]
 
 
 def local_change_fields(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 
 import click
 
@@ -10,7 +11,9 @@ from ...client.answers import Clock
 from ...client.errors import NoDaemon, PeernodeError, TimedOut
 from ...responses import LeafStatus, OkToStop
 from ...system.python_build import ADVICE
+from ...text.site_warning import site_warning
 from ..global_options import Context, Duration, client_command
+from ..leaf_list import all_leaves
 from ..output import format_age, one_line, profile_text
 from .status_all import collect_rows, key_count_text, show_health, show_status
 
@@ -134,7 +137,8 @@ def health(context: Context, seen: bool, of_all: bool) -> int:
     """Report whether this node is healthy, and list its known problems.
 
     The exit code is 0 if the node accepts writes, all members are healthy and have all their data, and no `files` or
-    `sql` command on this node is stuck. Otherwise it is 8. Before you stop a node, use `peernode ok-to-stop`.
+    `sql` command on this node is stuck or has stopped. Otherwise it is 8. Leaves with lasting problems only cause a
+    warning. Before you stop a node, use `peernode ok-to-stop`.
 
     \b
     peernode health && echo fine
@@ -146,13 +150,17 @@ def health(context: Context, seen: bool, of_all: bool) -> int:
         if of_all:
             show_health(context.output, rows := collect_rows(node))
             return 0 if all(row["healthy"] for row in rows) else 8
-        report = node.health()
+        report, sites = node.health(), ""
+        with suppress(PeernodeError):  # a leaf, or a member that cannot list its leaves yet
+            sites = site_warning(all_leaves(node))
     if context.output.is_json:
-        context.output.document(report)
+        context.output.document({**report, "warnings": [sites]} if sites else report)
     else:
         print("healthy" if report["healthy"] else "degraded")
         for reason in (*report["reasons"], *report.get("may_fail", ())):
             print(f"  {one_line(reason)}")
+        if sites:
+            print(f"  warning: {sites}")
         if "member_silent_ms" in report:
             print(f"  this leaf last heard its member {format_age(report['member_silent_ms'])} ago")
     return 0 if report["healthy"] else 8

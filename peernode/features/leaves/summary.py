@@ -7,6 +7,7 @@ sent only when it has changed. A member treats it as untrusted text, of which it
 from __future__ import annotations
 
 import re
+from collections import deque
 from collections.abc import Iterator
 from typing import Any, Literal
 
@@ -30,7 +31,7 @@ SUMMARY_BURST = 5
 SUMMARY_INTERVAL_S, METERED_SUMMARY_INTERVAL_S = 60.0, 600.0
 """The least average time between the summaries of a leaf that keeps changing.
 
-A metered leaf uses the shorter one for a new checksum, which tells the operator that a change has arrived.
+A metered leaf uses the shorter one for what an operator waits for: a new checksum, tag or problem.
 """
 
 
@@ -70,8 +71,13 @@ class SummarySchedule:
     def __init__(self, *, is_metered: bool) -> None:
         self._rate = TokenBucket(SUMMARY_INTERVAL_S, SUMMARY_BURST)
         self._metered_rate = TokenBucket(METERED_SUMMARY_INTERVAL_S, SUMMARY_BURST) if is_metered else None
+        self._problem_rate = TokenBucket(METERED_SUMMARY_INTERVAL_S, SUMMARY_BURST)
+        """Lets a problem end or return at once on a metered link, unless it keeps doing so."""
         self._sent = b""
         self._sent_checksums: set[tuple[str, str]] = set()
+        self._sent_tags: dict[str, str] = {}
+        self._sent_problems: list[str] = []
+        self._known_problems = deque[str](maxlen=2 * ITEMS_MAX)
 
     def take(self, summary: Summary, now_s: float) -> bytes | None:
         """Return the encoded summary if it has changed and may be sent now, and count it as sent."""
@@ -79,10 +85,21 @@ class SummarySchedule:
             return None
         totals = ((it.place, it.total or it.subtotal) for it in summary.bridges if it.state == "idle")
         checksums = {(place, total) for place, total in totals if total}
-        if self._metered_rate and checksums <= self._sent_checksums and not self._metered_rate.take(now_s):
+        problems = summary.problems[:ITEMS_MAX]
+        new_problems = [it for it in problems if it not in self._known_problems]
+        if self._metered_rate and not (
+            not checksums <= self._sent_checksums
+            or summary.tags != self._sent_tags
+            or new_problems
+            or (problems and not self._sent_problems)
+            or (problems != self._sent_problems and self._problem_rate.take(now_s))
+            or (problems == self._sent_problems and self._metered_rate.take(now_s))
+        ):
             return None
         self._rate.take(now_s)
         self._sent, self._sent_checksums = encoded, checksums
+        self._sent_tags, self._sent_problems = summary.tags, problems
+        self._known_problems += new_problems
         return encoded
 
 
@@ -90,28 +107,40 @@ def summarize(api: Api, findings: list[NodeFinding]) -> Summary:
     """Describe this leaf. The numbers in its problems become `#`, because most of them change all the time."""
     troubled = {it["bridge"] for it in findings if "bridge" in it}
     problems = [_short(re.sub(r"(?<![\w./-])\d[\d.]*(?![\w/-])", "#", it["text"])) for it in findings]
-    stopped = EXPECTED_BRIDGES.get(api).stopped()
-    problems += (_short(f"`{bridge.command}` has exited: {why}") for bridge, why in stopped.items() if why)
-    bridges = _bridge_summaries(api, troubled)
+    bridges = list(_bridge_summaries(api, troubled))
     bridges.sort(key=lambda it: (it.state not in ("stuck", "stopped"), it.command, it.place))
     config = api.node.config
     return Summary(config.name, config.software, not findings, dict(api.node.record.tags), problems, bridges)
 
 
-def _bridge_summaries(api: Api, troubled: set[str]) -> list[BridgeSummary]:
-    """Return this leaf's running and stopped bridges. `troubled` names those for which `health` has a problem."""
+def _bridge_summaries(api: Api, troubled: set[str]) -> Iterator[BridgeSummary]:
+    """Yield this leaf's bridges, and its responders that do not work. `health` has a problem for the `troubled`.
+
+    A running bridge has no report before it has started, or if the disk is full.
+    """
     expected = EXPECTED_BRIDGES.get(api)
-    unreported = (it.identity for it in expected.running.values() if not it.has_started)
-    return [
-        *(_bridge_summary(kind, report, troubled) for kind, report in bridge_reports(api)),
-        *(_expected_summary(it, "stuck" if it.command in troubled else "busy") for it in unreported),
-        *(_expected_summary(it, "stopped") for it in expected.stopped()),
-    ]
+    failing = expected.failing(counts_loops=True)
+    yield from (_expected_summary(it, "stopped") for it in failing)
+    listed: set[tuple[str, str, str]] = {(it.kind, it.place, it.keyspace) for it in failing}
+    reports = list(bridge_reports(api))
+    yield from (_bridge_summary(*it, troubled) for it in reports if _name_of(*it) not in listed)
+    reported = {_name_of(*it) for it in reports}
+    for bridge in dict.fromkeys(it.identity for it in expected.running.values()):
+        if bridge in failing or (bridge.kind, bridge.place, bridge.keyspace) in reported:
+            continue
+        if bridge.command in troubled:
+            yield _expected_summary(bridge, "stuck")
+        elif bridge.kind != "reply":
+            yield _expected_summary(bridge, "busy")
+
+
+def _name_of(kind: str, report: Report) -> tuple[str, str, str]:
+    return kind, report["place"].encode(errors="backslashreplace").decode(), report["keyspace"]
 
 
 def _expected_summary(bridge: BridgeIdentity, state: Literal["busy", "stuck", "stopped"]) -> BridgeSummary:
     return BridgeSummary(
-        COMMANDS[bridge.kind], _short(bridge.place), _short(bridge.keyspace), state, role=_short(bridge.role)
+        bridge.program, _short(bridge.place), _short(bridge.keyspace), state, role=_short(bridge.role)
     )
 
 

@@ -16,24 +16,17 @@ __all__ = ["fleet"]
 
 
 @pytest.mark.rotating
-def test_a_bridge_names_the_grant_that_it_needs(fleet: Fleet, tmp_path: Path) -> None:
-    """That is the whole keyspace, except for `sql sync`, which needs its tables and their horizons."""
+def test_sql_sync_names_the_grant_that_it_needs(fleet: Fleet, tmp_path: Path) -> None:
+    """`sql sync` needs its tables and their horizons."""
     fleet.leaf(
         "shop",
-        "read docs",
         "write part a/",
-        "write till a/",
         'write rows ["item",',
         rows="manual",
-        docs="manual",
         part="manual",
-        till="lww",
     )
     query(database(tmp_path / "b.db"), "INSERT INTO item VALUES ('tea', 3)")
     for words, grant in (
-        (("files", tmp_path / "copy", "--receive-only", "-k", "part"), "read --keyspace part"),
-        (("files", tmp_path / "both", "-k", "part"), "write --keyspace part"),
-        (("sql", "keep", tmp_path / "copy.db", "--receive-only", "-k", "till"), "read --keyspace till"),
         (
             ("sql", "sync", database(tmp_path / "a.db"), "--table", "item", "-k", "part"),
             """read --keyspace part --prefix '["item",'""",
@@ -43,11 +36,34 @@ def test_a_bridge_names_the_grant_that_it_needs(fleet: Fleet, tmp_path: Path) ->
             "read --keyspace rows --prefix /forgotten",
         ),
     ):
-        fleet.start("shop", *words).wait_for_output(f"peernode user grant shop {grant}\n")
-    (tmp_path / "docs").mkdir()
-    (tmp_path / "docs/new").write_text("1")
-    writer = fleet.start("shop", "files", tmp_path / "docs", "-k", "docs")
-    writer.wait_for_output("peernode user grant shop write --keyspace docs\n")
+        fleet.start("shop", *words).wait_for_output(f"peernode user grant shop {grant}")
+
+
+def test_no_hint_widens_what_a_site_was_limited_to(fleet: Fleet, tmp_path: Path) -> None:
+    """A shop forgets --receive-only or --subdirectory. The grant would let it set all prices, or read all secrets."""
+    leaf = fleet.leaf("shop", "read shared", "read private shop/", shared="manual", private="manual")
+    (tmp_path / "shared").mkdir()
+    (tmp_path / "shared/prices").write_text("1")
+    writer = fleet.start("shop", "files", tmp_path / "shared", "-k", "shared")
+    for options in (), ("--receive-only",):
+        refusal = fleet.command("shop", "files", tmp_path / "private", "-k", "private", *options)
+        assert (refusal.returncode, "user grant" in refusal.stderr) == (7, False)
+        assert "--subdirectory" in refusal.stderr
+    writer.wait_for_output("is skipped")
+    assert "--receive-only" in writer.output and "user grant" not in writer.output
+    with leaf.connect() as site:
+        for keyspace, key, hint in (
+            (
+                "shared",
+                "a/b",
+                "this site may only read these keys, which other sites may share; change them on a member",
+            ),
+            ("other", "a/b", "--prefix a/  # only if no other site uses these keys"),
+            ("other", "shop/b", "peernode user grant shop write --keyspace other --prefix shop/"),
+        ):
+            with pytest.raises(NotAllowed) as refused:
+                site.put(key, "1", keyspace=keyspace)
+            assert refused.value.hint.endswith(hint)
 
 
 def test_no_grant_is_suggested_for_a_sharded_keyspace(fleet: Fleet) -> None:
@@ -65,7 +81,7 @@ def test_no_grant_is_suggested_for_a_sharded_keyspace(fleet: Fleet) -> None:
             assert "user grant" not in refusal.value.hint
         with pytest.raises(NotAllowed) as refusal:
             site.get("a/key", keyspace="bi")
-        assert refusal.value.hint == "peernode user grant shop read --keyspace bi --prefix a/"
+        assert refusal.value.hint.startswith("peernode user grant shop read --keyspace bi --prefix a/  #")
 
 
 @pytest.mark.rotating

@@ -12,7 +12,7 @@ class Node:
     """Stands in for the data directory too."""
 
     def __init__(self) -> None:
-        self._saved = b"[]"
+        self._saved, self.now_s = b"[]", 0.0
         self.restart()
 
     def expected_bridges(self) -> bytes:
@@ -22,7 +22,7 @@ class Node:
         self._saved = content
 
     def restart(self) -> None:
-        self.expected = ExpectedBridges(self)
+        self.expected = ExpectedBridges(self, lambda: self.now_s)
 
     def connect(self, bridge: BridgeIdentity, *, fails: bool = False) -> None:
         sink = NotificationSink(lambda *_: None)
@@ -67,3 +67,18 @@ def test_a_second_sender_that_is_refused_is_not_expected():
     node.restart()
     node.connect(mistyped, fails=True)
     assert set(node.expected.stopped()) == {till, mistyped, DOCS, TYPO}
+
+
+def test_a_crash_loop_is_one_lasting_problem() -> None:
+    """The bridge works for 20 s in each round. The problem ends once it has worked for twice as long."""
+    node = Node()
+    for _ in range(3):
+        sink = NotificationSink(lambda *_: None)
+        node.expected.note_running(sink, BridgeConnection(DOCS, True, 0, ""))
+        node.now_s += 20
+        node.expected.note_exit(sink, DOCS, "it has failed")
+    node.connect(DOCS)
+    node.now_s += 39
+    assert node.expected.failing(counts_loops=True) == {DOCS: "it has failed"}
+    node.now_s += 2
+    assert not node.expected.failing(counts_loops=True)

@@ -53,3 +53,22 @@ def test_a_metered_leaf_reports_a_new_checksum_without_the_long_pause() -> None:
     assert sum(is_sent("idle", "old", second) for second in range(3500)) == 1 + SUMMARY_BURST + 5
     assert [is_sent("busy", "new", 3500), is_sent("idle", "new", 3502)] == [False, True]
     assert sum(is_sent("idle", str(second), second) for second in range(3600, 7200)) <= SUMMARY_BURST + 60
+
+
+def test_a_metered_leaf_reports_a_changed_problem_or_tag_without_the_long_pause() -> None:
+    """A busy bridge has used up the metered rate. A problem that keeps coming and going is sent rarely."""
+    schedule = SummarySchedule(is_metered=True)
+
+    def is_sent(second: int, *problems: str, tag: str = "") -> bool:
+        bridges = [BridgeSummary("sql keep", "till.db", "till", "busy" if second % 3 else "idle")]
+        summary = Summary("shop", "0.6.0", not problems, {"a": tag}, [*problems], bridges)
+        return bool(schedule.take(summary, 1_000_000 + second))
+
+    for second in range(3500):
+        is_sent(second)
+    assert [is_sent(3500, "a"), is_sent(3502, "b"), is_sent(3504), is_sent(3506, "a")] == [True] * 4
+    assert is_sent(3570, "a", tag="new")
+    assert sum(is_sent(it, *["a"] * (it % 2), tag="new") for it in range(3600, 39_600)) <= 3 * (
+        60 + SUMMARY_BURST
+    )
+    assert is_sent(39_660, "c", tag="new")

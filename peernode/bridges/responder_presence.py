@@ -1,0 +1,71 @@
+"""Makes the daemon expect a `reply` command as it expects a bridge, so that `health` shows when it is gone."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+
+from ..client import Client, NotAllowed, PeernodeError, TimedOut
+from .main_loop import exit_reason, shortened
+from .state_reporter import EXIT_TIMEOUT_S, StateReporter, is_service
+
+INTERVAL_S = 5.0
+"""The pause between two signs of life. A restarted daemon misses the responder for that long at most."""
+
+
+@contextmanager
+def expected_responder(node: Client, connect: Callable[[], Client], topic: str) -> Iterator[None]:
+    """Report a responder during the block, and why it ends, if it is a service or runs on a leaf.
+
+    A thread does that on a connection of its own, because the responder's command may run for any time.
+    """
+    is_expected = is_service()
+    with suppress(PeernodeError):  # a user who may not read the status may not report either
+        is_expected = is_expected or "leaf" in node.status()
+    if not is_expected:
+        yield
+        return
+    presence = ResponderPresence(connect, shortened(topic))
+    (thread := threading.Thread(target=presence.run, daemon=True)).start()
+    try:
+        yield
+    finally:
+        if isinstance(error := sys.exc_info()[1], Exception) and not isinstance(error, TimedOut):
+            presence.failure = exit_reason(error)
+        presence.has_ended.set()
+        thread.join(EXIT_TIMEOUT_S)
+
+
+class ResponderPresence:
+    """Sends the signs of life of one responder, across restarts of the daemon."""
+
+    def __init__(self, connect: Callable[[], Client], topic: str) -> None:
+        self._connect, self._topic = connect, topic
+        self.has_ended, self.failure = threading.Event(), ""
+
+    def run(self) -> None:
+        while True:
+            try:
+                with self._connect() as node:
+                    self._report(node)
+            except NotAllowed:
+                return
+            except PeernodeError:
+                if not self.has_ended.wait(INTERVAL_S / 5):
+                    continue
+            return
+
+    def _report(self, node: Client) -> None:
+        identity = {"kind": "reply", "place": self._topic, "keyspace": "", "role": "replies"}
+        state = StateReporter(node, identity, lambda: None)
+        state.has_started = True
+        while True:
+            state.send()
+            node.call("bridge.heartbeat", name=shortened(f"reply {self._topic}"), pid=os.getpid())
+            if self.has_ended.wait(INTERVAL_S):
+                break
+        is_orderly = not self.failure
+        state.send_exit(self.failure or "it was ended", is_orderly=is_orderly, is_retired=is_orderly)

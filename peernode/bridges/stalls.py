@@ -1,0 +1,73 @@
+"""Turns work that makes no progress into a problem, so that a bridge cannot stay busy for ever."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+from ..bridge_reports import Report
+
+STALL_S = 300.0
+"""How long unfinished work may make no progress. That outlasts a retry on a poor link."""
+LOCAL_CHANGE_S = 60.0
+"""How long a leaf's directory may have changes that are never sent. An editor's temporary file is gone sooner."""
+STALLED = f"for more than {STALL_S / 60:g} min"
+SEE_SYNC = "see: peernode sync status"
+
+
+class Unchanged:
+    """Measures how long a value has stayed the same."""
+
+    def __init__(self) -> None:
+        self._value: object = None
+        self._since_s = 0.0
+
+    def duration_s(self, value: object, now_s: float) -> float:
+        """Take note of the current value. A false one means that nothing is waiting, and lasts 0 s."""
+        if not value or value != self._value:
+            self._value, self._since_s = value, now_s
+        return now_s - self._since_s
+
+
+class StallMonitor:
+    """Finds stalls in the reports of one bridge. `kind` is "files", "keep" or "sync"."""
+
+    def __init__(self, kind: str) -> None:
+        self._kind, self._work = kind, Unchanged()
+
+    def problem(self, report: Report, now_s: float, *, is_on_leaf: bool) -> str:
+        if self._kind == "files":  # nobody looks at the `files status` of a leaf
+            paths = report.get("local_changes") if is_on_leaf else None
+            if self._work.duration_s(bool(paths), now_s) > LOCAL_CHANGE_S and paths:
+                return (
+                    f"{paths[0]} was changed only here, and is never sent; "
+                    f"to undo all such changes: peernode files verify --repair {report['place']}"
+                )
+        elif self._kind == "keep":
+            if self._work.duration_s(transfer := report.get("transfer"), now_s) > STALL_S and transfer:
+                return f"a transfer ({transfer['activity']}) has made no progress {STALLED}; {SEE_SYNC}"
+        elif (
+            self._work.duration_s(report.get("pending") and (report["pending"], report.get("token")), now_s)
+            > STALL_S
+        ):
+            return f"changed rows have not been sent {STALLED}; see: peernode sql status {report['place']}"
+        return ""
+
+
+class PathStallMonitor:
+    """Follows one pending path of a directory at a time, so that changes of other paths do not hide its stall.
+
+    `version_of` returns a value that changes whenever a path is merged.
+    """
+
+    def __init__(self, version_of: Callable[[bytes], object]) -> None:
+        self._version_of, self._work = version_of, Unchanged()
+        self._path: bytes | None = None
+        self._fewest = 0
+
+    def stalled_path(self, pending: Collection[bytes], bytes_done: int, now_s: float) -> bytes | None:
+        """Return a path that has waited for `STALL_S`, while no backlog has shrunk and no transfer has moved."""
+        if self._path is None or self._path not in pending:
+            self._path, self._fewest = next(iter(pending), None), len(pending)
+        self._fewest = min(self._fewest, len(pending))
+        work = self._path and (self._path, self._version_of(self._path), self._fewest, bytes_done)
+        return self._path if self._work.duration_s(work, now_s) > STALL_S else None

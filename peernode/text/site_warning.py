@@ -1,0 +1,21 @@
+"""The warning of a member's `health` and `doctor` about sites that have had a problem for long."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from .leaves import Leaf
+
+LASTING_MINUTES = 10
+"""How long a site must have had a problem. A reboot takes less."""
+
+
+def site_warning(leaves: Iterable[Leaf]) -> str:
+    """Return the warning, or "" if none is due. The rows of a member before 0.6 have no `problem_ms`."""
+    count = sum(leaf.get("problem_ms", 0) >= 60_000 * LASTING_MINUTES for leaf in leaves)
+    if not count:
+        return ""
+    return (
+        f"{count} {'site has' if count == 1 else 'sites have'} been away or had a problem for more than "
+        f"{LASTING_MINUTES} min; see: peernode leaf list --problems {LASTING_MINUTES}m"
+    )
