@@ -10,6 +10,8 @@ from shlex import quote
 import click
 
 from ...bridges.child_command import run_capturing
+from ...bridges.responder_presence import expected_responder
+from ...client import Client
 from ...client.answers import Event, MemberResult, Replies, Reply
 from ...client.errors import NotFound, PeernodeError
 from ...client.events import Events
@@ -229,7 +231,11 @@ def reply(
             "--kill-after must be longer than 0; omit it to let commands run without a limit"
         )
     kill_after_s = kill_after_ms / 1000 if kill_after_ms else inf
-    with context.connect_persistent() as node, node.subscribe(topic, answers=True) as requests:
+    with (
+        context.connect_persistent() as node,
+        expected_responder(node, lambda: Client(context.socket_path()), topic),
+        node.subscribe(topic, answers=True) as requests,
+    ):
         context.output.notice("answering requests; press Ctrl-C to stop")
         for event in islice(context.stream(requests.hear), count):
             try:
