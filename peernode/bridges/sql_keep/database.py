@@ -21,7 +21,7 @@ from pathlib import Path
 
 from ..sqlite_sharing import is_wal_newer, passes_integrity_check, save_without_wal, saved_copy_path
 from . import page_checksums
-from .base_image import chunk_ranges, fingerprint
+from .chunk_reader import ChunkReader
 from .file_permissions import PERMISSIONS, FileOwner, assign_owner, copy_owner
 from .kernel_cache import KernelCache
 from .page_checksums import (
@@ -32,7 +32,6 @@ from .page_checksums import (
     VALID_FOR_OFFSET,
     PageChecksums,
     PageReader,
-    checksums_of,
     flags_of,
     header_word,
     page_checksum,
@@ -42,7 +41,7 @@ from .page_collections import PageMap, PageSet, sample_of
 from .page_patch import PagePatch
 from .raw_file_writer import create, remove_logs, rename
 from .tamper_detection import QUIET_S, FileTampered, TruncationTripwire, is_same_file, lstat_or_none
-from .transfer import ProgressListener, Transfer, copy_reader, ignore_progress, with_progress
+from .transfer import ProgressListener, copy_reader, ignore_progress, with_progress
 from .wal import DatabaseBusy, WalFiles, WalIndexHeader, has_wal, prevent_checkpoint_on_close
 
 BUSY_TIMEOUT_S = 2.0
@@ -95,8 +94,7 @@ class SqliteFile:
         """The most recently changed pages. An older backup is most likely to differ in these."""
         self._audited = 0
         self.cache = KernelCache(self._file)
-        self._fingerprints: dict[range, bytes] = {}
-        """For the pages of each chunk, their `fingerprint` when the whole file was last read."""
+        self._chunks = ChunkReader(self._file)
         self._created: tuple[int, int] | None = None
         """The size and modification time with which `create` left the file, until it is first opened."""
 
@@ -193,13 +191,8 @@ class SqliteFile:
         If the database file has the very bytes from which the current checksums were computed, those are the pages.
         Otherwise they are read one by one with `read_verified`.
         """
-        pages = self._read_file_range(numbers, self.page_bytes)
-        # The checksum of page 1 omits header fields, so it does not identify the content.
-        if 1 not in numbers and fingerprint(
-            pages, self.checksums.of_range(numbers)
-        ) == self._fingerprints.get(numbers):
-            return pages
-        return b"".join(map(read_verified, numbers))
+        unchanged = self._chunks.read_unchanged(numbers, self.page_bytes, self.checksums)
+        return unchanged or b"".join(map(read_verified, numbers))
 
     def audit(self) -> None:
         """Compare the next few pages with their checksums, to find changes that have left no other trace."""
@@ -390,7 +383,7 @@ class SqliteFile:
 
     def read_file_page(self, number: int) -> bytes:
         """Read a page directly from the main database file, ignoring any newer version in the WAL."""
-        return self._read_file_range(range(number, number + 1), self.page_bytes)
+        return self._chunks.read(range(number, number + 1), self.page_bytes)
 
     def move_aside(self) -> Path | None:
         """Rename whatever is at the path, and close the database. Return the new name, or None if nothing was there.
@@ -449,12 +442,11 @@ class SqliteFile:
         self.checksums, self.first_page, self.is_overwritten = PageChecksums(), b"", False
         self.page_count, self._created, self._frames = 0, None, PageMap()
         self.changed.clear()
-        self._fingerprints.clear()
 
     def _connect(self) -> sqlite3.Connection:
         if self._connection is None:
             self._file = os.open(self.path, os.O_RDWR | os.O_NOFOLLOW)
-            self.cache = KernelCache(self._file)
+            self.cache, self._chunks = KernelCache(self._file), ChunkReader(self._file)
             self._connection = sqlite3.connect(  # the workers of a collector take turns with a file
                 self.path, timeout=self.busy_timeout_s, isolation_level=None, check_same_thread=False
             )
@@ -513,7 +505,7 @@ class SqliteFile:
         self.page_count = count
         if written is None:
             self.reread_count += before is not None
-            found = self._checksum_all(read, count, size)
+            found = self._chunks.checksum_all(read, self._frames, count, size, self.on_progress)
         else:
             written.update(range(len(self.checksums) + 1, count + 1))
             found = ((it, page_checksum(it, read(it))) for it in self._reading(written, size) if it <= count)
@@ -527,25 +519,6 @@ class SqliteFile:
             self._committed_s = time.monotonic()
         self._last_index, self._checkpointed, self._signature = now, checkpointed, signature
         return read
-
-    def _checksum_all(self, read: PageReader, count: int, size: int) -> Iterator[tuple[int, int]]:
-        """Yield the number and the checksum of every page, and record the fingerprints."""
-        self._fingerprints.clear()
-        has_frames = bool(self._frames)
-        if not count:
-            return
-        for numbers in chunk_ranges(count, size):
-            if done := numbers.start - 1:
-                self.on_progress(Transfer("reading", done * size, (count - done) * size))
-            is_in_wal = has_frames and any(it in self._frames for it in numbers)
-            pages = b"".join(map(read, numbers)) if is_in_wal else self._read_file_range(numbers, size)
-            checksums = checksums_of(numbers, pages)
-            self._fingerprints[numbers] = fingerprint(pages, checksums)
-            yield from zip(numbers, checksums, strict=True)
-
-    def _read_file_range(self, numbers: range, page_bytes: int) -> bytes:
-        size = len(numbers) * page_bytes
-        return os.pread(self._file, size, (numbers.start - 1) * page_bytes).ljust(size, b"\0")
 
     def _reading(self, numbers: PageSet | range, page_bytes: int) -> Iterable[int]:
         return with_progress(numbers, len(numbers), page_bytes, "reading", self.on_progress)

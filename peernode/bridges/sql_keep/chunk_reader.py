@@ -1,0 +1,52 @@
+"""Reads a database file in the chunks of a base image, and recognizes a chunk that it has read before.
+
+Hashing a whole chunk is much faster than computing the checksums of its pages again.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+
+from .base_image import chunk_ranges, fingerprint
+from .page_checksums import PageChecksums, PageReader, checksums_of
+from .page_collections import PageMap
+from .transfer import ProgressListener, Transfer
+
+
+class ChunkReader:
+    """Reads the main file of a database through the descriptor `file`, without regard to its WAL."""
+
+    def __init__(self, file: int) -> None:
+        self._file = file
+        self._fingerprints: dict[range, bytes] = {}
+        """For the pages of each chunk, their `fingerprint` when the whole database was last read."""
+
+    def read(self, numbers: range, page_bytes: int) -> bytes:
+        size = len(numbers) * page_bytes
+        return os.pread(self._file, size, (numbers.start - 1) * page_bytes).ljust(size, b"\0")
+
+    def read_unchanged(self, numbers: range, page_bytes: int, checksums: PageChecksums) -> bytes | None:
+        """Return a chunk if the file has the very bytes from which `checksums` were computed, and otherwise None."""
+        if 1 in numbers:  # the checksum of page 1 omits header fields, so it does not identify the content
+            return None
+        pages = self.read(numbers, page_bytes)
+        is_unchanged = fingerprint(pages, checksums.of_range(numbers)) == self._fingerprints.get(numbers)
+        return pages if is_unchanged else None
+
+    def checksum_all(
+        self, read: PageReader, in_wal: PageMap, count: int, size: int, listener: ProgressListener
+    ) -> Iterator[tuple[int, int]]:
+        """Yield the number and the checksum of every page. `read` supplies the chunks that have a page `in_wal`."""
+        self._fingerprints.clear()
+        has_frames = bool(in_wal)
+        if not count:
+            return
+        for numbers in chunk_ranges(count, size):
+            if done := numbers.start - 1:
+                listener(Transfer("reading", done * size, (count - done) * size))
+            is_in_wal = has_frames and any(it in in_wal for it in numbers)
+            pages = b"".join(map(read, numbers)) if is_in_wal else self.read(numbers, size)
+            checksums = checksums_of(numbers, pages)
+            self._fingerprints[numbers] = fingerprint(pages, checksums)
+            yield from zip(numbers, checksums, strict=True)
