@@ -118,6 +118,8 @@ REPORT_SHAPES = {
         problems=_list(_text),
         transfer=_TRANSFER,
         copies=_list(_COLLECTED_COPY),
+        troubled=_mapping(_text),
+        troubled_count=_count,
     ),
     "sync": _object(
         _IDENTITY
@@ -169,6 +171,19 @@ def keeps(report: Report, keyspace: str) -> bool:
     """Whether the `sql keep` of a report uses a keyspace. That of a collector has a pattern, which ends in `*`."""
     own: str = report["keyspace"]
     return keyspace.startswith(own[:-1]) if report.get("collects") else keyspace == own
+
+
+def copy_problem(report: Report, keyspace: str) -> str:
+    """Return what is wrong with the copy of a keyspace that the `sql keep` of a stored report `keeps`, or "".
+
+    A copy that stays behind has a problem too. If a collector could not name all its troubled copies, each of the
+    others may be one of them.
+    """
+    if not report.get("collects"):
+        return str(next(iter(report.get("problems", ())), ""))
+    troubled: dict[str, str] = report.get("troubled", {})
+    is_cut = report.get("troubled_count", 0) > len(troubled)
+    return troubled.get(keyspace, "too many copies have problems; see `peernode sql status`" * is_cut)
 
 
 def topic_of(keyspace: str) -> str:

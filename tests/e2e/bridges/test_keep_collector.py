@@ -10,7 +10,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from peernode.bridge_reports import copy_problem
 from peernode.bridges.cluster_clock import ClusterClock
+from peernode.bridges.main_loop import read_reports
 from peernode.bridges.sql_keep import checksum_query
 from peernode.bridges.sql_keep.backups import prepare_restore
 from peernode.bridges.sql_keep.collector import collected_copy, limits
@@ -153,6 +155,14 @@ def test_bad_tills_are_named_and_delay_no_other(chain, bridges):
         chain.await_problem(name, text)
     chain.await_current(good=True, locked=True, junk=False, **dict.fromkeys(expected, False))
     wait_until(lambda: f"{chain.prefix}wrong" in bridges.command("health").stdout, TIMEOUT_S, "health")
+
+    def stored_problems():
+        with chain.connect() as node:
+            (report,) = (it for it in read_reports(node, "keep") if it["keyspace"] == f"{chain.prefix}*")
+        return {name: copy_problem(report, chain.prefix + name) for name in ("good", *expected)}
+
+    wait_for_value(lambda: {name for name, text in stored_problems().items() if text}, {*expected})
+    assert "do not match" in stored_problems()["wrong"]
     assert rows(chain.copy("foreign"), "SELECT * FROM mine") == []
     assert not (bridges.directory / "out.db-peernode.lock").exists()
     assert rows(chain.copy("wrong"), "SELECT a FROM t") == [("first",), ("second",)]

@@ -30,5 +30,9 @@ UNCHECKED_BYTES = 64 << 20
 """A larger copy or WAL grows only if it leaves as much free space as it takes, so one sender cannot fill the disk."""
 PROBLEMS_DETAILED_MAX = 3
 """The copies whose problems `health` quotes. It names the others in one further problem."""
+TROUBLED_BYTES_MAX, TROUBLED_CHARS_MAX = 48_000, 160
+"""The names and problems of the troubled copies in the stored report, and the length of each copy's text."""
+TURN_OVERDUE_S = 120.0
+"""A copy has a problem if it has waited this long for the end of a turn."""
 PAGE_BYTES_MAX, PAGE_COPIES_MAX = 200_000, 1000
 """One reply to `sql status`. It must fit into an event, and have fewer than `REPORT_VALUES_MAX` values."""

@@ -10,6 +10,7 @@ import time
 from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
+from itertools import accumulate
 from pathlib import Path
 
 from ....bridge_reports import KEEP_TOPIC, RECEIVES, Report
@@ -57,6 +58,8 @@ class Collector:
         self._watches: dict[str, WatchGroup] = {}
         self._group: WatchGroup | None = None
         self._unswept: deque[CollectedCopy] = deque()
+        self._waiting: dict[str, tuple[Outcome, float]] = {}
+        """For each copy that needs a turn, the outcome of its last one, and since when it has been waiting."""
         self._survey_due_s = -math.inf
         self._workers = Workers()
 
@@ -89,6 +92,14 @@ class Collector:
         for copy in self._copies.values():
             if copy.due_s <= now_s and not self._workers.has(copy):
                 self._workers.request(copy)
+        self._note_waiting(now_s)
+
+    def _note_waiting(self, now_s: float) -> None:
+        earlier, self._waiting = self._waiting, {}
+        for name, copy in self._copies.items():
+            if (outcome := copy.outcome).changes != copy.changes:
+                known, since_s = earlier.get(name, (outcome, now_s))
+                self._waiting[name] = outcome, since_s if known is outcome else now_s
 
     def _survey(self) -> None:
         """Follow the list of keyspaces, of whose changes the daemon does not tell."""
@@ -190,18 +201,34 @@ class Collector:
     def _problems(self, name: str) -> list[str]:
         if name in self._refusals:
             return [f"not collected: {self._refusals[name]}"]
-        return [*self._copies[name].outcome.problems] if name in self._copies else []
+        if name not in self._copies:
+            return []
+        is_overdue = (
+            name in self._waiting and time.monotonic() > self._waiting[name][1] + limits.TURN_OVERDUE_S
+        )
+        overdue = f"{self._copies[name].path.name} is behind: its update has not finished for minutes"
+        return [*self._copies[name].outcome.problems] or [overdue] * is_overdue
 
     def _report(self) -> Report:
-        troubled = sorted(
-            {*self._refusals, *(name for name, it in self._copies.items() if it.outcome.problems)}
-        )
+        failed = (name for name, copy in self._copies.items() if copy.outcome.problems)
+        troubled = sorted(filter(self._problems, {*self._refusals, *self._waiting, *failed}))
         detailed, others = troubled[: limits.PROBLEMS_DETAILED_MAX], troubled[limits.PROBLEMS_DETAILED_MAX :]
         problems = [shortened(f"{name}: {'; '.join(self._problems(name))}") for name in detailed]
         if others:
             problems.append(shortened(f"problems also in {', '.join(others)}; see `peernode sql status`"))
         version = {"pages": 0, "total": None, "at_ms": None, "transfer": None}
-        return {"role": RECEIVES, **version, "answers": True, "collects": True, "problems": problems}
+        report = {"role": RECEIVES, **version, "answers": True, "collects": True, "problems": problems}
+        return report | {"troubled": self._brief_problems(troubled), "troubled_count": len(troubled)}
+
+    def _brief_problems(self, names: list[str]) -> dict[str, str]:
+        """Return the shortened problems of each copy, or only a hint if those do not all fit, for as many as fit."""
+        problems = (shortened("; ".join(self._problems(it)))[: limits.TROUBLED_CHARS_MAX] for it in names)
+        found = dict(zip(names, problems, strict=True))
+        if len(json.dumps(found)) <= limits.TROUBLED_BYTES_MAX:
+            return found
+        hint = "see sql status"
+        sizes = accumulate(len(json.dumps({it: hint})) for it in names)
+        return {it: hint for it, size in zip(names, sizes, strict=True) if size <= limits.TROUBLED_BYTES_MAX}
 
     def _answer(self, request: Event) -> Report:
         """Return the report, and if the request asks for them, the copies that follow a given keyspace."""
