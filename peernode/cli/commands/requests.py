@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import nullcontext
 from itertools import islice
 from math import inf
 from shlex import quote
@@ -233,7 +234,9 @@ def reply(
     kill_after_s = kill_after_ms / 1000 if kill_after_ms else inf
     with (
         context.connect_persistent() as node,
-        expected_responder(node, lambda: Client(context.socket_path()), topic),
+        expected_responder(node, lambda: Client(context.socket_path()), topic)
+        if count is None
+        else nullcontext(),
         node.subscribe(topic, answers=True) as requests,
     ):
         context.output.notice("answering requests; press Ctrl-C to stop")
