@@ -26,6 +26,7 @@ from ..client.connect import connect_with_retry
 from ..client.errors import NoDaemon, TimedOut
 from ..client.transport.reconnect import Patience, StartupWait
 from ..system import daemon_registry
+from ..system.service_manager import Stage, report_stage
 from ..text.duration import AMBIGUOUS, parse_ms
 from ..text.point_in_time import InvalidTime, format_time, parse_time
 from . import argument_parsers
@@ -135,10 +136,13 @@ class Context:
         """
         limit_s = self.timeout_s if self.has_timeout else self._startup_wait_s()
         reconnect_policy = Patience(math.inf, self.output.notice)
-        return connect_with_retry(
+        report_stage(Stage.WAITING, "no daemon is ready")
+        client = connect_with_retry(
             lambda: Client(self.socket_path(), timeout_s=self.timeout_s, patience=reconnect_policy),
             StartupWait(min(wait_s, limit_s), self.note),
         )
+        report_stage(Stage.WAITING, "it has reached the daemon, and is starting")
+        return client
 
     def _startup_wait_s(self) -> float:
         """Return how long to wait for the selected daemon to start when --timeout is not given.
@@ -176,6 +180,7 @@ class Context:
 
         Raises TimedOut when --timeout expires. Without that option, the stream is endless.
         """
+        report_stage(Stage.RUNNING)
         deadline_s = time.monotonic() + self.timeout_s if self.has_timeout else None
         while deadline_s is None or time.monotonic() < deadline_s:
             item = receive(None if deadline_s is None else max(0.0, deadline_s - time.monotonic()))

@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from ..client import Client
 from ..client.errors import NoDaemon, PeernodeError, TimedOut
+from ..system.service_manager import Stage, report_stage
 from .global_options import Context
 
 T = TypeVar("T")
@@ -29,6 +30,8 @@ def poll(context: Context, query: Callable[[Client], T], interval_s: Callable[[T
             with context.connect() as node:
                 while time.monotonic() < deadline_s:
                     response = query(node)
+                    if not has_succeeded:
+                        report_stage(Stage.RUNNING)
                     node.timeout_s, has_succeeded, is_disconnected = POLL_TIMEOUT_S, True, False
                     yield response
                     time.sleep(max(0.0, min(interval_s(response), deadline_s - time.monotonic())))

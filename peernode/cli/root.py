@@ -18,11 +18,13 @@ from io import TextIOWrapper
 import click
 
 from ..client.errors import PeernodeError
+from ..system.service_manager import Stage, report_stage
 from ..text.url_passwords import without_passwords
 from ..version import VERSION
 from .aliases import suggest_option
 from .global_options import GLOBAL_OPTIONS, CommandGroup, ExtraArgumentsError
 from .output import Output, print_error
+from .supervision import exit_code_for_unit, is_about_a_file
 
 HELP_SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
     "Getting started": {
@@ -170,7 +172,8 @@ def run(arguments: list[str]) -> int:
     except PeernodeError as error:
         details = {name: detail for name, detail in error.details.items() if name != "token"}
         print_error(output, error.code, error.message, error.hint, details)
-        return error.exit_code
+        report_stage(Stage.FAILED, error.message, error.hint)
+        return exit_code_for_unit(arguments, error.exit_code)
     except click.exceptions.NoArgsIsHelpError as no_command:
         if output.is_json:
             print_error(output, "invalid", "Missing command.", hint_for(no_command))
@@ -181,7 +184,8 @@ def run(arguments: list[str]) -> int:
         return stopped.exit_code
     except click.ClickException as error:
         print_error(output, "invalid", message_of(error), hint_for(error))
-        return error.exit_code
+        report_stage(Stage.FAILED, message_of(error))
+        return exit_code_for_unit(arguments, error.exit_code) if is_about_a_file(error) else error.exit_code
     except (KeyboardInterrupt, click.Abort):
         return 130
     except SystemExit:  # click exits on a broken pipe, as with `| head`
@@ -192,7 +196,8 @@ def run(arguments: list[str]) -> int:
         if isinstance(error, BrokenPipeError):
             return 0
         location = error.filename or "standard input or output"
-        print_error(output, "internal", f"{location}: {error.strerror or error}", "")
+        print_error(output, "internal", message := f"{location}: {error.strerror or error}", "")
+        report_stage(Stage.FAILED, message)
         return 1
 
 

@@ -40,6 +40,7 @@ from ..runtime.runtime import Runtime
 from ..runtime.time_and_random import Environment, MachineClock, RealEnvironment
 from ..system import daemon_registry
 from ..system.resource_limits import raise_file_limit, share_arena_if_limited
+from ..system.service_manager import EXIT_RETRY, Stage, is_service, notify
 from ..system.socket_group import group_id, shared_path
 from ..text.file_names import path_variable
 from .advertise import own_host
@@ -52,7 +53,7 @@ from .http_frontend import answering_probes
 from .leaf_start import LEAF_ADDRESS, check_role, ensure_enrolled
 from .local_socket import open_socket_or_spare, remove_socket, restore_socket
 from .peer_port import advertised_address, listen, normalize_address
-from .sd_notify import notify, notify_pause
+from .sd_notify import notify_pause, without_delaying_boot
 from .secret_start import enroll, load_secret
 from .serve import DaemonSetup, serve
 from .store_repair import repair_store
@@ -109,14 +110,19 @@ def run_daemon(options: RunOptions) -> int:
         blamed = error.options if isinstance(error, StartError) else ()
         if place := next(filter(None, map(options.places.get, blamed)), None):
             message = f"{place}: {message}"
-        notify(STATUS=message)
+        notify(STATUS=Stage.FAILED.line(f"{message}; {hint}" if hint else message))
         if options.is_json:
             named = {"code": ERROR_CODES.get(code, "internal"), "message": message, "hint": hint}
             print_line(sys.stderr, json.dumps({"error": named}, ensure_ascii=False))
         else:
             print_notice(f"error: {message}", f"hint: {hint}" if hint else "")
-        return code
+        return EXIT_RETRY if code == 2 and is_service() and may_be_late(options, blamed) else code
     return 0
+
+
+def may_be_late(options: RunOptions, blamed: tuple[str, ...]) -> bool:
+    """Return whether one of the blamed options names a file or a group, which may appear after the boot."""
+    return any(name == "socket_group" or isinstance(getattr(options, name), Path) for name in blamed)
 
 
 def restart_process() -> NoReturn:
@@ -179,10 +185,13 @@ async def run(options: RunOptions, environment: Environment) -> bool:
                 f"{data_dir.database} is gone: this node has lost its keys, "
                 "and will fetch those that other members hold"
             )
-        notify(STATUS="joining" if options.seeds or options.ticket else "starting")
+        notify(STATUS=Stage.WAITING.line("joining" if options.seeds or options.ticket else "starting"))
         if secret is not None:
             enroll(data_dir, secret, environment)
-        with answering_probes(http, "has not joined its cluster yet"):
+        with (
+            answering_probes(http, "has not joined its cluster yet"),
+            without_delaying_boot("no member has admitted this node yet"),
+        ):
             seeds: tuple[str, ...] = ()
             if listener is None:
                 uplink, is_new = await ensure_enrolled(options, data_dir, environment, log), False

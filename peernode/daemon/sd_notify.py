@@ -3,25 +3,19 @@
 from __future__ import annotations
 
 import os
-import socket
+import threading
 from collections import Counter
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from ..runtime.runtime import Runtime
 from ..runtime.time_and_random import sleep_aligned
-from ..text.terminal import one_line
+from ..system.service_manager import Stage, notify
 
 STATUS_S = 1.0
 """The interval between checks of whether the status line for systemd has changed."""
-
-
-def notify(**fields: object) -> None:
-    """Send fields to the service manager without blocking. The notification is dropped if it cannot be sent."""
-    if address := os.environ.get("NOTIFY_SOCKET"):
-        text = "\n".join(f"{name}={one_line(str(value))}" for name, value in fields.items())
-        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
-            sock.setblocking(False)
-            sock.sendto(text.encode(errors="replace"), f"\0{address[1:]}" if address[0] == "@" else address)
+BOOT_DELAY_S = 5.0
+"""How long a wait for other machines or for disk space may hold back the units that start after the daemon."""
 
 
 def watchdog_us() -> int:
@@ -30,9 +24,26 @@ def watchdog_us() -> int:
     return int(period) if period.isdecimal() and os.environ.get("WATCHDOG_PID", own) == own else 0
 
 
-def notify_pause(why: str) -> None:
+def notify_pause(why: str, **fields: object) -> None:
     """Report a status and disable the systemd watchdog, before work of unbounded length outside the event loop."""
-    notify(STATUS=why, **({"WATCHDOG_USEC": 0} if watchdog_us() else {}))
+    notify(STATUS=Stage.WAITING.line(why), **fields, **({"WATCHDOG_USEC": 0} if watchdog_us() else {}))
+
+
+@contextmanager
+def without_delaying_boot(why: str) -> Iterator[None]:
+    """Report readiness early if the block takes long, because it waits for something that may never come.
+
+    systemd starts `multi-user.target`, and all that is ordered after it, only when the daemon has reported that.
+    """
+    timer = threading.Timer(BOOT_DELAY_S, notify_pause, [why], {"READY": 1})
+    if "NOTIFY_SOCKET" in os.environ:
+        timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+        if timer.is_alive():
+            timer.join()  # or it could disable the watchdog after `keep_notified` has enabled it
 
 
 async def keep_notified(runtime: Runtime) -> None:
@@ -54,4 +65,6 @@ def status_of(runtime: Runtime) -> str:
     states = Counter(["alive", *(member.state.value for member in runtime.node.members.values())])
     members = ", ".join(f"{count} {state}" for state, count in sorted(states.items()))
     full = "; its disk is full" if runtime.disk.measure().full_reason else ""
-    return f"{runtime.node.config.name} at {runtime.node.record.address}; members: {members}{full}"
+    return Stage.RUNNING.line(
+        f"{runtime.node.config.name} at {runtime.node.record.address}; members: {members}{full}"
+    )

@@ -66,13 +66,14 @@ from ..store.reader import StoreReader
 from ..store.wal import StorageFull
 from ..store.writer import StoreWriter
 from ..system.memory import release_free_memory, release_large_blocks_when_freed
+from ..system.service_manager import Stage, notify
 from ..version import VERSION
 from .advertise import follow_own_address
 from .console import notice_if_slow
 from .http_frontend import answering_probes, start_http
 from .join_progress import show_join_progress
 from .node_factory import ReadOnlyRuntime, Startup, wait_for_disk_space
-from .sd_notify import keep_notified, notify
+from .sd_notify import keep_notified, without_delaying_boot
 from .secret_start import resolve_seeds
 from .services import READ_ONLY_SERVICES, SERVICES, Service
 from .store_repair import report_recovery
@@ -187,8 +188,9 @@ async def serve(
                 "until then this node serves only reads"
             )
             log.warning("store.full", why=str(full), hint=hint)
-            notify(STATUS=hint)
-            node = await wait_for_disk_space(startup, str(full), serve_reads, stop)
+            notify(STATUS=Stage.WAITING.line(hint))
+            with without_delaying_boot(hint):
+                node = await wait_for_disk_space(startup, str(full), serve_reads, stop)
         if node is None:
             return False
         release_free_memory()  # of the journal's replay and the integrity check
@@ -325,9 +327,11 @@ async def report_ready(
     """Call `on_ready` once a joining node has fetched the cluster's data, or at once if the node has no peers."""
     node = runtime.node
     if node.record.forming:
-        await wait_until_formed(runtime)
+        with without_delaying_boot("the cluster has not formed yet"):
+            await wait_until_formed(runtime)
     elif seeds and node.root_store.completeness.awaits_first_sync and not node.members:
-        await wait_for_first_sync(runtime, seeds)
+        with without_delaying_boot("the first sync is not complete"):
+            await wait_for_first_sync(runtime, seeds)
     elif node.root_store.completeness.awaits_first_sync or node.members:
         with trio.move_on_after(FIRST_SYNC_S):
             await runtime.first_sync.wait()
@@ -368,7 +372,7 @@ async def wait_until_formed(runtime: Runtime) -> None:
             )
             why = "; ".join((error.message, *seed_refusals(runtime), *failures))
             runtime.log.warning("node.not_ready", why=why, hint=error.hint)
-            notify(STATUS=why)
+            notify(STATUS=Stage.WAITING.line(why))
         interval_s = min(NOT_READY_MAX_S, 2 * interval_s)
 
 
@@ -397,7 +401,7 @@ async def wait_for_first_sync(runtime: Runtime, seeds: tuple[str, ...]) -> None:
             why = refusing or f"no member answers at {', '.join(seeds)}"
             hint = "start one of these members, or join through a running member: peernode join H:P"
         runtime.log.warning("node.not_ready", why=why, hint=hint)
-        notify(STATUS=why)
+        notify(STATUS=Stage.WAITING.line(why))
         interval_s = min(NOT_READY_MAX_S, 2 * interval_s)
 
 

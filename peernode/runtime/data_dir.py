@@ -12,6 +12,7 @@
     uplink/         only on a leaf: its key and certificate for the last ticket, and revocations
     losses          incidents of data loss, until an operator acknowledges them
     own-bridges     the bridges that this node expects to be running
+    told-addresses  the addresses that this node has given to its leaves, with their times
     leases          since when each held lock is known (features/locks/lease_file.py)
     address         the port that the daemon last listened on
     lock            locked while a daemon uses the directory
@@ -269,6 +270,13 @@ class DataDir:
 
     def save_expected_bridges(self, content: bytes) -> None:
         self._write("own-bridges", content)
+
+    def told_addresses(self) -> bytes:
+        """Return what the node remembers of the addresses that it has given to leaves. Raises `OSError`."""
+        return (self.path / "told-addresses").read_bytes()
+
+    def save_told_addresses(self, content: bytes) -> None:
+        self._write("told-addresses", content)
 
     def location_id(self) -> bytes:
         """Return an identifier that distinguishes this data directory from any copy of it.

@@ -21,6 +21,7 @@ from ...client import Client, Conflict, Lease, NoDaemon, NotAllowed, PeernodeErr
 from ...client.lock_timing import acquire_retry_delay_s, lease_wait_steps
 from ...system import daemon_registry
 from ...system.boot_clock import SuspendDetector
+from ...system.service_manager import Stage, report_stage
 from ..global_options import Context, Duration, client_command
 from ..log_timestamps import with_timestamps
 from .register import register
@@ -68,6 +69,7 @@ def lock(context: Context, name: str, command: tuple[str, ...], ttl: int | None,
     deadline_s = math.inf if wait is None else time.monotonic() + wait / 1000
     lost_text = f"the lock {name!r} was lost, and the command was stopped"
     with context.connect_persistent(deadline_s - time.monotonic()) as node:
+        report_stage(Stage.RUNNING)  # to wait for the lock is the normal state of a standby
         with context.waits.waiting():
             lease = acquire(context, node, name, None if ttl is None else ttl / 1000, deadline_s)
         try:

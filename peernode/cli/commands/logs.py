@@ -16,6 +16,7 @@ from ...text.point_in_time import format_time
 from ..global_options import Context, client_command
 from ..output import one_line
 from ..polling import poll
+from .status_all import note_omitted_leaves
 
 POLL_INTERVAL_S, METERED_POLL_INTERVAL_S = 0.3, 10.0
 
@@ -52,6 +53,8 @@ class ClusterLogReader:
 
     def _member_pages(self, node: Client) -> list[tuple[str, str, LogPage]]:
         reports = collect_reports(node, "log", after=self._cursors, last=self._last)
+        if not self.names:
+            note_omitted_leaves(node, self._context.output.notice, "logs")
         self.names |= {member["id"][:8]: member["name"] for member, _ in reports}
         self.name_width = max(self.name_width, *(len(member["name"]) for member, _ in reports))
         if any(member.get("network") == "metered" for member, _ in reports):
@@ -67,7 +70,12 @@ class ClusterLogReader:
 
 @client_command("logs")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new lines until interrupted.")
-@click.option("--all", "of_all", is_flag=True, help="Merge the logs of all members, ordered by cluster time.")
+@click.option(
+    "--all",
+    "of_all",
+    is_flag=True,
+    help="Merge the logs of all members, ordered by cluster time. Leaves are omitted.",
+)
 @click.option(
     "-n",
     "--lines",

@@ -22,6 +22,7 @@ from ...client.transport.channel import Channel
 from ...client.transport.login import read_password
 from ...resilience.health_probes import HTTP_PORTS, parse_url
 from ...service_keys import Registration, service_prefix
+from ...system.service_manager import Stage, report_stage
 from ..argument_parsers import SecretFileName, encoded
 from ..global_options import Context, Duration, WrapperCommand, client_command
 from ..log_timestamps import with_timestamps
@@ -152,6 +153,7 @@ def register(
                 child = tree.start(command, {})
                 guard.set_deadline()
                 signals.forward_to(child)
+                report_stage(Stage.RUNNING)
                 code = registrar.follow(child, signals, drain)
                 tree.pid = None  # the pid may have been reused
                 if signals.received:

@@ -15,13 +15,15 @@ from ...text.site_warning import site_warning
 from ..global_options import Context, Duration, client_command
 from ..leaf_list import all_leaves
 from ..output import format_age, one_line, profile_text
-from .status_all import collect_rows, key_count_text, show_health, show_status
+from .status_all import collect_rows, key_count_text, note_omitted_leaves, show_health, show_status
 
 RECHECK_S = 0.25
 CHECK_TIMEOUT_S = 21.0
 """Covers the wait for the bridges and the surveys of the members in one check, if some do not answer."""
 
-ALL = click.option("--all", "of_all", is_flag=True, help="Query every member, not only this node.")
+ALL = click.option(
+    "--all", "of_all", is_flag=True, help="Query every member, not only this node. Leaves are omitted."
+)
 
 
 @client_command("status")
@@ -39,6 +41,7 @@ def status(context: Context, of_all: bool) -> None:
     """
     with context.connect() as node:
         if of_all:
+            note_omitted_leaves(node, context.note, "status")
             show_status(context.output, collect_rows(node))
             return
         info = node.status()
@@ -148,6 +151,7 @@ def health(context: Context, seen: bool, of_all: bool) -> int:
             for problem in node.call("store.seen")["seen"]:
                 context.output.notice(f"acknowledged: {one_line(problem)}")
         if of_all:
+            note_omitted_leaves(node, context.note, "health")
             show_health(context.output, rows := collect_rows(node))
             return 0 if all(row["healthy"] for row in rows) else 8
         report, sites = node.health(), ""

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any
 
 from ...client import Client
 from ...client.answers import Member
 from ...client.diagnostic_reports import collect_reports, missing_report_reason
+from ...client.errors import PeernodeError
 from ...responses import MetricsReport
 from ..output import Output, format_age, one_line
 
@@ -19,6 +21,15 @@ Row = dict[str, Any]
 def collect_rows(node: Client) -> list[Row]:
     """Return a status row for each member that has not left. An unresponsive member's metrics are None."""
     return [row_of(member, metrics) for member, metrics in collect_reports(node, "figures")]
+
+
+def note_omitted_leaves(node: Client, note: Callable[[str], None], command: str) -> None:
+    """Say that `--all` covers only members, if the cluster has leaves. On a leaf, say that it covers nothing else."""
+    with suppress(PeernodeError):  # an old daemon or a witness has no list of leaves
+        if "leaf" in node.status():
+            note("--all shows only this node, because it is a leaf; run the command on a member")
+        elif node.call("leaf.list", limit=1)["items"]:
+            note(f"--all omits leaves; see `peernode leaf list`, or run `peernode {command}` on the leaf")
 
 
 def row_of(member: Member, metrics: MetricsReport | None) -> Row:

@@ -8,6 +8,7 @@ from shlex import quote
 
 import click
 
+from ...system.service_manager import Stage, report_stage
 from .. import argument_parsers
 from ..global_options import Context, client_command
 from ..log_timestamps import with_timestamps
@@ -46,6 +47,7 @@ def tunnel(context: Context, ticket: str, path: Path) -> None:
     context = with_timestamps(context)
 
     def ready() -> None:
+        report_stage(Stage.RUNNING)
         context.output.notice(
             f"the tunnel is ready; use it with: --socket {quote(str(path))}; press Ctrl-C to close the tunnel"
         )

@@ -10,6 +10,7 @@ import click
 
 from ...bridges.child_command import run_to_completion
 from ...client import Change, Changes
+from ...system.service_manager import Stage, report_stage
 from ...text.json_bytes import as_json
 from .. import argument_parsers
 from ..completion import KEYS
@@ -80,6 +81,7 @@ def watch(
                 "PREFIX is not a pattern; to watch all keys that start with it, omit the trailing *"
             )
         if command:
+            report_stage(Stage.RUNNING)
             DebouncedRunner(context, changes, command, keyspace, settle_ms / 1000).run_forever()
         for change in context.stream(changes.hear):
             show(context, change, keyspace)

@@ -20,6 +20,7 @@ from ...limits import REMOTE_CLIENT_MEMBERS_MAX
 from .dialer import DIALER
 from .link import LeafLink, decode
 from .switchboard import ChannelHandler
+from .told_addresses import TOLD_ADDRESSES
 
 
 class MemberNews(msgspec.Struct, frozen=True, array_like=True):
@@ -36,7 +37,7 @@ class NewsSender(ChannelHandler):
     def __init__(self, api: Api, channel: int) -> None:
         self._node, self._channel = api.node, channel
         self._readers: dict[LinkId, LeafLink] = {}
-        self._sent = MemberNews([], [])
+        self._sent, self._told = MemberNews([], []), TOLD_ADDRESSES.get(api)
         api.runtime.subscribe(MemberChanged, lambda _: self._send_changes())
         api.runtime.revocation_watch.listeners.append(self._send_changes)
 
@@ -44,6 +45,7 @@ class NewsSender(ChannelHandler):
         if link.id not in self._readers:
             self._send_changes()
             self._readers[link.id] = link
+            self._told.note_told()
             news = self._sent = self._current()
             if payload == digest_of(news.revocations):
                 news = MemberNews(news.addresses, [])
@@ -54,6 +56,7 @@ class NewsSender(ChannelHandler):
 
     def _send_changes(self) -> None:
         if self._readers and (news := self._current()) != self._sent:
+            self._told.note_told()
             added = [it for it in news.revocations if it not in self._sent.revocations]
             self._sent, payload = news, msgspec.msgpack.encode(MemberNews(news.addresses, added))
             for link in self._readers.values():

@@ -58,7 +58,7 @@ def test_daemon_notifies_systemd(daemons: Daemons) -> None:
         assert daemons.command("set", "k", "v").returncode == 0
         wait_for_message("WATCHDOG=1")
         daemons("b").launch("--seed", a.await_ready().address)
-        assert wait_for_message("members: 2 alive") == f"STATUS=a at {a.address}; members: 2 alive"
+        assert wait_for_message("members: 2 alive") == f"STATUS=running: a at {a.address}; members: 2 alive"
         os.kill(a.pid, signal.SIGTERM)
         wait_for_message("STOPPING=1")
 

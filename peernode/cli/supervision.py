@@ -1,0 +1,46 @@
+"""Keeps a long-running command alive under systemd, through the errors that can pass.
+
+At a terminal, a missing directory or program is a mistake, and ends the command with 2. In a unit it may be late.
+The units of all releases stay down after that code, so there the command exits with another one.
+"""
+
+from __future__ import annotations
+
+import signal
+import time
+from itertools import takewhile
+
+import click
+
+from ..system.service_manager import EXIT_RETRY, is_service
+
+EXIT_USAGE = 2
+RETRY_PAUSE_S = 8.0
+"""The pause before such an exit. Restarts at the unit's own pace would keep a small machine busy."""
+ENDLESS_COMMANDS = ("run", "watch", "register", "lock", "subscribe", "reply", "tunnel")
+ENDLESS_SUBCOMMANDS = (["sql", "keep"], ["sql", "sync"], ["members", "watch"])
+FINITE_FILES_COMMANDS = {"status", "verify", "history", "recover"}
+
+
+def exit_code_for_unit(arguments: list[str], code: int) -> int:
+    """Return the exit code for an error that can pass. If systemd is to restart the command, pause first."""
+    if code != EXIT_USAGE or not is_service() or not is_long_running(arguments):
+        return code
+    if arguments[0] != "run":  # the boot waits for the daemon's start
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        time.sleep(RETRY_PAUSE_S)
+    return EXIT_RETRY
+
+
+def is_long_running(arguments: list[str]) -> bool:
+    """Return whether a command line is of the kind that `peernode service` writes into a unit."""
+    if arguments[:1] == ["files"]:
+        return FINITE_FILES_COMMANDS.isdisjoint(takewhile(lambda word: not word.startswith("-"), arguments))
+    return arguments[:2] in ENDLESS_SUBCOMMANDS or any(word in ENDLESS_COMMANDS for word in arguments[:1])
+
+
+def is_about_a_file(error: click.ClickException) -> bool:
+    """Return whether a usage error depends on the state of the disk, and not only on the command line."""
+    parameter = error.param if type(error) is click.BadParameter else None
+    is_path = parameter is not None and isinstance(parameter.type, click.Path)
+    return is_path or isinstance(error.__context__, OSError)

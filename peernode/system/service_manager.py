@@ -1,0 +1,49 @@
+"""Tells systemd how its service is doing, through NOTIFY_SOCKET; see sd_notify(3).
+
+A status line starts with a `Stage`, which `service --install` reads back with `systemctl show`.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from contextlib import suppress
+from enum import StrEnum
+
+from ..text.terminal import one_line
+
+EXIT_RETRY = 75
+"""EX_TEMPFAIL of sysexits(3). A service exits with it instead of 2, after which its unit would not restart it."""
+
+
+class Stage(StrEnum):
+    """How far a service has come."""
+
+    WAITING = "waiting"
+    RUNNING = "running"
+    FAILED = "failed"
+
+    def line(self, text: str) -> str:
+        return f"{self}: {text}" if text else str(self)
+
+
+def is_service() -> bool:
+    """Return whether systemd has started this very process. Its children inherit the variables, and do not count."""
+    if pid := os.environ.get("SYSTEMD_EXEC_PID"):  # since systemd 248
+        return pid == str(os.getpid()) and not os.isatty(0)
+    return "INVOCATION_ID" in os.environ and os.getppid() == 1 and not os.isatty(0)
+
+
+def report_stage(stage: Stage, *texts: str) -> None:
+    """Set the status line of a client command's unit, if it has one."""
+    if is_service():
+        notify(STATUS=stage.line("; ".join(filter(None, texts))))
+
+
+def notify(**fields: object) -> None:
+    """Send fields to the service manager without blocking. The notification is dropped if it cannot be sent."""
+    if address := os.environ.get("NOTIFY_SOCKET"):
+        text = "\n".join(f"{name}={one_line(str(value))}" for name, value in fields.items())
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+            sock.setblocking(False)
+            sock.sendto(text.encode(errors="replace"), f"\0{address[1:]}" if address[0] == "@" else address)
