@@ -33,6 +33,7 @@ from ..bridge_reports import (
 from ..client import Client, NotAllowed, PeernodeError
 from ..limits import BRIDGE_PROBLEM_CHARS_MAX, BRIDGE_PROBLEMS_MAX, BRIDGE_RETRY_S
 from ..system import daemon_registry
+from ..system.service_manager import Stage, report_stage
 from ..text.grants import grant_warning
 from ..text.url_passwords import without_passwords
 from .child_command import TERMINATION_SIGNALS
@@ -203,11 +204,12 @@ class Bridge:
         """Sleep until `wake` is called or `timeout_s` has elapsed. Return whether it was called."""
         return self._wakeup.acquire(timeout=max(0.0, timeout_s))
 
-    def log_state(self, state: str) -> None:
-        """Log a description of the bridge's state, unless it repeats the previous one."""
+    def log_state(self, state: str, stage: Stage = Stage.RUNNING) -> None:
+        """Log a description of the bridge's state and show it in its unit, unless it repeats the previous one."""
         if state != self._state:
             self._state = state
             self.log(state)
+            report_stage(stage, state.removeprefix(f"{stage}: "))
 
     def warn(self, topic: str, problem: str) -> None:
         """Log `problem` once and include it in status reports. An empty `problem` clears its `topic`."""
@@ -226,7 +228,9 @@ class Bridge:
         except PeernodeError as error:
             if not (error.retryable or error.code in TRANSIENT_CODES) or "witness" in error.details:
                 raise
-            self._back_off(error.message)
+            # Until the daemon answers, it is not known whether the bridge will be refused.
+            is_undecided = error.code in TRANSIENT_CODES and not self.state.has_started
+            self._back_off(error.message, Stage.WAITING if is_undecided else Stage.RUNNING)
             if error.code == "no_daemon":  # resolved by the time a daemon could report it
                 self._error_streak = None
                 # The restarted daemon needs a new report.
@@ -235,8 +239,8 @@ class Bridge:
         except transient_errors as error:
             self._back_off(str(error).strip().partition("\n")[0] or type(error).__name__)
 
-    def _back_off(self, error: str) -> None:
-        self.log_state(f"waiting: {error}")
+    def _back_off(self, error: str, stage: Stage = Stage.RUNNING) -> None:
+        self.log_state(f"waiting: {error}", stage)
         now_s = time.monotonic()
         self._error_streak = ErrorStreak(
             error, self._error_streak.first_s if self._error_streak else now_s, now_s
@@ -367,6 +371,8 @@ class Bridge:
         self.is_report_deferred = time.monotonic() < self._reported_s + REPORT_INTERVAL_S
         if self.is_report_deferred:
             return
+        if not self.state.has_started:
+            report_stage(Stage.RUNNING, self._state)
         if self._error_streak is not None and time.monotonic() > self._error_streak.last_s + RECOVERED_S:
             self._error_streak = None
         self.warn("link", self.link_problem())

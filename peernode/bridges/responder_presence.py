@@ -9,8 +9,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 from ..client import Client, NotAllowed, PeernodeError, TimedOut
+from ..system.service_manager import is_service
 from .main_loop import exit_reason, shortened
-from .state_reporter import EXIT_TIMEOUT_S, StateReporter, is_service
+from .state_reporter import EXIT_TIMEOUT_S, StateReporter
 
 INTERVAL_S = 5.0
 """The pause between two signs of life. A restarted daemon misses the responder for that long at most."""

@@ -6,24 +6,17 @@
 from __future__ import annotations
 
 import math
-import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 from ..client import Client, PeernodeError
+from ..system.service_manager import is_service
 
 STATE_INTERVAL_S = 1.0
 """The least time between two calls that only look for a question."""
 EXIT_TIMEOUT_S = 2.0
 """How long a bridge that exits waits for its daemon."""
-
-
-def is_service() -> bool:
-    """Return whether systemd has started this very process. Its variables are inherited, also by a person's shell."""
-    if (pid := os.environ.get("SYSTEMD_EXEC_PID")) is not None:
-        return pid == str(os.getpid())
-    return "INVOCATION_ID" in os.environ and os.getppid() == 1  # before systemd 248
 
 
 class StateReporter:

@@ -19,6 +19,7 @@ from ...api.findings import CORRUPT_ENTRIES, problem
 from ...api.lost_voters import find_voter_losses
 from ...features.access import health as access
 from ...features.blobs import health as blobs
+from ...features.leaves.told_addresses import check_moves
 from ...features.sharding import health as sharding
 from ...features.sharding.local_shards import divergent_peers, local_replicas
 from ...limits import BRIDGE_PROBLEMS_SHOWN_MAX, BROKEN_LINK_REPORTED_S, CLIENT_MEMORY_BYTES_MAX
@@ -341,6 +342,7 @@ def skew_text(api: Api, skew: ClockSkew) -> str:
 CHECKS = (
     check_claims,
     check_members,
+    check_moves,
     check_clones,
     check_broken_links,
     check_second_cluster,

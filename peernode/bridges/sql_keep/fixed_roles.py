@@ -105,6 +105,8 @@ def opened_copy(path: Path, *, may_discard: bool) -> Iterator[SqliteFile]:
 def await_store(bridge: Bridge) -> PageStore | None:
     """Wait until the keyspace exists, because its policy tells how it is written. Return None if stopped first."""
     while not bridge.is_stopped:
+        if Path(bridge.location).is_dir():  # it was late, so it was taken for a file
+            raise invalid_error(f"{bridge.location} has become a directory", "start this command again")
         with bridge.tolerating():
             if bridge.node.keyspace(bridge.keyspace)["defined"]:
                 store = open_page_store(bridge.node, bridge.keyspace)

@@ -4,7 +4,8 @@
 
 It runs a unit's `ExecStart` with its `Environment`, `EnvironmentFile` and `WorkingDirectory`, and waits for readiness
 if it has `Type=notify`. It ignores all other settings. In particular it restarts nothing by itself, so a service that
-exits stays down. It knows `enable`, `disable` and `restart`. The verbs `boot`, `power-cut` and `list` are its own.
+exits stays down. It knows `enable`, `disable`, `restart` and `show`. The verbs `boot`, `power-cut` and `list` are
+its own.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from pathlib import Path
 
 WORD = re.compile(r'"([^"]*)"|(\S+)')
 ESCAPE = re.compile(r"\\x(..)")
+WITH_OWN_PID = ("/bin/sh", "-c", 'SYSTEMD_EXEC_PID=$$ exec "$0" "$@"')
 
 
 class Unit:
@@ -31,6 +33,7 @@ class Unit:
     def __init__(self, file: Path, state: Path) -> None:
         self.name = file.stem
         self.enabled, self._pid, self._log = (state / f"{self.name}.{it}" for it in ("enabled", "pid", "log"))
+        self._status = state / f"{self.name}.status"
         self._settings = dict(re.findall(r"^(\w+)=(.*)", file.read_text(), re.MULTILINE))
 
     @property
@@ -47,11 +50,12 @@ class Unit:
             return
         variables = dict(it.split("=", 1) for it in self._words("Environment") + self._file_variables())
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices, self._log.open("a") as log:
-            if notifies := self._settings.get("Type") == "notify":
-                notices.bind(f"\0notify-{os.getpid()}-{self.name}")
+            self._status.write_text("")
+            notices.bind(f"\0notify-{os.getpid()}-{self.name}")
+            if (notifies := self._settings.get("Type") == "notify") or "NotifyAccess" in self._settings:
                 variables["NOTIFY_SOCKET"] = f"@notify-{os.getpid()}-{self.name}"
             process = subprocess.Popen(
-                [it.replace("$$", "$") for it in self._words("ExecStart")],
+                [*WITH_OWN_PID, *(it.replace("$$", "$") for it in self._words("ExecStart"))],
                 env=variables,
                 cwd=next(filter(os.path.isdir, (self._settings.get("WorkingDirectory", "")[1:], "/"))),
                 stdin=subprocess.DEVNULL,
@@ -62,9 +66,27 @@ class Unit:
             exit_event = os.pidfd_open(process.pid)
             self._pid.write_text(f"{process.pid} {start_time(process.pid) or 0}")
             while notifies:
-                if notices not in select.select([notices, exit_event], [], [])[0]:
+                if not (notice := self._receive(notices, exit_event)):
                     sys.exit(f"Job for {self.name}.service failed")
-                notifies = b"READY=1" not in notices.recv(4096)
+                notifies = "READY=1" not in notice
+            if os.fork() == 0:  # this child records the status lines until the unit's process ends
+                os.closerange(0, 3)
+                while self._receive(notices, exit_event):
+                    pass
+                os._exit(0)
+
+    def show(self) -> None:
+        pid, lines = self.pid, self._status.read_text().splitlines() or [""]
+        print(f"SubState={'running' if pid else 'dead'}\nExecMainPID={pid or 0}\nStatusText={lines[-1]}")
+
+    def _receive(self, notices: socket.socket, exit_event: int) -> str:
+        """Return the next notification, and record its status line. Return "" once the process has ended."""
+        if notices not in select.select([notices, exit_event], [], [])[0]:
+            return ""
+        notice = notices.recv(4096).decode(errors="replace")
+        with suppress(OSError), self._status.open("a") as status:
+            status.writelines(f"{it}\n" for it in re.findall(r"^STATUS=(.*)", notice, re.MULTILINE))
+        return notice
 
     def stop(self, signal_number: int) -> None:
         if pid := self.pid:
@@ -92,7 +114,7 @@ def start_time(pid: int) -> int | None:
 
 def main(state: Path, verb: str, *arguments: str) -> None:
     units = sorted((Unit(it, state) for it in state.glob("*.service")), key=lambda it: it.name)
-    patterns = [it.removesuffix(".service") for it in arguments if it != "--now"] or ["*"]
+    patterns = [it.removesuffix(".service") for it in arguments if not it.startswith("--")] or ["*"]
     for pattern in patterns:
         if "*" not in pattern and not any(it.name == pattern for it in units):
             sys.exit(f"Unit {pattern}.service not found.")
@@ -107,6 +129,8 @@ def main(state: Path, verb: str, *arguments: str) -> None:
             unit.enabled.unlink(missing_ok=True)
         elif verb == "restart" or "--now" in arguments or (verb == "boot" and unit.enabled.exists()):
             unit.start()
+        if verb == "show":
+            unit.show()
         if verb == "list":
             print(unit.name, unit.pid or 0)
 
