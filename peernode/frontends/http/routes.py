@@ -79,7 +79,7 @@ ROUTES = (
     HttpRoute("GET", "/modules/{name}", assets.script_module, assets.SCRIPT, needs=page_needs),
     HttpRoute("GET", "/v1/overview", cluster.overview, needs=STATUS),
     HttpRoute("GET", "/v1/overview/others", cluster.others, query=("ask",), needs=STATUS),
-    HttpRoute("GET", "/v1/overview/leaves", leaves.leaves, query=("prefix",), needs=STATUS),
+    HttpRoute("GET", "/v1/overview/leaves", leaves.leaves, query=("prefix", "search"), needs=STATUS),
     HttpRoute("GET", "/v1/overview/clients", clients.clients, needs=page_needs),
     HttpRoute(
         "GET",

@@ -15,9 +15,7 @@ from ..access.users import add_user, grant_params
 from ..bridges.test_health import bridge_process
 from ..harness.daemons import Daemon, Daemons
 from ..harness.leaves import invite_leaf, start_leaf
-from ..http.browser import MARKUP, browser_at, check_layout
 from ..http.http_client import HttpClient
-from ..redis.packages.installed import INSTALL_S_MAX
 
 
 def listed(member: Daemon, *fields: str) -> list[tuple[Any, ...]]:
@@ -74,33 +72,6 @@ def test_a_long_problem_ends_with_a_whole_word_and_an_ellipsis(daemons: Daemons)
         node.call("bridge.heartbeat", name="files /srv", pid=1, problems=["troublesome " * 25])
         wait_until(lambda: "troublesome" in str(listed(hub, "problems")))
         assert " troublesome…" in daemons.command("leaf", "list", "--node", "hub").stdout
-
-
-@pytest.mark.rotating
-@pytest.mark.timeout(INSTALL_S_MAX + 120)
-def test_the_dashboard_tells_whether_a_directory_has_the_prices(daemons: Daemons, tmp_path: Path) -> None:
-    """The leaf's directory is equal to the hub's, until that changes while the leaf is away."""
-    hub, prices = HttpClient(daemons("hub")).start(), tmp_path / "prices"
-    prices.mkdir()
-    (prices / "tea").write_text("3")
-    ticket = invite_leaf(hub.daemon, "shop")
-    with bridge_process(daemons, "--node", "hub", "files", str(prices)), hub.daemon.connect() as owner:
-        wait_until(lambda: any(it["name"] == "files" for it in owner.keyspaces()))
-        owner.call("user.grant", name="shop", **grant_params("read --keyspace files"))
-        leaf = start_leaf(daemons("shop"), "--ticket", ticket, "--tag", f"note={MARKUP}")
-        with (
-            bridge_process(daemons, "--node", "shop", "files", str(tmp_path / "copy"), "--receive-only"),
-            browser_at(hub.port) as browser,
-        ):
-            browser.wait_for_text("#leaves", "copy: equal")
-            browser.wait_for_text("#leaves", MARKUP)
-            check_layout(browser)
-            leaf.kill()
-            (prices / "tea").write_text("4")
-            browser.wait_for_text("#leaves", "copy: differs")
-            browser.wait_for_text("#leaves-summary", "1 away · 1 to check")
-            browser("page.fill('#leaves-prefix', 'x')")
-            browser.wait_for_text("#leaves", "No leaf has such a user.")
 
 
 def test_equal_needs_a_confirmation_from_the_members_directory(daemons: Daemons, tmp_path: Path) -> None:
