@@ -15,6 +15,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from ...bridges.child_command import check_command
 from ...bridges.main_loop import shortened
 from ...bridges.sql_sync import operator_commands
 from ...client import Client, PeernodeError, find_socket
@@ -24,7 +25,7 @@ from ...text.file_names import path_variable
 from ...text.url_passwords import URL_PASSWORD
 from .. import unit_files
 from ..formats.daemon_environment import variables_in_use
-from ..global_options import JSON, OUTPUT, InheritingCommand
+from ..global_options import JSON, OUTPUT, Duration, InheritingCommand
 from ..output import Output
 
 LONG_RUNNING_COMMANDS = {
@@ -45,6 +46,7 @@ Other parameters do not change the name of the unit, so a unit with new options 
 """
 LONG_RUNNING_SUBCOMMANDS = ("keep", "sync", "watch")
 LOCATION_PARAMETERS = ("path", "folder", "file", "database", "data_dir")
+MOUNT_TABLE = Path("/proc/self/mounts")
 LABEL_CHARS_MAX = 32
 UNIT_NAME = re.compile(r"\w[\w.-]{0,200}", re.ASCII)
 SAFE_WORD = re.compile(r"[\w@+=:,./-]+", re.ASCII)
@@ -66,20 +68,23 @@ SystemCallErrorNumber=EPERM
 SystemCallFilter=@system-service adjtimex clock_adjtime clock_adjtime64"""
 """The systemd settings for `peernode run`.
 
-The daemon reports readiness once it has joined the cluster, which may take any time. It is not restarted after
-invalid options (exit code 2) or a revocation (7), because those errors are permanent.
+The daemon reports readiness once it has joined the cluster, or after a few seconds of waiting for that. Recovering
+its database may take any time. It is not restarted after invalid options (exit code 2) or a revocation (7), because
+those errors are permanent.
 
 The restrictions hide no files, because the installation, the data and the socket may be anywhere. The daemon asks
 adjtimex(2) whether the clock is synchronized. Clients get no restrictions, because they run the user's programs.
 """
 CLIENT_SETTINGS = """\
 Type=exec
+NotifyAccess=main
 Restart=always
 KillMode=mixed"""
 """The systemd settings for client commands. SIGTERM goes only to peernode, which then stops its child process.
 
 The unit is only ordered after the daemon's. With `Requires=`, a restart of the daemon would end it, also the one that
-a command of `reply` has asked for.
+a command of `reply` has asked for. Its type is not `notify`, because a client of version 0.5 reports nothing, and
+because no boot should wait for a client.
 """
 STOP_MARGIN_S = 90
 """systemd's default time for stopping. A command gets it in addition to its --stop-timeout or --drain."""
@@ -104,7 +109,7 @@ WorkingDirectory=-{directory}
 RestartSec=2
 
 [Install]
-WantedBy=multi-user.target
+WantedBy={wanted_by}
 """
 
 
@@ -125,7 +130,16 @@ def checked_unit_name(context: click.Context, parameter: click.Parameter, name: 
     "--install",
     "installs",
     is_flag=True,
-    help="As root: save the unit, enable it and start it. A --ticket goes into a file that only root can read.",
+    help="As root: save the unit, enable it, and wait until its command runs or has failed. A --ticket goes into a "
+    "file that only root can read.",
+)
+@click.option(
+    "--wait",
+    "wait_ms",
+    type=Duration(),
+    default="1m",
+    metavar="T",
+    help="With --install: exit with 5 if the command is still waiting after this long. The unit keeps trying.",
 )
 @click.option(
     "--uninstall",
@@ -147,6 +161,7 @@ def service(
     context: click.Context,
     words: tuple[str, ...],
     installs: bool,
+    wait_ms: int,
     uninstalls: bool,
     name: str | None,
     output: str | None,
@@ -186,10 +201,13 @@ def service(
         variables=" ".join(quoted(f"{name}={value}") for name, value in unit_environment(parsed).items()),
         directory=working_directory(context),
         kind=kind,
+        wanted_by=" ".join(("multi-user.target", *mount_units(data_paths(parsed)))),
     )
     if installs:
+        check_command(list(parsed.params.get("command", ())))
         form.notice(f"installing and starting {name}; to see its log: journalctl -u {name}")
         unit_files.install(name, unit, ticket)
+        unit_files.start(name, wait_ms / 1000, form.notice)
     elif ticket is not None:
         form.notice(f"put PEERNODE_TICKET=... into {unit_files.ticket_file(name)}, readable only by root")
     if form.is_json:
@@ -248,6 +266,18 @@ def data_paths(parsed: click.Context) -> list[str]:
     return [location for location in locations if location.startswith("/")]
 
 
+def mount_units(paths: list[str]) -> list[str]:
+    """Return the units of the volumes that hold these paths. See "String Escaping" in systemd.unit(5).
+
+    systemd never retries a unit whose mount has failed at boot, so the mount must start it when it comes later.
+    """
+    table = MOUNT_TABLE.read_bytes().splitlines() if MOUNT_TABLE.exists() else []
+    points = {re.sub(rb"\\(\d{3})", lambda it: bytes([int(it[1], 8)]), line.split()[1]) for line in table}
+    used = (it for it in points - {b"/"} if any(Path(path).is_relative_to(os.fsdecode(it)) for path in paths))
+    escaped = (re.sub(rb"^\.|[^\w:./]", lambda it: b"\\x%02x" % it[0][0], point[1:]) for point in used)
+    return sorted(f"{name.decode().replace('/', '-')}.mount" for name in escaped)
+
+
 def given_ticket(parsed: click.Context, installs: bool) -> str | None:
     """Return the ticket from the command line or the environment. It must not get into the unit file."""
     source = parsed.get_parameter_source("ticket")
@@ -297,7 +327,7 @@ def client_settings(words: tuple[str, ...], options: dict[str, Any]) -> str:
     """Return the systemd settings for a client command.
 
     Exit code 2 (invalid usage) prevents a restart, except for commands that pass on the exit code of their child
-    process.
+    process. After an error that can pass, the command exits with another code; see cli/supervision.py.
     """
     settings = [CLIENT_SETTINGS]
     if words[0] == "lock" or (

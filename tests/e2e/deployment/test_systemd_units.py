@@ -262,10 +262,11 @@ TICKET = Ticket(bytes(8), bytes(16), bytes(32), ("127.0.0.1:7755",)).text()
 def units(tmp_path, monkeypatch):
     """Return the directory that `--install` uses. The only `systemctl` on the PATH logs its arguments to `calls`."""
     (directory := tmp_path / "units").mkdir()
-    (tmp_path / "systemctl").write_text(f'#!/bin/sh\necho "$@" >>{tmp_path}/calls\n')
+    (tmp_path / "systemctl").write_text(f'#!/bin/sh\necho "$@" >>{tmp_path}/calls\necho StatusText=running\n')
     (tmp_path / "systemctl").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(unit_files, "DIRECTORY", directory)
+    monkeypatch.setattr(unit_files, "SETTLE_S", 0)
     return directory
 
 
@@ -284,7 +285,7 @@ def test_install_keeps_the_ticket_private(units, monkeypatch, capsys, command, o
     text = unit.read_text()
     assert f"peernode {command} --json\n" in text and f"EnvironmentFile=-{private}\n" in text
     assert TICKET not in text
-    assert (units.parent / "calls").read_text() == f"enable {unit.name}\nrestart {unit.name}\n"
+    assert (units.parent / "calls").read_text().startswith(f"enable {unit.name}\nrestart {unit.name}\nshow ")
 
 
 @pytest.mark.fast
@@ -309,7 +310,7 @@ def test_install_replaces_only_its_own_units(units):
 def test_install_reports_a_unit_that_does_not_start(units, capsys):
     """`--install` fails with the reason that systemctl gives."""
     (units.parent / "systemctl").write_text(
-        '#!/bin/sh\n[ "$1" = enable ] || { echo Job failed. >&2; exit 1; }\n'
+        '#!/bin/sh\n[ "$1" != restart ] || { echo Job failed. >&2; exit 1; }\n'
     )
     assert run(["service", "--install", "run"]) == 1
     assert "systemctl restart failed: Job failed." in capsys.readouterr().err

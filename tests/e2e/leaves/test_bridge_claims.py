@@ -167,7 +167,7 @@ def test_a_leaf_remembers_stopped_bridges_until_they_are_dismissed(
     assert "SIGTERM" in row["problems"][0] and "this node is a leaf" in row["problems"][1]
 
     (units := tmp_path / "units").mkdir()
-    (tmp_path / "systemctl").write_text(f'#!/bin/sh\necho "$1" >>{tmp_path}/calls\n')
+    (tmp_path / "systemctl").write_text(f'#!/bin/sh\necho "$1" >>{tmp_path}/calls\necho StatusText=running\n')
     (tmp_path / "systemctl").chmod(0o755)
     with monkeypatch.context() as patch:
         patch.setenv("PATH", str(tmp_path))
@@ -178,7 +178,13 @@ def test_a_leaf_remembers_stopped_bridges_until_they_are_dismissed(
             0,
             3,
         ]
-    assert (tmp_path / "calls").read_text().split() == ["enable", "restart", "disable", "daemon-reload"]
+    assert [it for it in (tmp_path / "calls").read_text().split() if it != "show"] == [
+        "enable",
+        "restart",
+        "disable",
+        "reset-failed",
+        "daemon-reload",
+    ]
     assert list(units.iterdir()) == []
     assert fleet.command("shop", "health", "--seen").stderr.split("acknowledged: ")[1:] == [
         f"`sql keep {till}` has stopped\n"
