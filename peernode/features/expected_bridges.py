@@ -26,7 +26,7 @@ EXPECTED_BRIDGES_MAX = 2048
 """The bridges that a node remembers across restarts. Beyond that it forgets the oldest, and senders last."""
 CRASH_LOOP_FAILURES, CRASH_LOOP_APART_S, CRASH_LOOP_QUIET_S = 3, 300.0, 10.0
 """So many failures, at most so far apart, are a crash loop. It ends after twice their longest distance, or later."""
-VANISHED = "it was killed, or has not started since the node did"
+KILLED, NOT_BACK = "it was killed, or has crashed", "it has not started since the node did"
 BoundedText = Annotated[str, msgspec.Meta(max_length=BRIDGE_PROBLEM_CHARS_MAX)]
 
 
@@ -88,6 +88,13 @@ class ExpectedBridges:
                     data_dir.expected_bridges(), type=list[tuple[BridgeIdentity, Expectation]]
                 )
             )
+        self._not_back = set(self._expected)
+
+    def why_stopped(self, bridge: BridgeIdentity) -> str:
+        why = self._expected[bridge].why
+        if bridge in self._not_back:
+            return NOT_BACK + f"; before that, {why}" * bool(why)
+        return why or KILLED
 
     def stopped(self) -> dict[BridgeIdentity, str]:
         """Return the expected bridges that are not connected, each with why it has exited, or with ""."""
@@ -104,7 +111,7 @@ class ExpectedBridges:
         for bridge, expectation in self._expected.items():
             failures = self._failures.get(bridge)
             if bridge in stopped and not expectation.is_excused:
-                failing[bridge] = expectation.why or VANISHED
+                failing[bridge] = self.why_stopped(bridge)
             elif (
                 failures
                 and bridge not in stopped
@@ -120,6 +127,7 @@ class ExpectedBridges:
         """Expect a connected bridge. A new one replaces the stopped ones in its place, any other the failed."""
         bridge, has_started, before = connection.identity, connection.has_started, self.running.get(sink)
         self.running[sink] = connection
+        self._not_back.discard(bridge)
         is_known = self.has_ever_started(bridge)
         # Keeping the reason until the bridge works saves a crash loop two writes to the disk in each round.
         why = self._failures[bridge][-1][1] if bridge in self._failures and not has_started else ""
@@ -160,7 +168,7 @@ class ExpectedBridges:
 
     def _note_close(self, sink: NotificationSink) -> None:
         if (connection := self.running.pop(sink, None)) is not None:
-            self._note_failure(connection.identity, VANISHED)
+            self._note_failure(connection.identity, KILLED)
 
     def _note_failure(self, bridge: BridgeIdentity, why: str) -> None:
         if bridge in self._expected:

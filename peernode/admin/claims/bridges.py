@@ -19,7 +19,6 @@ from ...api.subscriptions import NotificationSink
 from ...features.access.redaction import visible_finding
 from ...features.expected_bridges import (
     EXPECTED_BRIDGES,
-    VANISHED,
     BoundedText,
     BridgeConnection,
     BridgeIdentity,
@@ -148,9 +147,11 @@ async def ask_bridges(
     finally:
         questions.askers -= 1
     reasons = [bridge_prefix(bridge.command) + text for bridge, text in holders().items()]
-    for bridge, why in stopped().items():
+    for bridge in stopped():
         loss = MAY_HOLD_CHANGES.format(keyspace=bridge.keyspace) * bridge.sends
-        text = HAS_STOPPED.format(why=why or VANISHED if stopper else "see: peernode health", loss=loss)
+        text = HAS_STOPPED.format(
+            why=expected.why_stopped(bridge) if stopper else "see: peernode health", loss=loss
+        )
         finding = bridge_problem(bridge.command, text)  # the reason may name a key
         reasons.append((visible_finding(stopper.login, finding) if stopper else finding)["text"])
     warnings: list[str] = []

@@ -192,7 +192,7 @@ def check_certificate(api: Api) -> Iterator[NodeFinding]:
 
 
 def check_bridges(api: Api) -> Iterator[NodeFinding]:
-    findings = [*stopped_bridge_problems(api), *bridge_problems(api)]
+    findings = [*bridge_problems(api), *stopped_bridge_problems(api)]
     yield from findings[:BRIDGE_PROBLEMS_SHOWN_MAX]
     if (more := len(findings) - BRIDGE_PROBLEMS_SHOWN_MAX) > 0:
         text = (

@@ -34,6 +34,7 @@ def bridges(nodes, tmp_path):
     for name in NODES:  # the previous test may have ended with a partition or a restart
         with nodes.connect(name) as node:
             wait_for_value(partial(states, node), dict.fromkeys(NODES, "alive"))
+            node.call("store.seen")  # dismisses the bridges that the previous test has killed
     with closing(Bridges(nodes, tmp_path)) as made:
         yield made
 
@@ -56,6 +57,8 @@ def sender_node(request, bridges):
             owner.create_keyspace(bridges.keyspace, "lww")
         invite_leaf(hub, leaf.name, f"write {bridges.keyspace}")
         values_of(leaf, bridges.keyspace)
+        with leaf.connect() as site:
+            site.call("store.seen")
         await_in_sync(leaf)
         bridges.site = leaf.name
 

@@ -42,7 +42,8 @@ def web(daemons):
 @pytest.fixture
 def node(web):
     with web.daemon.connect() as client:
-        wait_until(lambda: client.health()["healthy"])
+        # The previous test has killed its bridges.
+        wait_until(lambda: client.call("store.seen") and client.health()["healthy"])
         yield client
 
 
@@ -108,4 +109,4 @@ def test_reported_problems_are_bounded_and_end_with_the_connection(daemons, node
         assert len(first) < BRIDGE_PROBLEM_CHARS_MAX + 30
         assert len(reasons) <= BRIDGE_PROBLEMS_SHOWN_MAX + 1 and "more problems" in last
         assert {len(it["problems"]) for it in read_reports(node, "keep")} == {BRIDGE_PROBLEMS_MAX}
-    wait_until(lambda: node.health()["healthy"])
+    wait_until(lambda: all("has stopped" in it for it in node.health()["reasons"]))
