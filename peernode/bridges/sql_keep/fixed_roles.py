@@ -104,6 +104,7 @@ def opened_copy(path: Path, *, may_discard: bool) -> Iterator[SqliteFile]:
 
 def await_store(bridge: Bridge) -> PageStore | None:
     """Wait until the keyspace exists, because its policy tells how it is written. Return None if stopped first."""
+    warning_s = time.monotonic() + BEHIND_WARNING_S
     while not bridge.is_stopped:
         if Path(bridge.location).is_dir():  # it was late, so it was taken for a file
             raise invalid_error(f"{bridge.location} has become a directory", "start this command again")
@@ -111,6 +112,7 @@ def await_store(bridge: Bridge) -> PageStore | None:
             if bridge.node.keyspace(bridge.keyspace)["defined"]:
                 store = open_page_store(bridge.node, bridge.keyspace)
                 bridge.has_keyspace("lww" if store.has_sender else "coordinated")
+                bridge.warn("keyspace", "")
                 return store
             bridge.log_state(
                 f"waiting for a writer to create the keyspace {bridge.keyspace!r}; "
@@ -118,6 +120,11 @@ def await_store(bridge: Bridge) -> PageStore | None:
                 + f"; to use that name as a pattern, create the directory {bridge.location} and restart"
                 * bridge.keyspace.endswith("*")
             )
+            if time.monotonic() > warning_s:
+                problem = (
+                    f"the keyspace {bridge.keyspace!r} does not exist; check --keyspace, or start its writer"
+                )
+                bridge.warn("keyspace", problem + ", or create the directory" * bridge.keyspace.endswith("*"))
             bridge.report(lambda: {"role": RECEIVES, "pages": 0, "total": None, "at_ms": None})
         bridge.wait(CHECK_INTERVAL_S)
     return None
@@ -264,9 +271,9 @@ class SendingLoop:
     def _note_progress(self, awaited: str | Obstacle) -> None:
         name, now_s = self._file.path.name, time.monotonic()
         is_empty = self._file.obstacle is None and not self._file.has_data
-        if not awaited or is_empty:
+        if not awaited:
             self._current_s = now_s
-        remedy = "see `peernode sync status`"
+        remedy = "check the path, and start the application" if is_empty else "see `peernode sync status`"
         if isinstance(awaited, Obstacle):
             remedy, awaited = awaited.remedy(name), awaited.awaited(name)
         if not awaited:

@@ -22,6 +22,7 @@ from ...bridges.sql_keep.sender_state import SenderFiles
 from ...bridges.sql_keep.standby import sidecar_path
 from ...bridges.sql_keep.transfer import show_progress
 from ...bridges.sql_keep.verify import differences
+from ...bridges.state_reporter import is_service
 from ...client import Client, NoDaemon, NotAllowed
 from ...limits import FILE_HISTORY_DEFAULT_S
 from ...text.progress import ProgressBar, progress_text
@@ -113,8 +114,11 @@ def keep(
     peernode sql keep shop17.db -k till/shop17 --receive-only
     peernode sql keep /srv/tills -k 'till/*' --receive-only
     """
-    if (is_collector := file.is_dir()) and not (receive_only and keyspace and keyspace.endswith("*")):
-        raise click.UsageError(f"{file} is a directory, which needs --receive-only and -k 'PREFIX*'")
+    is_collector = file.is_dir()
+    is_misplaced = is_collector and not (receive_only and keyspace and keyspace.endswith("*"))
+    misplaced = click.UsageError(f"{file} is a directory, which needs --receive-only and -k 'PREFIX*'")
+    if is_misplaced and not is_service():  # nobody sees the error of a service, so that tells the daemon
+        raise misplaced
     if send_only and receive_only:
         raise click.UsageError("--send-only and --receive-only exclude each other")
     if (send_only or receive_only) and (command or ttl is not None):
@@ -145,6 +149,8 @@ def keep(
             role=role,
         )
         with bridge:
+            if is_misplaced:
+                raise misplaced
             if send_only:
                 return send(bridge, bar, may_take_over=take_over)
             if is_collector:
