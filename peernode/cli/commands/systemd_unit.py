@@ -217,11 +217,12 @@ def service(
 
 
 def uninstall(name: str, parsed: click.Context, form: Output) -> None:
-    """Remove a unit. If it has run a bridge, tell the daemon not to expect that any more."""
+    """Remove a unit. If it has run a bridge or a responder, tell the daemon not to expect that any more."""
     unit_files.uninstall(name)
     options = parsed.params
-    if parsed.info_name in ("files", "sql"):
-        place = operator_commands.location_of(str(next(filter(None, map(options.get, LOCATION_PARAMETERS)))))
+    if parsed.info_name in ("files", "sql", "reply"):
+        location = next(filter(None, map(options.get, LOCATION_PARAMETERS)), None)
+        place = options["topic"] if location is None else operator_commands.location_of(str(location))
         try:
             with Client(
                 find_socket(options["socket"], node=options["node"], cluster=options["cluster"])
