@@ -77,6 +77,7 @@ class SubscriberReply(msgspec.Struct, frozen=True):
     data: bytes | None
     error: str
     stderr: str = ""
+    stdout: bytes = b""
 
 
 class CollectedReplies(Outcome, frozen=True):
@@ -94,6 +95,8 @@ class Verdict(Enum):
     FAILED = "failed"
     NO_RESPONDER = "no_responder"
     TOO_OLD = "too_old"
+    NOT_SELECTED = "not_selected"
+    """The member turned out to lack a tag of the selection, and has got no permit."""
     NOT_DELIVERED = "not_delivered"
     """The member has got no permit, so the request has not run there and never will."""
     NO_ANSWER = "no_answer"
@@ -112,6 +115,10 @@ class MemberResult(msgspec.Struct, frozen=True):
     is_truncated: bool = False
     is_skipped: bool = False
     """Whether the member has not run the request for a reason that lets the next batch start."""
+    is_unchecked: bool = False
+    """Whether the member got its permit without confirming the tags of the selection, as one of 0.5 does."""
+    busy_ms: int = 0
+    """For how long a responder that has not taken the request has been busy."""
 
 
 class MemberResults(Outcome, frozen=True):

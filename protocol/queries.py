@@ -334,6 +334,15 @@ class NodeQueries:
             return False
         return may_read_referrer(self._components.store, ranges, keyspace, referrer)
 
+    def leaf_summary(self, link: LinkId) -> bytes:
+        """Return the latest summary of a connected leaf, which may be from an earlier link, or b""."""
+        session = self._components.gateway.sessions.get(link)
+        return (
+            b""
+            if session is None or session.presence is None
+            else session.summary or session.presence.summary
+        )
+
     def known_leaves(self, now: Instant) -> list[KnownLeaf]:
         return self._components.presences.known_leaves(now)
 
@@ -478,6 +487,15 @@ class NodeQueries:
     def replay_buffer(self) -> ReplayBuffer:
         """The buffer of recent events, which subscribers read through cursors."""
         return self._components.events.replay_buffer
+
+    def missed_requests(self, now_s: float) -> Iterable[tuple[str, float]]:
+        """Return, for each busy responder that has missed a request, its topic and since when it has been busy."""
+        return self._components.deliveries.busy_responders.missed(now_s)
+
+    @property
+    def awaits_cluster(self) -> bool:
+        """Whether this node has other members, and has synced from none since its start or its last suspend."""
+        return self._components.completeness.awaits_peer
 
     def claim_of(self, request: BufferedEvent, responder: EventCursor) -> Claim | None:
         """Return the claim under which a responder asks for a request's permit, or None if it has none."""

@@ -10,6 +10,7 @@ from functools import partial
 from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.features.events.request_reply import EndRequest, PublishRequest, check_event
 from peernode.protocol.limits import SELECTED_MEMBERS_MAX
+from peernode.protocol.membership.table import MemberState
 from peernode.protocol.outcomes import CollectedReplies
 from peernode.protocol.types import NodeId, node_text
 
@@ -29,6 +30,12 @@ NO_MATCH = RequestError(
     "not_found",
     "the selection matches no member, and no leaf that may read the topic",
     "to list them, run `peernode members` and `peernode leaf list`",
+)
+NOT_HEARD = RequestError(
+    "unavailable",
+    "this node has not heard from the other members since it started, so it cannot know which ones to select",
+    "try again when `peernode members` shows one alive, or use --to; for one that is gone: peernode forget NAME",
+    retryable=True,
 )
 
 
@@ -72,6 +79,7 @@ def request_plain(
         response: EventRequestResponse = {"replies": [reply_view(api, reply) for reply in outcome.replies]}
         if not is_internal:
             response["stderr"] = [reply.stderr for reply in outcome.replies]
+            response["stdout"] = [reply.stdout for reply in outcome.replies]
             response["silent"] = sorted(names[node] for node in outcome.silent)
         respond(response)
 
@@ -87,10 +95,12 @@ def request_plain(
 def request_selected(
     api: Api, params: EventRequest, respond: Responder[EventRequestResponse], sink: NotificationSink
 ) -> None:
-    members = select_members(api, params)
-    if isinstance(members, RequestError):
-        respond(members)
+    selection = select_members(api, params)
+    if isinstance(selection, RequestError):
+        respond(selection)
         return
+    members, unasked = selection
+    notes: EventRequestResponse = {"unasked": unasked} if unasked else {}
     results: dict[str, ResultView] = {}
     subscription = sink.subscribe() if params.stream else None
     if isinstance(subscription, RequestError):
@@ -103,12 +113,12 @@ def request_selected(
             return
         results[result["id"]] = result
         if len(results) == len(members):
-            respond({"results": [results[node_text(member.node)] for member in members]})
+            respond({"results": [results[node_text(member.node)] for member in members], **notes})
 
     if subscription is not None:
-        respond({"subscription": subscription.id, "members": [member.name for member in members]})
+        respond({"subscription": subscription.id, "members": [member.name for member in members], **notes})
     log_request(api, sink, decode_topic(params.topic), ",".join(member.name for member in members))
-    StagedRequest(api, params, members, sink, report).start()
+    StagedRequest(api, params, members, sink, report, partial(all_candidates, api)).start()
 
 
 # Selection
@@ -120,10 +130,11 @@ def candidates(api: Api) -> list[Candidate]:
     This node comes last, because the request may restart it.
     """
     roster = api.node.attendance(api.now()).items()
-    members = {node: Candidate(it.entry.name, node, dict(it.entry.tags)) for node, it in roster}
+    members = {node: Candidate(it.entry.name, node, dict(it.entry.tags), is_away=True) for node, it in roster}
     for node, member in api.node.members.items():
         if api.node.may_serve(member):
-            members[node] = Candidate(member.record.name, node, dict(member.record.tags))
+            is_away = member.state is not MemberState.ALIVE
+            members[node] = Candidate(member.record.name, node, dict(member.record.tags), is_away=is_away)
     own = Candidate(api.node.config.name, api.node.node_id, dict(api.node.record.tags))
     members.pop(own.node, None)
     return [*sorted(members.values()), own]
@@ -137,14 +148,22 @@ def leaf_candidates(api: Api, members: list[Candidate]) -> list[Candidate]:
     """
     names, ids = {member.name for member in members}, {member.node for member in members}
     return sorted(
-        Candidate(f"leaf:{user}" if user in names else user, leaf, tags, is_leaf=True)
-        for user, leaf, tags in enrolled_leaves(api)
-        if leaf not in ids
+        Candidate(f"leaf:{user}" if user in names else user, leaf.client, tags, True, not leaf.is_connected)
+        for leaf, user, tags in enrolled_leaves(api)
+        if leaf.client not in ids
     )
 
 
-def select_members(api: Api, params: EventRequest) -> list[Candidate] | RequestError:
-    """Return the members that a request selects, in the order in which batches take them."""
+def all_candidates(api: Api) -> list[Candidate]:
+    members = candidates(api)
+    return leaf_candidates(api, members) + members
+
+
+def select_members(api: Api, params: EventRequest) -> tuple[list[Candidate], list[str]] | RequestError:
+    """Return the members that a request selects, in the order in which batches take them.
+
+    The second list names the absent members that it leaves out by tags that may have changed since.
+    """
     if sum((params.to is not None, params.tags is not None, params.all, params.want is not None)) > 1:
         return RequestError("invalid", "a request takes only one of `to`, `tags`, `all` and `want`")
     if params.tags == {} or len(params.to or ()) > SELECTED_MEMBERS_MAX:
@@ -152,17 +171,20 @@ def select_members(api: Api, params: EventRequest) -> list[Candidate] | RequestE
     members, topic = candidates(api), decode_topic(params.topic)
     leaves = leaf_candidates(api, members)
     if params.to is not None:
-        return select_by_name(api, params.to, topic, members, leaves)
+        named = select_by_name(api, params.to, topic, members, leaves)
+        return named if isinstance(named, RequestError) else (named, [])
+    if api.node.awaits_cluster:
+        return NOT_HEARD
     # Leaves come first, because a request that restarts a member cuts off its leaves.
     members = [leaf for leaf in leaves if may_receive(api, leaf.node, topic)] + members
-    if params.tags is not None:
-        members = [member for member in members if params.tags.items() <= member.tags.items()]
+    unasked = [it.name for it in members if it.is_away and not it.may_have(params.tags or {})]
+    members = [member for member in members if member.may_have(params.tags or {})]
     if not members:
         return NO_MATCH
     if len(members) > SELECTED_MEMBERS_MAX:
         text = f"the request selects {len(members)} members; the limit is {SELECTED_MEMBERS_MAX}"
         return RequestError("too_large", text, "select fewer members at a time, by their tags")
-    return members
+    return members, unasked
 
 
 def select_by_name(

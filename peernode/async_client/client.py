@@ -20,6 +20,7 @@ from ..client.answers import (
     Conflicts,
     Item,
     MemberResult,
+    MemberResults,
     NearStats,
     Place,
     ServiceInstance,
@@ -314,7 +315,7 @@ class AsyncClient(DataCalls, ClusterCalls, AsyncCaller):
         batch: int | None = None,
         skip_away: bool = False,
         on_result: Callable[[MemberResult], object] = requests.no_result,
-    ) -> list[MemberResult]:
+    ) -> MemberResults:
         """Send a request to the members that are named in `to`, that have all `tags`, or to `all`.
 
         Returns a result for each selected member, even one that is stopped or dead. With `batch`, that many members

@@ -169,21 +169,23 @@ class Reply(NamedTuple):
 class Replies(list[Reply]):
     """The replies to a request. `silent` names the members that have not finished replying, even stopped ones.
 
-    `stderr` has, for each reply, the end of the error output of a failed command.
+    `stderr` has, for each reply, the end of the error output of a failed command, and `stdout` its output.
     """
 
     def __init__(self, response: dict[str, Any]) -> None:
         super().__init__(Reply(**reply) for reply in response["replies"])
         self.silent: list[str] = response.get("silent", [])
         self.stderr: list[str] = response.get("stderr", [""] * len(self))
+        self.stdout: list[bytes] = response.get("stdout", [b""] * len(self))
 
 
 class MemberResult(NamedTuple):
     """What has become of a request on one selected member.
 
-    `status` is "ok", "failed", "no_responder", "too_old", "not_delivered" (it has not run and never will) or
-    "no_answer" (it may still be running). Only "ok" has `data`, which is `truncated` if it exceeds the member's share
-    of the size limit for all results.
+    `status` is "ok", "failed", "no_responder", "too_old", "not_selected" (it turned out to lack a tag),
+    "not_delivered" (it has not run and never will) or "no_answer" (it may still be running). The output is in `data`
+    for "ok", and in `stdout` for "failed". It is `truncated` if it exceeds the member's share of the size limit for
+    all results. `unchecked` means that the member is too old to confirm the tags by which it was selected.
     """
 
     member: str
@@ -194,6 +196,16 @@ class MemberResult(NamedTuple):
     error: str | None = None
     exit_code: int | None = None
     stderr: str | None = None
+    stdout: bytes | None = None
+    unchecked: bool | None = None
+
+
+class MemberResults(list[MemberResult]):
+    """The result of each selected member. `unasked` names absent ones that lacked the tags when last heard."""
+
+    def __init__(self, results: list[MemberResult], unasked: list[str]) -> None:
+        super().__init__(results)
+        self.unasked = unasked
 
 
 class Notice(NamedTuple):

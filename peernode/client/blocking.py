@@ -17,6 +17,7 @@ from .answers import (
     Conflicts,
     Item,
     MemberResult,
+    MemberResults,
     NearStats,
     Notice,
     Place,
@@ -321,7 +322,7 @@ class Client(DataCalls, ClusterCalls, BlockingCaller):
         batch: int | None = None,
         skip_away: bool = False,
         on_result: Callable[[MemberResult], object] = requests.no_result,
-    ) -> list[MemberResult]:
+    ) -> MemberResults:
         """Send a request to the members that are named in `to`, that have all `tags`, or to `all`.
 
         Returns a result for each selected member, even one that is stopped or dead. With `batch`, that many members

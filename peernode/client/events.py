@@ -41,6 +41,7 @@ class Events(SubscriptionFeed[Event]):
     ) -> None:
         """Reply to `request` with `data`, or with an `error` message and a failed command's `exit_code` and `stderr`.
 
+        With an `error`, `data` is the failed command's output.
         If the daemon is restarting, this waits for it. If it does not return in time, the reply is dropped.
         """
         call = self._responder.reply(request, data, error, exit_code, stderr)

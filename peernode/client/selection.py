@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from .answers import MemberResult, Notice
+from .answers import MemberResult, MemberResults, Notice
 from .calls.requests import TIMEOUT_S, Bytes, RpcRequest, milliseconds
 from .errors import NoDaemon, PeernodeError, TimedOut
 
@@ -41,19 +41,21 @@ class SelectionState:
         self._params = {"topic": topic, "data": data, "timeout_ms": milliseconds(timeout_s), **selection}
         self.wait_s = timeout_s + TIMEOUT_S
         self.remaining: list[str] = []
+        self._unasked: list[str] = []
         self._positions: dict[str, int] = {}
         self._results: list[MemberResult] = []
 
     @property
-    def results(self) -> list[MemberResult]:
+    def results(self) -> MemberResults:
         """The results in the order of the selection."""
-        return sorted(self._results, key=lambda result: self._positions[result.member])
+        ordered = sorted(self._results, key=lambda result: self._positions[result.member])
+        return MemberResults(ordered, self._unasked)
 
     def request(self) -> RpcRequest[dict[str, Any]]:
         return RpcRequest("event.request", self._params | {"stream": True})
 
     def on_subscribed(self, response: dict[str, Any]) -> None:
-        self.remaining = response["members"]
+        self.remaining, self._unasked = response["members"], response.get("unasked", [])
         self._positions = {name: position for position, name in enumerate(self.remaining)}
 
     def on_notification(self, notice: Notice) -> MemberResult:

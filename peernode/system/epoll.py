@@ -57,6 +57,13 @@ def has_hung_up(fd: int) -> bool:
     return any(events & HANG_UP for _, events in poll.poll(0))
 
 
+def has_stopped_sending(fd: int) -> bool:
+    """Return whether the peer has closed at least its sending side, even if unread data precedes that."""
+    poll = select.poll()
+    poll.register(fd, READ_HANG_UP)
+    return bool(poll.poll(0))
+
+
 def _to_selector_events(events: int) -> int:
     return (events & READ and selectors.EVENT_READ) | (events & WRITE and selectors.EVENT_WRITE)
 

@@ -101,6 +101,11 @@ class CompletenessTracker(Component):
         return self._has_slept and self._is_starting
 
     @property
+    def awaits_peer(self) -> bool:
+        """Whether the store has other holders, and has synced from none since the start or the last suspend."""
+        return (self._has_started_alone or self._has_slept) and not self._cluster.is_only_holder()
+
+    @property
     def awaits_refetch(self) -> bool:
         """Whether rows are gone from the disk without a trace of their keys, and a peer may yet supply them."""
         return self._divergence.is_suspect and bool(self._links)

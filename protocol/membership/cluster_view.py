@@ -238,6 +238,13 @@ class ClusterView:
         """Return whether the cluster is too large for a full mesh, so that broadcasts must be relayed."""
         return self._membership.dialer.overlay.needs_relay()
 
+    def own_tags(self) -> dict[str, str]:
+        return dict(self._membership.record.tags)
+
+    def resumed_s(self) -> float:
+        """Return when this process has last continued after a pause or a stall."""
+        return self._membership.dialer.throttle.overloaded_s
+
     def own_addresses(self) -> list[str]:
         """Return this node's advertised address and its aliases, for a ticket."""
         return public_first(self._membership.record.address, *self._membership.record.aliases)

@@ -13,10 +13,11 @@ import click
 from ...bridges.child_command import run_capturing
 from ...bridges.responder_presence import expected_responder
 from ...client import Client
-from ...client.answers import Event, MemberResult, Replies, Reply
+from ...client.answers import Event, MemberResult, MemberResults, Replies, Reply
 from ...client.errors import NotFound, PeernodeError
 from ...client.events import Events
 from ...client.limits import VALUE_BYTES_MAX
+from ...text.cut_output import CUT_MARK, cut_output, is_cut
 from ...text.json_bytes import jsonable
 from .. import argument_parsers
 from ..global_options import Context, Duration, client_command
@@ -100,9 +101,10 @@ def request(
     successful reply, or fewer than --want.
 
     With --to, --tag or --all, only the selected members run the request. The command prints a line for each of them,
-    even if it is stopped or dead. The line shows the member's output, or one of `failed`, `no responder`, `too old`,
-    `not delivered` (the request has not run and never will) and `no answer` (it may still be running). --timeout
-    applies to each batch. The exit code is 8 unless all selected members succeed.
+    even if it is stopped or dead. The line shows the member's output, or one of `ok` (it has printed nothing),
+    `failed`, `no responder`, `too old`, `not selected` (it turned out to lack a tag), `not delivered` (the request
+    has not run and never will) and `no answer` (it may still be running). --timeout applies to each batch. The exit
+    code is 8 unless all selected members succeed.
 
     \b
     peernode request uptime
@@ -129,7 +131,7 @@ def request(
             show_result(context.output, result)
 
         try:
-            results = node.request_members(
+            results = final = node.request_members(
                 topic,
                 content,
                 to=to or None,
@@ -147,23 +149,32 @@ def request(
         finally:
             if results and context.output.form == "json":
                 context.output.document(list(map(as_json, results)))
-    counts = Counter(result.status for result in results)
-    if counts["ok"] < len(results) and not context.output.is_json:
-        context.output.notice(
-            ", ".join(f"{count} {status.replace('_', ' ')}" for status, count in counts.items())
+    return report_totals(context.output, final)
+
+
+def report_totals(output: Output, results: MemberResults) -> int:
+    """Print what the lines of a request with a selection do not show, and return the exit code."""
+    if results.unasked:
+        output.notice(
+            f"not asked, because they are away and last had other tags: {', '.join(results.unasked)}"
         )
-    return 0 if counts["ok"] == len(results) else EXIT_DEGRADED
+    if unchecked := [result.member for result in results if result.unchecked]:
+        output.notice(f"selected by their last known tags, which 0.5 cannot confirm: {', '.join(unchecked)}")
+    counts = Counter(result.status for result in results)
+    if counts["ok"] < len(results) and not output.is_json:
+        output.notice(", ".join(f"{count} {status.replace('_', ' ')}" for status, count in counts.items()))
+    return 0 if 0 < counts["ok"] == len(results) - counts["not_selected"] else EXIT_DEGRADED
 
 
 def report_replies(output: Output, topic: str, replies: Replies, want: int | None) -> None:
     """Print the replies to a plain request. Raises `PeernodeError` if too few are successful."""
     if output.is_json:
-        output.document(list(map(as_json, replies)))
+        output.document([reply_json(*it) for it in zip(replies, replies.stdout, strict=True)])
     else:
-        for reply, stderr in zip(replies, replies.stderr, strict=True):
-            failure = f"failed: {one_line(reply.error or '')}\n{stderr}".rstrip()
+        for reply, stdout, stderr in zip(replies, replies.stdout, replies.stderr, strict=True):
+            failure = failure_text("failed", reply.error, as_text(stdout), stderr)
             print_lines(
-                reply.origin, failure if reply.data is None else reply.data.decode(errors="backslashreplace")
+                reply.origin, failure if reply.data is None else success_text(output, as_text(reply.data))
             )
     successes = sum(reply.data is not None for reply in replies)
     is_enough = successes >= (want or 1)
@@ -184,13 +195,24 @@ def show_result(output: Output, result: MemberResult) -> None:
     elif output.form == "json":
         return
     elif result.data is not None:
-        text = result.data.decode(errors="backslashreplace")
-        print_lines(result.member, text + "\n(truncated)" * bool(result.truncated))
+        print_lines(result.member, success_text(output, as_text(result.data, is_truncated=result.truncated)))
     else:
-        reason = f": {one_line(result.error)}" if result.error else ""
-        print_lines(
-            result.member, f"{result.status.replace('_', ' ')}{reason}\n{result.stderr or ''}".rstrip()
-        )
+        stdout = as_text(result.stdout or b"", is_truncated=result.truncated)
+        print_lines(result.member, failure_text(result.status, result.error, stdout, result.stderr or ""))
+
+
+def as_text(data: bytes, *, is_truncated: bool | None = False) -> str:
+    marked = data.removesuffix(CUT_MARK) + CUT_MARK if is_truncated else data
+    return marked.decode(errors="backslashreplace")
+
+
+def success_text(output: Output, text: str) -> str:
+    return text if text or output.form == "raw" else "ok"
+
+
+def failure_text(status: str, error: str | None, stdout: str, stderr: str) -> str:
+    heading = status.replace("_", " ") + (f": {one_line(error)}" if error else "")
+    return "\n".join(filter(None, (heading, stdout.rstrip(), stderr.rstrip())))
 
 
 def print_lines(member: str, text: str) -> None:
@@ -198,9 +220,15 @@ def print_lines(member: str, text: str) -> None:
     print("\n".join(f"{one_line(member)}  {printable_line(line)}" for line in text.split("\n")), flush=True)
 
 
-def as_json(reply: Reply | MemberResult) -> object:
+def as_json(reply: Reply | MemberResult, **more: object) -> object:
     """Return the fields of a reply or result for JSON output, omitting those that are None."""
-    return jsonable({name: value for name, value in reply._asdict().items() if value is not None})
+    return jsonable({name: value for name, value in (reply._asdict() | more).items() if value is not None})
+
+
+def reply_json(reply: Reply, stdout: bytes) -> object:
+    return as_json(
+        reply, stdout=stdout or None, truncated=is_cut(reply.data or stdout, VALUE_BYTES_MAX) or None
+    )
 
 
 @client_command("reply")
@@ -221,11 +249,13 @@ def reply(
 
     CMD runs for each `peernode request` to TOPIC, unless that request has already ended. TOPIC can be a pattern. CMD
     receives the request data on standard input, and the same environment variables as with `subscribe`, such as
-    PEERNODE_EVENT_TOPIC. One trailing newline is removed from its output. If CMD fails, the requester receives its
-    exit code and the end of its error output. If CMD restarts the daemon, the reply is sent after the restart.
+    PEERNODE_EVENT_TOPIC. One trailing newline is removed from its output. An output above 256 KiB is cut. If CMD
+    fails, the requester also receives its exit code and the end of its error output. If CMD restarts the daemon, the
+    reply is sent after the restart.
 
     \b
     peernode reply uptime -- uptime -p
+    peernode reply run --kill-after 10m -- sh
     """
     if kill_after_ms == 0:
         raise click.UsageError(
@@ -258,18 +288,17 @@ def run_and_reply(
     except PeernodeError as failure:
         requests.reply(event, error=failure.message)
         raise
-    data = result.stdout.removesuffix(b"\n")
-    if not (result.exit_code or result.is_overdue) and len(data) <= VALUE_BYTES_MAX:
+    data = cut_output(result.stdout.removesuffix(b"\n"), VALUE_BYTES_MAX)
+    if not (result.exit_code or result.is_overdue):
         requests.reply(event, data)
         return
     error = f"exit {result.exit_code}"
     if result.is_overdue:
-        error = f"{'still running' if result.exit_code is None else 'killed'} after {kill_after_s:g} s (--kill-after)"
-    elif not result.exit_code:
-        error += f", but the output exceeds the limit of {VALUE_BYTES_MAX} bytes"
+        fate = "still running" if result.exit_code is None else "killed"
+        error = f"{fate} after {kill_after_s:g} s (--kill-after)"
     output.notice(f"{command[0]} failed for {event.topic}: {error}")
     stderr = result.stderr.decode(errors="backslashreplace").rstrip()
-    requests.reply(event, error=error, exit_code=result.exit_code or None, stderr=stderr)
+    requests.reply(event, data, error=error, exit_code=result.exit_code or None, stderr=stderr)
 
 
 COMMANDS = {"request": request, "reply": reply}

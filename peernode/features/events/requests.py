@@ -16,7 +16,7 @@ from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.features.events.deliveries import SendClaim
 from peernode.protocol.features.events.messages import Answer, PermitRequest
 from peernode.protocol.features.events.request_reply import EndRequest
-from peernode.protocol.features.events.selected import RequestMembers, share_bytes
+from peernode.protocol.features.events.selected import RequestMembers, not_selected, share_bytes
 from peernode.protocol.limits import (
     CLOSE_TEXT_CHARS_MAX,
     ERROR_OUTPUT_CHARS_MAX,
@@ -36,6 +36,8 @@ from ...api.call_shares import CALL_SHARES, REPLY_BYTES
 from ...api.display_names import name_of
 from ...api.rpc_types import EmptyResponse, Responder
 from ...api.subscriptions import NotificationSink
+from ...text.cut_output import is_cut, without_partial_character
+from .health import minute_text
 from .methods import ClaimParams, EventRequest, decode_topic, parse_claim
 
 NOT_REACHED = "an earlier batch did not succeed"
@@ -49,7 +51,7 @@ class EventPermit(ClaimParams, frozen=True):
 
 
 class EventAnswer(ClaimParams, frozen=True):
-    """Parameters of `event.answer`. A failure has `error` instead of `data`, with `exit_code` and `stderr`."""
+    """Parameters of `event.answer`. A failure has `error`, `exit_code` and `stderr`, and its output in `data`."""
 
     data: bytes = b""
     error: str | None = None
@@ -72,29 +74,38 @@ class ResultView(TypedDict):
     error: NotRequired[str]
     exit_code: NotRequired[int]
     stderr: NotRequired[str]
+    stdout: NotRequired[bytes]
+    unchecked: NotRequired[bool]
 
 
 class EventRequestResponse(TypedDict, total=False):
     """Response to `event.request`.
 
-    A request without a selection gets the first three fields. `stderr` has one item for each item of `replies`.
+    A request without a selection gets the first four fields. `stderr` and `stdout` have what each of `replies` has
+    printed if it has failed. `unasked` names the absent members that lacked the tags when they were last heard.
     """
 
     replies: list[ReplyView]
     stderr: list[str]
+    stdout: list[bytes]
     silent: list[str]
     results: list[ResultView]
     subscription: int
     members: list[str]
+    unasked: list[str]
 
 
 class Candidate(NamedTuple):
-    """A member or a leaf that a request can select."""
+    """A member or a leaf that a request can select. `tags` is None if they are unknown."""
 
     name: str
     node: NodeId
-    tags: Mapping[str, str]
+    tags: Mapping[str, str] | None
     is_leaf: bool = False
+    is_away: bool = False
+
+    def may_have(self, tags: Mapping[str, str]) -> bool:
+        return self.tags is None or tags.items() <= self.tags.items()
 
 
 def reply_view(api: Api, received: SubscriberReply) -> ReplyView:
@@ -107,7 +118,10 @@ def reply_view(api: Api, received: SubscriberReply) -> ReplyView:
 
 
 class StagedRequest:
-    """Runs a request on one batch of members after another, and reports exactly one result for each member."""
+    """Runs a request on one batch of members after another, and reports exactly one result for each member.
+
+    `list_candidates` returns the members with their present tags, which may change from one batch to the next.
+    """
 
     def __init__(
         self,
@@ -116,7 +130,10 @@ class StagedRequest:
         members: list[Candidate],
         sink: NotificationSink,
         report: Callable[[ResultView], object],
+        list_candidates: Callable[[], list[Candidate]],
     ) -> None:
+        self._list_candidates = list_candidates
+        self._unsure = frozenset(member.node for member in members if params.tags and member.tags is None)
         self._api, self._params, self._sink, self._report = api, params, sink, report
         self._remaining, self._total = {member.node: member.name for member in members}, len(members)
         self._leaves = frozenset(member.node for member in members if member.is_leaf)
@@ -137,6 +154,8 @@ class StagedRequest:
             has_succeeded = all(
                 result.verdict is Verdict.OK or result.is_skipped for result in outcome.results
             )
+            if has_succeeded and self._remaining and any(not it.is_skipped for it in outcome.results):
+                self._drop_untagged()
             if has_succeeded and self._remaining and not self._is_abandoned:
                 self._run_batch()
                 return
@@ -144,12 +163,20 @@ class StagedRequest:
         CALL_SHARES.get(self._api).release(REPLY_BYTES, self)
         reason = outcome.message if isinstance(outcome, RequestError) else NOT_REACHED
         for node, name in self._remaining.items():
-            self._report(result_view(name, MemberResult(node, Verdict.NOT_DELIVERED, error=reason)))
+            self._report(
+                result_view(self._api, name, MemberResult(node, Verdict.NOT_DELIVERED, error=reason))
+            )
 
     def _report_new(self, outcome: MemberResults) -> None:
         for result in outcome.results:
             if result.node in self._remaining:
-                self._report(result_view(self._remaining.pop(result.node), result))
+                self._report(result_view(self._api, self._remaining.pop(result.node), result))
+
+    def _drop_untagged(self) -> None:
+        """End the request for the members that have lost a tag meanwhile. Those of 0.5 would not notice it."""
+        if tags := self._params.tags:
+            untagged = (it.node for it in self._list_candidates() if not it.may_have(tags))
+            self._report_new(MemberResults(tuple(map(not_selected, untagged))))
 
     def _run_batch(self) -> None:
         params, batch = self._params, tuple(self._remaining)[: self._params.batch]
@@ -165,6 +192,8 @@ class StagedRequest:
                 self._report_new,
                 self._leaves,
                 params.skip_away,
+                params.tags or {},
+                self._unsure,
             )
         )
 
@@ -173,11 +202,20 @@ class StagedRequest:
         self._api.dispatch(EndRequest(self))
 
 
-def result_view(name: str, result: MemberResult) -> ResultView:
+def result_view(api: Api, name: str, result: MemberResult) -> ResultView:
     view: ResultView = {"member": name, "id": node_text(result.node), "status": result.verdict.value}
+    output = without_partial_character(result.data) if result.is_truncated else result.data
+    is_truncated = result.is_truncated or is_cut(output, VALUE_BYTES_MAX)
     if result.verdict is Verdict.OK:
-        view["data"], view["truncated"] = result.data, result.is_truncated
-    if result.error:
+        view["data"], view["truncated"] = output, is_truncated
+    elif output:
+        view["stdout"], view["truncated"] = output, is_truncated
+    if result.is_unchecked:
+        view["unchecked"] = True
+    if result.busy_ms:
+        since = minute_text(api, result.busy_ms)
+        view["error"] = f"the responder has been busy for {result.busy_ms // 1000} s, since {since}"
+    elif result.error:
         view["error"] = result.error
     if result.exit_code is not None:
         view["exit_code"] = result.exit_code
@@ -209,7 +247,8 @@ def answer(api: Api, params: EventAnswer, respond: Responder[EmptyResponse], sin
     else:
         data, error = (params.data, "") if params.error is None else (None, params.error)
         stderr = params.stderr[-ERROR_OUTPUT_CHARS_MAX:]
-        message = Answer(parsed[1], data, error[:CLOSE_TEXT_CHARS_MAX], params.exit_code, stderr)
+        stdout = params.data if data is None else b""
+        message = Answer(parsed[1], data, error[:CLOSE_TEXT_CHARS_MAX], params.exit_code, stderr, stdout)
         respond({})
         api.dispatch(SendClaim(partial(notify_decision, sink, params.request, 0), parsed[0], message))
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from peernode.protocol.features.events.messages import Answer, FromLeaf, LeafOffer, OfferStatus, Permit
+from peernode.protocol.features.leaves.link import SetLeafSummary
 from peernode.protocol.features.leaves.requests import (
     ForwardFromLeaf,
     ForwardToLeaves,
@@ -23,12 +24,15 @@ from ...api.api import Api
 from .limits import LEAF_ANSWER_BURST_BYTES, LEAF_ANSWER_BYTES_PER_S
 from .link import LeafLink, decode
 from .selection import may_receive
+from .summary import decode_summary, encode_summary
 from .switchboard import SWITCHBOARD, ChannelHandler
 from .token_bucket import TokenBucket
 
 MESSAGE_COST_BYTES = 2048
 """What each message costs a leaf besides its size, because the member signs it."""
 MESSAGES_PER_OFFER = 4
+TAG_CHANGE_INTERVAL_S, TAG_CHANGE_BURST = 30.0, 64
+"""How often a link may change its leaf's tags. Each change costs the members a replicated write."""
 
 
 class RequestForwarder(ChannelHandler):
@@ -38,6 +42,7 @@ class RequestForwarder(ChannelHandler):
         self._api, self._channel = api, channel
         self._links: dict[NodeId, dict[LeafLink, TokenBucket]] = {}
         """For each link, the bytes that it may still send to requesters. Each offer adds enough for its answer."""
+        self._tag_rates: dict[LeafLink, TokenBucket] = {}
         self._shares: dict[tuple[bytes, int, int], int] = {}
         """For each recent request, by (requester, run, seq), how many bytes of an answer its requester keeps."""
         api.runtime.subscribe(ForwardToLeaves, self._forward)
@@ -50,6 +55,8 @@ class RequestForwarder(ChannelHandler):
     def on_payload(self, link: LeafLink, payload: bytes) -> None:
         message = decode(payload, FromLeaf)
         content = message.content
+        if message.own_tags is not None:
+            self._set_tags(link, message.own_tags.tags)
         if isinstance(content, Answer):
             content = self._shortened(message.requester, content)
         if content is None:
@@ -65,9 +72,22 @@ class RequestForwarder(ChannelHandler):
             link.send(self._channel, msgspec.msgpack.encode(refusal))
 
     def on_down(self, link: LeafLink) -> None:
+        self._tag_rates.pop(link, None)
         self._links.get(link.peer, {}).pop(link, None)
         if not self._links.get(link.peer):
             self._links.pop(link.peer, None)
+
+    def _set_tags(self, link: LeafLink, tags: dict[str, str]) -> None:
+        """Put a leaf's tags into its last summary. One that has none yet is asked by every request with tags."""
+        summary = decode_summary(self._api.node.leaf_summary(link.id))
+        if summary is None or summary.tags == tags:
+            return
+        rate = self._tag_rates.setdefault(link, TokenBucket(TAG_CHANGE_INTERVAL_S, TAG_CHANGE_BURST))
+        if rate.take(self._api.now().mono_s):
+            encoded = encode_summary(msgspec.structs.replace(summary, tags=tags))
+            self._api.runtime.dispatch(SetLeafSummary(link.id, encoded, is_urgent=True))
+        else:  # the next link brings the tags again
+            link.close(None, "the leaf changes its tags too often")
 
     def _shortened(self, requester: bytes, answer: Answer) -> Answer:
         """Return an answer without the data that its requester would discard.
@@ -75,9 +95,10 @@ class RequestForwarder(ChannelHandler):
         One extra byte is kept, so that the requester still notices and reports the truncation.
         """
         share_bytes = self._shares.get((requester, answer.claim.run, answer.claim.seq))
-        if answer.data is None or share_bytes is None:
-            return answer
-        return msgspec.structs.replace(answer, data=answer.data[: share_bytes + 1])
+        end = None if share_bytes is None else share_bytes + 1
+        if answer.data is None:
+            return msgspec.structs.replace(answer, stdout=answer.stdout[:end])
+        return msgspec.structs.replace(answer, data=answer.data[:end], stdout=b"")
 
     def _forward(self, effect: ForwardToLeaves) -> None:
         if isinstance(effect.message, LeafOffer):
@@ -115,4 +136,4 @@ class RequestReceiver(ChannelHandler):
 
     def _send(self, effect: SendToRequester) -> None:
         for link in self._board.links.values():
-            link.send(self._channel, msgspec.msgpack.encode(effect.message))
+            link.send(self._channel, msgspec.msgpack.encode(effect.message.as_sent()))

@@ -4,20 +4,31 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+import msgspec
+
 from peernode.protocol.access.rights import Level, Permission, Scope
+from peernode.protocol.features.leaves.link import SUMMARY_BYTES_MAX, KnownLeaf
 from peernode.protocol.types import NodeId
 
 from ...api.access.reserved_topics import BRIDGE_TOPICS
 from ...api.api import Api
 from .summary import decode_summary
 
+CUT_TAGS_BYTES_MIN = SUMMARY_BYTES_MAX // 16
+"""Tags that take less room are complete even in a summary that was cut, because only its longest list is cut."""
 
-def enrolled_leaves(api: Api) -> Iterator[tuple[str, NodeId, Mapping[str, str]]]:
-    """Yield the user, id and tags of each leaf that can still log in. The tags come from the leaf, unverified."""
+
+def enrolled_leaves(api: Api) -> Iterator[tuple[KnownLeaf, str, Mapping[str, str] | None]]:
+    """Yield each leaf that can still log in, with its user and its tags, which are None if they are not all known.
+
+    The tags come from the leaf, unverified.
+    """
     for leaf in api.node.known_leaves(api.now()):
         if (user := api.node.users.owner_of(leaf.client)) is not None:
             summary = decode_summary(leaf.summary)
-            yield user.name, leaf.client, summary.tags if summary else {}
+            if summary and summary.is_cut and len(msgspec.msgpack.encode(summary.tags)) > CUT_TAGS_BYTES_MIN:
+                summary = None
+            yield leaf, user.name, summary.tags if summary else None
 
 
 def receiving_grant(topic: str) -> Permission:

@@ -15,6 +15,7 @@ from peernode.protocol.errors import RequestError
 from peernode.protocol.limits import VALUE_BYTES_MAX
 
 from ...limits import HTTP_HEAD_BYTES_MAX, HTTP_LINGER_S, HTTP_WAIT_S, RECEIVE_BYTES_MAX
+from ...system.epoll import has_stopped_sending
 from .https_stream import HttpsStream
 from .messages import HttpError, HttpResponse
 from .pacer import wait_for_slice
@@ -27,6 +28,10 @@ DEFAULT_HEADERS = {
 }
 """The default headers of every response. They stop browsers from treating stored values as pages or scripts."""
 RESPONSE_START = b"HTTP/1.1 "
+HANG_UP_POLL_S = 0.05
+"""How often a connection whose client has stopped sending is checked for a reset."""
+RESET_POLLS = 20
+"""How many of those checks allow for the round trip of a reset."""
 
 
 def too_large(bytes_max: int) -> HttpError:
@@ -94,6 +99,14 @@ class HttpConnection:
                 data := await self._receive(inf)
             ):
                 self._h11.receive_data(data)
+
+    async def check_still_waiting(self) -> None:
+        """Raise `HttpDisconnected` if the client has left since it sent its request, as during a stall."""
+        if has_stopped_sending(self._stream.socket.fileno()):
+            for _ in range(RESET_POLLS):
+                if await self.has_hung_up():
+                    raise HttpDisconnected
+                await trio.sleep(HANG_UP_POLL_S)
 
     async def has_hung_up(self) -> bool:
         """Return whether a client that has stopped sending has closed its connection completely.

@@ -28,7 +28,7 @@ from ..request_guard import REQUEST_GUARD
 from .authentication import HttpAuthenticator
 from .conditions import conditional_response, failed_precondition, precondition_error
 from .config import HttpConfig
-from .connection import HttpConnection, HttpDisconnected
+from .connection import HANG_UP_POLL_S, HttpConnection, HttpDisconnected
 from .cross_origin import CROSS_ORIGIN, is_cross_origin
 from .messages import JSON, HttpError, HttpRequest, HttpResponse, invalid
 from .node_status import response_without_node
@@ -53,8 +53,6 @@ VARIABLE_PATHS = {route.path.partition("{")[0]: route.path for route in ROUTES i
 """The paths that end in a variable, by their fixed beginning."""
 HANG_UP_CHECK_S = 0.01
 """How long a POST runs before its connection is watched for a disconnect. Most end sooner, and save that cost."""
-HANG_UP_POLL_S = 0.05
-"""How often a connection whose client has stopped sending is checked for a reset."""
 
 
 class HttpSession:
@@ -144,6 +142,8 @@ class HttpSession:
         if not route.path.endswith(KEY) and (failed := failed_precondition(headers, None)) is not None:
             raise precondition_error(failed, hint="only the keys at /v1/kv/ have an ETag")
         if route.verb == "POST":
+            if key.removesuffix(b"/") == b"event.request":  # a write, by contrast, needs no client that waits
+                await self._connection.check_still_waiting()
             return await self._run_while_connected(api, route, request)
         return await route.handler(api, request)
 

@@ -188,7 +188,7 @@ class EventBus(Component):
     def _hand_out(self, turn: Turn, request: BufferedEvent) -> None:
         responders = self.replay_buffer.responders(request)
         if with_permits := [responder for responder in responders if responder.takes_permits]:
-            self._deliveries.deliver(request, with_permits, len(responders))
+            self._deliveries.deliver(turn, request, with_permits, len(responders))
         others = [responder for responder in responders if not responder.takes_permits]
         self.requests.on_request(turn, request, others, len(responders))
 

@@ -9,10 +9,12 @@ matters.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 from ...core.component import Component, MessageHandler, by_peer
 from ...core.turn import Turn
+from ...limits import REQUESTS_INCOMING_MAX
 from ...membership.cluster_view import ClusterView
 from ...types import LinkId, NodeId, Payload
 from .messages import (
@@ -40,6 +42,8 @@ RESEND_BYTES_PER_S = 4096
 """The assumed rate of the slowest link, which delays the repetition of a large message until it can have arrived."""
 REDIAL_S = 0.5
 """How often a link to a member is requested again while there is none."""
+STALL_HOLD_S = 0.5
+"""How long requests for permits wait after a stall of this node, which first has to notice the clients that left."""
 
 
 def resend_delay_s(size_bytes: int, sent_count: int) -> float:
@@ -53,6 +57,8 @@ class Courier(Component):
     def __init__(self, me: NodeId, cluster: ClusterView) -> None:
         self._me, self._cluster = me, cluster
         self._links: dict[NodeId, LinkId] = {}
+        self._held: list[tuple[NodeId, Payload]] = []
+        self._release_s = inf
         self.receivers: dict[type[Payload], Callable[[Turn, NodeId, Any], None]] = {}
         """The handler of each type of message. It gets the sender's id."""
 
@@ -60,6 +66,16 @@ class Courier(Component):
         on_links: tuple[type[Payload], ...] = (RequestOffer, OfferStatus, PermitRequest, Permit, Answer)
         on_links += (LeafOffer, LeafPermit, LeafResponse)
         return {**dict.fromkeys(on_links, by_peer(self.receive)), RelayedClaim: self._on_relayed}
+
+    @property
+    def deadline_s(self) -> float:
+        return self._release_s
+
+    def tick(self, turn: Turn) -> None:
+        if turn.now.mono_s >= self._release_s:
+            held, self._held, self._release_s = self._held, [], inf
+            for node, message in held:
+                self.receivers[type(message)](turn, node, message)
 
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
         self._links[link.peer] = link.id
@@ -101,7 +117,13 @@ class Courier(Component):
 
     def receive(self, turn: Turn, node: NodeId, message: Payload) -> None:
         """Pass a message from `node` to its receiver."""
-        self.receivers[type(message)](turn, node, message)
+        content = message.message.content if isinstance(message, LeafResponse) else message
+        release_s = self._cluster.resumed_s() + STALL_HOLD_S
+        if not isinstance(content, PermitRequest) or turn.now.mono_s >= release_s:
+            self.receivers[type(message)](turn, node, message)
+        elif len(self._held) < REQUESTS_INCOMING_MAX:
+            self._held.append((node, message))
+            self._release_s = min(self._release_s, release_s)
 
     def _on_relayed(
         self, turn: Turn, _: PeerLink, envelope: UnverifiedEnvelope, relayed: RelayedClaim

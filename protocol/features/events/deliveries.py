@@ -26,8 +26,9 @@ from ...membership.cluster_view import ClusterView
 from ...outcomes import PermitDecision
 from ...types import NodeId
 from ...versions import PERMITS_SINCE
+from .busy_responders import BusyResponders
 from .courier import REDIAL_S, Courier, resend_delay_s
-from .messages import Answer, Claim, OfferOutcome, OfferStatus, Permit, PermitRequest, RequestOffer
+from .messages import Answer, Claim, OfferOutcome, OfferStatus, OwnTags, Permit, PermitRequest, RequestOffer
 from .old_requesters import OldRequesters
 from .replay_buffer import BufferedEvent, EventCursor, ReplayBuffer, StreamId
 from .request_reply import DISCONNECTED, send_reply
@@ -47,6 +48,8 @@ SHUTDOWN_S = 1.0
 
 The cause may be that this node is stopping, and the responder can still answer after the restart.
 """
+ASSUMED_TIMEOUT_MS = 60_000
+"""After how long a waiting request counts as missed if it does not state its timeout."""
 TOO_LATE = "not started: the request came late, and its node is too old to confirm that it is still open"
 
 
@@ -96,6 +99,7 @@ class Deliveries(Component):
     ) -> None:
         self._me, self._cluster, self._courier, self._replay_buffer = me, cluster, courier, replay_buffer
         self.old_requesters = OldRequesters(cluster)
+        self.busy_responders = BusyResponders()
         self._started_s = inf
         """When this node got its first link."""
         self._numbers = count(first_number)
@@ -141,7 +145,9 @@ class Deliveries(Component):
         """Return a responder's claim to a request, or None if it was not given that request or has answered."""
         return self._claims.get(_id_of(event), {}).get(responder)
 
-    def deliver(self, event: BufferedEvent, responders: list[EventCursor], total: int) -> None:
+    def deliver(
+        self, turn: Turn, event: BufferedEvent, responders: list[EventCursor], total: int, left_ms: int = 0
+    ) -> None:
         """Give each of the `responders` a claim to a request.
 
         `total` is the number of all local responders to the request, including those that take no permits.
@@ -153,23 +159,32 @@ class Deliveries(Component):
             for index, responder in enumerate(responders)
         }
         _remember(self._claims, request, claims)
+        now_s, left_s = turn.now.mono_s, (left_ms or ASSUMED_TIMEOUT_MS) / 1000
+        for responder, claim in claims.items():
+            self.busy_responders.on_delivered(responder, claim, now_s, now_s + left_s)
 
     def _on_offer(self, turn: Turn, requester: NodeId, offer: RequestOffer) -> None:
         event = BufferedEvent(requester, offer.run, 0, offer.body, offer_seq=offer.seq)
         outcome = OfferOutcome.ACCEPTED
         if _id_of(event) not in self._claims:
             if responders := self._replay_buffer.responders(event):
-                self.deliver(event, responders, len(responders))
+                self.deliver(turn, event, responders, len(responders), offer.left_ms)
                 self._replay_buffer.add(event)
             elif self._replay_buffer.responders(BufferedEvent(requester, offer.run, 1, offer.body)):
                 outcome = OfferOutcome.TOO_OLD
             else:
                 outcome = OfferOutcome.NO_RESPONDER
         is_starting = requester != self._me[0] and turn.now.mono_s < self._started_s + STARTING_S
-        self._courier.send(turn, requester, OfferStatus(offer.run, offer.seq, outcome, is_starting))
+        given = self._claims.get(_id_of(event), ())
+        busy_ms = max((self.busy_responders.busy_ms(it, turn.now.mono_s) for it in given), default=0)
+        status = OfferStatus(
+            offer.run, offer.seq, outcome, is_starting, OwnTags(self._cluster.own_tags()), busy_ms
+        )
+        self._courier.send(turn, requester, status)
 
     def on_unsubscribe(self, turn: Turn, responder: object) -> None:
         """Tell the requesters that a responder has disconnected with their requests unanswered."""
+        self.busy_responders.forget(responder)
         unanswered = [(key[0], it[responder]) for key, it in self._claims.items() if responder in it]
         for requester, claim in unanswered:
             self._settle(turn, requester, claim)
@@ -182,13 +197,16 @@ class Deliveries(Component):
     # Permits and answers
 
     def _on_send_claim(self, turn: Turn, request: SendClaim) -> None:
+        claim, is_asking = request.message.claim, isinstance(request.message, PermitRequest)
+        for responder in self._holders(request.requester, claim):
+            self.busy_responders.on_message(responder, claim, turn.now.mono_s, is_asking=is_asking)
         self._enqueue(turn, request.ref, request.requester, request.message, 0.0)
-        self._transmit(turn, request.requester, request.message.claim)
+        self._transmit(turn, request.requester, claim)
 
     def _enqueue(
         self, turn: Turn, ref: object, requester: NodeId, message: PermitRequest | Answer, delay_s: float
     ) -> None:
-        self._dequeue(turn, requester, message.claim, 0)
+        self._dequeue(turn, requester, message.claim, 0, is_replaced=True)
         if isinstance(message, Answer):
             self._release(requester, message.claim)
         item = Unconfirmed(ref, message, turn.now.mono_s + delay_s, turn.now.mono_s + CLAIM_RETRY_S_MAX)
@@ -204,11 +222,16 @@ class Deliveries(Component):
             self._settle(turn, requester, claim)
         elif self._cluster.is_below(requester, PERMITS_SINCE):
             self._stand_in_for(turn, requester, item.message)
-        elif self._courier.send_claim(turn, requester, item.message):
+        elif self._courier.send_claim(turn, requester, self._with_tags(item.message)):
             item.due_s = now_s + resend_delay_s(item.size, item.sent_count)
             item.sent_count += 1
         else:
             item.due_s = now_s + REDIAL_S
+
+    def _with_tags(self, message: PermitRequest | Answer) -> PermitRequest | Answer:
+        if isinstance(message, Answer) or not message.claim.is_selected:
+            return message
+        return msgspec.structs.replace(message, own_tags=OwnTags(self._cluster.own_tags()))
 
     def _has_ended(self, requester: NodeId, claim: Claim) -> bool:
         is_passed = not claim.is_selected and claim.seq < self._open_from.get((requester, claim.run), 0)
@@ -246,8 +269,13 @@ class Deliveries(Component):
 
     def _settle(self, turn: Turn, requester: NodeId, claim: Claim) -> None:
         """Forget a claim for which the requester wants nothing more."""
-        self._release(requester, claim)
         self._dequeue(turn, requester, claim, 0)
+        self._release(requester, claim)
+
+    def _holders(self, requester: NodeId, claim: Claim) -> list[object]:
+        """Return the responder that has an unanswered claim, if there is one."""
+        claims = self._claims.get((requester, claim.run, claim.seq, claim.is_selected), {})
+        return [responder for responder, held in claims.items() if held == claim]
 
     def _release(self, requester: NodeId, claim: Claim) -> None:
         request = (requester, claim.run, claim.seq, claim.is_selected)
@@ -256,9 +284,13 @@ class Deliveries(Component):
         else:
             self._claims.pop(request, None)
 
-    def _dequeue(self, turn: Turn, requester: NodeId, claim: Claim, valid_ms: int) -> None:
+    def _dequeue(
+        self, turn: Turn, requester: NodeId, claim: Claim, valid_ms: int, *, is_replaced: bool = False
+    ) -> None:
         if (item := self._outbox.pop((requester, claim), None)) is not None:
             self._outbox_bytes -= item.size
+            for responder in () if is_replaced else self._holders(requester, claim):
+                self.busy_responders.on_decision(responder, turn.now.mono_s, is_granted=valid_ms > 0)
             if item.ref is not None:
                 turn.emit(Reply(item.ref, PermitDecision(valid_ms)))
 

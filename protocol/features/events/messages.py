@@ -13,6 +13,8 @@ from ...limits import (
     EVENT_OVERHEAD_BYTES,
     GOSSIP_STREAMS_MAX,
     SELECTED_MEMBERS_MAX,
+    TAG_CHARS_MAX,
+    TAGS_MAX,
     TOPIC_CHARS_MAX,
 )
 from ...types import Payload
@@ -21,6 +23,22 @@ from ...wire.fields import Counter, Head, Id32, ValueBytes
 from ...wire.registry import MessageRoute, MessageStream
 
 StreamHeads = Annotated[list[Head], msgspec.Meta(max_length=GOSSIP_STREAMS_MAX)]
+TagText = Annotated[str, msgspec.Meta(max_length=TAG_CHARS_MAX)]
+
+
+class Carrier(Payload, frozen=True):
+    """A message that contains others, whose empty later fields are not sent either."""
+
+    def as_sent(self) -> object:
+        sent = super().as_sent()
+        fields = sent if isinstance(sent, tuple) else msgspec.structs.astuple(self)
+        return [it.as_sent() if isinstance(it, Payload) else it for it in fields]
+
+
+class OwnTags(Payload, frozen=True):
+    """The tags that the sender has now. A message lacks them if it has passed a node of 0.5."""
+
+    tags: Annotated[dict[TagText, TagText], msgspec.Meta(max_length=TAGS_MAX)]
 
 
 class EventBody(Payload, frozen=True):
@@ -107,11 +125,17 @@ class RelayedEventReply(EventReply, frozen=True):
 
 
 class RequestOffer(Payload, frozen=True):
-    """Offers the receiver a request for which it was selected. `run` and `seq` identify it at the sender."""
+    """Offers the receiver a request for which it was selected. `run` and `seq` identify it at the sender.
+
+    `left_ms` is the time until its timeout, or 0 if unknown. It serves only to report missed requests.
+    """
+
+    later_fields = 1
 
     run: Counter
     seq: Annotated[int, msgspec.Meta(ge=1, le=(1 << 62) - 1)]
     body: EventBody
+    left_ms: Counter = 0
 
 
 class OfferOutcome(IntEnum):
@@ -126,12 +150,19 @@ class OfferOutcome(IntEnum):
 
 
 class OfferStatus(Payload, frozen=True):
-    """The response to a `RequestOffer`. With `is_starting`, the sender's responders may still be reconnecting."""
+    """The response to a `RequestOffer`. With `is_starting`, the sender's responders may still be reconnecting.
+
+    `busy_ms` is for how long a responder that has got the request has been busy with an earlier one.
+    """
+
+    later_fields = 2
 
     run: Counter
     seq: Counter
     outcome: OfferOutcome
     is_starting: bool
+    own_tags: OwnTags | None = None
+    busy_ms: Counter = 0
 
 
 class Claim(Payload, frozen=True):
@@ -154,11 +185,15 @@ class Claim(Payload, frozen=True):
 class PermitRequest(Payload, frozen=True):
     """Asks whether a responder may start a request now.
 
-    `attempt` lets the responder match a permit to the `PermitRequest` that it answers.
+    `attempt` lets the responder match a permit to the `PermitRequest` that it answers. `own_tags` comes with each
+    claim to a request with a selection, so that a node that has lost a selecting tag gets no permit.
     """
+
+    later_fields = 1
 
     claim: Claim
     attempt: Counter
+    own_tags: OwnTags | None = None
 
 
 class Permit(Payload, frozen=True):
@@ -177,17 +212,20 @@ class Permit(Payload, frozen=True):
 class Answer(Payload, frozen=True):
     """The reply of a responder that takes permits. If `data` is None, it failed, and the other fields say how."""
 
+    later_fields = 1
+
     claim: Claim
     data: ValueBytes | None
     error: Annotated[str, msgspec.Meta(max_length=CLOSE_TEXT_CHARS_MAX)] = ""
     exit_code: Annotated[int, msgspec.Meta(ge=-255, le=255)] | None = None
     stderr: Annotated[str, msgspec.Meta(max_length=ERROR_OUTPUT_CHARS_MAX)] = ""
+    stdout: ValueBytes = b""
 
     def as_reply(self) -> EventReply:
         return EventReply(self.claim.run, self.claim.seq, self.claim.count, self.data, self.error)
 
 
-class RelayedClaim(Payload, frozen=True):
+class RelayedClaim(Carrier, frozen=True):
     """One message about a plain request that travels by gossip, because the sender has no link to `recipient`."""
 
     recipient: Id32
@@ -205,7 +243,7 @@ class RelayedClaim(Payload, frozen=True):
         )
 
 
-class LeafOffer(Payload, frozen=True):
+class LeafOffer(Carrier, frozen=True):
     """Asks the receiver to pass an offer on to its leaves. The sender keeps `share_bytes` of each answer."""
 
     offer: RequestOffer
@@ -220,13 +258,19 @@ class LeafPermit(Payload, frozen=True):
     permit: Permit
 
 
-class FromLeaf(Payload, frozen=True):
-    """One message of a leaf about a request of `requester`. It does not say which leaf has sent it."""
+class FromLeaf(Carrier, frozen=True):
+    """One message of a leaf about a request of `requester`. It does not say which leaf has sent it.
+
+    With only `own_tags`, it tells the leaf's member that the tags may have changed, and goes no further.
+    """
+
+    later_fields = 1
 
     requester: Id32
     status: OfferStatus | None
     permit_request: PermitRequest | None
     answer: Answer | None
+    own_tags: OwnTags | None = None
 
     @classmethod
     def of(cls, requester: bytes, message: Payload) -> FromLeaf:
@@ -242,7 +286,7 @@ class FromLeaf(Payload, frozen=True):
         return self.status or self.permit_request or self.answer
 
 
-class LeafResponse(Payload, frozen=True):
+class LeafResponse(Carrier, frozen=True):
     """A message that the sender has received from the leaf whose certificate has the id `leaf`."""
 
     leaf: Id32

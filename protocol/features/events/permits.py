@@ -33,6 +33,8 @@ class OpenRequest(msgspec.Struct):
     """Called once for each claim that is answered."""
     admitted: set[NodeId] | None = None
     """The members that may get a permit, or None for all."""
+    may_start: Callable[[Turn, NodeId, PermitRequest], bool] | None = None
+    """If set, it is asked before each permit."""
     holders: dict[NodeId, Claim] = {}
     """The members that have got a permit, each with its first claim."""
     answered: set[tuple[NodeId, int]] = set()
@@ -73,6 +75,8 @@ class PermitIssuer:
 
     def _on_permit_request(self, turn: Turn, node: NodeId, asked: PermitRequest) -> Permit:
         request, valid_ms = self._find(node, asked.claim), 0
+        if request is not None and request.may_start and not request.may_start(turn, node, asked):
+            request = None
         if request is not None and (valid_ms := self._valid_ms(turn, request)):
             request.holders.setdefault(node, asked.claim)
         open_from = next(iter(self.plain), asked.claim.seq + 1) if asked.claim.run == self._run else 0

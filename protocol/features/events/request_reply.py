@@ -169,16 +169,18 @@ class RequestTracker:
                     self._finish(turn, seq)
 
     def _on_answer(self, turn: Turn, node: NodeId, answer: Answer) -> None:
-        self.on_reply(turn, node, answer.as_reply(), answer.stderr)
+        self.on_reply(turn, node, answer.as_reply(), answer.stderr, answer.stdout)
 
-    def on_reply(self, turn: Turn, node: NodeId, reply: EventReply, stderr: str = "") -> None:
+    def on_reply(
+        self, turn: Turn, node: NodeId, reply: EventReply, stderr: str = "", stdout: bytes = b""
+    ) -> None:
         """Record a node's reply, and finish the request if it is complete. Late replies are ignored."""
         collector = self._collectors.get(reply.seq) if reply.run == self._me[1] else None
         if collector is None:
             return
         if reply.reply_count:
-            collector.replies.append(SubscriberReply(node, reply.data, reply.error, stderr))
-            size = len(reply.data or reply.error + stderr) + EVENT_OVERHEAD_BYTES
+            collector.replies.append(SubscriberReply(node, reply.data, reply.error, stderr, stdout))
+            size = len(reply.data or reply.error + stderr) + len(stdout) + EVENT_OVERHEAD_BYTES
             collector.size_bytes += size
             self._collected_bytes += size
             collector.counts[node] = collector.counts.get(node, 0) + 1

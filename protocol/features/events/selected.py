@@ -4,6 +4,9 @@ Such a request is not an event. It is offered to each member on a link, so that 
 never see it. The offer is repeated on every new link until the member holds a permit (permits.py). The request is
 reported as not run only for a member that has got no permit, and that member gets no permit afterwards.
 
+The requester selects by the tags that it knows, which may be outdated. Each member therefore states its tags when it
+asks for the permit, and gets none unless they match.
+
 A leaf counts as a member here, except that its member forwards its messages (leaves/requests.py).
 """
 
@@ -12,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import count
-from math import inf
+from math import ceil, inf
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
@@ -27,7 +30,16 @@ from ...outcomes import MemberResult, MemberResults, Verdict
 from ...types import LinkId, NodeId
 from ...versions import PERMITS_SINCE
 from .courier import REDIAL_S, Courier, resend_delay_s
-from .messages import Answer, EventBody, LeafOffer, OfferOutcome, OfferStatus, RequestOffer
+from .messages import (
+    Answer,
+    EventBody,
+    LeafOffer,
+    OfferOutcome,
+    OfferStatus,
+    OwnTags,
+    PermitRequest,
+    RequestOffer,
+)
 from .permits import OpenRequest, PermitIssuer
 from .request_reply import TOO_MANY_REQUESTS, check_event
 
@@ -39,6 +51,9 @@ DIALS_MAX = NEEDED_LINKS_MAX // 2
 REFUSALS = {OfferOutcome.NO_RESPONDER: Verdict.NO_RESPONDER, OfferOutcome.TOO_OLD: Verdict.TOO_OLD}
 AWAY = "the leaf is away"
 SKIPPED = "skipped, because it is away"
+LACKS_TAG = "it does not have the tags now"
+UNKNOWN_TAGS = "its tags are unknown, and its version or its member's is too old to confirm them"
+NOT_TAKEN = "the responder has not taken the request: it is busy or paused, or has lost its link"
 
 
 class RequestMembers(Input, frozen=True):
@@ -47,6 +62,7 @@ class RequestMembers(Input, frozen=True):
     `total` is the number of members in all batches, which share the limit on the size of the results.
     `progress_ref` also gets `MemberResults` with each result that is final before the end of the batch.
     Those of the `members` that are in `leaves` are leaves. With `skips_away`, an absent member is not awaited.
+    A member runs the request only if it has all `tags`. One too old to confirm that is trusted, unless `unsure`.
     """
 
     ref: object
@@ -58,6 +74,8 @@ class RequestMembers(Input, frozen=True):
     progress_ref: object = None
     leaves: frozenset[NodeId] = frozenset()
     skips_away: bool = False
+    tags: Mapping[str, str] = {}
+    unsure: frozenset[NodeId] = frozenset()
 
 
 class LeafPlace(NamedTuple):
@@ -72,8 +90,9 @@ class Target(msgspec.Struct):
 
     due_s: float = 0.0
     sent_count: int = 0
-    has_responded: bool = False
-    refusal: Verdict | None = None
+    outcome: OfferOutcome | None = None
+    busy_since_s: float = inf
+    is_unchecked: bool = False
     result: MemberResult | None = None
     path: tuple[LeafPlace, LinkId | None] | None = None
     """For a connected leaf: where it is connected, and this node's link to that member.
@@ -142,7 +161,8 @@ class SelectedRequests(Component):
             return
         seq, pending = next(self._numbers), set(request.members)
         ends_s = turn.now.mono_s + request.timeout_ms / 1000
-        permits = OpenRequest(request.topic, ends_s, partial(self._on_answer, seq), admitted=pending)
+        on_answer, may_start = partial(self._on_answer, seq), partial(self._may_start, seq)
+        permits = OpenRequest(request.topic, ends_s, on_answer, pending, may_start)
         offer = RequestOffer(self._run, seq, EventBody(request.topic, request.data, is_request=True))
         batch = Batch(request, offer, permits, {node: Target() for node in request.members}, pending)
         self._batches[seq], self._issuer.selected[seq] = batch, permits
@@ -157,6 +177,9 @@ class SelectedRequests(Component):
             self._finish(turn, batch)
 
     def _send_offers(self, turn: Turn, batch: Batch) -> None:
+        offer = msgspec.structs.replace(
+            batch.offer, left_ms=ceil(1000 * (batch.permits.ends_s - turn.now.mono_s))
+        )
         unlinked: dict[NodeId, int] = {}
         leaves_by_member: dict[NodeId, list[bytes]] = {}
         for node, target in batch.targets.items():
@@ -179,9 +202,9 @@ class SelectedRequests(Component):
                 if is_leaf:
                     leaves_by_member.setdefault(member, []).append(node)
                 else:
-                    self._courier.send(turn, node, batch.offer)
+                    self._courier.send(turn, node, offer)
         for member, leaves in leaves_by_member.items():
-            self._courier.send(turn, member, LeafOffer(batch.offer, leaves, share_bytes(batch.request.total)))
+            self._courier.send(turn, member, LeafOffer(offer, leaves, share_bytes(batch.request.total)))
         for node in sorted(unlinked, key=lambda it: (not self._cluster.is_alive(it), unlinked[it]))[
             :DIALS_MAX
         ]:
@@ -202,23 +225,48 @@ class SelectedRequests(Component):
         batch = self._batches.get(status.seq) if status.run == self._run else None
         if batch is None or node not in batch.pending or node in batch.permits.holders:
             return
+        if status.outcome is not OfferOutcome.WITHDRAWN and not self._check_tags(
+            turn, batch, node, status.own_tags
+        ):
+            return
         target = batch.targets[node]
-        target.has_responded, target.refusal = True, REFUSALS.get(status.outcome)
+        target.outcome = status.outcome
+        target.busy_since_s = turn.now.mono_s - status.busy_ms / 1000 if status.busy_ms else inf
         target.due_s = inf if status.outcome is OfferOutcome.ACCEPTED else turn.now.mono_s + REDIAL_S
-        if target.refusal is not None and not status.is_starting:
+        if status.outcome in REFUSALS and not status.is_starting:
             self._conclude(turn, batch, node)
+
+    def _may_start(self, seq: int, turn: Turn, node: NodeId, asked: PermitRequest) -> bool:
+        batch = self._batches[seq]
+        batch.targets[node].is_unchecked = bool(batch.request.tags) and asked.own_tags is None
+        return self._check_tags(turn, batch, node, asked.own_tags)
+
+    def _check_tags(self, turn: Turn, batch: Batch, node: NodeId, own: OwnTags | None) -> bool:
+        """Return whether a member belongs to the selection. If not, that is its result, unless it has a permit."""
+        if own is None and node in batch.request.unsure:
+            result = MemberResult(node, Verdict.NOT_DELIVERED, error=UNKNOWN_TAGS)
+        elif own is not None and not batch.request.tags.items() <= own.tags.items():
+            result = not_selected(node)
+        else:
+            return True
+        if node not in batch.permits.holders:
+            batch.targets[node].result = result
+            self._conclude(turn, batch, node)
+        return False
 
     def _on_answer(self, seq: int, turn: Turn, node: NodeId, answer: Answer) -> None:
         """Add an answer to its member's result. A member with several responders succeeds if all of them do."""
         batch = self._batches[seq]
         target, share = batch.targets[node], share_bytes(batch.request.total)
         earlier = target.result or MemberResult(node, Verdict.OK)
-        data = b"\n".join(filter(None, (earlier.data, answer.data)))
+        data = b"\n".join(filter(None, (earlier.data, answer.data or answer.stdout)))
         result = earlier
         if answer.data is None:
             result = MemberResult(node, Verdict.FAILED, b"", answer.error, answer.exit_code, answer.stderr)
         is_truncated = earlier.is_truncated or len(data) > share
-        target.result = msgspec.structs.replace(result, data=data[:share], is_truncated=is_truncated)
+        target.result = msgspec.structs.replace(
+            result, data=data[:share], is_truncated=is_truncated, is_unchecked=target.is_unchecked
+        )
         if all((node, index) in batch.permits.answered for index in range(answer.claim.count)):
             self._conclude(turn, batch, node)
 
@@ -227,27 +275,36 @@ class SelectedRequests(Component):
         if not batch.pending:
             self._finish(turn, batch)
         elif batch.request.progress_ref is not None:
-            turn.emit(Reply(batch.request.progress_ref, MemberResults((self._result_of(batch, node),))))
+            turn.emit(Reply(batch.request.progress_ref, MemberResults((self._result_of(turn, batch, node),))))
 
     def _finish(self, turn: Turn, batch: Batch) -> None:
         if self._batches.pop(batch.offer.seq, None) is not None:
             del self._issuer.selected[batch.offer.seq]
-            results = tuple(self._result_of(batch, node) for node in batch.targets)
+            results = tuple(self._result_of(turn, batch, node) for node in batch.targets)
             turn.emit(Reply(batch.request.ref, MemberResults(results)))
 
-    def _result_of(self, batch: Batch, node: NodeId) -> MemberResult:
+    def _result_of(self, turn: Turn, batch: Batch, node: NodeId) -> MemberResult:
         target = batch.targets[node]
         if target.result is not None and node not in batch.pending:
             return target.result
         if node in batch.permits.holders:
-            return MemberResult(node, Verdict.NO_ANSWER)
+            return MemberResult(node, Verdict.NO_ANSWER, is_unchecked=target.is_unchecked)
         if node in batch.request.leaves and target.path is None:
             return MemberResult(node, Verdict.NOT_DELIVERED, error=AWAY)
         if self._cluster.is_below(node, PERMITS_SINCE):
             return MemberResult(node, Verdict.TOO_OLD)
-        if batch.request.skips_away and not target.has_responded:  # a dead link is noticed only after minutes
+        if target.outcome is OfferOutcome.ACCEPTED:
+            busy_ms = int(1000 * max(0.0, turn.now.mono_s - target.busy_since_s))
+            return MemberResult(node, Verdict.NOT_DELIVERED, error=NOT_TAKEN, busy_ms=busy_ms)
+        if target.outcome is not None:
+            return MemberResult(node, REFUSALS.get(target.outcome, Verdict.NOT_DELIVERED))
+        if batch.request.skips_away:  # a dead link is noticed only after minutes
             return MemberResult(node, Verdict.NOT_DELIVERED, error=SKIPPED, is_skipped=True)
-        return MemberResult(node, target.refusal or Verdict.NOT_DELIVERED)
+        return MemberResult(node, Verdict.NOT_DELIVERED)
+
+
+def not_selected(node: NodeId) -> MemberResult:
+    return MemberResult(node, Verdict.NOT_SELECTED, error=LACKS_TAG, is_skipped=True)
 
 
 def share_bytes(total: int) -> int:

@@ -162,6 +162,8 @@ class Gateway(Component):
         session = self.sessions.get(request.link)
         if session is not None and len(request.summary) <= links.SUMMARY_BYTES_MAX:
             session.summary = request.summary
+            if request.is_urgent:
+                self._write_presences_s = turn.now.mono_s + PRESENCE_DELAY_S
             self._to_update[session] = None
 
     def _answer(self, turn: Turn, answer: links.AnswerLeaf) -> None:

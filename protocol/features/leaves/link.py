@@ -69,6 +69,8 @@ class SetLeafSummary(Input, frozen=True):
 
     link: LinkId
     summary: bytes
+    is_urgent: bool = False
+    """Whether to store it without waiting for the changes of other leaves."""
 
 
 class AskMember(Input, frozen=True):

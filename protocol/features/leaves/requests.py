@@ -28,6 +28,7 @@ from ..events.messages import (
     LeafPermit,
     LeafResponse,
     OfferStatus,
+    OwnTags,
     Permit,
     RequestOffer,
 )
@@ -90,6 +91,8 @@ class LeafRequests(Component):
     ) -> None:
         self._cluster, self._courier = cluster, courier
         self._issuer, self._deliveries = issuer, deliveries
+        self._announced: OwnTags | None = None
+        """On a leaf that has had a link: the tags that it has last sent to a member."""
         courier.receivers |= {
             LeafOffer: self._forward_to_leaves,
             LeafPermit: self._forward_to_leaves,
@@ -100,8 +103,21 @@ class LeafRequests(Component):
         return {
             ForwardFromLeaf: self._forward_from_leaf,
             ReceiveFromRequester: self._receive,
-            ResendClaims: lambda turn, _: self._deliveries.on_uplink_up(turn),
+            ResendClaims: self._on_uplink_up,
         }
+
+    def end_turn(self, turn: Turn) -> None:
+        if self._announced is not None and self._announced.tags != self._cluster.own_tags():
+            self._announce_tags(turn)
+
+    def _on_uplink_up(self, turn: Turn, _: ResendClaims) -> None:
+        self._announce_tags(turn)
+        self._deliveries.on_uplink_up(turn)
+
+    def _announce_tags(self, turn: Turn) -> None:
+        """Send the leaf's tags ahead of its next summary, which can be minutes away, because they select it."""
+        self._announced = OwnTags(self._cluster.own_tags())
+        turn.emit(SendToRequester(FromLeaf(bytes(32), None, None, None, self._announced)))
 
     def _forward_to_leaves(self, turn: Turn, requester: NodeId, message: LeafOffer | LeafPermit) -> None:
         turn.emit(ForwardToLeaves(requester, message))

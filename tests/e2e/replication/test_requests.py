@@ -238,3 +238,24 @@ def test_hung_command_is_killed_and_the_next_one_runs(fleet, tmp_path):
     assert (hung.returncode, hung.stdout) == (8, "shop  failed: killed after 2 s (--kill-after)\n")
     assert "standard input is ignored; to send it, use: --file -" in ignored.stderr
     assert (sent.returncode, sent.stdout, sent.stderr) == (0, "shop  next\n", "")
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+def test_stalled_daemon_starts_no_request_of_a_client_that_has_left(fleet, tmp_path, is_open):
+    """An HTTP client gives up during a stall, which begins before its request or while that awaits the responder."""
+    web, ran, topic = fleet[0], tmp_path / "ran", tmp_path.name
+    body = json.dumps({"topic": topic, "data": "late", "timeout_ms": 600_000, "to": ["hub"]})
+    head = f"POST /v1/rpc/event.request HTTP/1.1\r\nhost: localhost\r\ncontent-length: {len(body)}\r\n\r\n"
+    with replying(web.daemon, topic, f"cat >>{ran}") as responder:
+        with socket.create_connection(("127.0.0.1", web.port), timeout=3 if is_open else 0.2) as client:
+            (responder if is_open else web.daemon.process).send_signal(signal.SIGSTOP)
+            client.sendall((head + body).encode())
+            if is_open:
+                wait_until(lambda: topic in web.daemon.log.read_text(), what="the audit line")
+                web.daemon.process.send_signal(signal.SIGSTOP)
+                responder.send_signal(signal.SIGCONT)
+            with pytest.raises(TimeoutError):
+                client.recv(1)
+        web.daemon.process.send_signal(signal.SIGCONT)
+        assert request(web.daemon, topic, "next", "--to=hub", PATIENT).returncode == 0
+    assert ran.read_text() == "next"

@@ -1,0 +1,67 @@
+"""Tells since when a local responder has been busy, and whether a request has ended while it waited for it.
+
+A responder asks for a permit as soon as it is free and has a request. It is therefore busy from the moment at which
+it gets a permit or a request until its next message.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import inf
+
+import msgspec
+
+from .messages import Claim
+
+WAITING_KEPT_MAX = 16
+"""The waiting requests that are tracked for a responder. The first one that ends is enough for a report."""
+
+
+class Activity(msgspec.Struct):
+    """One responder. `waiting` has the time at which each request ends that it has not yet asked for."""
+
+    busy_since_s: float = inf
+    is_asking: bool = False
+    waiting: dict[Claim, float] = {}
+
+
+class BusyResponders:
+    """The activity of each local responder that takes permits and has had a request."""
+
+    def __init__(self) -> None:
+        self._activities: dict[object, Activity] = {}
+
+    def busy_ms(self, responder: object, now_s: float) -> int:
+        """Return for how long a responder has been busy, or 0."""
+        return int(1000 * max(0.0, now_s - self._activities.get(responder, Activity()).busy_since_s))
+
+    def missed(self, now_s: float) -> Iterator[tuple[str, float]]:
+        """Yield, for each busy responder that has missed a request, its topic and since when it has been busy."""
+        for activity in self._activities.values():
+            ended = (
+                it for it, ends_s in activity.waiting.items() if activity.busy_since_s <= ends_s <= now_s
+            )
+            if (claim := next(ended, None)) is not None:
+                yield claim.topic, activity.busy_since_s
+
+    def on_delivered(self, responder: object, claim: Claim, now_s: float, ends_s: float) -> None:
+        activity = self._activities.setdefault(responder, Activity())
+        if len(activity.waiting) < WAITING_KEPT_MAX:
+            activity.waiting[claim] = ends_s
+        if not activity.is_asking:
+            activity.busy_since_s = min(activity.busy_since_s, now_s)
+
+    def on_message(self, responder: object, claim: Claim, now_s: float, *, is_asking: bool) -> None:
+        """Record that a responder has asked for a permit, or has answered."""
+        earlier = self._activities.get(responder, Activity()).waiting
+        waiting = {it: ends_s for it, ends_s in earlier.items() if it != claim and ends_s > now_s}
+        self._activities[responder] = Activity(inf, is_asking, waiting)
+
+    def on_decision(self, responder: object, now_s: float, *, is_granted: bool) -> None:
+        if (activity := self._activities.get(responder)) is not None:
+            activity.is_asking = False
+            if is_granted:
+                activity.busy_since_s = min(activity.busy_since_s, now_s)
+
+    def forget(self, responder: object) -> None:
+        self._activities.pop(responder, None)
