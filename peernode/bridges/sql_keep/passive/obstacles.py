@@ -24,7 +24,7 @@ class Obstacle(Enum):
     HIDDEN_WAL = (
         "a program to close FILE, because its WAL is not in the same directory",
         "mount the whole directory into its container, or run PRAGMA journal_mode=DELETE; "
-        "a program on the same directory must be allowed to write FILE-shm",
+        "if a program on the same directory may not write FILE-shm, run this command as root or as its user",
     )
     FOREIGN_WAL = (
         "the removal of FILE-wal, which may not belong to FILE",

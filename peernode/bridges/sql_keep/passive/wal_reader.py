@@ -19,6 +19,7 @@ from ..page_checksums import page_checksum
 from ..page_collections import PageMap
 from ..transfer import ProgressListener, with_progress
 from ..wal import CHECKSUM, FRAME, FRAME_BYTES, HEADER, HEADER_BYTES, INDEX, MAGIC, WalIndexHeader, checksum
+from .lock_holders import LockHolders
 from .obstacles import NoSnapshot, Obstacle
 from .probes import Stamp, opened
 from .recent_pages import RecentPages
@@ -98,6 +99,7 @@ class WalEndFinder:
 
     def __init__(self, path: Path, file: int) -> None:
         self._path, self._file = path, file
+        self._holders = LockHolders(file)
         self._verified: WalEnd | None = None
         """The last commit that the checksums of the frames have confirmed."""
         self._unindexed: tuple[tuple[Stamp, Stamp, bool], WalEnd | Obstacle | None] | None = None
@@ -119,14 +121,14 @@ class WalEndFinder:
                     raise NoSnapshot
                 # Checksums could confirm the commit of a killed writer, which the other connections then overwrite.
                 return _indexed_end(index)
-        if lock == fcntl.F_RDLCK:
+        if lock == fcntl.F_RDLCK and not (wal and self._holders.all_have_open(wal.descriptor)):
             raise NoSnapshot(Obstacle.HIDDEN_WAL)
         if wal is None:
             return None
         return self._find_without_index(wal, lock == fcntl.F_WRLCK)
 
     def _find_without_index(self, wal: WalFile, is_locked: bool) -> WalEnd | None:
-        """Examine the WAL of a connection with `locking_mode=EXCLUSIVE`, or one that a crash has left.
+        """Examine the WAL of a connection with `locking_mode=EXCLUSIVE`, or one that no writer has open.
 
         After a crash, the file may have been written with another WAL.
         """

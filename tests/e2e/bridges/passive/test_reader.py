@@ -57,9 +57,9 @@ class Scene:
 
         wrap(patch, FileScan, "run", count)
 
-    def start(self, path=None):
+    def start(self, path=None, query=""):
         self._stack.callback((app := Application()).close)
-        app.open(path or self.path, "PRAGMA synchronous=OFF")
+        app.open(path or self.path, "PRAGMA synchronous=OFF", query)
         return app
 
     def look(self):
@@ -279,6 +279,21 @@ def hidden_wal(scene):
 
 
 @scripted(f"{WAL}; {SALE}")
+def reader_that_may_not_write_the_index(scene):
+    """It locks the file like a connection in a container, and keeps the writers from removing their WAL."""
+    scene.app.kill()
+    report = scene.start(query="mode=ro&readonly_shm=1")
+    report.run(STATE)
+    assert (found := scene.look()) == tuple(report.run(STATE)[0][:2]), f"committed: {found} beside a reader"
+    (writer := scene.start()).run(SALE)
+    writer.disconnect()
+    assert scene.look()[0] == found[0] + 1
+    hide_wal(scene)
+    scene.app.run("PRAGMA wal_checkpoint")
+    scene.expect(Obstacle.HIDDEN_WAL)
+
+
+@scripted(f"{WAL}; {SALE}")
 def outdated_wal(scene):
     """A crash has left a WAL, and a container has since written the file with its own."""
     scene.app.kill()
@@ -463,6 +478,7 @@ def never_audits(patch):
 
 MUTANTS = mutants_of(__name__)
 OTHERS = (
+    reader_that_may_not_write_the_index,
     no_wait_for_the_timestamp,
     open_transaction,
     checkpointed_wal_after_a_crash,
