@@ -89,6 +89,7 @@ _TRANSFER = _nullable(_object({"activity": _text, **_PROGRESS}))
 _COLLECTED_COPY = _object(
     _KEPT_VERSION | {"keyspace": _name, "current": _flag, "has_file": _flag, "problems": _list(_text)},
     transfer=_TRANSFER,
+    position=_nullable(_list(_integer)),
 )
 REPORT_SHAPES = {
     "files": _object(
@@ -118,6 +119,7 @@ REPORT_SHAPES = {
         problems=_list(_text),
         transfer=_TRANSFER,
         copies=_list(_COLLECTED_COPY),
+        position=_nullable(_list(_integer)),
         troubled=_mapping(_text),
         troubled_count=_count,
     ),
@@ -182,7 +184,7 @@ def copy_problem(report: Report, keyspace: str) -> str:
     if not report.get("collects"):
         return str(next(iter(report.get("problems", ())), ""))
     troubled: dict[str, str] = report.get("troubled", {})
-    is_cut = report.get("troubled_count", 0) > len(troubled)
+    is_cut: bool = report.get("troubled_count", 0) > len(troubled)
     return troubled.get(keyspace, "too many copies have problems; see `peernode sql status`" * is_cut)
 
 

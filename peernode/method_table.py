@@ -169,6 +169,10 @@ METHOD_TABLE = {
         "admin.bridge_heartbeat.heartbeat", http_alternative=USE_SOCKET
     ),
     "bridge.state": NODE_LOCAL.handled_by("admin.claims.bridges.state", http_alternative=USE_SOCKET),
+    "bridge.sent": NODE_LOCAL.handled_by(
+        "features.leaves.sender_reports.note_sent", http_alternative=USE_SOCKET
+    ),
+    "bridge.senders": NODE_QUERY.handled_by("features.leaves.sender_reports.list_senders"),
     "bridge.dismiss": ADMIN.handled_by("admin.claims.bridges.dismiss", is_node_local=True),
     "ticket.create": ADMIN.handled_by("admin.ticket.create"),
     "ticket.list": ADMIN_QUERY.handled_by("admin.ticket.list_all"),

@@ -225,5 +225,7 @@ METHOD_NEEDS: dict[str, NeedsRule] = {
     "cache.stats": _always(READ_STATUS),
     "cache.subscribe": lambda api, params: _cached(READ, _literal_prefix(params.pattern)),
     "bridge.heartbeat": _always(Permission(WRITE, Scope.KEYS, REPORTS_KEYSPACE)),
+    "bridge.sent": lambda api, params: [key_need(api, WRITE, params.keyspace)],
+    "bridge.senders": _always(Permission(READ, Scope.KEYS, REPORTS_KEYSPACE)),
     "bridge.state": _always(Permission(WRITE, Scope.KEYS, REPORTS_KEYSPACE)),
 }

@@ -9,14 +9,16 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import takewhile
 
 from ...bridge_reports import KEEP_TOPIC as TOPIC
-from ...bridge_reports import SENDS, WRITER_ROLES, Report, refreshed
+from ...bridge_reports import RECEIVES, SENDS, WRITER_ROLES, Report, refreshed
 from ...client import Client, Event, PeernodeError
 from ..cluster_clock import ClusterClock
 from ..main_loop import RESPONSE_TIMEOUT_S, Bridge, request_reports, survey_reports
 from ..replica_freshness import leaf_doubts
-from .page_checksums import FileHead
+from .page_checksums import FileHead, FileSnapshot
+from .sender_reports import SenderReport, latest_reports
 from .sent_store import SentStore, open_page_store
 from .transfer import Transfer
 
@@ -58,23 +60,86 @@ def statuses(node: Client) -> list[Report]:
     `equal` is true if both that bridge's file and the writer's were just found to match the version held by a
     majority of voters, or by this node if the writer is a sender. `checked` is false if either bridge or the voters
     did not respond, or if a report, which may be the writer's, cannot be read. A collector has a status for each
-    of its copies, in which `current` tells whether the file has the version that its own node stores.
+    of its copies, in which `current` tells whether the file has the version that its own node stores. `report_fields`
+    describes the comparison of a copy with its sender's last report.
     """
     stored, doubts = survey_reports(node, "keep")
     timeout_s, node.timeout_s = node.timeout_s, min(node.timeout_s, RESPONSE_TIMEOUT_S)
     try:
+        # These are read first, so that a copy does not lack a version merely because it was asked earlier.
+        reported = latest_reports(node) if any(it["role"] == RECEIVES for it in stored) else {}
         groups: dict[str, list[Report]] = {}
         for bridge in refresh_reports(node, stored, COPIES_AFTER):
             for report in copies_of(node, bridge) if "copies" in bridge else [bridge]:
                 groups.setdefault(report["keyspace"], []).append(report)
         compared = (name for name, group in groups.items() if not all(it.get("collects") for it in group))
         heads = {} if doubts else {name: head_of(node, name, groups[name]) for name in compared}
+        for name, group in groups.items():
+            for report in group:
+                if report["role"] == RECEIVES and not report.get("collects"):
+                    locate(node, report, reported.get(name))
     finally:
         node.timeout_s = timeout_s
     now_ms = ClusterClock(node).now_ms()
-    return [
-        status_of(it, heads.get(name), groups[name], now_ms) for name in sorted(groups) for it in groups[name]
-    ]
+    found = []
+    for name, group in sorted(groups.items()):
+        for report in group:
+            status = status_of(report, heads.get(name), group, now_ms)
+            found.append(status | report_fields(report, status, group, reported.get(name)))
+    note_leaf_senders(node, [it for it in found if it["has_sender"] is False])
+    return found
+
+
+def locate(node: Client, copy: Report, last: SenderReport | None) -> None:
+    """Add the fields `has_sender` and `position`, which a collector supplies itself, to a single copy's report.
+
+    A busy copy is seldom at the end of the log. It gets that position if it has passed the reported version.
+    """
+    with suppress(PeernodeError):
+        store = open_page_store(node, copy["keyspace"])
+        copy["has_sender"] = store.has_sender
+        if isinstance(store, SentStore) and last and last.version.total != copy["total"]:
+            for epoch in store.epochs()[:1]:
+                passed = takewhile(lambda total: total != last.version.total, reversed(epoch.totals))
+                if copy["total"] in passed:
+                    copy["position"] = epoch.head.fence, epoch.head.end
+
+
+def report_fields(copy: Report, status: Report, group: list[Report], last: SenderReport | None) -> Report:
+    """Compare a copy with the last report of its sender. A sender on a member has just answered, if it could.
+
+    `report_equal` is true if the copy has the reported version or a later one, and None if either is unknown.
+    `has_sender` is None for anything but the copy of a keyspace without failover.
+    """
+    fields: Report = dict.fromkeys(
+        ("has_sender", "sender", "sender_is_leaf", "report_equal", "report_age_ms")
+    )
+    if copy["role"] != RECEIVES or not copy.get("has_sender"):
+        return fields
+    running = next((it["node"] for it in group if it["role"] == SENDS), None)
+    fields |= {"has_sender": bool(running or last), "sender": running}
+    if running and status["equal"]:
+        return fields | {"sender_is_leaf": False, "report_equal": True, "report_age_ms": 0}
+    if last is None:
+        return fields
+    position: list[int] = [*(copy.get("position") or []), 0, 0]
+    fence, end = position[:2]
+    is_met = None if copy["total"] is None else last.is_met_by(FileSnapshot(fence, end, copy["total"]))
+    known = {"sender": last.sender, "sender_is_leaf": last.is_leaf}
+    return fields | known | {"report_equal": is_met, "report_age_ms": last.age_ms}
+
+
+def note_leaf_senders(node: Client, orphans: list[Report]) -> None:
+    """Correct the statuses of copies without a known sender from the leaves' summaries, which 0.5 sends too."""
+    keyspaces, after = set[str](), "" if orphans else None
+    with suppress(PeernodeError):  # this node is a leaf, or the user may not list them
+        while after is not None:
+            page = node.call("leaf.list", after=after)
+            bridges = (it for leaf in page["items"] for it in leaf["bridges"] if it["command"] == "sql keep")
+            keyspaces.update(it["keyspace"] for it in bridges if it.get("role") != RECEIVES)
+            after = page["next"]
+    for status in orphans:
+        status["has_sender"] = status["keyspace"] in keyspaces
 
 
 def copies_of(node: Client, collector: Report) -> list[Report]:

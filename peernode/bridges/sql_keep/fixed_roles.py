@@ -12,6 +12,7 @@ from random import SystemRandom
 
 from ...bridge_reports import RECEIVES, SENDS, Report
 from ...client import Changes, PeernodeError
+from ...system.boot_clock import boot_time_s
 from ...text.progress import ProgressBar
 from ..database_lock import locked_for_sending
 from ..main_loop import REPORT_REFRESH_S, Bridge, invalid_error, read_reports, shortened
@@ -28,6 +29,7 @@ from .passive.write_watcher import WriteWatcher
 from .preconditions import check_file_system, check_size
 from .reporter import Reporter
 from .sender import Sender
+from .sender_reports import SentReporter
 from .sender_state import SenderFiles
 from .sent_store import SentStore, open_page_store
 from .standby import LocalCopy
@@ -140,6 +142,7 @@ class SendingLoop:
         self._bridge, self._file, self._may_take_over = bridge, file, may_take_over
         store = SentStore(bridge.node, bridge.keyspace)
         self._sender = Sender(bridge, file, store, SystemRandom(), may_take_over=may_take_over)
+        self._sent = SentReporter(bridge.node, bridge.keyspace, store)
         self._holder = WalHolder(file.path)
         self._writes = WriteWatcher(file.path, bridge.wake)
         self._keys = KeyspaceWatcher(bridge)
@@ -211,6 +214,7 @@ class SendingLoop:
         if time.monotonic() >= self._audit_due_s and file.obstacle is None:
             self._audit_due_s = time.monotonic() + FILE_AUDIT_INTERVAL_S
             file.audit()
+        looked_s = boot_time_s()
         file.refresh()
         self._sender.rest(time.monotonic())
         is_due = is_due and (
@@ -230,6 +234,8 @@ class SendingLoop:
             self._hold_wal_if_starved()
         if self._awaited is not None:
             self._note_progress(self._awaited or file.obstacle or "")
+        if self._stepped_total is not None and not (self._unsent() or self._bridge.link_problem()):
+            self._sent.note_sent(self._stepped_total, looked_s)
 
     def _send(self) -> None:
         bridge, self._awaited, self._report_due_s = self._bridge, None, 0.0

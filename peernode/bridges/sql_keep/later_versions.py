@@ -1,7 +1,7 @@
 """Finds evidence that a sender has published a later version than the one that a node now holds.
 
 A log whose last records were deleted is a valid, shorter log, so its rows alone do not show the loss. Tombstones
-show it until they are purged, and so do the copies that had applied those records.
+show it until they are purged, and so do the copies that had applied those records, and the sender's last report.
 """
 
 from __future__ import annotations
@@ -9,33 +9,36 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
-from ...bridge_reports import RECEIVES, Report
+from ...bridge_reports import RECEIVES, Report, keeps
 from ...client import Client, PeernodeError
 from ...text.point_in_time import format_time
 from ..database_lock import home_directory
 from ..main_loop import read_reports
-from .checksum_query import refresh_reports
+from .checksum_query import COPIES_AFTER, copies_of, refresh_reports
 from .history.segments import last_mark
 from .page_checksums import FileHead
+from .sender_reports import latest_reports
 from .sent_format import IMAGE_PREFIX
 from .sent_store import SentStore
 
 
 class CopyPositions:
-    """How far the histories on this machine and the running copies of a keyspace have come.
+    """How far the histories on this machine, the running copies of a keyspace and its sender have come.
 
     Create this before the node catches up, so that a copy which is merely faster does not count as evidence.
     """
 
     def __init__(self, node: Client, keyspace: str) -> None:
         self._marks = [it for it in map(last_mark, home_directory().glob("*.history")) if it]
-        self._reports = list[Report]()
+        self._reports, self._last = list[Report](), latest_reports(node).get(keyspace)
         with suppress(PeernodeError):  # the user may not read reports
             stored = (it for it in read_reports(node, "keep") if it["role"] == RECEIVES)
-            self._reports = refresh_reports(node, [it for it in stored if it["keyspace"] == keyspace])
+            for bridge in refresh_reports(node, [it for it in stored if keeps(it, keyspace)], COPIES_AFTER):
+                copies = copies_of(node, bridge) if "copies" in bridge else [bridge]
+                self._reports += (it for it in copies if it["keyspace"] == keyspace)
 
     def later_than(self, head: FileHead, store: SentStore) -> str:
-        """Describe a copy that has had a later version than `head`, or return an empty string."""
+        """Describe a copy or a sender that has had a later version than `head`, or return an empty string."""
         known = {total for it in store.epochs() for total in it.totals} | {head.total, None}
         for report in self._reports:
             if report["total"] not in known and (report["at_ms"] or 0) > head.at_ms:
@@ -47,7 +50,7 @@ class CopyPositions:
                     f"a copy on this machine has had the state of {format_time(mark.at_ms)}, "
                     "which `sql recover FILE --before now` writes"
                 )
-        return ""
+        return self._last.doubt_about(head.snapshot) if self._last else ""
 
 
 def deleted_tail(node: Client, keyspace: str, store: SentStore) -> str:

@@ -20,6 +20,7 @@ from .page_patch import PagePatch
 from .page_store import PageStore
 from .passive.obstacles import Obstacle
 from .passive.reader import PassiveFile
+from .sender_reports import latest_reports
 from .sender_state import SenderFiles
 from .sent_store import open_page_store
 from .transfer import ProgressListener
@@ -44,6 +45,7 @@ def differences(node: Client, path: Path, listener: ProgressListener, *, repair:
     if keyspace is None:
         raise invalid_error(f"{path} is not replicated in this cluster", "check --node and --cluster")
     page_store = open_page_store(node, keyspace)
+    last = latest_reports(node).get(keyspace) if page_store.has_sender else None
     doubts = download_doubts(node) if page_store.has_sender else []
     messages = compare(page_store, path, listener)
     sender = running_sender(node, path)
@@ -58,6 +60,8 @@ def differences(node: Client, path: Path, listener: ProgressListener, *, repair:
         messages.append("`sql keep` is not running for this file; start it to bring the file up to date")
     if page_store.has_sender and not (messages or doubts) and (count := keys_only_here(node, keyspace)):
         doubts.append(f"no other node has confirmed {count} of the database's keys")
+    if last and not messages and (head := page_store.head()):
+        doubts += filter(None, [last.doubt_about(head.snapshot)])
     return messages + [f"the cluster's version may differ from this node's: {it}" for it in doubts]
 
 

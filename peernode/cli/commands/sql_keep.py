@@ -29,10 +29,12 @@ from ...text.progress import ProgressBar, progress_text
 from .. import argument_parsers
 from ..global_options import Context, Duration, WrapperCommand, client_command
 from ..log_timestamps import with_timestamps
-from ..output import EXIT_DEGRADED, one_line
+from ..output import EXIT_DEGRADED, format_age, one_line
 
 LEASE_MS_MIN = 1000
 BEHIND_NAMED_MAX = 10
+FRESH_REPORT_MS_MAX = 150_000
+"""A leaf's report is recent until its next one is overdue. On a metered link, they are up to 100 s apart."""
 FOLLOWING_LAG_MS_MAX = 2000
 """A standby's copy that differs from the writer's file but lags by less than this is shown as "follows".
 
@@ -207,6 +209,9 @@ def show_keep_status(context: Context, reports: list[dict[str, Any]]) -> None:
         header.append("CURRENT")
         words = {True: "yes", False: "no", None: "-"}
         rows = [(*row, words[report["current"]]) for row, report in zip(rows, reports, strict=True)]
+    if any(it["has_sender"] is not None for it in reports):
+        header.append("REPORTED")
+        rows = [(*row, reported_text(report)) for row, report in zip(rows, reports, strict=True)]
     if any(it["activity"] for it in reports):
         header.append("TRANSFER")
         rows = [(*row, transfer_text(report)) for row, report in zip(rows, reports, strict=True)]
@@ -215,6 +220,12 @@ def show_keep_status(context: Context, reports: list[dict[str, Any]]) -> None:
         for problem in report["problems"]:
             subject = report["file"] if report["current"] is None else report["keyspace"]
             context.output.notice(f"{subject} on {report['node']}: {problem}")
+    if orphans := [it["keyspace"] for it in reports if it["has_sender"] is False]:
+        context.output.notice(f"no sender is known for: {first_names(orphans)}")
+    if silent := [it["keyspace"] for it in reports if (it["report_age_ms"] or 0) > FRESH_REPORT_MS_MAX]:
+        context.output.notice(
+            f"no recent report from the sender of: {first_names(silent)}; see: peernode leaf list"
+        )
     if collected:
         context.output.notice(collection_summary(collected))
 
@@ -244,7 +255,8 @@ def keep_status_row(report: dict[str, Any]) -> tuple[object, ...]:
     is_writer = report["role"] in WRITER_ROLES
     age = "-" if is_writer or report["age_ms"] is None else f"{report['age_ms'] / 1000:.1f} s"
     if not report["checked"]:
-        equal = "unknown"
+        is_recent = report["sender_is_leaf"] and report["report_age_ms"] <= FRESH_REPORT_MS_MAX
+        equal = {True: "yes", False: "no", None: "unknown"}[report["report_equal"] if is_recent else None]
     elif is_writer:
         equal = "-"
     elif report["equal"]:
@@ -252,6 +264,14 @@ def keep_status_row(report: dict[str, Any]) -> tuple[object, ...]:
     else:
         equal = "follows" if (report["age_ms"] or inf) < FOLLOWING_LAG_MS_MAX else "no"
     return Path(report["file"]).name, report["node"], report["role"], age, report["pages"], equal
+
+
+def reported_text(report: dict[str, Any]) -> str:
+    """Say how a copy compares with the last report of its sender, and how old that report is."""
+    if report["report_age_ms"] is None:
+        return {True: "no report", False: "no sender", None: "-"}[report["has_sender"]]
+    comparison = {True: "equal", False: "differs", None: "not compared"}[report["report_equal"]]
+    return f"{comparison}, {format_age(report['report_age_ms'])} ago"
 
 
 def transfer_text(report: dict[str, Any]) -> str:

@@ -10,6 +10,7 @@ from .blob_channel import BlobChannel
 from .core_channel import CoreChannel
 from .member_news import NewsReceiver, NewsSender
 from .request_channel import RequestForwarder, RequestReceiver
+from .sender_reports import ReportReceiver, ReportSender
 from .summary_channel import HealthCheck, SummaryReceiver, SummarySender
 from .switchboard import SWITCHBOARD, ChannelHandler
 
@@ -24,6 +25,7 @@ def open_channels(api: Api, check_health: HealthCheck) -> None:
         2: (SummaryReceiver, partial(SummarySender, check_health=check_health)),
         3: (BlobChannel, BlobChannel),
         4: (RequestForwarder, RequestReceiver),
+        5: (ReportReceiver, ReportSender),
     }
     SWITCHBOARD.get(api).handlers = {
         number: (on_leaf if api.node.config.is_leaf else on_member)(api, number)

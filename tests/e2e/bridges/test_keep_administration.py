@@ -376,7 +376,7 @@ def test_equal_status_requires_responses_from_bridges_and_a_majority(bridges, mo
     write(one, "INSERT INTO t VALUES ('second')")
     assert is_equal() == {"n1": False, "n2": False}
     with monkeypatch.context() as mutant:
-        mutant.setattr(checksum_query, "refresh_reports", lambda _, stored: stored)
+        mutant.setattr(checksum_query, "refresh_reports", lambda _, stored, _data: stored)
         with pytest.raises(AssertionError, match="but it differs"):
             wait_until(lambda: check_status(bridges, "n1") > len(NODES), TIMEOUT_S)
     writer.process.send_signal(signal.SIGCONT)

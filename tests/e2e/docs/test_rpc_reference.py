@@ -124,6 +124,7 @@ def sample_responses(call: Any) -> Iterator[tuple[str, object]]:
         "cache.invalidate": {"key": "k"},
         "bridge.heartbeat": {"name": "files /etc", "pid": 1},
         "bridge.state": {"bridge": {"kind": "files", "place": "/etc", "keyspace": "k", "role": "receives"}},
+        "bridge.sent": {"keyspace": "k", "version": [1, 2, 3]},
         "bridge.dismiss": {"place": "/etc"},
         "ticket.revoke": {"id": ticket["id"]},
         "user.add": {"name": "u"},

@@ -39,6 +39,7 @@ class Loop:
         patch.setattr(WriteWatcher, "_on_events", lambda _, inotify: inotify.read(timeout=0))
         patch.setattr("peernode.bridges.inotify_listener.time", SimpleNamespace(sleep=float))
         patch.setattr(fixed_roles, "Reporter", lambda *_, **__: SimpleNamespace(publish=int, close=int))
+        patch.setattr(fixed_roles.SentReporter, "note_sent", lambda *_: None)
         patch.setattr(fixed_roles.SendingLoop, "_prepare_keyspace", lambda _: None)
         patch.setattr(fixed_roles.SendingLoop, "_report_progress", lambda *_: None)
         for owner, name in ((PassiveFile, "refresh"), (Sender, "step"), (SentStore, "audit"), (os, "pread")):
@@ -49,6 +50,7 @@ class Loop:
         self.bridge = SimpleNamespace(**vars(self.shop._bridge()) | {"wait": self._wait})
         vars(self.bridge).update(state=self.state, wake=int, warn=lambda *_: None, is_report_deferred=False)
         self.bridge.tolerating = lambda *_: nullcontext()
+        self.bridge.link_problem = str
 
     def play(self, script):
         """Run the loop beside the generator `script`, which yields the seconds that it waits."""

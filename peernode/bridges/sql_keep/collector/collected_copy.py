@@ -62,6 +62,8 @@ class Outcome(NamedTuple):
     problems: tuple[str, ...] = ()
     changes: int = -1
     signature: Signature = ()
+    position: tuple[int, int] | None = None
+    """The fence and the log position of the version that the file has, if that is the latest."""
 
 
 class Collection:
@@ -225,7 +227,7 @@ class CollectedCopy:
 
     def _attempt(self) -> tuple[Outcome, str]:
         """Return the outcome of an update, and what the copy still waits for, or ""."""
-        failed = self.outcome._replace(total=None, is_current=False, problems=(), signature=())
+        failed = self.outcome._replace(total=None, position=None, is_current=False, problems=(), signature=())
         try:
             return self._update()
         except TransferCancelled:
@@ -341,7 +343,8 @@ class CollectedCopy:
         texts = tuple(filter(None, (*problems.values(), gap_problem(file.path, self._gap))))
         is_current = is_equal and not (awaited or self._suspected_gap)
         found = file.page_count, file.checksums.total, local.at_ms or None
-        return Outcome(*found, is_current, texts, signature=signature), awaited
+        position = (head.fence, head.end) if head and is_equal else None
+        return Outcome(*found, is_current, texts, signature=signature, position=position), awaited
 
     def _next_turn_s(self, now_s: float, took_s: float) -> float:
         if self.source is None:

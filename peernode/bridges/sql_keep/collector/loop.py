@@ -233,6 +233,7 @@ class Collector:
     def _answer(self, request: Event) -> Report:
         """Return the report, and if the request asks for them, the copies that follow a given keyspace."""
         answer = self._report() | {"place": self._bridge.location}
+        del answer["troubled"]  # the copies need the room
         if not request.data.startswith(COPIES_AFTER):
             return answer
         if not (after := request.data.removeprefix(COPIES_AFTER).decode(errors="replace")):
@@ -260,6 +261,8 @@ class Collector:
                 "pages": outcome.pages,
                 "total": outcome.total if is_unchanged else IN_TRANSFER,
                 "at_ms": outcome.at_ms,
+                "position": outcome.position if is_unchanged else None,
+                "has_sender": copy.source is None or copy.source.has_sender,
                 "current": outcome.is_current and is_unchanged and is_informed,
                 "transfer": transfer and transfer._asdict(),
             }

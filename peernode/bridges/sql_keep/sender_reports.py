@@ -1,0 +1,71 @@
+"""Lets a sender report the version that is all of its file, and lets other commands read the latest reports.
+
+The daemons pass them on and measure their age: see features/leaves/sender_reports.py.
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from typing import NamedTuple
+
+from ...client import Client, PeernodeError
+from ...system.boot_clock import boot_time_s
+from .page_checksums import FileSnapshot
+from .page_store import PageStore
+
+REPORT_INTERVAL_S = 4.0
+"""How often a sender with nothing unsent tells its daemon so."""
+
+
+class SenderReport(NamedTuple):
+    """The file of `sender` had nothing but `version` when it looked, `age_ms` ago."""
+
+    sender: str
+    is_leaf: bool
+    version: FileSnapshot
+    age_ms: int
+
+    def is_met_by(self, version: FileSnapshot) -> bool:
+        """Return whether a version has the reported content, or is a later one."""
+        return version.total == self.version.total or version[:2] > self.version[:2]
+
+    def doubt_about(self, version: FileSnapshot) -> str:
+        """Say that the sender has more than `version`, or return ""."""
+        return "" if self.is_met_by(version) else f"the sender {self.sender} has reported a later version"
+
+
+def latest_reports(node: Client) -> dict[str, SenderReport]:
+    """Return the latest report on each keyspace. There are none before version 0.6, or without the permission."""
+    with suppress(PeernodeError):
+        return {
+            it["keyspace"]: SenderReport(
+                it["sender"], it["is_leaf"], FileSnapshot(*it["version"]), it["age_ms"]
+            )
+            for it in node.call("bridge.senders")["items"]
+        }
+    return {}
+
+
+class SentReporter:
+    """Makes the reports of one sender."""
+
+    def __init__(self, node: Client, keyspace: str, store: PageStore) -> None:
+        self._node, self._keyspace, self._store = node, keyspace, store
+        self._version: FileSnapshot | None = None
+        self._due_s = -math.inf
+
+    def note_sent(self, total: int, looked_s: float) -> None:
+        """Report, if that is due, that the file had the stored checksum `total` at the boot time `looked_s`."""
+        if boot_time_s() < self._due_s:
+            return
+        self._due_s = boot_time_s() + REPORT_INTERVAL_S
+        with suppress(PeernodeError):  # the last report then gets older
+            if self._version is None or self._version.total != total:
+                head = self._store.head()
+                self._version = head.snapshot if head and head.total == total else None
+            if self._version is not None:
+                age_ms = round(1000 * (boot_time_s() - looked_s))
+                self._node.call(
+                    "bridge.sent", keyspace=self._keyspace, version=[*self._version], age_ms=age_ms
+                )
