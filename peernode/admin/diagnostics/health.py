@@ -19,6 +19,7 @@ from ...api.findings import CORRUPT_ENTRIES, problem
 from ...api.lost_voters import find_voter_losses
 from ...features.access import health as access
 from ...features.blobs import health as blobs
+from ...features.events import health as events
 from ...features.leaves.told_addresses import check_moves
 from ...features.sharding import health as sharding
 from ...features.sharding.local_shards import divergent_peers, local_replicas
@@ -359,6 +360,7 @@ CHECKS = (
     check_disk,
     check_connection_limit,
     check_client_memory,
+    events.check_health,
     access.check_health,
     check_certificate,
     check_bridges,
