@@ -1,11 +1,14 @@
 """Machines that boot Debian under systemd-nspawn. Each keeps its disk across boots, and boots without a network."""
 
+import fcntl
+import os
+import struct
 import uuid
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from ..waiting import DEADLINE_S, wait_until
-from .downloads import attempt, run
+from .downloads import attempt, require, run
 from .namespaces import children_of, entering, namespaces
 
 MASKED = (
@@ -18,28 +21,42 @@ MASKED = (
     "fstrim.timer",
 )
 BOOT = """
-mount -t overlay overlay -o lowerdir={layers},upperdir=disk,workdir=work root
+[ ! -e image ] || mount -o loop,commit=300,noauto_da_alloc image volume
+mount -t overlay overlay -o lowerdir={layers},upperdir=volume/disk,workdir=volume/work root
 export SYSTEMD_NSPAWN_LOCK=0
 exec systemd-nspawn --directory=root --machine={name} --register=no --keep-unit --link-journal=no --resolv-conf=off \\
     --timezone=off --console=pipe --system-call-filter='adjtimex clock_adjtime' --boot {masks}
 """
 """The machine may read the state of the clock. It lacks the capability to set it."""
 COMMAND_S = 300
+FS_IOC_SHUTDOWN, WITHOUT_FLUSHING = 0x8004587D, 2
 
 
 class Machine:
     """A machine whose disk is an overlay on read-only `layers`, of which the first is the topmost."""
 
     def __init__(self, directory, tools, layers):
-        self.directory, self.disk, self._tools, self._layers = directory, directory / "disk", tools, layers
+        self.directory, self.disk = directory, directory / "volume/disk"
+        self._tools, self._layers = tools, layers
         self._power = ExitStack()
-        for name in ("disk/etc", "work", "root"):
+        for name in ("volume/disk/etc", "volume/work", "root"):
             (directory / name).mkdir(parents=True)
         (self.disk / "etc/machine-id").write_text(f"{uuid.uuid4().hex}\n")
         (self.disk / "etc/hostname").write_text(f"{directory.name}\n")
 
+    def format_disk(self, size):
+        """Before the first boot, move the disk to an ext4 file system of its own, which `cut_power` needs."""
+        require("mkfs.ext4", "losetup")
+        run("mkfs.ext4", "-q", "-m", "0", "-d", self.disk.parent, self.directory / "image", size)
+
     def boot(self):
         """Start the machine, and wait until all its enabled units have started."""
+        self.power_on()
+        self.run("systemctl is-system-running --wait || { systemctl --failed; false; }")
+        return self
+
+    def power_on(self):
+        """Start the machine, and wait until it can run commands."""
         script = BOOT.format(
             layers=":".join(map(str, self._layers)),
             name=self.directory.name,
@@ -48,8 +65,6 @@ class Machine:
         self._process = self._power.enter_context(namespaces(self._tools, self.directory, script))
         self.init = wait_until(self._find_init, what="systemd to start")
         wait_until(lambda: self.attempt("test -S /run/dbus/system_bus_socket").returncode == 0)
-        self.run("systemctl is-system-running --wait || { systemctl --failed; false; }")
-        return self
 
     def _find_init(self):
         assert self._process.poll() is None, (self.directory / "log").read_text()
@@ -68,6 +83,17 @@ class Machine:
     def reboot(self):
         self.power_off()
         self.boot()
+
+    def cut_power(self):
+        """End all processes, and lose all writes that have not been synced."""
+        volume = os.open(f"/proc/{self._process.pid}/root{self.disk.parent}", os.O_RDONLY)
+        try:
+            assert os.fstat(volume).st_dev != self.directory.stat().st_dev, "this is the host's file system"
+            fcntl.ioctl(volume, FS_IOC_SHUTDOWN, struct.pack("I", WITHOUT_FLUSHING))
+        finally:
+            os.close(volume)
+        self.kill()
+        wait_until(lambda: not run("losetup", "--associated", self.directory / "image"), what="the unmount")
 
     def kill(self):
         """End all processes of the machine at once."""

@@ -103,9 +103,9 @@ def require(*programs, root=False):
         pytest.skip(f"this machine allows no private namespaces: {result.stderr.strip()}")
 
 
-def build_wheel(directory: Path):
-    """Build the wheel of this checkout in a directory, and return its path."""
-    pip("wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", directory, ROOT)
+def build_wheel(directory: Path, source: Path = ROOT):
+    """Build the wheel of a checkout in a directory, and return its path."""
+    pip("wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", directory, source)
     [wheel] = directory.glob("*.whl")
     return wheel
 

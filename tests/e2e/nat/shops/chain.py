@@ -2,8 +2,8 @@
 
 Each machine has a network namespace, and private mounts over /etc/hosts, /etc/systemd/system and /srv, so the
 recipe's scripts run unchanged. These programs are stand-ins: `systemctl` (see systemctl.py), `mail`, which appends
-its subject to a file, and `pip`, which makes a dummy wheel and installs nothing. A power cut kills processes, but
-does not lose unsynced writes, which is the subject of tests/sim/power_loss.
+its subject to a file, `systemd-run`, and `pip`, which makes a dummy wheel and installs nothing. A power cut kills
+processes, but does not lose unsynced writes. tests/platforms/test_shops.py has the real programs and real power cuts.
 """
 
 from __future__ import annotations
@@ -36,7 +36,9 @@ PROGRAMS = {
     "peernode": f'exec {shlex.quote(sys.executable)} -P -m peernode "$@"',
     "systemctl": f"exec {shlex.join([sys.executable, '-IS', str(Path(__file__).with_name('systemctl.py'))])}"
     ' "$root/units" "$@"',
-    "mail": 'echo "$2" >>"$root/mail"',
+    "mail": 'cat >/dev/null; echo "$2" >>"$root/mail"',
+    "systemd-run": 'shift 3; setsid -f sh -c \'sleep 2; exec "$@"\' sh "$@" >/dev/null 2>&1',
+    "sync": "",
     "pip": """case $1 in
         wheel) head -c 1500000 /dev/urandom >"$4/peernode-0.6.1-py3-none-any.whl" ;;
         install) for wheel; do :; done; cp "$wheel" "$root/opt/installed" ;;

@@ -16,6 +16,8 @@ SALE_AS_TILL = (
     """sqlite3 /mnt/till.db "INSERT INTO sale (total) VALUES (100)"'"""
 )
 """Only root can enter the test's directory, so the till's is mounted elsewhere."""
+UPGRADE = "pip install $1 && systemctl restart peernode 'peernode-files-*' 'peernode-sql-*' && peernode version"
+"""A stand-in for `upgrade-shop`, which needs a real systemd."""
 TILL_UNIT = "[Service]\nExecStart=/bin/true\n"
 
 
@@ -100,6 +102,7 @@ def cut_the_power(chain: Chain, shop: Box) -> None:
 
 def upgrade(chain: Chain, first: Box, second: Box) -> None:
     """Step 6. The first attempt fails in the first shop, and leaves the second one alone."""
+    (chain.server.root / "upgrade-shop").write_text(UPGRADE)
     chain.server.run(*chain.recipe.commands("6"))
     for shop in (first, second):
         wait_until(lambda it=shop: any(it.srv.glob("shared/*.whl")), what="the wheel")

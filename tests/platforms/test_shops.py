@@ -1,0 +1,320 @@
+"""The recipe for a chain of shops under a real systemd and pip, with a till that is not root.
+
+The machines have no internet access. The shop's disk is an ext4 that loses unsynced writes in a power cut.
+"""
+
+import shutil
+import tempfile
+import zipfile
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from peernode.version import VERSION
+
+from ..e2e.harness.old_releases import NoHistory, extract_commit, skip
+from ..e2e.nat.shops.chain import PAGE, SCHEMA, Recipe
+from ..release import PROTOCOL_8
+from ..waiting import DEADLINE_S, wait_until
+from .booting import Machine, connect
+from .downloads import build_wheel, run
+from .namespaces import debian_root, dependency_wheels, unpacked
+
+SERVER_ADDRESS, SHOP_ADDRESS = "192.0.2.1", "192.0.2.2"
+INSTALL = """/opt/peernode/bin/pip install -q --no-index --find-links /wheels peernode=={version}
+ln -s /opt/peernode/bin/peernode /usr/local/bin/
+sync -f /opt"""
+AS_TILL = "runuser -u till -- sqlite3 -cmd '.timeout 60000' /srv/till/till.db"
+SALES = "'SELECT count(*), sum(id * total) FROM sale'"
+MAIL = '#!/bin/sh\necho "$2: $(cat)" >>/var/mail/sent\n'
+TRIAL = "/opt/peernode.d/trial"
+SHORT_TRIAL_S = 30
+"""The time for a version that can never work. One that must work gets the script's default."""
+FAULTS = {
+    "daemon": "if 'run' in sys.argv: sys.exit(2)",
+    "hung daemon": "if 'run' in sys.argv: time.sleep(1e6)",
+    "hung sender": "if '--send-only' in sys.argv: time.sleep(1e6)",
+    "responder": "if 'reply' in sys.argv: sys.exit(1)",
+    "everything": "sys.exit(2)",
+}
+
+
+class Chain:
+    """A server of this version, and the shop `shop17`."""
+
+    def __init__(self, server, shop, wheel):
+        self.server, self.shop, self._wheel, self.recipe = server, shop, wheel, Recipe()
+
+    def connect(self):
+        connect({self.server: SERVER_ADDRESS, self.shop: SHOP_ADDRESS})
+
+    def cut_power(self):
+        self.shop.cut_power()
+        self.shop.power_on()
+        self.connect()
+
+    def publish(self, version, fault=""):
+        """Send the shop this checkout's wheel under another version. The code `fault` runs before each command."""
+        path = self._wheel.with_name(self._wheel.name.replace(VERSION, version))
+        with (
+            zipfile.ZipFile(self._wheel) as source,
+            zipfile.ZipFile(f"/proc/{self.server.init}/root/wheels/{path.name}", "w") as target,
+        ):
+            for name in source.namelist():
+                data = source.read(name)
+                if name == "peernode/version.py" or ".dist-info/" in name:
+                    data = data.replace(VERSION.encode(), version.encode())
+                if name == "peernode/__init__.py":
+                    data += f"\nimport sys, time\n{fault}\n".encode()
+                target.writestr(name.replace(VERSION, version), data)
+        self.share(f"/wheels/{path.name}")
+
+    def share(self, file):
+        digest = self.server.run(f"cp {file} /srv/shared/; sha256sum <{file}").strip()
+        self.shop.await_output(f"sha256sum </srv/shared/{Path(file).name}", digest)
+
+    def upgrade(self, version, seconds=""):
+        """Run the page's command, and return its exit code and output."""
+        [command] = self.recipe.commands("6", 1)
+        done = self.server.attempt(command.replace("0.6.1", version).replace(".whl", f".whl {seconds}"))
+        return done.returncode, done.stdout.strip()
+
+    def sell(self):
+        self.shop.run(
+            f"{AS_TILL} 'PRAGMA synchronous=EXTRA; INSERT INTO sale (total) VALUES (abs(random() % 999))'"
+        )
+
+    def await_shop(self, condition):
+        wait_until(lambda: self.shop.attempt(condition).returncode == 0, 4 * DEADLINE_S, condition)
+
+    def check(self, version):
+        """Wait for the end of any upgrade. Only `version` is then left, and it sends all sales and answers."""
+        self.sell()
+        self.await_shop(f"test ! -e {TRIAL}")
+        self.sell()
+        sales = self.shop.run(f"{AS_TILL} {SALES}").strip()
+        self.server.await_output(f"sqlite3 -readonly /srv/tills/shop17.db {SALES}", sales)
+        self.server.await_output(
+            "peernode request shop --to shop17 'peernode version' | cut -d' ' -f4", version
+        )
+        self.server.await_output(f"peernode leaf list | grep -oF ' {version} '", version)
+        self.server.await_output("peernode leaf list --problems 1ms; echo $?", "0")
+
+
+@pytest.fixture(scope="module")
+def old_source(work_directory):
+    try:
+        extract_commit(PROTOCOL_8, work_directory / "0.5", ".", ":!tests")
+    except NoHistory as missing:
+        skip(missing)
+    return work_directory / "0.5"
+
+
+@pytest.fixture(scope="module")
+def tools(downloads):
+    return unpacked(downloads, "systemd-container")
+
+
+@pytest.fixture(scope="module")
+def layers(downloads, tools, work_directory):
+    """Return the layers of a disk whose /opt/peernode has only the dependencies."""
+    root, wheels = debian_root(downloads), dependency_wheels(downloads)
+
+    def install(target):
+        machine = Machine(work_directory / "dependencies", tools, [root])
+        shutil.copytree(wheels, machine.disk / "wheels")
+        try:
+            machine.boot().run(
+                "python3 -m venv /opt/peernode; /opt/peernode/bin/pip install --no-index /wheels/*"
+            )
+        finally:
+            machine.kill()
+        target.mkdir()
+        shutil.move(machine.disk / "opt", target)
+
+    return [downloads.kept("dependencies", (root.name, wheels.name), install), root]
+
+
+@contextmanager
+def new_chain(tools, layers, wheel, work_directory):
+    """Yield a server that has this version, and a box that has a till. Neither is set up."""
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=work_directory)))
+        server, shop = (
+            Machine(directory / "server", tools, layers),
+            Machine(directory / "box", tools, layers[1:]),
+        )
+        for machine in (server, shop):
+            stack.callback(machine.kill)
+            (machine.disk / "etc/hosts").write_text(
+                f"127.0.0.1 localhost\n{SERVER_ADDRESS} hub.example.com\n"
+            )
+            shutil.copytree(PAGE.parent, machine.disk / "usr/local/bin")
+            shutil.copytree(wheel.parent, machine.disk / "wheels")
+        run("cp", "--archive", layers[0] / "opt", shop.disk)
+        shop.format_disk("1G")
+        made = Chain(server.boot(), shop.boot(), wheel)
+        made.connect()
+        server.run(INSTALL.format(version=VERSION))
+        shop.run(f"useradd till; install -d -o till -m 700 /srv/till; {AS_TILL} '{SCHEMA}'")
+        yield made
+
+
+@pytest.fixture
+def bare_chain(tools, layers, wheel, work_directory):
+    with new_chain(tools, layers, wheel, work_directory) as made:
+        yield made
+
+
+@pytest.fixture(scope="module")
+def chain(tools, layers, wheel, work_directory):
+    """Yield a chain that is set up as the page says. Only the last test leaves it with another version."""
+    with new_chain(tools, layers, wheel, work_directory) as made:
+        made.shop.run(INSTALL.format(version=VERSION))
+        made.server.run("\n".join(made.recipe.commands("Set")))
+        ticket = made.server.run(*made.recipe.commands("1")).strip()
+        made.shop.run(made.recipe.commands("1", 1)[0].replace("TICKET", ticket))
+        made.check(VERSION)
+        made.share("/usr/local/bin/upgrade-shop")
+        yield made
+
+
+def test_a_shop_of_0_5_is_upgraded_and_returns(bare_chain, old_source):
+    """It was set up with the recipe of 0.5, and sells in each version. It returns by itself, and on request."""
+    chain, server, shop = bare_chain, bare_chain.server, bare_chain.shop
+    old = Recipe(old_source / "docs/recipes/shops/README.md")
+    old_wheel = build_wheel(old_source / "dist", old_source)
+    for machine in (server, shop):
+        shutil.copy(old_wheel, f"/proc/{machine.init}/root/wheels")
+    shop.run(INSTALL.format(version="0.5.0"))
+    ticket = server.run("\n".join((*old.commands("Set"), *old.commands("1")))).split()[-1]
+    shop.run("\n".join(old.commands("1", 1)).replace("TICKET", ticket))
+    chain.check("0.5.0")
+    chain.share("/usr/local/bin/upgrade-shop")
+    for version in (VERSION, "0.5.0"):
+        chain.share(f"/wheels/peernode-{version}-py3-none-any.whl")
+
+    with ThreadPoolExecutor() as pool:  # the link fails while the new version is installed
+        answer = pool.submit(chain.upgrade, VERSION, SHORT_TRIAL_S)
+        chain.await_shop("test -e /opt/peernode.d/b")
+        set_cable(chain, "down")
+        chain.await_shop(f"peernode version | grep -F {VERSION} && peernode sql status | grep sends")
+        chain.sell()
+        chain.await_shop("peernode version | grep -F 0.5.0")
+        set_cable(chain, "up")
+        assert "switched back" in answer.result()[1]
+    chain.check("0.5.0")
+
+    for version in (VERSION, "0.5.0", VERSION):
+        assert chain.upgrade(version) == (0, f"shop17  upgraded to {version}")
+        chain.check(version)
+        assert count_copies(shop) == 1
+    assert "ExecStart=/opt/peernode/bin/python3 " in shop.run("runuser -u till -- peernode service run")
+
+    move = Recipe(PAGE.with_name("from-0.5.md"))
+    server.run("\n".join((*old.commands("7"), *move.commands("Server"), *move.commands("Shops"))))
+    chain.await_shop("systemctl status 'peernode-reply-*' | grep -e --kill-after")
+    chain.check(VERSION)
+    code, output = chain.upgrade("0.5.0", SHORT_TRIAL_S)
+    assert (code, "switched back" in output) == (8, True), output
+    chain.check(VERSION)
+
+
+def test_no_command_or_wheel_needs_a_visit(chain):
+    """A hung command is killed, and a wheel that does not install or work leaves the old version running."""
+    server, shop = chain.server, chain.shop
+    shop.run("peernode service --install reply shop --kill-after 10s -- sh")
+    chain.check(VERSION)
+    assert (
+        "failed"
+        in server.attempt("peernode request shop --to shop17 --timeout 1m 'tail -f /dev/null'").stdout
+    )
+    chain.check(VERSION)
+    shop.run("join-shop shop17")
+    chain.check(VERSION)
+
+    processes = "systemctl show -p MainPID 'peernode*' | sort"
+    before = shop.run(processes)
+    assert chain.upgrade(VERSION) == (0, f"shop17  has {VERSION} already")
+    assert "has not arrived" in chain.upgrade("9.0")[1]
+    server.run(f"head -c 500000 /wheels/peernode-{VERSION}-* >/wheels/peernode-9.0-py3-none-any.whl")
+    chain.share("/wheels/peernode-9.0-py3-none-any.whl")
+    assert "nothing has changed" in chain.upgrade("9.0")[1]
+    chain.publish("9.0")
+    shop.run("fallocate -l $(($(df --output=avail -m / | tail -1) - 80))M /filler")
+    assert "of free space" in chain.upgrade("9.0")[1]
+    shop.run("rm /filler")
+    assert (shop.run(processes), count_copies(shop)) == (before, 0)
+
+    for fault in ("daemon", "hung sender", "responder"):
+        chain.publish("9.0", FAULTS[fault])
+        code, output = chain.upgrade("9.0", SHORT_TRIAL_S)
+        assert (code, "switched back" in output) == (8, True), output
+        chain.check(VERSION)
+        assert count_copies(shop) == 1
+
+    chain.publish("9.0", FAULTS["everything"])
+    start_upgrade(chain, "9.0", SHORT_TRIAL_S)
+    chain.await_shop("! peernode version")
+    assert shop.attempt("sh /srv/shared/upgrade-shop /srv/shared/peernode-9.0-*").returncode == 6
+    shop.run("systemctl kill --signal=KILL 'peernode-reply-*'")
+    shop.attempt("fallocate -l 1G /filler || cat /dev/zero >/rest")
+    chain.await_shop("peernode version")
+    shop.run("rm -f /filler /rest")
+    chain.check(VERSION)
+
+
+def test_the_alert_names_a_sender_that_fails_at_boot(chain):
+    """The page's service mails the cause, and then its end."""
+    server, shop = chain.server, chain.shop
+    server.write("/usr/local/bin/mail", MAIL)
+    server.run("chmod +x /usr/local/bin/mail\n" + chain.recipe.commands("7")[0].replace("10m", "20s"))
+    shop.run("sed -i 's/--send-only/--send-onyl/' /etc/systemd/system/peernode-sql-*; sync -f /etc")
+    chain.cut_power()
+    server.await_output("grep -o 'sql keep' /var/mail/sent | uniq", "sql keep")
+    shop.run("join-shop shop17")
+    chain.check(VERSION)
+    server.await_output("tail -1 /var/mail/sent | cut -d: -f2", "")
+
+
+def test_the_power_fails_during_an_upgrade(chain):
+    """A cut before the answer leaves the old version, and one just after it the new version."""
+    shop = chain.shop
+    chain.publish("9.0")
+    switched = "test -d /opt/peernode/lib/*/site-packages/peernode-9.0.dist-info"
+    for moment in ("test -d /opt/peernode.d/b/lib/*/site-packages/peernode-9.0.dist-info", switched):
+        start_upgrade(chain, "9.0")
+        chain.await_shop(moment)
+        chain.cut_power()
+        chain.check(VERSION)
+
+    chain.publish("9.0", FAULTS["hung daemon"])
+    start_upgrade(chain, "9.0")
+    chain.await_shop(f"{switched} && sync /opt")
+    chain.cut_power()
+    chain.await_shop(f"! {switched}")
+    chain.cut_power()
+    chain.check(VERSION)
+
+    chain.publish("9.0")
+    assert chain.upgrade("9.0") == (0, "shop17  upgraded to 9.0")
+    chain.cut_power()
+    chain.check("9.0")
+    assert shop.run("find /opt/peernode/ -name '*.pyc' -empty") == ""
+    assert count_copies(shop) == 1
+
+
+def start_upgrade(chain, version, seconds=""):
+    """Send the page's command, without waiting for an answer that will never come."""
+    command = chain.recipe.commands("6", 1)[0].replace("0.6.1", version).replace(".whl", f".whl {seconds}")
+    chain.server.run(f"({command}) >/dev/null 2>&1 &")
+
+
+def set_cable(chain, state):
+    run("nsenter", f"--target={chain.shop.init}", "--net", "ip", "link", "set", "eth0", state)
+
+
+def count_copies(shop):
+    return int(shop.run("find /opt/peernode.d -mindepth 1 -maxdepth 1 -type d | wc -l"))
