@@ -86,6 +86,7 @@ METHOD_TABLE = {
     "members.revocations": QUERY.handled_by("admin.members.revocations"),
     "members.roster": QUERY.handled_by("admin.members.roster"),
     "members.reports": NODE_QUERY.handled_by("admin.diagnostics.member_reports.reports"),
+    "members.problems": NODE_QUERY.handled_by("admin.diagnostics.site_monitor.problems"),
     "members.subscribe": QUERY.handled_by("admin.members.subscribe", http_alternative=USE_SOCKET),
     "leaf.list": QUERY.handled_by("features.leaves.listing.list_page", needs_keys=True),
     "kv.put": WRITE.handled_by("api.data.kv.put", sharded=AT_KEY, shares_turn=True),

@@ -17,13 +17,38 @@ groups:
           summary: "{{ $labels.member }} has been away for {{ $value | humanizeDuration }}"
           description: "Run 'peernode members --away 10m' to see when it was last heard. If it is permanently gone, run 'peernode forget NAME'."
       - alert: PeernodeLeafAway
-        # One alert for each leaf. The wait gives the leaves time to reconnect to a member that was down.
-        expr: min by (job, user, id) (peernode_leaf_away_seconds) > 600
+        # One alert for each leaf. The wait gives the leaves time to reconnect to a member that was down, and the
+        # range bridges failed scrapes.
+        expr: min by (job, user, id) (last_over_time(peernode_leaf_away_seconds[5m])) > 600
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The leaf of {{ $labels.user }} has been away for {{ $value | humanizeDuration }}"
           description: "Run 'peernode leaf list --away 10m' to see its last contact. If it is permanently gone, run 'peernode user revoke NAME ID'."
+      - alert: PeernodeSiteProblem
+        # This includes absences, and sites whose leaf has never connected.
+        expr: max by (job, user, id) (last_over_time(peernode_leaf_problem_seconds[5m])) > 600
+        keep_firing_for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "The site of {{ $labels.user }} has had a problem for {{ $value | humanizeDuration }}"
+          description: "Run 'peernode leaf list --problems 10m' to see the causes."
+      - alert: PeernodeUnhealthy
+        # This covers the bridges of a member, whose failure affects all sites.
+        expr: last_over_time(peernode_healthy[5m]) == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has had a problem for ten minutes"
+          description: "Run 'peernode health' on the node."
+      - alert: PeernodeDown
+        # No member is left to report the others. If service discovery fails too, there is not even a target.
+        expr: absent(up{job="peernode"} == 1)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus reaches no peernode daemon, so no other alert can fire"
+          description: "Run 'systemctl status peernode' on the hub, and check its network."
       - alert: PeernodeIsolated
         expr: peernode_isolated == 1
         for: 1m

@@ -158,6 +158,7 @@ METHOD_NEEDS: dict[str, NeedsRule] = {
     "members.revocations": _always(),
     "members.roster": _always(),
     "members.reports": _always(READ_STATUS),
+    "members.problems": _always(READ_STATUS),
     "members.subscribe": _always(),
     "leaf.list": _always(READ_STATUS),
     "node.status": _always(READ_STATUS),

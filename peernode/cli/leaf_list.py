@@ -1,11 +1,16 @@
-"""Reads the list of leaves, which a member returns in pages."""
+"""Reads the list of leaves, which a member returns in pages, and the problems of the members."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from ..client import Client
-from ..text.leaves import Leaf
+from ..client import Client, PeernodeError
+from ..text.leaves import Leaf, MemberProblems
+from ..text.terminal import truncate
+from .output import format_age
+
+PROBLEM_COLUMNS_MAX = 600
+"""The length of the text of a site's problems. With the site's name, it fits into a line of a mail's header."""
 
 
 def all_leaves(node: Client) -> Iterator[Leaf]:
@@ -14,3 +19,30 @@ def all_leaves(node: Client) -> Iterator[Leaf]:
         page = node.call("leaf.list", after=after)
         yield from page["items"]
         after = page["next"]
+
+
+def member_problems(node: Client) -> list[MemberProblems]:
+    """Return the problems of the members. Raises PeernodeError if the daemon is too old to know those of any site."""
+    try:
+        members: list[MemberProblems] = node.call("members.problems")
+    except PeernodeError as error:
+        if error.code != "unknown_method":
+            raise
+        raise PeernodeError(
+            "--problems needs a daemon of version 0.6 or later",
+            code=error.code,
+            hint="restart the daemon with this version, or use --away",
+        ) from None
+    return members
+
+
+def problem_text(site: Leaf | MemberProblems) -> str:
+    """Return the duration and the problems of a site as one line, in which a leaf's text can only be text.
+
+    It never begins with an option or an escape of `mail`, and has no backslash that `echo` could make a line break.
+    """
+    text = f"for {format_age(site['problem_ms'])}: {'; '.join(site['site_problems'])}"
+    plain = "".join(
+        char if char.isprintable() and char != "\\" else "?" for char in text[: PROBLEM_COLUMNS_MAX + 1]
+    )
+    return truncate(plain, PROBLEM_COLUMNS_MAX)

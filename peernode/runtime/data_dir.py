@@ -278,6 +278,13 @@ class DataDir:
     def save_told_addresses(self, content: bytes) -> None:
         self._write("told-addresses", content)
 
+    def problem_durations(self, group: str) -> bytes:
+        """Return for how long the "leaves" or the "members" have had problems. Raises `OSError`."""
+        return (self.path / f"problems-of-{group}").read_bytes()
+
+    def save_problem_durations(self, group: str, content: bytes) -> None:
+        self._write(f"problems-of-{group}", content)
+
     def location_id(self) -> bytes:
         """Return an identifier that distinguishes this data directory from any copy of it.
 

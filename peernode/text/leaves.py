@@ -7,6 +7,11 @@ from typing import Literal, NotRequired, TypedDict
 LEAF_STATES = ("current", "behind", "away")
 CLONED = "two machines use this identity"
 OVER_SHARE = "over its share of the disk"
+AWAY, BEHIND, NEVER_CONNECTED = "away", "behind: changes are waiting to be sent", "no leaf has connected"
+PUBLIC_PROBLEMS = (AWAY, BEHIND, NEVER_CONNECTED, CLONED, OVER_SHARE)
+"""The problems of a site whose text cannot name a key."""
+CALM_MAX_S = 150.0
+"""A site that has been fine for this long has recovered, however long its problems have lasted."""
 EQUALITY = {True: "equal", False: "differs"}
 
 
@@ -29,6 +34,7 @@ class Leaf(TypedDict):
 
     user: str
     id: str
+    """Empty for a site that should send a database to a member's copy, and has no leaf."""
     member: str
     """The member that the leaf has contacted last."""
     connected: bool
@@ -63,32 +69,36 @@ class LeafPage(TypedDict):
     next: str | None
 
 
+class MemberProblems(TypedDict):
+    """An item of the response to `members.problems`. The last two fields are like those of a `Leaf`."""
+
+    name: str
+    id: str
+    address: str
+    last_seen_ms: int | None
+    site_problems: list[str]
+    problem_ms: int
+
+
 def leaf_state(leaf: Leaf) -> str:
     return "current" if leaf["current"] else "behind" if leaf["connected"] else "away"
 
 
 def leaf_remarks(leaf: Leaf) -> list[str]:
-    """Return the remarks on a leaf: the members' warnings, its problems, and the states of its bridges.
+    """Return the remarks on a leaf: the problems of its site besides its state, and the states of its bridges.
 
-    The problems and the descriptions of the bridges are untrusted text from the leaf.
+    They can quote the leaf, so they are untrusted.
     """
+    if leaf.get("replaced"):
+        return ["replaced"]
     bridges = [
         f"{it['command']} {it['place']}: {it['state'] if it['equal'] is None else EQUALITY[it['equal']]}"
         for it in leaf["bridges"]
     ]
-    more = ["and more"] * leaf["truncated"]
-    warnings = [CLONED] * leaf["cloned"] + [OVER_SHARE] * leaf.get("over_share", False)  # 0.5 lacks the field
-    return warnings + leaf["problems"] + bridges + more
+    problems = leaf.get("site_problems", [CLONED] * leaf["cloned"] + leaf["problems"])  # 0.5 lacks the field
+    remarks = [it for it in problems if it not in (AWAY, BEHIND, *bridges)] + bridges
+    return remarks + ["and more"] * leaf["truncated"]
 
 
 def needs_attention(leaf: Leaf) -> bool:
-    has_bad_bridge = any(
-        it["state"] in ("stuck", "stopped") or it["equal"] is False for it in leaf["bridges"]
-    )
-    return (
-        not leaf["current"]
-        or leaf["cloned"]
-        or leaf["over_share"]
-        or leaf["healthy"] is False
-        or has_bad_bridge
-    )
+    return bool(leaf["site_problems"])

@@ -16,7 +16,7 @@ from ...client.errors import NotAllowed
 from ...text.leaves import Leaf, LeafBridge, leaf_remarks, leaf_state
 from ...text.terminal import one_line, truncate
 from ..global_options import Context, Duration, client_command, plain_group
-from ..leaf_list import all_leaves
+from ..leaf_list import PROBLEM_COLUMNS_MAX, all_leaves, member_problems, problem_text
 from ..output import EXIT_DEGRADED, format_age
 from .members import tags_text
 
@@ -37,25 +37,39 @@ def leaf() -> None:
     metavar="10m",
     help="List only leaves that have been away for longer than this, and exit with 8 if there are any.",
 )
-def list_leaves(context: Context, away_ms: int | None) -> int:
+@click.option(
+    "--problems",
+    "problem_ms",
+    type=Duration(),
+    metavar="10m",
+    help="List only sites that have been away or have had any problem for longer than this, and exit with 8 if "
+    "there are any. Members with such problems are named on standard error, and count too.",
+)
+def list_leaves(context: Context, away_ms: int | None, problem_ms: int | None) -> int:
     """List the leaves that have contacted any member.
 
     A leaf is "current" if it is connected and has been sent every change to its keys, "behind" while it is catching
     up, and otherwise "away". It is listed until `peernode user revoke` or `peernode user remove` ends its access.
 
-    VERSION, TAGS and DETAILS come from the leaf's last report. DETAILS shows the leaf's problems, and whether each of
+    VERSION, TAGS and DETAILS come from the leaf's last report. DETAILS shows the site's problems, and whether each of
     its `files` and `sql` commands is idle, busy, stuck or stopped. If a member has a copy of the same directory or
     database, "equal" or "differs" replaces "idle". Use --json to see the whole report.
 
     \b
     peernode leaf list
+    peernode leaf list --problems 10m
     peernode leaf list --away 10m --json
     """
     with context.connect() as node:
         reports = []
         with suppress(PeernodeError):  # a user who may not read the reports still gets the list
             reports = survey_reports(node, "files")[0]
-        leaves = [it for it in all_leaves(node) if away_ms is None or it["away_ms"] > away_ms]
+        leaves, members = list(all_leaves(node)), []
+        if away_ms is not None:
+            leaves = [it for it in leaves if it["away_ms"] > away_ms and not it.get("replaced")]
+        if problem_ms is not None:
+            members = [it for it in member_problems(node) if it["problem_ms"] > problem_ms]
+            leaves = [it for it in leaves if it["problem_ms"] > problem_ms]
         confirm_equality(node, leaves, reports)
         time_ms = node.info()["time_ms"]
     output = context.output
@@ -63,16 +77,25 @@ def list_leaves(context: Context, away_ms: int | None) -> int:
         output.document(leaves)
     elif output.form == "jsonl":
         output.lines(leaves)
+    elif leaves and problem_ms is not None:
+        output.table(("USER", "STATE", "FOR", "ID", "PROBLEMS"), list(map(problem_row, leaves)))
     elif leaves:
         header = ("USER", "STATE", "MEMBER", "CONTACT", "UPLOAD", "ID", "VERSION", "TAGS", "DETAILS")
         output.table(header, [leaf_row(it, time_ms) for it in leaves])
-    else:
-        output.notice(
-            "no leaf of a current user has connected"
-            if away_ms is None
-            else "no leaf has been away for that long"
-        )
-    return EXIT_DEGRADED if leaves and away_ms is not None else 0
+    elif away_ms is not None:
+        output.notice("no leaf has been away for that long")
+    elif problem_ms is None:
+        output.notice("no leaf of a current user has connected")
+    elif not members:
+        output.notice("no site has had a problem for that long")
+    for member in members:
+        output.notice(f"the member {one_line(member['name'])}: {problem_text(member)}")
+    return EXIT_DEGRADED if members or (leaves and (away_ms, problem_ms) != (None, None)) else 0
+
+
+def problem_row(row: Leaf) -> tuple[str, ...]:
+    problems = truncate(one_line("; ".join(row["site_problems"])), PROBLEM_COLUMNS_MAX)
+    return row["user"], leaf_state(row), format_age(row["problem_ms"]), row["id"][:8] or "-", problems
 
 
 def confirm_equality(node: Client, leaves: list[Leaf], reports: list[Report]) -> None:
@@ -112,7 +135,7 @@ def leaf_row(row: Leaf, time_ms: int) -> tuple[str, ...]:
     return (
         row["user"],
         leaf_state(row),
-        row["member"],
+        row["member"] or "-",
         f"<{round((time_ms - contact_ms) / 1000)}s ago" if row["connected"] else ago(contact_ms or None),
         ago(row["last_upload_ms"]),
         row["id"][:8],

@@ -15,9 +15,10 @@ from ...client.answers import RosterMember
 from ...text.leaves import Leaf
 from ...text.point_in_time import format_time
 from ..global_options import ClientCommand, Context, Duration, client_command
-from ..leaf_list import all_leaves
+from ..leaf_list import all_leaves, problem_text
 from ..output import one_line
 from ..polling import poll
+from ..site_alerts import SiteAlerts, poll_sites
 
 STATES = ("alive", "stalled", "suspect", "dead", "left")
 
@@ -25,28 +26,29 @@ FIELDS = ("name", "id", "address", "state", "why")
 """The member fields passed to the user's command as PEERNODE_MEMBER_NAME, PEERNODE_MEMBER_ID and so on."""
 
 POLL_MIN_S, POLL_MAX_S = 0.25, 5.0
-"""The shortest and the longest interval at which --away reads the roster.
+"""The shortest and the longest interval at which --away and --problems ask the daemon.
 
-Within this range, the interval is a tenth of the duration that --away gives.
+Within this range, the interval is a tenth of their duration.
 """
 
 
 class WatchCommand(ClientCommand):
-    """The command `members watch`, which rejects --away together with --state.
+    """The command `members watch`, which accepts only one of --state, --away and --problems.
 
-    It does so while parsing, so that `peernode service` rejects that combination too.
+    It checks that while parsing, so that `peernode service` rejects such a combination too.
     """
 
     def parse_args(self, context: click.Context, args: list[str]) -> list[str]:
         rest = super().parse_args(context, args)
-        if (
-            not context.resilient_parsing
-            and context.params["states"]
-            and context.params["away_ms"] is not None
-        ):
-            raise click.UsageError(
-                "--away reports members in any state, so it cannot be used with --state", context
-            )
+        if not context.resilient_parsing:
+            has_away, has_problems = (context.params[it] is not None for it in ("away_ms", "problem_ms"))
+            if context.params["states"] and (has_away or has_problems):
+                option = "--away" if has_away else "--problems"
+                raise click.UsageError(
+                    f"{option} reports members in any state, so it cannot be used with --state", context
+                )
+            if has_away and has_problems:
+                raise click.UsageError("--problems includes absences, so omit --away", context)
         return rest
 
 
@@ -65,8 +67,22 @@ class WatchCommand(ClientCommand):
     metavar="10m",
     help="Report instead when a member or a leaf has been away for longer than this, and when it returns.",
 )
+@click.option(
+    "--problems",
+    "problem_ms",
+    type=Duration(),
+    metavar="10m",
+    help="Report instead when a member or a leaf has been away or has had any problem for longer than this, and "
+    "when it is fine again.",
+)
 @click.argument("command", nargs=-1, metavar="[-- CMD...]")
-def watch(context: Context, states: tuple[str, ...], away_ms: int | None, command: tuple[str, ...]) -> None:
+def watch(
+    context: Context,
+    states: tuple[str, ...],
+    away_ms: int | None,
+    problem_ms: int | None,
+    command: tuple[str, ...],
+) -> None:
     """Print membership changes until interrupted.
 
     Each line includes the time and the reason. If the daemon restarts, the command prints a notice, waits for it,
@@ -80,11 +96,17 @@ def watch(context: Context, states: tuple[str, ...], away_ms: int | None, comman
     is reported once, even if the daemon restarts. At its start, the command reports the members and leaves that are
     already away. A leaf is reported under the name of its user, and without an address.
 
+    --problems works likewise. The state is `problem` or `fine`, and PEERNODE_MEMBER_PROBLEM has the duration and the
+    causes on one line. A daemon that does not answer for that long is reported too.
+
     \b
     peernode members watch
     peernode members watch --state dead -- sh -c 'mail -s "$PEERNODE_MEMBER_NAME is dead" me < /dev/null'
-    peernode members watch --away 10m -- ./notify.sh
+    peernode members watch --problems 10m -- ./notify.sh
     """
+    if problem_ms is not None:
+        watch_problems(context, problem_ms, list(command))
+        return
     if away_ms is not None:
         watch_absences(context, away_ms, list(command))
         return
@@ -113,11 +135,23 @@ def watch_absences(context: Context, away_ms: int, command: list[str]) -> None:
             report(context, change, command, {"last_seen": "" if seen_ms is None else format_time(seen_ms)})
 
 
+def watch_problems(context: Context, problem_ms: int, command: list[str]) -> None:
+    context.connect_persistent().close()  # waits for the daemon to start
+    interval_s = min(max(problem_ms / 10_000, POLL_MIN_S), POLL_MAX_S)
+    alerts = SiteAlerts(problem_ms)
+    for sites in poll_sites(context, interval_s):
+        for site, state in alerts.changes(sites, time.monotonic()):
+            problem, seen_ms = problem_text(site) if state == "problem" else "", site["last_seen_ms"]
+            change = {**site, "state": state, "why": problem, "at_ms": int(time.time() * 1000)}
+            last_seen = "" if seen_ms is None else format_time(seen_ms)
+            report(context, change, command, {"problem": problem, "last_seen": last_seen})
+
+
 def roster_with_leaves(context: Context, refusals: set[str], node: Client) -> list[RosterMember]:
     """Return the roster, and the leaves in the same form. Each new reason for omitting the leaves is printed."""
     leaves = []
     try:
-        leaves = list(all_leaves(node))
+        leaves = [it for it in all_leaves(node) if it["id"] and not it.get("replaced")]
     except (NoDaemon, TimedOut):
         raise
     except PeernodeError as refusal:  # as on a witness, or without the grant `read --status`

@@ -19,7 +19,7 @@ from ...api.access.control import Login
 from ...api.access.needs import READ_ALL_KEYS, READ_STATUS
 from ...api.reported_findings import reported_findings, with_kind
 from ...responses import LogPage, Member, NodeFinding, TransactionStatus
-from ...text.leaves import Leaf, LeafPage
+from ...text.leaves import PUBLIC_PROBLEMS, Leaf, LeafPage, MemberProblems
 from ..events.requests import EventRequestResponse, ReplyView
 
 HIDDEN = "(hidden)"
@@ -45,10 +45,21 @@ def visible_reports(login: Login, response: EventRequestResponse) -> EventReques
 
 def visible_leaf(login: Login | None, leaf: Leaf) -> Leaf:
     """Return a row of `leaf.list` as `login` may see it. A leaf's problems can name its files and rows."""
-    if _may_see_keys(login) or not leaf["problems"]:
+    if _may_see_keys(login):
         return leaf
-    hidden = [f"the leaf has a problem; {DETAILS_HINT}"]
-    return {**leaf, "problems": hidden, "site_problems": hidden if leaf["site_problems"] else []}
+    problems = [f"the leaf has a problem; {DETAILS_HINT}"] * bool(leaf["problems"])
+    return {**leaf, "problems": problems, "site_problems": _public_problems(leaf["site_problems"])}
+
+
+def _member_problems(login: Login, members: list[MemberProblems]) -> list[MemberProblems]:
+    if _may_see_keys(login):
+        return members
+    return [{**it, "site_problems": _public_problems(it["site_problems"])} for it in members]
+
+
+def _public_problems(problems: list[str]) -> list[str]:
+    public = [it for it in problems if it in PUBLIC_PROBLEMS]
+    return public + [f"the site has a problem; {DETAILS_HINT}"] * (public != problems)
 
 
 def _leaves(login: Login, page: LeafPage) -> LeafPage:
@@ -105,6 +116,7 @@ REDACTIONS: dict[str, Redaction] = {
     "members.list": _members,
     "members.roster": _members,
     "members.reports": visible_reports,
+    "members.problems": _member_problems,
     "leaf.list": _leaves,
     "node.log": _log,
     "txn.status": _transaction,

@@ -1,9 +1,10 @@
-"""`leaf.list`: the leaves that have contacted any member, with what each has said about itself."""
+"""`leaf.list`: the leaves that have contacted any member, with their summaries and the problems of their sites."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -13,13 +14,20 @@ from peernode.protocol.features.leaves.link import KnownLeaf
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.types import NodeId, node_text
 
-from ...api.api import Api
+from ...api.api import Api, FeatureState
 from ...api.display_names import name_of
 from ...api.rpc_types import Params, Responder
-from ...bridge_reports import OUT_OF_SYNC_FIELDS
-from ...text.leaves import Leaf, LeafBridge, LeafPage, leaf_remarks, leaf_state, needs_attention
+from ...bridge_reports import OUT_OF_SYNC_FIELDS, Report
+from ...text.leaves import NEVER_CONNECTED, Leaf, LeafBridge, LeafPage
+from .problem_clock import ProblemClock, Trouble
+from .site_problems import Site, assign_copies, expected_copies, mark_replaced, site_troubles
+from .subdirectories import SubdirectoryComparison
 from .summary import BridgeSummary, bridge_reports, decode_summary, total_of
 
+SITE_PROBLEMS_MAX = 16
+"""The problems that are listed for one site."""
+PAGES_KEPT_S = 2.0
+"""How long the rows that were made for one page of `leaf.list` serve the following pages."""
 LEAF_PAGE_MAX = 200
 """The leaves in one response of `leaf.list`. With the largest summaries, it has about a megabyte."""
 
@@ -45,51 +53,142 @@ class Outage(NamedTuple):
     known_ms: int
 
 
+class Sites:
+    """What a member remembers about the sites between two observations."""
+
+    def __init__(self, api: Api) -> None:
+        self.clock, self.subdirectories = open_clock(api, "leaves"), SubdirectoryComparison(api)
+        self.unsent_rows: dict[str, Leaf] = {}
+        """The rows of the last listing by position, while it has further pages."""
+        self.listed_s = 0.0
+
+
+SITES = FeatureState(Sites)
+
+
+def open_clock(api: Api, group: str) -> ProblemClock:
+    saved = b""
+    with suppress(OSError):
+        saved = api.runtime.data_dir.problem_durations(group)
+    return ProblemClock(saved, api.now().mono_s)
+
+
+def save_clock(api: Api, group: str, clock: ProblemClock, *, is_final: bool) -> None:
+    if (unsaved := clock.take_unsaved(is_final=is_final)) is not None:
+        with suppress(OSError):  # on a full disk, the durations stay in memory
+            api.runtime.data_dir.save_problem_durations(group, unsaved)
+
+
 def list_page(api: Api, params: LeafList, respond: Responder[LeafPage]) -> None:
     if error := ON_A_LEAF if api.node.config.is_leaf else api.store.queries.filling_error:
         respond(error)
         return
-    by_position = {f"{it.user} {node_text(it.client)}": it for it in api.node.known_leaves(api.now())}
-    positions = sorted(it for it in by_position if it > params.after)
+    sites, now = SITES.get(api), api.now()
+    rows = sites.unsent_rows
+    if params.after not in rows or now.mono_s > sites.listed_s + PAGES_KEPT_S:
+        rows = {_position(it): it for it in leaf_views(api, api.node.known_leaves(now))}
+        sites.listed_s = now.mono_s
+    positions = sorted(it for it in rows if it > params.after)
     page = positions[: min(params.limit, LEAF_PAGE_MAX)]
-    items = list(leaf_views(api, (by_position[it] for it in page)))
-    respond({"items": items, "next": page[-1] if len(page) < len(positions) else None})
+    has_more = len(page) < len(positions)
+    sites.unsent_rows = rows if has_more else {}
+    respond({"items": [rows[it] for it in page], "next": page[-1] if has_more else None})
 
 
-def leaf_views(api: Api, leaves: Iterable[KnownLeaf]) -> Iterator[Leaf]:
-    time_ms, outages, totals = api.node.time_ms(api.now()), _outages(api), None
+def leaf_views(api: Api, leaves: Iterable[KnownLeaf]) -> list[Leaf]:
+    """Observe the sites, and return their rows. `leaves` must be all known leaves.
+
+    A site that should send a database, and has no leaf, gets a row without an id.
+    """
+    state, reports = SITES.get(api), list(bridge_reports(api))
+    sites = _sites(api, leaves, _totals_on_members(reports))
+    missing = assign_copies(api, sites, expected_copies(api, reports))
+    views = [*(it.view for it in sites), *map(_blank_view, missing)]
+    troubles = {
+        _position(it.view): list(site_troubles(it, state.subdirectories.differing))
+        for it in sites
+        if not it.view["replaced"]
+    }
+    troubles |= {
+        _position(it): [Trouble(NEVER_CONNECTED), *missing[it["user"]]] for it in views[len(sites) :]
+    }
+    away_ms = {_position(it): it["away_ms"] for it in views}
+    verdicts = state.clock.observe(troubles, away_ms, api.now().mono_s)
+    for view in views:
+        if verdict := verdicts.get(_position(view)):
+            view["site_problems"], view["problem_ms"] = (
+                verdict.problems[:SITE_PROBLEMS_MAX],
+                verdict.problem_ms,
+            )
+    return views
+
+
+def replaced_leaves(api: Api, leaves: Iterable[KnownLeaf]) -> set[NodeId]:
+    """Return the old identities of replaced machines. `leaves` must have all leaves of their users."""
+    return {it.leaf.client for it in _sites(api, leaves, {}) if it.view["replaced"]}
+
+
+def _position(view: Leaf) -> str:
+    return f"{view['user']} {view['id']}"
+
+
+def _sites(api: Api, leaves: Iterable[KnownLeaf], totals: dict[str, set[str]]) -> list[Site]:
+    now, outages, sites = api.now(), _outages(api), []
+    time_ms = api.node.time_ms(now)
     for leaf in leaves:
         contact_ms, away_ms = leaf.last_contact_ms, max(0, time_ms - leaf.last_contact_ms)
         if leaf.is_orphaned and (outage := outages.get(leaf.member)):
             contact_ms, away_ms = max(contact_ms, outage.last_seen_ms), min(away_ms, outage.known_ms)
-        summary = decode_summary(leaf.summary)
-        if summary and summary.bridges and totals is None:
-            totals = _totals_on_members(api)
-        view: Leaf = {
-            "user": leaf.user,
+        view = _blank_view(leaf.user)
+        view |= {
             "id": node_text(leaf.client),
             "member": name_of(api, leaf.member),
             "connected": leaf.is_connected,
             "current": leaf.is_current,
             "cloned": leaf.is_cloned,
-            "over_share": api.node.is_over_share(leaf.user, api.now()),
+            "over_share": api.node.is_over_share(leaf.user, now),
             "last_contact_ms": contact_ms or None,
             "last_upload_ms": leaf.last_upload_ms or None,
             "away_ms": 0 if leaf.is_connected else away_ms,
-            "site_problems": [],
-            "problem_ms": 0 if leaf.is_connected else away_ms,
-            "replaced": False,
-            "name": summary.name if summary else "",
-            "version": summary.version if summary else "",
-            "tags": summary.tags if summary else {},
-            "healthy": summary.is_healthy if summary else None,
-            "problems": summary.problems if summary else [],
-            "bridges": [_bridge_view(it, totals or {}) for it in summary.bridges] if summary else [],
-            "truncated": bool(summary and summary.is_cut),
         }
-        if needs_attention(view):
-            view["site_problems"] = [leaf_state(view)] * (not leaf.is_current) + leaf_remarks(view)
-        yield view
+        if summary := decode_summary(leaf.summary):
+            view |= {
+                "name": summary.name,
+                "version": summary.version,
+                "tags": summary.tags,
+                "healthy": summary.is_healthy,
+                "problems": summary.problems,
+                "bridges": [_bridge_view(it, totals) for it in summary.bridges],
+                "truncated": summary.is_cut,
+            }
+        sites.append(Site(leaf, summary, view))
+    mark_replaced(api, sites)
+    return sites
+
+
+def _blank_view(user: str) -> Leaf:
+    return {
+        "user": user,
+        "id": "",
+        "member": "",
+        "connected": False,
+        "current": False,
+        "cloned": False,
+        "over_share": False,
+        "last_contact_ms": None,
+        "last_upload_ms": None,
+        "away_ms": 0,
+        "site_problems": [],
+        "problem_ms": 0,
+        "replaced": False,
+        "name": "",
+        "version": "",
+        "tags": {},
+        "healthy": None,
+        "problems": [],
+        "bridges": [],
+        "truncated": False,
+    }
 
 
 def _outages(api: Api) -> dict[NodeId, Outage]:
@@ -109,10 +208,10 @@ def _outages(api: Api) -> dict[NodeId, Outage]:
     return outages
 
 
-def _totals_on_members(api: Api) -> dict[str, set[str]]:
+def _totals_on_members(reports: Sequence[tuple[str, Report]]) -> dict[str, set[str]]:
     """Return, by keyspace, the checksums that the bridges on members report. A bridge that is busy contributes ""."""
     totals = defaultdict[str, set[str]](set)
-    for report in (it for _, it in bridge_reports(api) if "subdirectory" not in it):
+    for report in (it for _, it in reports if "subdirectory" not in it):
         is_settled = not any(report.get(it) for it in (*OUT_OF_SYNC_FIELDS, "transfer"))
         totals[report["keyspace"]].add(total_of(report) if is_settled else "")
     return totals

@@ -28,7 +28,7 @@ from ...features.sharding.placement_view import STATES
 from ...limits import METRICS_MEMBERS_MAX
 from ...responses import Status
 from ...system.disk_usage import UNLIMITED_BYTES, disk_usage
-from ...text.leaves import LEAF_STATES, leaf_state, needs_attention
+from ...text.leaves import LEAF_STATES, leaf_state
 from .api_adapter import call_for
 from .messages import HttpRequest, HttpResponse
 
@@ -177,7 +177,7 @@ def roster_metrics(api: Api) -> Iterator[Metric]:
 def leaf_metrics(api: Api, status: Status) -> Iterator[Metric]:
     """Yield the metrics of this leaf's link, and those of the leaves that this member knows.
 
-    If there are many leaves, only those that need attention have their own series. No label contains text that a leaf
+    If there are many leaves, only those with a problem have their own series. No label contains text that a leaf
     has chosen.
     """
     own = status.get("leaf")
@@ -187,7 +187,10 @@ def leaf_metrics(api: Api, status: Status) -> Iterator[Metric]:
     yield gauge(
         "leaf_waiting_rows", "Rows that this leaf has yet to upload.", own["waiting_rows"] if own else {}
     )
-    leaves = list(leaf_views(api, api.node.known_leaves(api.now())))
+    views = (
+        [] if own or api.store.queries.filling_error else leaf_views(api, api.node.known_leaves(api.now()))
+    )
+    leaves = [it for it in views if not it["replaced"]]
     states = Counter(map(leaf_state, leaves))
     yield gauge(
         "leaves", "Number of leaves in each state.", {(it,): states[it] for it in LEAF_STATES}, "state"
@@ -195,7 +198,7 @@ def leaf_metrics(api: Api, status: Status) -> Iterator[Metric]:
     listed = {
         (it["user"], it["id"][:8]): it
         for it in leaves
-        if len(leaves) <= METRICS_MEMBERS_MAX or needs_attention(it)
+        if len(leaves) <= METRICS_MEMBERS_MAX or it["site_problems"]
     }
     away_s = {labels: it["away_ms"] / 1000 for labels, it in listed.items()}
     current = {labels: it["current"] for labels, it in listed.items()}
@@ -206,6 +209,8 @@ def leaf_metrics(api: Api, status: Status) -> Iterator[Metric]:
         for labels, it in listed.items()
     }
     yield gauge("leaf_away_seconds", "Time since a leaf's last contact.", away_s, "user", "id")
+    problem_s = {labels: it["problem_ms"] / 1000 for labels, it in listed.items()}
+    yield gauge("leaf_problem_seconds", "How long a site has had any problem.", problem_s, "user", "id")
     yield gauge("leaf_current", "Whether a leaf has been sent every change.", current, "user", "id")
     yield gauge("leaf_cloned", "Whether two machines use a leaf's identity.", cloned, "user", "id")
     yield gauge("leaf_healthy", "Whether a leaf has last reported no problem.", healthy, "user", "id")

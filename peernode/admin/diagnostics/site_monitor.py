@@ -1,0 +1,165 @@
+"""`members.problems`, and the one task that observes the problems of all leaves and members while nobody asks.
+
+The durations thus do not depend on the commands that show them: see features/leaves/problem_clock.py.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from math import inf
+
+import msgspec
+
+from peernode.protocol.errors import DECODE_ERRORS
+from peernode.protocol.types import node_text
+
+from ...api.api import Api, FeatureState
+from ...api.reported_findings import reported_findings
+from ...api.rpc_types import NoParams, Responder
+from ...bridge_reports import COMMANDS, copy_problem
+from ...features.leaves.listing import ON_A_LEAF, SITE_PROBLEMS_MAX, SITES, leaf_views, open_clock, save_clock
+from ...features.leaves.problem_clock import Trouble
+from ...features.leaves.site_problems import BUSY_UNLISTED_S, expected_copies
+from ...features.leaves.summary import bridge_reports
+from ...responses import FindingKind, NodeFinding
+from ...runtime.time_and_random import sleep_aligned
+from ...text.leaves import AWAY, MemberProblems
+from ..members import roster_view
+from .health import health_findings
+from .member_reports import GATHERER, MembersReports
+
+ROUND_RANGE_S, LEAVES_PER_S = (2.0, 30.0), 50
+"""The interval between two observations of the leaves. It grows with their number, which limits the share of CPU."""
+MEMBER_ROUND_S = 10.0
+"""The interval between two observations of the members, and between two checks for a first leaf."""
+WATCHED_S = 600.0
+"""How long the findings that `members.problems` has gathered from the other members count."""
+
+
+class Figures(msgspec.Struct):
+    reasons: list[str]
+
+
+class HealthReport(msgspec.Struct):
+    """The part of a member's report that has its problems."""
+
+    figures: Figures
+    reason_kinds: list[FindingKind] | None = None
+
+
+class MemberMonitor:
+    """The problems of the members. A finding that several report, or that is about one of them, counts for one."""
+
+    def __init__(self, api: Api) -> None:
+        self._api, self.clock = api, open_clock(api, "members")
+        self._reported: dict[str, list[NodeFinding]] = {}
+        self._gathered_s = self.asked_s = -inf
+
+    async def gather(self) -> None:
+        """Renew the findings of the other members, unless they are recent."""
+        api = self._api
+        if api.node.members and api.now().mono_s >= self._gathered_s + MEMBER_ROUND_S / 2:
+            self._gathered_s = api.now().mono_s
+            for answer in await GATHERER.get(api).gather(MembersReports()):
+                with suppress(*DECODE_ERRORS, ValueError):  # any local client may reply
+                    report = msgspec.json.decode(answer.data, type=HealthReport)
+                    findings = reported_findings(report.figures.reasons, report.reason_kinds)
+                    self._reported[node_text(answer.node)] = findings
+
+    def observe(self) -> list[MemberProblems]:
+        api, roster = self._api, roster_view(self._api)
+        is_fresh = api.now().mono_s < self._gathered_s + WATCHED_S
+        present = [it["id"] for it in roster if it["present"] and is_fresh]
+        self._reported = {it: self._reported.get(it, []) for it in present}
+        findings = self._reported | {roster[0]["id"]: list(health_findings(api))}
+        ids = {it["name"]: it["id"] for it in sorted(roster, key=lambda it: it["present"])}
+        absent = {it["id"]: [Trouble(AWAY), Trouble(it["why"])] for it in roster if not it["present"]}
+        troubles = defaultdict[str, list[Trouble]](list)
+        quoted, seen = list(self._quotes_of_copies()), set[tuple[str, str]]()
+        for member in roster:
+            for finding in findings.get(member["id"], ()):
+                subject, text = (finding["check"], finding["about"]), finding["text"]
+                if "bridge" in finding:
+                    if not any(finding["bridge"] == bridge and it in text for bridge, it in quoted):
+                        troubles[member["id"]].append(Trouble(text))
+                elif finding["summary"] is not None or subject not in seen:
+                    seen.add(subject)
+                    named = ids.get(finding["about"].partition(" ")[0], member["id"])
+                    troubles[named].append(Trouble(text))
+        for kind, report in bridge_reports(api):
+            if report["node"] in ids and kind == "files" and (report["pending"] or report.get("scanning")):
+                label = f"files {report['place']}".encode(errors="backslashreplace").decode()
+                busy = Trouble(f"{label}: busy", f"{label} {report['total']}", BUSY_UNLISTED_S)
+                troubles[ids[report["node"]]].append(busy)
+        verdicts = self.clock.observe(
+            {it["id"]: absent.get(it["id"]) or troubles[it["id"]] for it in roster}, {}, api.now().mono_s
+        )
+        return [
+            {
+                "name": it["name"],
+                "id": it["id"],
+                "address": it["address"],
+                "last_seen_ms": it["last_seen_ms"],
+                "site_problems": verdicts[it["id"]].problems[:SITE_PROBLEMS_MAX],
+                "problem_ms": max(verdicts[it["id"]].problem_ms, it["away_ms"] * (not it["present"])),
+            }
+            for it in roster
+        ]
+
+    def _quotes_of_copies(self) -> Iterator[tuple[str, str]]:
+        """Yield a command and a part of its findings for each problem of a copy, which counts for the copy's site."""
+        for keyspace, _, report in expected_copies(self._api, list(bridge_reports(self._api))):
+            if problem := copy_problem(report, keyspace):
+                yield f"{COMMANDS['keep']} {report['place']}", keyspace if report.get("collects") else problem
+
+
+MEMBER_MONITOR = FeatureState(MemberMonitor)
+
+
+def problems(api: Api, _: NoParams, respond: Responder[list[MemberProblems]]) -> None:
+    """Respond with the problems of each member of the roster, and with how long they have lasted."""
+
+    async def observe() -> None:
+        monitor = MEMBER_MONITOR.get(api)
+        monitor.asked_s = api.now().mono_s
+        await monitor.gather()
+        respond(monitor.observe())
+
+    if api.node.config.is_leaf:
+        respond(ON_A_LEAF)
+    else:
+        api.runtime.start_task(observe)
+
+
+def start(api: Api) -> None:
+    """Start observing. A member without leaves checks no health until `members.problems` is called."""
+
+    async def run() -> None:
+        sites, members, members_due_s = SITES.get(api), MEMBER_MONITOR.get(api), 0.0
+        interval_s = ROUND_RANGE_S[0]
+        try:
+            while True:
+                await sleep_aligned(interval_s)
+                if api.store.queries.filling_error:
+                    continue
+                views = leaf_views(api, api.node.known_leaves(api.now()))
+                await sites.subdirectories.compare(views)
+                is_watched = api.now().mono_s < members.asked_s + WATCHED_S
+                if (views or is_watched) and api.now().mono_s >= members_due_s:
+                    members_due_s = api.now().mono_s + MEMBER_ROUND_S
+                    members.observe()
+                save(is_final=False)
+                interval_s = min(max(len(views) // LEAVES_PER_S, ROUND_RANGE_S[0]), ROUND_RANGE_S[1])
+                interval_s = interval_s if views else MEMBER_ROUND_S
+                del views
+        finally:
+            save(is_final=True)
+
+    def save(*, is_final: bool) -> None:
+        save_clock(api, "leaves", SITES.get(api).clock, is_final=is_final)
+        save_clock(api, "members", MEMBER_MONITOR.get(api).clock, is_final=is_final)
+
+    if not api.node.config.is_leaf:
+        api.runtime.nursery.start_soon(run)

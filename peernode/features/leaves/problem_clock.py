@@ -1,0 +1,121 @@
+"""Measures for how long each site has had problems.
+
+Only this node's monotonic clock is used, so neither a wrong clock nor a leaf's claims affect a duration. The time
+during which this node was stopped or paused does not count. A site's problems form one *episode*, whatever their
+causes, until the site has been fine for about as long as the episode has lasted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from math import inf
+from typing import NamedTuple
+
+import msgspec
+
+from ...text.leaves import CALM_MAX_S
+
+CALM_MIN_S = 5.0
+"""An episode outlasts a pause of this length, such as the moment for which a crashing command looks fine."""
+STALLED_S = 150.0
+"""A delay counts as a fault after this time without progress. A busy leaf reports its progress once a minute."""
+RELAPSES_MIN = 3
+"""After so many pauses in one episode, the site is listed during the further ones too."""
+STEP_MAX_S = 40.0
+"""A longer time between two observations means that this node was paused, and is cut to this."""
+SAVE_RANGE_S, SAVE_SHARE = (2.0, 900.0), 0.1
+"""The interval between saves, and its share of the youngest episode. A crash shortens the durations by as much."""
+
+
+class Trouble(NamedTuple):
+    """A problem of a site. One with `progress` is a *delay*: a state through which a healthy site passes too.
+
+    A delay begins anew whenever its `progress` changes, and is not listed during its first `unlisted_s`.
+    """
+
+    text: str
+    progress: str | None = None
+    unlisted_s: float = 0.0
+
+
+class Verdict(NamedTuple):
+    problems: list[str]
+    problem_ms: int
+
+
+class Episode(msgspec.Struct, array_like=True):
+    """`lasted_s` is the time from the first fault to the latest one, which was `cause`, and `calm_s` that since."""
+
+    lasted_s: float
+    cause: str = ""
+    calm_s: float = 0.0
+    relapses: int = 0
+
+
+class SiteHistory(msgspec.Struct, array_like=True):
+    """The open episode of a site, and the age of each of its delays."""
+
+    episode: Episode | None = None
+    delays_s: dict[str, float] = {}
+
+    def advance(self, troubles: Sequence[Trouble], step_s: float, away_s: float) -> Verdict:
+        earlier = {progress: age_s + step_s for progress, age_s in self.delays_s.items()}
+        self.delays_s = {it.progress: earlier.get(it.progress, 0.0) for it in troubles if it.progress}
+        delay_s = max(self.delays_s.values(), default=0.0)
+        listed = [
+            it.text for it in troubles if not it.progress or self.delays_s[it.progress] >= it.unlisted_s
+        ]
+        episode = self.episode
+        if delay_s >= STALLED_S or not all(it.progress for it in troubles):
+            if episode is None:
+                episode = self.episode = Episode(max([min(away_s, step_s), *earlier.values()]))
+            else:
+                episode.relapses += episode.calm_s > 0
+                episode.lasted_s, episode.calm_s = episode.lasted_s + episode.calm_s + step_s, 0.0
+            episode.cause = listed[0]
+        elif episode is not None:
+            episode.calm_s += step_s
+            if episode.calm_s - delay_s > min(max(episode.lasted_s, CALM_MIN_S), CALM_MAX_S):
+                episode = self.episode = None
+        if episode is not None:
+            delay_s = episode.lasted_s + min(delay_s, episode.calm_s)
+            if episode.calm_s and episode.relapses >= RELAPSES_MIN:
+                listed.append(f"keeps failing: {episode.cause}")
+        return Verdict(listed, max(1, round(1000 * delay_s)) if listed else 0)
+
+
+class ProblemClock:
+    """The histories of a group of sites. `saved` is an earlier result of `take_unsaved`, or empty."""
+
+    def __init__(self, saved: bytes, now_s: float) -> None:
+        self._sites: dict[str, SiteHistory] = {}
+        with suppress(msgspec.DecodeError):
+            self._sites = msgspec.json.decode(saved, type=dict[str, SiteHistory])
+        self._observed_s = self._saved_s = now_s
+        self._saved_sites = self._episodes().keys()
+
+    def observe(
+        self, troubles: Mapping[str, Sequence[Trouble]], away_ms: Mapping[str, int], now_s: float
+    ) -> dict[str, Verdict]:
+        """Record the state of all sites, and forget any others. `away_ms` dates an absence that has just begun."""
+        step_s, self._observed_s = min(now_s - self._observed_s, STEP_MAX_S), now_s
+        self._sites = {site: self._sites.get(site) or SiteHistory() for site in troubles}
+        return {
+            site: history.advance(troubles[site], step_s, away_ms.get(site, 0) / 1000)
+            for site, history in self._sites.items()
+        }
+
+    def take_unsaved(self, *, is_final: bool) -> bytes | None:
+        """Return the encoded histories if it is time to save them. Delays alone cause no periodic writes."""
+        episodes, (shortest_s, longest_s) = self._episodes(), SAVE_RANGE_S
+        intervals_s = (min(max(SAVE_SHARE * it.lasted_s, shortest_s), longest_s) for it in episodes.values())
+        troubled = {site: it for site, it in self._sites.items() if it.episode or it.delays_s}
+        is_due = self._observed_s >= self._saved_s + min(intervals_s, default=inf)
+        if not (is_due or episodes.keys() != self._saved_sites or (is_final and troubled)):
+            return None
+        self._saved_s, self._saved_sites = self._observed_s, episodes.keys()
+        return msgspec.json.encode(troubled)
+
+    def _episodes(self) -> dict[str, Episode]:
+        return {site: it.episode for site, it in self._sites.items() if it.episode}

@@ -1,0 +1,186 @@
+"""Decides what is wrong with each site, from its leaf's summary and from what the members' own bridges report."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from peernode.protocol.access.rights import Level, Permission, Scope
+from peernode.protocol.features.leaves.link import KnownLeaf
+
+from ...api.api import Api
+from ...bridge_reports import COMMANDS, RECEIVES, WRITER_ROLES, Report, copy_problem, keeps
+from ...text.leaves import AWAY, BEHIND, CLONED, OVER_SHARE, Leaf
+from ..expected_bridges import EXPECTED_BRIDGES
+from .problem_clock import Trouble
+from .summary import BridgeSummary, Summary
+
+BUSY_UNLISTED_S = 5.0
+"""How long a bridge is busy without progress before that is listed as a problem."""
+
+
+@dataclass
+class Site:
+    """A leaf's row, with what it was made from. `copy_troubles` concern the members' copies of its databases."""
+
+    leaf: KnownLeaf
+    summary: Summary | None
+    view: Leaf
+    copy_troubles: list[Trouble] = field(default_factory=list)
+
+    @property
+    def bridges(self) -> Sequence[BridgeSummary]:
+        return self.summary.bridges if self.summary else ()
+
+
+class ExpectedCopy(NamedTuple):
+    """A receive-only copy on a member. `name` is that of its file in a collector, or else of its keyspace."""
+
+    keyspace: str
+    name: str
+    report: Report
+
+
+def site_troubles(site: Site, differing: Collection[tuple[str, str, str]]) -> Iterator[Trouble]:
+    """Yield the problems of a site, worst first. See `subdirectory_of` for the items of `differing`."""
+    view = site.view
+    if not view["connected"]:
+        yield Trouble(AWAY)
+    if view["cloned"]:
+        yield Trouble(CLONED)
+    yield from map(Trouble, view["problems"])
+    for bridge in site.bridges:
+        label = f"{bridge.command} {bridge.place}"
+        if bridge.state in ("stopped", "stuck") and not any(f"`{label}`" in it for it in view["problems"]):
+            yield Trouble(f"{label}: {bridge.state}")
+    yield from site.copy_troubles
+    if view["over_share"]:
+        yield Trouble(OVER_SHARE)
+    if view["truncated"]:
+        yield Trouble("its summary is cut, and may omit problems; see `peernode health` there")
+    elif view["healthy"] is False and not view["problems"]:
+        yield Trouble("unhealthy; see `peernode health` there")
+    if view["connected"] and not view["current"]:
+        yield Trouble(BEHIND, BEHIND)
+    if site.summary is None and view["connected"]:
+        yield Trouble("it has sent no readable summary", "no summary")
+    for bridge, shown in zip(site.bridges, view["bridges"], strict=True):
+        label = f"{bridge.command} {bridge.place}"
+        progress = f"{label} {bridge.total or bridge.subtotal}"
+        if shown["equal"] is False or (bridge.state == "idle" and subdirectory_of(bridge) in differing):
+            yield Trouble(f"{label}: differs", progress)
+        elif bridge.state == "busy":
+            upload = "" if bridge.total or bridge.subtotal else site.leaf.last_upload_ms
+            yield Trouble(f"{label}: busy", f"{progress}{upload}", BUSY_UNLISTED_S)
+
+
+def subdirectory_of(bridge: BridgeSummary) -> tuple[str, str, str]:
+    return bridge.keyspace, bridge.subdirectory, bridge.subtotal
+
+
+def mark_replaced(api: Api, sites: Sequence[Site]) -> None:
+    """Set `replaced` in the row of each absent leaf whose place another leaf of its user has taken."""
+    by_user = defaultdict[str, list[Site]](list)
+    for site in sites:
+        by_user[site.leaf.user].append(site)
+    for user, group in by_user.items():
+        absent = [it for it in group if not it.leaf.is_connected]
+        if absent and len(group) > 1:
+            rows = api.node.users.effective_additions(user).values()
+            enrolled_ms = {it.credential.id: it.author.at_ms for it in rows if it.credential}
+            successors = defaultdict[tuple[str, str], list[Site]](list)
+            for site in group:
+                for mark in _marks(site):
+                    successors[mark].append(site)
+            for old in absent:
+                old.view["replaced"] = any(
+                    _replaces(new, old, enrolled_ms.get(new.leaf.client, 0))
+                    for mark in _marks(old)
+                    for new in successors[mark]
+                )
+
+
+def _marks(site: Site) -> list[tuple[str, str]]:
+    """Return what a leaf may have in common with its successor. A leaf without a summary has its user's name."""
+    name = site.summary.name if site.summary else site.leaf.user
+    return [("name", name), *(("sends", it.keyspace) for it in _senders(site))]
+
+
+def _replaces(new: Site, old: Site, enrolled_ms: int) -> bool:
+    """Whether `new` runs all senders of `old`, or has its name and was enrolled after its last contact.
+
+    The last contact of an orphaned leaf may have been later than its record says.
+    """
+    old_sent, old_ms = {it.keyspace for it in _senders(old)}, old.leaf.last_contact_ms
+    if not (new.leaf.is_connected or new.leaf.last_contact_ms > old_ms):
+        return False
+    if old_sent and old_sent <= {it.keyspace for it in _senders(new) if it.state != "stopped"}:
+        return True
+    is_alike = _marks(new)[0] == _marks(old)[0] and {it.keyspace for it in _senders(new)} <= old_sent
+    return is_alike and enrolled_ms > old_ms and not old.leaf.is_orphaned
+
+
+def _senders(site: Site) -> list[BridgeSummary]:
+    """Return the `sql keep --send-only` of a leaf. A running receiver has no role in a summary, but a checksum."""
+    keepers = (it for it in site.bridges if it.command == COMMANDS["keep"])
+    return [it for it in keepers if (it.role != RECEIVES if it.role else not it.total)]
+
+
+def expected_copies(api: Api, reports: Sequence[tuple[str, Report]]) -> list[ExpectedCopy]:
+    """Return the members' receive-only copies to which no member sends, including those of a stopped collector."""
+    keepers = [report for kind, report in reports if kind == "keep"]
+    receivers = [it for it in keepers if it["role"] == RECEIVES]
+    receivers += (
+        {"keyspace": it.keyspace, "collects": it.keyspace.endswith("*"), "node": api.node.config.name}
+        for it in EXPECTED_BRIDGES.get(api).stopped()
+        if (it.kind, it.role) == ("keep", RECEIVES)
+    )
+    if not receivers:
+        return []
+    sent = {it["keyspace"] for it in keepers if it["role"] in WRITER_ROLES}
+    names = {it.name for it in api.node.keyspaces()} - sent
+    copies = []
+    for report in receivers:
+        pattern, collects = report["keyspace"], report.get("collects")
+        kept = sorted(it for it in names if keeps(report, it)) if collects else names & {pattern}
+        copies += (ExpectedCopy(it, it[len(pattern) - 1 :] if collects else it, report) for it in kept)
+    return copies
+
+
+def assign_copies(
+    api: Api, sites: Sequence[Site], copies: Sequence[ExpectedCopy]
+) -> dict[str, list[Trouble]]:
+    """Add the problems of each copy to the site that should send it. Return the others, by the site's name."""
+    users, senders, by_user = api.node.users, dict[str, Site](), dict[str, Site]()
+    for site in sorted((it for it in sites if not it.view["replaced"]), key=lambda it: it.leaf.is_connected):
+        by_user[site.leaf.user] = site
+        for keyspace in (it.keyspace for it in _senders(site)):
+            user = users.owner_of(site.leaf.client)
+            if user and user.rights.allows(Permission(Level.WRITE, Scope.KEYS, keyspace)):
+                senders[keyspace] = site
+    writers = _writers(api) if any(it.keyspace not in senders for it in copies) else {}
+    unassigned = defaultdict[str, list[Trouble]](list)
+    for keyspace, name, report in copies:
+        troubles, owner = [], senders.get(keyspace)
+        if owner is None:
+            candidates = writers.get(keyspace, ())
+            name = candidates[0] if len(candidates) == 1 and not users.user(name) else name
+            owner = by_user.get(name)
+            why = "no leaf reports one" if candidates else "no user may write that keyspace"
+            troubles.append(Trouble(f"the copy of {keyspace} on {report['node']} has no sender: {why}"))
+        if problem := copy_problem(report, keyspace):
+            troubles.append(Trouble(f"the copy of {keyspace} on {report['node']}: {problem}"))
+        (owner.copy_troubles if owner else unassigned[name]).extend(troubles)
+    return unassigned
+
+
+def _writers(api: Api) -> dict[str, list[str]]:
+    """Return the names of the users who have a grant to write a whole keyspace, by keyspace."""
+    writers = defaultdict[str, list[str]](list)
+    for user in api.node.users.users():
+        grants = (it for it in user.rights.grants if it.scope is Scope.KEYS and it.level >= Level.WRITE)
+        for keyspace in {it.keyspace for it in grants if not it.prefix}:
+            writers[keyspace].append(user.name)
+    return writers

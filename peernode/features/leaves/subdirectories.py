@@ -1,0 +1,89 @@
+"""Compares the leaves' copies of subdirectories with the members' directories, whose stored reports cannot show that.
+
+The members' bridges are asked only after a checksum has changed, so an idle cluster sends no requests.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from math import inf
+from typing import NamedTuple
+
+from peernode.protocol.errors import Outcome
+from peernode.protocol.features.events.request_reply import PublishRequest
+from peernode.protocol.outcomes import CollectedReplies
+
+from ...api.api import Api
+from ...api.callbacks import result_of
+from ...api.display_names import name_of
+from ...bridge_reports import (
+    Report,
+    confirm_directories,
+    decode_replies,
+    equals_subtotal,
+    subtotals_request,
+    topic_of,
+)
+from ...text.leaves import Leaf
+from ..surveys import metered_names
+from .summary import bridge_reports
+
+ANSWER_MS = 2000
+"""How long the bridges of a keyspace have to answer."""
+RETRY_S = 20.0
+"""The time before the bridges are asked again about subdirectories for which they had no checksum."""
+METERED_REQUEST_S = 300.0
+"""The least time between two requests if they reach a metered member."""
+
+Copy = tuple[str, str, str]
+"""The keyspace, the name and the checksum of a leaf's copy of a subdirectory."""
+
+
+class Comparison(NamedTuple):
+    """The result for each copy of one keyspace, while the members' whole directories had `totals`."""
+
+    totals: set[int]
+    results: dict[Copy, bool | None]
+    made_s: float
+
+
+class SubdirectoryComparison:
+    """`differing` has the copies that differed from the members' at the last call of `compare`."""
+
+    def __init__(self, api: Api) -> None:
+        self._api = api
+        self._comparisons: dict[str, Comparison] = {}
+        self.differing: set[Copy] = set()
+
+    async def compare(self, leaves: Iterable[Leaf]) -> None:
+        copies, wholes = defaultdict[str, set[Copy]](set), defaultdict[str, list[Report]](list)
+        for bridge in (it for leaf in leaves if not leaf["replaced"] for it in leaf["bridges"]):
+            if bridge.get("subtotal") and bridge["state"] == "idle":
+                copies[bridge["keyspace"]].add(
+                    (bridge["keyspace"], bridge["subdirectory"], bridge["subtotal"])
+                )
+        for kind, report in bridge_reports(self._api) if copies else ():
+            if kind == "files" and "subdirectory" not in report and report["keyspace"] in copies:
+                wholes[report["keyspace"]].append(report)
+        self._comparisons = {it: await self._renewed(it, copies[it], wholes[it]) for it in wholes}
+        results = (it for comparison in self._comparisons.values() for it in comparison.results.items())
+        self.differing = {copy for copy, is_equal in results if is_equal is False}
+
+    async def _renewed(self, keyspace: str, copies: set[Copy], wholes: list[Report]) -> Comparison:
+        api, totals, now_s = self._api, {it["total"] for it in wholes}, self._api.now().mono_s
+        last = self._comparisons.get(keyspace, Comparison(set(), {}, -inf))
+        is_valid = last.totals == totals and copies <= last.results.keys()
+        if is_valid and (None not in last.results.values() or now_s < last.made_s + RETRY_S):
+            return last
+        if now_s < last.made_s + METERED_REQUEST_S and metered_names(api):
+            return last
+        data = subtotals_request(name for _, name, _ in copies)
+        outcome: Outcome = await result_of(
+            lambda done: api.dispatch(PublishRequest(done, topic_of(keyspace), data, ANSWER_MS))
+        )
+        received = outcome.replies if isinstance(outcome, CollectedReplies) else ()
+        replies = decode_replies("files", ((name_of(api, it.node), it.data) for it in received))
+        current = confirm_directories(wholes, replies)[0]
+        results = {it: equals_subtotal({"subdirectory": it[1], "subtotal": it[2]}, current) for it in copies}
+        return Comparison(totals, results, now_s)

@@ -1,0 +1,90 @@
+"""The duration of a site's problems, and the messages that follow from it."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Callable
+
+import pytest
+
+from peernode.cli.leaf_list import PROBLEM_COLUMNS_MAX, problem_text
+from peernode.cli.site_alerts import SiteAlerts
+from peernode.features.leaves.problem_clock import ProblemClock, Trouble
+from peernode.text.leaves import MemberProblems
+
+AWAY, STOPPED = [Trouble("away")], [Trouble("stopped")]
+Script = Callable[[int], list[Trouble]]
+
+
+def site(problems: list[str], problem_ms: int, key: str = "a") -> MemberProblems:
+    names = {"name": "shop", "id": key, "address": "", "last_seen_ms": None}
+    return {**names, "site_problems": problems, "problem_ms": problem_ms}
+
+
+def messages(script: Script, for_s: int = 3600) -> list[tuple[int, str]]:
+    """Return the second and the state of each message of a watch with a threshold of ten minutes."""
+    clock, alerts, sent = ProblemClock(b"", 0), SiteAlerts(600_000), []
+    for now_s in range(for_s):
+        verdict = clock.observe({"a": script(now_s)}, {}, now_s)["a"]
+        sent += [(now_s, state) for _, state in alerts.changes([site(*verdict)], now_s)]
+    return sent
+
+
+def differs(version: int) -> list[Trouble]:
+    return [Trouble("differs", f"version {version}")]
+
+
+SCRIPTS: dict[str, tuple[Script, list[tuple[int, str]]]] = {
+    "an outage": (lambda s: AWAY * (s <= 900), [(601, "problem"), (1050, "fine")]),
+    "changing words": (lambda s: [Trouble(f"{s} rows")], [(601, "problem")]),
+    "away and stopped in turn": (lambda s: AWAY if s // 100 % 2 else STOPPED, [(601, "problem")]),
+    "a crash loop": (lambda s: STOPPED * (s % 4 != 3), [(601, "problem")]),
+    "a crash loop that mostly looks fine": (lambda s: STOPPED * (s % 4 == 0), [(604, "problem")]),
+    "a flapping link": (lambda s: AWAY * (s % 400 < 300), [(601, "problem")]),
+    "a directory that stays different": (lambda s: differs(1), [(601, "problem")]),
+    "away, and then different": (lambda s: AWAY if s < 550 else differs(1), [(601, "problem")]),
+    "different, and then away": (lambda s: differs(1) if s < 100 else AWAY, [(601, "problem")]),
+    "new prices all day": (lambda s: differs(s // 60), []),
+    "busy at every sale": (lambda s: differs(1) * (s % 10 != 0), []),
+    "a reboot amid new prices": (lambda s: AWAY if s < 200 else differs(s // 60), []),
+    "a reboot every ten minutes": (lambda s: AWAY * (s % 600 < 120), []),
+    "a short break in each minute": (lambda s: AWAY * (s % 60 < 3), []),
+    "an outage, and then frequent prices": (
+        lambda s: AWAY if s <= 900 else differs(s // 20) * (s % 20 < 3),
+        [(601, "problem"), (1192, "fine")],
+    ),
+}
+
+
+@pytest.mark.parametrize("name", SCRIPTS)
+def test_one_message_when_a_site_fails_and_one_when_it_recovers(name: str) -> None:
+    """The first comes after ten minutes of trouble of any kind, and a healthy site causes none."""
+    script, expected = SCRIPTS[name]
+    assert messages(script) == expected
+
+
+def test_a_duration_survives_a_restart_and_omits_a_pause() -> None:
+    """A crash loses at most a tenth. An episode that had ended does not come back."""
+    clock, saved = ProblemClock(b"", 0), b""
+    for now_s in range(1001):
+        clock.observe({"a": STOPPED, "b": AWAY * (now_s < 800)}, {}, now_s)
+        saved = clock.take_unsaved(is_final=False) or saved
+    clock = ProblemClock(saved, 5)
+    verdicts = clock.observe({"a": AWAY, "b": AWAY}, {"b": 86_400_000}, 7)
+    assert (900_000 < verdicts["a"].problem_ms <= 1_002_000, verdicts["b"].problem_ms) == (True, 2000)
+    assert clock.observe({"b": AWAY}, {}, 86_400)["b"].problem_ms == 42_000
+
+
+def test_a_new_box_ends_the_alert_of_the_old_one() -> None:
+    """The old identity vanishes from the list, and the new one is reported as fine."""
+    alerts = SiteAlerts(1000)
+    assert [state for _, state in alerts.changes([site(["away"], 2000, "old")], 0)] == ["problem"]
+    assert [state for _, state in alerts.changes([site([], 0, "new")], 5)] == ["fine"]
+
+
+def test_a_leafs_text_stays_one_line_of_text() -> None:
+    """That holds also after the `echo` of a shell, which interprets backslashes."""
+    text = problem_text(site(["~!id\r\nBcc: a\0\x1b\u2028\\n~!id", "é" * 4000], 60_000))
+    echoed = subprocess.run(["sh", "-c", 'echo "$0"', text], capture_output=True, text=True, check=True).stdout
+    assert (echoed, text.isprintable(), len(text)) == (text + "\n", True, PROBLEM_COLUMNS_MAX)
+    assert text.startswith("for ")
