@@ -26,9 +26,8 @@ groups:
           summary: "The leaf of {{ $labels.user }} has been away for {{ $value | humanizeDuration }}"
           description: "Run 'peernode leaf list --away 10m' to see its last contact. If it is permanently gone, run 'peernode user revoke NAME ID'."
       - alert: PeernodeSiteProblem
-        # This includes absences, and sites whose leaf has never connected.
-        expr: max by (job, user, id) (last_over_time(peernode_leaf_problem_seconds[5m])) > 600
-        keep_firing_for: 3m
+        # This includes absences, and sites whose leaf has never connected. The range keeps it firing while a site flaps.
+        expr: max by (job, user, id) (max_over_time(peernode_leaf_problem_seconds[5m])) > 600
         labels: {severity: warning}
         annotations:
           summary: "The site of {{ $labels.user }} has had a problem for {{ $value | humanizeDuration }}"
