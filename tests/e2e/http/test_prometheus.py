@@ -134,7 +134,11 @@ def test_disk_alert_fires_a_day_ahead(tmp_path: Path) -> None:
         for name, gb in (("small", 20), ("large", 40))
     ]
     labels = 'ALERTS{alertname="PeernodeDiskFull",alertstate="firing",instance="small",severity="critical"}'
-    expected = {"expr": 'ALERTS{alertname!="PeernodeDown"}', "eval_time": "2h", "exp_samples": [{"labels": labels, "value": 1}]}
+    expected = {
+        "expr": 'ALERTS{alertname!="PeernodeDown"}',
+        "eval_time": "2h",
+        "exp_samples": [{"labels": labels, "value": 1}],
+    }
     test = {"interval": "1m", "input_series": series, "promql_expr_test": [expected]}
     (tmp_path / "test.yml").write_text(
         json.dumps({"rule_files": [str(FILES / "alerts.yml")], "tests": [test]})
@@ -183,25 +187,46 @@ UP = 'up{job="peernode"}'
 @pytest.mark.parametrize(
     ("alert", "series", "values", "firing_at", "silent_at"),
     [
-        pytest.param("LeafAway", AWAY, "0+60x20 stale 1320+60x3 0x9", (20, 21, 22), (10, 26), id="a failed scrape"),
-        pytest.param("SiteProblem", PROBLEM, "0+60x20 stale _ 1380 0x9", (11, 21, 22), (10, 30), id="a problem"),
+        pytest.param(
+            "LeafAway", AWAY, "0+60x20 stale 1320+60x3 0x9", (20, 21, 22), (10, 26), id="a failed scrape"
+        ),
+        pytest.param(
+            "SiteProblem", PROBLEM, "0+60x20 stale _ 1380 0x9", (11, 21, 22), (10, 30), id="a problem"
+        ),
         pytest.param("SiteProblem", PROBLEM, "0+60x20 0 1320+60x5", (20, 21, 22), (), id="a flapping site"),
-        pytest.param("Unhealthy", "peernode_healthy", "1 0x20 stale 0 1x5", (12, 22), (9, 25), id="a dead collector"),
+        pytest.param(
+            "Unhealthy", "peernode_healthy", "1 0x20 stale 0 1x5", (12, 22), (9, 25), id="a dead collector"
+        ),
         pytest.param("Down", UP, "1 0 1 0x10 1x5", (9,), (1, 2, 14), id="the only hub is down"),
         pytest.param("Down", UP, "1 1 stale", (8,), (1,), id="service discovery is down too"),
     ],
 )
 def test_site_alerts_last_as_long_as_their_cause(
-    tmp_path: Path, alert: str, series: str, values: str, firing_at: tuple[int, ...], silent_at: tuple[int, ...]
+    tmp_path: Path,
+    alert: str,
+    series: str,
+    values: str,
+    firing_at: tuple[int, ...],
+    silent_at: tuple[int, ...],
 ) -> None:
     """Each alert fires in the minutes `firing_at`, and not in the minutes `silent_at`."""
     count = f'count(ALERTS{{alertname="Peernode{alert}",alertstate="firing"}}) or vector(0)'
     checks = [
-        {"expr": count, "eval_time": f"{at}m", "exp_samples": [{"labels": "{}", "value": int(at in firing_at)}]}
+        {
+            "expr": count,
+            "eval_time": f"{at}m",
+            "exp_samples": [{"labels": "{}", "value": int(at in firing_at)}],
+        }
         for at in (*firing_at, *silent_at)
     ]
-    test = {"interval": "1m", "input_series": [{"series": series, "values": values}], "promql_expr_test": checks}
-    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(FILES / "alerts.yml")], "tests": [test]}))
+    test = {
+        "interval": "1m",
+        "input_series": [{"series": series, "values": values}],
+        "promql_expr_test": checks,
+    }
+    (tmp_path / "test.yml").write_text(
+        json.dumps({"rule_files": [str(FILES / "alerts.yml")], "tests": [test]})
+    )
 
     subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
 

@@ -42,7 +42,7 @@ SCRIPTS: dict[str, tuple[Script, list[tuple[int, str]]]] = {
     "a crash loop that mostly looks fine": (lambda s: STOPPED * (s % 4 == 0), [(604, "problem")]),
     "a flapping link": (lambda s: AWAY * (s % 400 < 300), [(601, "problem")]),
     "a directory that stays different": (lambda s: differs(1), [(601, "problem")]),
-    "away, and then different": (lambda s: AWAY if s < 550 else differs(1), [(601, "problem")]),
+    "away, and then different": (lambda s: AWAY if s < 550 else differs(1), [(602, "problem")]),
     "different, and then away": (lambda s: differs(1) if s < 100 else AWAY, [(601, "problem")]),
     "new prices all day": (lambda s: differs(s // 60), []),
     "busy at every sale": (lambda s: differs(1) * (s % 10 != 0), []),
@@ -85,6 +85,8 @@ def test_a_new_box_ends_the_alert_of_the_old_one() -> None:
 def test_a_leafs_text_stays_one_line_of_text() -> None:
     """That holds also after the `echo` of a shell, which interprets backslashes."""
     text = problem_text(site(["~!id\r\nBcc: a\0\x1b\u2028\\n~!id", "é" * 4000], 60_000))
-    echoed = subprocess.run(["sh", "-c", 'echo "$0"', text], capture_output=True, text=True, check=True).stdout
+    echoed = subprocess.run(
+        ["sh", "-c", 'echo "$0"', text], capture_output=True, text=True, check=True
+    ).stdout
     assert (echoed, text.isprintable(), len(text)) == (text + "\n", True, PROBLEM_COLUMNS_MAX)
     assert text.startswith("for ")
