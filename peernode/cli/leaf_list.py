@@ -9,7 +9,7 @@ from ..text.leaves import Leaf, MemberProblems
 from ..text.terminal import truncate
 from .output import format_age
 
-PROBLEM_COLUMNS_MAX = 600
+PROBLEM_COLUMNS_MAX = 900
 """The length of the text of a site's problems. With the site's name, it fits into a line of a mail's header."""
 
 

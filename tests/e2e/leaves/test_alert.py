@@ -16,6 +16,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from peernode.cli.leaf_list import problem_text
+
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import Daemons, cut, daemons_in, environment
 from ..harness.forking import PEERNODE
@@ -342,7 +344,7 @@ FAULTS = {
 def await_alert(shop: Shop, fault: Fault) -> None:
     def names_cause(row: dict[str, Any]) -> object:
         return (fault.silences or shop.is_latest(row)) and re.search(
-            fault.cause, "; ".join(row["site_problems"])
+            fault.cause, problem_text(row)
         )
 
     shop.server.await_row(shop.user, names_cause)
