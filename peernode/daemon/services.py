@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ..admin import members
-from ..admin.diagnostics import advisories, member_reports, report_responder, voter_availability
+from ..admin.diagnostics import advisories, member_reports, report_responder, site_monitor, voter_availability
 from ..api.api import Api
 from ..api.data import ttl_cache_methods, watch
 from ..features.access import startup as access
@@ -35,6 +35,7 @@ SERVICES: tuple[Service, ...] = (
     token_pruning.start,
     report_responder.start,
     member_reports.start,
+    site_monitor.start,
     access.start,
     lock_lease_tracking.start,
     ttl_cache_methods.start_sweeping,
