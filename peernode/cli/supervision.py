@@ -35,7 +35,8 @@ def exit_code_for_unit(arguments: list[str], code: int) -> int:
 def is_long_running(arguments: list[str]) -> bool:
     """Return whether a command line is of the kind that `peernode service` writes into a unit."""
     if arguments[:1] == ["files"]:
-        return FINITE_FILES_COMMANDS.isdisjoint(takewhile(lambda word: not word.startswith("-"), arguments))
+        before_options = list(takewhile(lambda word: not word.startswith("-"), arguments))
+        return FINITE_FILES_COMMANDS.isdisjoint(before_options)
     return arguments[:2] in ENDLESS_SUBCOMMANDS or any(word in ENDLESS_COMMANDS for word in arguments[:1])
 
 

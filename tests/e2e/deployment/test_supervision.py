@@ -47,6 +47,7 @@ def test_only_a_service_retries_and_only_what_can_pass(tmp_path, monkeypatch, li
         assert run(line.split()) == expected
 
 
+@pytest.mark.rotating
 def test_a_daemon_is_restarted_for_a_late_file(tmp_path):
     """Its units do not restart it after the exit code 2."""
     command = [sys.executable, "-P", "-m", "peernode", "run", "--secret-file", tmp_path / "late"]
