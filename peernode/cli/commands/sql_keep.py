@@ -22,9 +22,9 @@ from ...bridges.sql_keep.sender_state import SenderFiles
 from ...bridges.sql_keep.standby import sidecar_path
 from ...bridges.sql_keep.transfer import show_progress
 from ...bridges.sql_keep.verify import differences
-from ...bridges.state_reporter import is_service
 from ...client import Client, NoDaemon, NotAllowed
 from ...limits import FILE_HISTORY_DEFAULT_S
+from ...system.service_manager import is_service
 from ...text.progress import ProgressBar, progress_text
 from .. import argument_parsers
 from ..global_options import Context, Duration, WrapperCommand, client_command
@@ -119,7 +119,7 @@ def keep(
     is_collector = file.is_dir()
     is_misplaced = is_collector and not (receive_only and keyspace and keyspace.endswith("*"))
     misplaced = click.UsageError(f"{file} is a directory, which needs --receive-only and -k 'PREFIX*'")
-    if is_misplaced and not is_service():  # nobody sees the error of a service, so that tells the daemon
+    if is_misplaced and not is_service():  # a service has no terminal, so it tells the daemon
         raise misplaced
     if send_only and receive_only:
         raise click.UsageError("--send-only and --receive-only exclude each other")
