@@ -35,7 +35,7 @@ class StallMonitor:
         self._kind, self._work = kind, Unchanged()
 
     def problem(self, report: Report, now_s: float, *, is_on_leaf: bool) -> str:
-        if self._kind == "files":  # nobody looks at the `files status` of a leaf
+        if self._kind == "files":  # the `files status` of a member does not show a leaf's changes
             paths = report.get("local_changes") if is_on_leaf else None
             if self._work.duration_s(bool(paths), now_s) > LOCAL_CHANGE_S and paths:
                 return (

@@ -175,7 +175,7 @@ def grant_text(held: LeafRange) -> str:
 def _grant_hint(grant: Permission, user: str, held: list[LeafRange]) -> str:
     """Return the remedy for a missing grant, given the ranges that the leaf holds in that keyspace.
 
-    Whoever has limited a site to reading, or to a prefix, has meant that. No command that undoes it is suggested.
+    An operator has limited a site to reading, or to a prefix, on purpose. No command that undoes it is suggested.
     """
     name = f"{grant.keyspace}/{grant.prefix.decode(errors='replace')}"
     if re.search(rf"(?<![\w.-]){re.escape(user)}(?![\w-])", name) and (grant.prefix or not held):
