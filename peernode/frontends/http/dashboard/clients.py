@@ -15,7 +15,7 @@ import trio
 from peernode.protocol.commit.lock_record import decode_lock
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, LOCKS_KEYSPACE
 
-from ....api.access.control import ACCESS, Login
+from ....api.access.control import ACCESS, ClientOrigin, Login
 from ....api.access.needs import ADMIN_STATUS
 from ....api.api import Api
 from ....api.display_names import name_of
@@ -34,6 +34,9 @@ from ..lock_routes import holder_view
 from ..messages import HttpError, HttpRequest, HttpResponse, encode_json
 from .bridges import bridge_rows, stored_row
 from .grants import is_allowed, keyspace_names, may_read, readable_prefixes
+
+LEAF_LOGINS_MAX = 10
+"""The leaves whose logins have a row each."""
 
 Row = dict[str, object]
 
@@ -142,9 +145,14 @@ def _services(api: Api, login: Login | None) -> Listing:
 
 
 def _logins(api: Api, caller: Login | None) -> Listing:
-    """Count the connections of each user. Those of other users take the same grant as the audit log."""
+    """Count the connections of each user. Those of other users take the same grant as the audit log.
+
+    Many leaves would hide the other users, so they share one row without a user.
+    """
     only_user = None if caller is None or is_allowed(caller, ADMIN_STATUS) else caller.user
     counts = Counter((it.user, it.origin) for it in ACCESS.get(api).logins if only_user in (None, it.user))
+    if len(leaves := [it for it in counts if it[1].frontend == "leaf"]) > LEAF_LOGINS_MAX:
+        counts["", ClientOrigin("leaf")] = sum(map(counts.pop, leaves))
     return _listing(
         [
             {"user": user, **origin._asdict(), "connections": count}

@@ -18,41 +18,81 @@ from ....bridge_reports import (
 )
 from ....features.access.redaction import visible_leaf
 from ....features.leaves.listing import leaf_views
+from ....features.leaves.site_problems import expected_copies
 from ....features.leaves.summary import bridge_reports
 from ....features.surveys import metered_names
 from ....limits import DASHBOARD_ROWS_MAX
-from ....text.leaves import Leaf, LeafBridge, leaf_remarks, leaf_state, needs_attention
+from ....text.leaves import Leaf, LeafBridge, leaf_remarks, leaf_state
 from ..messages import HttpError, HttpRequest, HttpResponse, encode_json
 from .bridges import request_reports
 from .grants import may_read
+from .site_copies import site_copies
 
 
 async def leaves(api: Api, request: HttpRequest) -> HttpResponse:
-    """Return the `counts` of leaves in each state, and as `items` the first of those whose user starts with `prefix`.
-    Leaves that need attention come first, and `matching` is the number before the cut."""
-    prefix = request.query.get("prefix", b"").decode(errors="replace")
-    views = list(leaf_views(api, api.node.known_leaves(api.now())))
-    if may_read(request.login, REPORTS_KEYSPACE) and not metered_names(api):
-        await _compare_subdirectories(api, request, views)
-    matching = [it for it in views if it["user"].startswith(prefix)]
-    matching.sort(key=lambda it: (not needs_attention(it), it["user"], it["id"]))
-    shown = (visible_leaf(request.login, it) for it in matching[:DASHBOARD_ROWS_MAX])
+    """Return the `total` of leaves, their `counts` by state, how many need `attention`, how many are `connected` to
+    each member, and the summaries of their `copies`. The old identities of replaced leaves are left out.
+
+    `matching` counts those whose user starts with `prefix` and whose row contains `search`, and `matching_attention`
+    those of them with problems. `items` has the first with problems, worst first, and then the first without.
+    """
+    prefix, search = (request.query.get(it, b"").decode(errors="replace") for it in ("prefix", "search"))
+    views = _counted_views(api)
+    may_compare = may_read(request.login, REPORTS_KEYSPACE)
+    reports = list(bridge_reports(api)) if views and may_compare else []
+    expected = [it.keyspace for it in expected_copies(api, reports)] if reports else []
+    if not metered_names(api):
+        await _compare_subdirectories(api, request, views, reports)
+    views = sorted((visible_leaf(request.login, it) for it in views), key=_worst_first)
+    matching = [it for it in views if it["user"].startswith(prefix) and _contains(it, search)]
+    troubled = [it for it in matching if it["site_problems"]]
+    fine = [it for it in matching if not it["site_problems"]]
+    shown = (*troubled[:DASHBOARD_ROWS_MAX], *fine[:DASHBOARD_ROWS_MAX])
     document = {
+        "total": len(views),
         "counts": Counter(map(leaf_state, views)),
-        "attention": sum(map(needs_attention, views)),
+        "attention": sum(bool(it["site_problems"]) for it in views),
+        "connected": Counter(it["member"] for it in views if it["connected"]),
+        "copies": site_copies(views, reports, expected) if may_compare else [],
         "matching": len(matching),
+        "matching_attention": len(troubled),
         "items": [{**it, "state": leaf_state(it), "remarks": leaf_remarks(it)} for it in shown],
     }
     return HttpResponse(encode_json(document))
 
 
-async def _compare_subdirectories(api: Api, request: HttpRequest, views: list[Leaf]) -> None:
+def _counted_views(api: Api) -> list[Leaf]:
+    """Return the rows of the sites. In a cluster without leaves, a copy without a sender needs a user to be one."""
+    if api.node.config.is_leaf or api.store.queries.filling_error:
+        return []
+    known = api.node.known_leaves(api.now())
+    return [
+        it
+        for it in leaf_views(api, known)
+        if not it["replaced"] and (known or api.node.users.user(it["user"]))
+    ]
+
+
+def _worst_first(leaf: Leaf) -> tuple[bool, bool, int, str, str]:
+    """Sort the leaves that are away before the others with problems, and each kind by how long that has lasted."""
+    return not leaf["site_problems"], leaf["connected"], -leaf["problem_ms"], leaf["user"], leaf["id"]
+
+
+def _contains(leaf: Leaf, text: str) -> bool:
+    tags = (f"{name}={value}" for name, value in leaf["tags"].items())
+    parts = (leaf["user"], leaf["name"], leaf["version"], *tags, *leaf["site_problems"])
+    return text.casefold() in "\n".join(parts).casefold()
+
+
+async def _compare_subdirectories(
+    api: Api, request: HttpRequest, views: list[Leaf], reports: list[tuple[str, Report]]
+) -> None:
     """Set `equal` for the idle copies of subdirectories, with one request to the bridges of each keyspace."""
     copies, wholes = defaultdict[str, list[LeafBridge]](list), defaultdict[str, list[Report]](list)
     for bridge in (it for view in views for it in view["bridges"]):
         if bridge.get("subtotal") and bridge["state"] == "idle":
             copies[bridge["keyspace"]].append(bridge)
-    for kind, report in bridge_reports(api) if copies else ():
+    for kind, report in reports:
         if kind == "files" and "subdirectory" not in report:
             wholes[report["keyspace"]].append(report)
 

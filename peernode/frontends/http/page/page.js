@@ -1,22 +1,27 @@
-// The dashboard's main loop. It polls the daemon once a second, and at once when a member changes.
+// The dashboard's main loop. It polls the daemon once a second, less often if that has many sites or bridges, and at
+// once when a member changes.
 
-import { hasGrant, isInternal, read, session, whoami } from "./modules/api.js";
+import { addBridgeKeyspaces, hasGrant, isInternal, read, session, whoami } from "./modules/api.js";
 import { withoutVerdicts } from "./modules/bridges.js";
 import { showClients } from "./modules/clients.js";
 import { showCluster, showTroubles } from "./modules/cluster.js";
 import { byId, html, setText, setVisible, show } from "./modules/dom.js";
 import { closeStreams, followEvents } from "./modules/events.js";
-import { clock, duration, escapeInvisible, toBytes } from "./modules/format.js";
+import { clock, countedExactly, duration, escapeInvisible, toBytes } from "./modules/format.js";
 import { initKeys, refreshKeys } from "./modules/keys.js";
-import { dropLeaves, refreshLeaves } from "./modules/leaves.js";
+import { dropLeaves, refreshLeaves, unfoldMatches } from "./modules/leaves.js";
 import { toggleAllMembers } from "./modules/members.js";
 import { initSections } from "./modules/sections.js";
 
-const POLL_MS = 1000, SLOW_POLL_MS = 2500, RETRY_MS = 300, DEBOUNCE_MS = 50;
+const POLL_MS = 1000, SLOW_POLL_MS = 2500, RETRY_MS = 300, DEBOUNCE_MS = 50, TYPING_MS = 250;
+const ITEMS_PER_PAUSE = 250;
 const UNAUTHORIZED = 401;
-const NO_REPORTS = { troubles: [], reports: [] };
+const NO_REPORTS = { troubles: [], reports: [] }, NO_LEAVES = { total: 0, copies: [] };
 
-let timer, debounceTimer, round = 0, isLoggedOut = false, others = NO_REPORTS, clients = {};
+let timer, debounceTimer, typingTimer, round = 0, isLoggedOut = false, others = NO_REPORTS, clients = {}, leaves = null;
+
+// Each response costs the daemon time for each site and bridge, so the pauses grow with their number.
+const slowdown = () => Math.max(1, ((leaves?.total ?? 0) + (clients.bridges?.items.length ?? 0)) / ITEMS_PER_PAUSE);
 
 async function refresh() {
   const thisRound = ++round;
@@ -33,11 +38,12 @@ async function refresh() {
   const overview = hasGrant("read", "status") ? await read("v1/overview") : null;
   if (thisRound !== round) return;
   if (overview?.detail) return showFailure(overview);
-  timer = setTimeout(refresh, POLL_MS);
+  timer = setTimeout(refresh, POLL_MS * slowdown());
+  if (!overview) leaves = NO_LEAVES;
   showHeader(overview);
-  setVisible({ health: overview, cluster: overview, "ring-card": overview, "rates-card": overview });
-  if (overview) showCluster(overview, others);
-  showClients(clients, others.reports);
+  setVisible({ health: overview, cluster: overview, "rates-card": overview });
+  if (overview) showCluster(overview, others, leaves);
+  showClients(clients, others.reports, leaves);
   followEvents(refreshSoon);
   pollKeys();
   pollClients();
@@ -56,11 +62,11 @@ function refreshSoon() {
 // Returns a function that starts `task` unless it is running or has run recently. Nothing waits for these tasks: on a
 // slow disk they take long, and the health report that says so must still appear.
 function throttled(intervalMs, task) {
-  let dueMs = 0;
+  let endedMs = -Infinity;
   return () => {
-    if (performance.now() < dueMs) return;
-    dueMs = Infinity;
-    task().finally(() => (dueMs = performance.now() + intervalMs));
+    if (performance.now() < endedMs + intervalMs * slowdown()) return;
+    endedMs = Infinity;
+    task().finally(() => (endedMs = performance.now()));
   };
 }
 
@@ -90,22 +96,39 @@ const pollOthers = throttled(SLOW_POLL_MS, async () => {
   showKeyCount();
 });
 
-const pollLeaves = throttled(SLOW_POLL_MS, refreshLeaves);
+const pollLeaves = throttled(SLOW_POLL_MS, reloadLeaves);
+
+// The verdict and the counts must not contradict the list of sites until the next poll.
+async function reloadLeaves() {
+  const earlier = leaves;
+  leaves = await refreshLeaves();
+  addBridgeKeyspaces((leaves.copies ?? []).filter((it) => clients.bridges?.more && it.place !== null).map((it) => it.keyspace));
+  if (["total", "attention"].some((it) => leaves[it] !== earlier?.[it])) refreshSoon();
+  showClients(clients, others.reports, leaves);
+  showKeyCount();
+}
+
+function searchLeaves() {
+  unfoldMatches();
+  clearTimeout(typingTimer);
+  typingTimer = setTimeout(reloadLeaves, TYPING_MS);
+}
 
 const pollClients = throttled(SLOW_POLL_MS, async () => {
   const result = await read("v1/overview/clients"), failed = { items: [], error: result.detail };
   clients = result.detail ? Object.fromEntries(Object.entries(clients).map(([name, it]) => [name, it?.items ? failed : it])) : result;
   session.keyspaces = result.keyspaces ?? session.keyspaces;
-  session.bridgeKeyspaces = [...new Set([...session.bridgeKeyspaces, ...(result.bridges?.items ?? []).map((it) => it.keyspace)])];
+  addBridgeKeyspaces((result.bridges?.items ?? []).map((it) => it.keyspace));
   showKeyCount();
-  showClients(clients, others.reports);
+  showClients(clients, others.reports, leaves);
 });
 
 function dropVerdicts() {
   others = NO_REPORTS;
   clients = withoutVerdicts(clients);
+  leaves = null;
   dropLeaves("Waiting for the daemon.");
-  showClients(clients, others.reports);
+  showClients(clients, others.reports, leaves);
 }
 
 function showHeader(overview) {
@@ -124,9 +147,12 @@ function showHeader(overview) {
 // Waits for the list of bridges too, because it tells which keyspaces are internal.
 function showKeyCount() {
   const counts = "bridges" in clients ? (others.key_counts ?? []).filter((it) => !isInternal(it.keyspace)) : [];
-  const total = counts.reduce((sum, it) => sum + it.keys, 0), text = `${total.toLocaleString("en")} ${total === 1 ? "key" : "keys"}`;
-  setVisible({ count: counts.length });
-  setText("count", counts.every((it) => it.complete) ? text : total ? `at least ${text}` : "keys not counted");
+  const total = counts.reduce((sum, it) => sum + it.keys, 0), text = countedExactly(total, "key");
+  const keys = counts.every((it) => it.complete) ? text : total ? `at least ${text}` : "keys not counted";
+  // The data of a chain is usually in the keyspaces of its bridges, so "0 keys" would read as no data.
+  const parts = leaves?.total ? [countedExactly(leaves.total, "site"), total && keys] : [leaves && counts.length && keys];
+  setVisible({ count: parts[0] });
+  setText("count", parts.filter(Boolean).join(" · "));
 }
 
 function showFailure({ status, detail }) {
@@ -135,7 +161,7 @@ function showFailure({ status, detail }) {
   setVisible({ health: true });
   dropVerdicts();
   setText("link", isLoggedOut ? "logged out" : "not connected", "dead");
-  showTroubles(isLoggedOut ? "Reload the page to log in again" : "Cannot load data from the daemon", [detail]);
+  showTroubles(isLoggedOut ? "Reload the page to log in again" : "Cannot load data from the daemon", [detail], "dead");
   timer = setTimeout(refresh, RETRY_MS);
 }
 
@@ -143,7 +169,7 @@ initKeys();
 initSections();
 byId("members").onclick = askMember;
 byId("members-all").onclick = toggleAllMembers;
-byId("leaves-prefix").oninput = refreshLeaves;
+byId("leaves-search").oninput = searchLeaves;
 byId("keys-reload").onclick = reloadKeys;
 document.onvisibilitychange = refresh;
 refresh();

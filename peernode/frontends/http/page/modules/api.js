@@ -9,7 +9,7 @@ const LEVELS = ["read", "write", "admin"];
 const READ_FAILED = "The request failed. If the daemon has exited, start it again: peernode run";
 const WRITE_FAILED = "The daemon did not respond. The change may or may not have been made.";
 
-export const session = { user: "", grants: [], keyspaces: [], bridgeKeyspaces: [] };
+export const session = { user: "", grants: [], keyspaces: [], bridgeKeyspaces: new Set(), bridgePatterns: [] };
 
 // The address of the page may contain a password, which `fetch` refuses.
 export const urlOf = (path, query = {}) =>
@@ -46,4 +46,13 @@ export const may = (level, keyspace, key) => grantedPrefixes(level, "keys", keys
 
 // peernode maintains these keyspaces itself. An edit could give a lock to two holders, or corrupt a replicated file.
 export const isInternal = (keyspace) =>
-  /^(locks|bridges|files|sql|sql\/.*)$/.test(keyspace) || session.bridgeKeyspaces.includes(keyspace);
+  /^(locks|bridges|files|sql|sql\/.*)$/.test(keyspace) || session.bridgeKeyspaces.has(keyspace)
+  || session.bridgePatterns.some((it) => covers(it, keyspace));
+
+// Whether a bridge's keyspace, which may be a pattern that ends in `*`, includes another.
+export const covers = (pattern, keyspace) => (pattern.endsWith("*") ? keyspace.startsWith(pattern.slice(0, -1)) : pattern === keyspace);
+
+export function addBridgeKeyspaces(names) {
+  for (const name of names) session.bridgeKeyspaces.add(name);
+  session.bridgePatterns = [...session.bridgeKeyspaces].filter((it) => it.endsWith("*"));
+}

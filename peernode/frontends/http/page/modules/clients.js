@@ -1,17 +1,17 @@
 // Shows what clients hold in the cluster: locks, registered services, bridges and logins.
 
 import { hasGrant, may } from "./api.js";
-import { groupRow, groupsOf } from "./bridges.js";
+import { bridgeRows } from "./bridges.js";
 import { byId, faint, html, line, note, show } from "./dom.js";
-import { bytesOf, counted, display, duration, preview } from "./format.js";
+import { bytesOf, countedExactly, display, duration, preview } from "./format.js";
 import { link } from "./keys.js";
 
-export function showClients({ locks, services, bridges, logins }, reports) {
+export function showClients({ locks, services, bridges, logins }, reports, leaves) {
   const limited = (isComplete) => !isComplete && "Limited to your grants.";
   const hasAllKeys = hasGrant("read", "all-keys");
   showList("locks", locks, lockRow, "No lock is held.", limited(may("read", "locks", "")));
   showList("services", (hasAllKeys || hasGrant("read", "keys")) && services, serviceRow, "No service is registered.", limited(hasAllKeys));
-  showList("bridges", bridges && { ...bridges, items: groupsOf(bridges.items) }, (it) => groupRow(it, reports), "No files or sql command is connected.", limited(may("read", "bridges", "")));
+  showList("bridges", bridges && { ...bridges, items: bridgeRows(bridges.items, reports, leaves) }, (it) => it, "No files or sql command is connected.", limited(may("read", "bridges", "")));
   showList("logins", logins, loginRow, "No user is logged in on this node.", !hasGrant("admin", "status") && "Limited to your own logins.");
 }
 
@@ -41,4 +41,4 @@ function serviceRow(service) {
 }
 
 const loginRow = ({ user, frontend, address, connections }) =>
-  html("li", {}, line(html("strong", {}, user), frontend, faint(address, counted(connections, "connection"))));
+  html("li", {}, line(html("strong", {}, user || "Sites"), user && frontend, faint(address, countedExactly(connections, "connection"))));

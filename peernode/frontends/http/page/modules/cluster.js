@@ -1,40 +1,57 @@
 // Shows the health of the cluster, its members and their links, the rates of this node, and the placement of shards.
 
-import { byId, faint, html, line, setText, show, svg } from "./dom.js";
+import { byId, faint, html, line, setText, setVisible, show, svg } from "./dom.js";
 import { counted, duration, number, preview } from "./format.js";
+import { sitesVerdict } from "./leaves.js";
 import { awayIds, showMembers, SIGNS } from "./members.js";
 
-const SAMPLE_INTERVAL_MS = 500, SAMPLES_MAX = 61, RING_MAX = 256, RING_NAMES_MAX = 12;
-const GRID_CELLS_MAX = 4096, REPORT_AGE_MAX_MS = 3_600_000;
+const SAMPLE_INTERVAL_MS = 500, RATES_MS = 60_000, RING_MAX = 256, RING_NAMES_MAX = 12;
+const CHAIN_TROUBLES_MAX = 2, GRID_CELLS_MAX = 4096, REPORT_AGE_MAX_MS = 3_600_000;
 const REPLICA_SIGNS = { primary: "★", ready: "●", filling: "◐", "handing off": "→", missing: "○" };
 const SHARD_COLORS = { ok: "alive", moving: "suspect", degraded: "dead", unavailable: "dead" };
-const RATES = { entries: "entries stored", events: "events", bytes: "bytes of peer traffic" };
+const RATES = { entries: "entries stored", events: "events", bytes: "bytes between members" };
 
 const samples = [];
 
-export function showCluster(overview, { troubles, reports }) {
-  const all = [...overview.troubles, ...troubles], links = linksOf(overview, reports);
-  showTroubles(all.length ? "Problems found" : verdictWithoutProblems(overview, reports), all);
+// `leaves` is null until the daemon has listed them.
+export function showCluster(overview, { troubles, reports }, leaves) {
+  const links = linksOf(overview, reports), unlisted = leaves?.detail ? [`The sites cannot be listed: ${leaves.detail}`] : [];
+  showVerdict(overview, reports, [...overview.troubles, ...troubles, ...unlisted], leaves);
   showBasis(overview, reports);
-  showMembers(overview, reports, links);
+  showMembers(overview, reports, links, leaves?.connected ?? {});
   showRing(overview, links, new Set(reports.filter((it) => it.age_ms !== null).map((it) => it.id)));
   showRates(overview);
   showShards(overview);
 }
 
-// A member that has not reported lately may have a problem, and one that was shut down is none for `health`.
-function verdictWithoutProblems(overview, reports) {
-  const recent = new Set(reports.filter((it) => it.age_ms < REPORT_AGE_MAX_MS).map((it) => it.id)), away = awayIds(overview).size;
-  const verdict = overview.members.every((it) => it.state !== "alive" || recent.has(it.id)) ? "Healthy" : "No problems known";
-  return away ? `${verdict}, but ${counted(away, "member")} ${away === 1 ? "is" : "are"} away` : verdict;
+// A member that was shut down is no problem for `health`, so the verdict names it.
+function showVerdict(overview, reports, troubles, leaves) {
+  const away = awayIds(overview).size, absence = away && `${counted(away, "member")} ${away === 1 ? "is" : "are"} away`;
+  setVisible({ doctor: !leaves?.total || troubles.length });
+  if (leaves?.total) {
+    const remark = troubles.length ? `the ${overview.members.length === 1 ? "server" : "cluster"} has problems` : absence;
+    const verdict = [sitesVerdict(leaves), remark].filter(Boolean).join(leaves.attention ? ", and " : ", but ");
+    return showTroubles(verdict, troubles, `chain ${troubles.length || leaves.attention ? "dead" : "alive"}`, CHAIN_TROUBLES_MAX);
+  }
+  if (troubles.length) return showTroubles("Problems found", troubles, "dead");
+  if (!leaves) return showTroubles("Checking", [], "left");
+  showTroubles([verdictWithoutProblems(overview, reports), absence].filter(Boolean).join(", but "), [], "alive");
 }
 
-export function showTroubles(verdict, reasons) {
+// A member that has not reported lately may have a problem.
+function verdictWithoutProblems({ members }, reports) {
+  const recent = new Set(reports.filter((it) => it.age_ms < REPORT_AGE_MAX_MS).map((it) => it.id));
+  return members.every((it) => it.state !== "alive" || recent.has(it.id)) ? "Healthy" : "No problems known";
+}
+
+export function showTroubles(verdict, reasons, className, unfoldedMax = Infinity) {
   const withCommands = (reason) =>
     reason.split(/(?<=: )(peernode [^;]+?)(?=;|\. |$)/).map((part, place) => (place % 2 ? html("code", {}, part) : part));
   setText("verdict", verdict);
-  byId("health").className = reasons.length ? "dead" : "alive";
-  show("troubles", reasons.map((reason) => html("li", {}, withCommands(reason))));
+  byId("health").className = className;
+  const rows = reasons.map((reason) => html("li", {}, withCommands(reason))), folded = rows.splice(unfoldedMax);
+  const more = folded.length && html("details", {}, html("summary", {}, `${folded.length} more`), html("ul", {}, folded));
+  show("troubles", [...rows, more && html("li", {}, more)]);
 }
 
 function showBasis({ members }, reports) {
@@ -56,9 +73,10 @@ function linksOf({ members }, reports) {
 function showRing({ members: [self, ...others] }, links, unasked) {
   const isDrawnLast = (member) => others.length >= RING_MAX && member.state === "alive";
   const present = [self, ...others.filter((it) => it.state !== "left").sort((one, other) => isDrawnLast(one) - isDrawnLast(other))];
+  setVisible({ "ring-card": present.length > 1 });
   const points = present.slice(0, RING_MAX).map((member, index, all) => {
     const angle = (2 * Math.PI * index) / all.length;
-    return { ...member, x: 88 * Math.sin(angle), y: all.length === 1 ? 0 : -74 * Math.cos(angle) };
+    return { ...member, x: 88 * Math.sin(angle), y: -74 * Math.cos(angle) };
   });
   const lines = points.flatMap((from, index) => points.slice(index + 1).flatMap((to) => {
     const ends = [links.get(from.id)?.has(to.id), links.get(to.id)?.has(from.id)].filter(Boolean).length;
@@ -83,18 +101,18 @@ function showRing({ members: [self, ...others] }, links, unasked) {
   ].filter(Boolean).join(" · "));
 }
 
-function showRates({ status, counts }) {
+function showRates({ status, counts, members }) {
   const last = samples.at(-1), sample = { ...counts, run: status.run, ms: status.uptime_ms };
   if (last && last.run !== sample.run) samples.length = 0;
   if (!samples.length || sample.ms >= last.ms + SAMPLE_INTERVAL_MS) samples.push(sample);
-  samples.splice(0, samples.length - SAMPLES_MAX);
-  show("rates", Object.entries(RATES).map(([name, words]) => {
+  while (samples[1]?.ms < sample.ms - RATES_MS) samples.shift();
+  show("rates", Object.entries(RATES).filter(([name]) => name !== "bytes" || members.length > 1).map(([name, words]) => {
     const rates = samples.slice(1).map((it, place) => (1000 * (it[name] - samples[place][name])) / (it.ms - samples[place].ms));
     const top = Math.max(1, ...rates);
-    const points = rates.map((rate, place) => `${SAMPLES_MAX - rates.length + place},${20 - (19 * rate) / top}`);
+    const points = rates.map((rate, place) => `${(samples[place + 1].ms - samples.at(-1).ms) / 1000},${20 - (19 * rate) / top}`);
     return html("li", {},
       line(html("strong", {}, `${number(rates.at(-1) ?? 0)}/s`), words, faint(`peak ${number(Math.max(0, ...rates))}`)),
-      svg("svg", { viewBox: `1 0 ${SAMPLES_MAX - 2} 21`, preserveAspectRatio: "none", "aria-hidden": true },
+      svg("svg", { viewBox: `${-RATES_MS / 1000} 0 ${RATES_MS / 1000} 21`, preserveAspectRatio: "none", "aria-hidden": true },
         svg("polyline", { points: points.join(" ") })));
   }));
 }

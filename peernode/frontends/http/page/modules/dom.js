@@ -35,6 +35,7 @@ export function show(id, items, placeholder) {
 function patchChildren(parent, children) {
   children.forEach((child, index) => {
     const old = parent.childNodes[index];
+    if (child.tagName === "DETAILS") child.open = Boolean(old?.open);
     if (child.dataset?.id && child.dataset.id === old?.dataset?.id) copyAttributes(child, old);
     if (!old) parent.append(child);
     else if (!old.cloneNode().isEqualNode(child.cloneNode())) old.replaceWith(child);

@@ -8,9 +8,11 @@ const INVISIBLE =
 const UTF8 = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 
 export const number = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 }).format;
+export const exact = new Intl.NumberFormat("en").format;
 export const clock = (ms) => new Date(ms).toLocaleTimeString();
 export const moment = (ms) => new Date(ms).toLocaleString(undefined, { month: "short", day: "numeric", hour: "2-digit", minute: "2-digit" });
 export const counted = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
+export const countedExactly = (count, noun) => `${exact(count)} ${noun}${count === 1 ? "" : "s"}`;
 
 export function duration(ms) {
   const [unit, size] = [["d", 864e5], ["h", 36e5], ["min", 6e4]].find(([, it]) => ms >= 2 * it) ?? ["s", 1e3];

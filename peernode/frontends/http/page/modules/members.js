@@ -1,7 +1,7 @@
 // Shows the table of members: since when each is away, its version, and the address from which it connects.
 
 import { byId, faint, html, setText, setVisible, show } from "./dom.js";
-import { counted, duration, moment } from "./format.js";
+import { counted, countedExactly, duration, moment } from "./format.js";
 
 export const SIGNS = { alive: "✓", suspect: "?", stalled: "‖", dead: "✕", left: "–" };
 const GROUPS = ["away", "not reached", "alive", "left"];
@@ -9,7 +9,7 @@ const LINK_NAMES_MAX = 4;
 const byName = new Intl.Collator("en", { numeric: true }).compare;
 
 // Those that are away come first, so that they are seen without scrolling.
-export function showMembers(overview, reports, links) {
+export function showMembers(overview, reports, links, siteCounts) {
   const dropped = overview.roster.filter(({ id }) => !overview.members.some((it) => it.id === id));
   const members = [...overview.members, ...dropped], away = awayIds(overview);
   const groupOf = ({ id, state }) => GROUPS.indexOf(away.has(id) ? "away" : state === "alive" ? "alive" : state === "left" ? "left" : "not reached");
@@ -21,7 +21,7 @@ export function showMembers(overview, reports, links) {
     html("td", {}, html("span", { class: member.state }, `${SIGNS[member.state]} ${member.state}`), awayText(member, overview)),
     html("td", {}, member.version),
     html("td", {}, addressText(member)),
-    html("td", {}, details(member, overview, links), reportAge(member, reports.find((it) => it.id === member.id))))));
+    html("td", {}, details(member, overview, links, siteCounts), reportAge(member, reports.find((it) => it.id === member.id))))));
   showToggle();
 }
 
@@ -55,7 +55,7 @@ function addressText({ address, seen_at, state, behind_nat }) {
   return [`${state === "alive" ? "" : "last "}${seen_at}`, html("div", { class: "faint" }, `${behind_nat ? "NAT: " : "advertises "}${address}`)];
 }
 
-function details(member, { members, sync }, links) {
+function details(member, { members, sync }, links, siteCounts) {
   const lag = sync.peers.find((it) => it.name === member.name && it.state === member.state), isAlive = member.state === "alive";
   const lags = member.self || !lag || lag.compared === false ? [] : [
     lag.ahead && `lacks ${counted(lag.ahead, "write")}`,
@@ -67,7 +67,9 @@ function details(member, { members, sync }, links) {
   if (isAlive && lags.length && !lags.some(Boolean)) lags.push(sync.in_sync ? "in sync" : "no known lag");
   const trip = !member.self && member.rtt_ms != null && `${member.rtt_ms.toFixed(1)} ms`;
   const profile = member.dead_after_ms > 0 && html("span", { title: `dead after ${member.dead_after_ms / 1000} s` }, `${member.network} · `);
-  return html("span", { class: "faint" }, profile, faint(member.why !== "linked" && member.why, trip, ...lags, linksText(links.get(member.id), members)));
+  const sites = Object.hasOwn(siteCounts, member.name) && `${countedExactly(siteCounts[member.name], "site")} connected`;
+  const peers = members.length > 1 && linksText(links.get(member.id), members);
+  return html("span", { class: "faint" }, profile, faint(member.why !== "linked" && member.why, trip, ...lags, peers, sites));
 }
 
 function linksText(peers, members) {
