@@ -75,6 +75,7 @@ class SummarySchedule:
         """Lets a problem end or return at once on a metered link, unless it keeps doing so."""
         self._sent = b""
         self._sent_checksums: set[tuple[str, str]] = set()
+        self._was_busy = False
         self._sent_tags: dict[str, str] = {}
         self._sent_problems: list[str] = []
         self._known_problems = deque[str](maxlen=2 * ITEMS_MAX)
@@ -87,16 +88,20 @@ class SummarySchedule:
         checksums = {(place, total) for place, total in totals if total}
         problems = summary.problems[:ITEMS_MAX]
         new_problems = [it for it in problems if it not in self._known_problems]
+        is_busy = any(it.state == "busy" for it in summary.bridges)
+        # The start of a busy state pays for its end too, because a stale `busy` would raise an alert.
+        tokens = 1 + is_busy - self._was_busy
         if self._metered_rate and not (
             not checksums <= self._sent_checksums
             or summary.tags != self._sent_tags
             or new_problems
             or (problems and not self._sent_problems)
             or (problems != self._sent_problems and self._problem_rate.take(now_s))
-            or (problems == self._sent_problems and self._metered_rate.take(now_s))
+            or (problems == self._sent_problems and self._metered_rate.take(now_s, tokens))
         ):
             return None
         self._rate.take(now_s)
+        self._was_busy = is_busy and problems == self._sent_problems
         self._sent, self._sent_checksums = encoded, checksums
         self._sent_tags, self._sent_problems = summary.tags, problems
         self._known_problems += new_problems

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import pytest
 
 from peernode.features.leaves.summary import (
@@ -72,3 +74,13 @@ def test_a_metered_leaf_reports_a_changed_problem_or_tag_without_the_long_pause(
         60 + SUMMARY_BURST
     )
     assert is_sent(39_660, "c", tag="new")
+
+
+def test_a_metered_leaf_reports_the_end_of_each_busy_state_that_it_has_reported() -> None:
+    """The member never shows a sender as busy for much longer than a minute after it was."""
+    schedule, sent = SummarySchedule(is_metered=True), []
+    for second in range(7200):
+        bridges = [BridgeSummary("sql keep", "till.db", "till", "busy" if second % 30 < 5 else "idle")]
+        if schedule.take(Summary("shop", "0.6.0", True, {}, [], bridges), 1_000_000 + second):
+            sent.append((second, bridges[0].state))
+    assert max(end - start for (start, state), (end, _) in pairwise(sent) if state == "busy") <= 70
