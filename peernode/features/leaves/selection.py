@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 
 import msgspec
@@ -12,6 +13,7 @@ from peernode.protocol.types import NodeId
 
 from ...api.access.reserved_topics import BRIDGE_TOPICS
 from ...api.api import Api
+from .listing import replaced_leaves
 from .summary import decode_summary
 
 CUT_TAGS_BYTES_MIN = SUMMARY_BYTES_MAX // 16
@@ -21,10 +23,13 @@ CUT_TAGS_BYTES_MIN = SUMMARY_BYTES_MAX // 16
 def enrolled_leaves(api: Api) -> Iterator[tuple[KnownLeaf, str, Mapping[str, str] | None]]:
     """Yield each leaf that can still log in, with its user and its tags, which are None if they are not all known.
 
-    The tags come from the leaf, unverified.
+    The tags come from the leaf, unverified. The old identity of a replaced machine is left out.
     """
-    for leaf in api.node.known_leaves(api.now()):
-        if (user := api.node.users.owner_of(leaf.client)) is not None:
+    leaves = api.node.known_leaves(api.now())
+    counts = Counter(leaf.user for leaf in leaves)
+    replaced = replaced_leaves(api, [leaf for leaf in leaves if counts[leaf.user] > 1])
+    for leaf in leaves:
+        if leaf.client not in replaced and (user := api.node.users.owner_of(leaf.client)) is not None:
             summary = decode_summary(leaf.summary)
             if summary and summary.is_cut and len(msgspec.msgpack.encode(summary.tags)) > CUT_TAGS_BYTES_MIN:
                 summary = None

@@ -156,3 +156,19 @@ def test_a_node_that_has_heard_nobody_does_not_select(daemons: Daemons) -> None:
         assert [it.status for it in node.request_members("shop", to="a")] == ["no_responder"]
     second.start()
     wait_until(lambda: '"member"' in request(first, "shop", "--all", "--json", "--skip-away", PATIENT).stdout)
+
+
+@pytest.mark.rotating
+def test_a_replaced_box_is_not_selected(daemons: Daemons) -> None:
+    """Its identity is still listed, but neither blocks a staged request nor makes its user's name ambiguous."""
+    hub = daemons("hub").start()
+    old = add_leaf(daemons, hub, "west", "--tag=role=shop")
+    await_row(hub, tags={"role": "shop"})
+    old.terminate()
+    await_row(hub, connected=False)
+    start_leaf(old, "--ticket", invite_leaf(hub, "west"), "--tag=role=shop")
+    await_row(hub, replaced=True)
+    with replying(old, "shop", "true"):
+        for selection in ("--to=west", "--tag=role=shop"):
+            done = request(hub, "shop", selection, "--batch=1", PATIENT)
+            assert (done.returncode, done.stdout) == (0, "west  ok\n")
