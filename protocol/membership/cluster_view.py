@@ -238,7 +238,7 @@ class ClusterView:
         """Return whether the cluster is too large for a full mesh, so that broadcasts must be relayed."""
         return self._membership.dialer.overlay.needs_relay()
 
-    def own_tags(self) -> dict[str, str]:
+    def node_tags(self) -> dict[str, str]:
         return dict(self._membership.record.tags)
 
     def resumed_s(self) -> float:

@@ -55,8 +55,8 @@ class RequestForwarder(ChannelHandler):
     def on_payload(self, link: LeafLink, payload: bytes) -> None:
         message = decode(payload, FromLeaf)
         content = message.content
-        if message.own_tags is not None:
-            self._set_tags(link, message.own_tags.tags)
+        if message.node_tags is not None:
+            self._store_tags(link, message.node_tags.tags)
         if isinstance(content, Answer):
             content = self._shortened(message.requester, content)
         if content is None:
@@ -77,7 +77,7 @@ class RequestForwarder(ChannelHandler):
         if not self._links.get(link.peer):
             self._links.pop(link.peer, None)
 
-    def _set_tags(self, link: LeafLink, tags: dict[str, str]) -> None:
+    def _store_tags(self, link: LeafLink, tags: dict[str, str]) -> None:
         """Put a leaf's tags into its last summary. One that has none yet is asked by every request with tags."""
         summary = decode_summary(self._api.node.leaf_summary(link.id))
         if summary is None or summary.tags == tags:

@@ -178,7 +178,7 @@ class Deliveries(Component):
         given = self._claims.get(_id_of(event), ())
         busy_ms = max((self.busy_responders.busy_ms(it, turn.now.mono_s) for it in given), default=0)
         status = OfferStatus(
-            offer.run, offer.seq, outcome, is_starting, OwnTags(self._cluster.own_tags()), busy_ms
+            offer.run, offer.seq, outcome, is_starting, OwnTags(self._cluster.node_tags()), busy_ms
         )
         self._courier.send(turn, requester, status)
 
@@ -231,7 +231,7 @@ class Deliveries(Component):
     def _with_tags(self, message: PermitRequest | Answer) -> PermitRequest | Answer:
         if isinstance(message, Answer) or not message.claim.is_selected:
             return message
-        return msgspec.structs.replace(message, own_tags=OwnTags(self._cluster.own_tags()))
+        return msgspec.structs.replace(message, node_tags=OwnTags(self._cluster.node_tags()))
 
     def _has_ended(self, requester: NodeId, claim: Claim) -> bool:
         is_passed = not claim.is_selected and claim.seq < self._open_from.get((requester, claim.run), 0)

@@ -161,7 +161,7 @@ class OfferStatus(Payload, frozen=True):
     seq: Counter
     outcome: OfferOutcome
     is_starting: bool
-    own_tags: OwnTags | None = None
+    node_tags: OwnTags | None = None
     busy_ms: Counter = 0
 
 
@@ -185,7 +185,7 @@ class Claim(Payload, frozen=True):
 class PermitRequest(Payload, frozen=True):
     """Asks whether a responder may start a request now.
 
-    `attempt` lets the responder match a permit to the `PermitRequest` that it answers. `own_tags` comes with each
+    `attempt` lets the responder match a permit to the `PermitRequest` that it answers. `node_tags` comes with each
     claim to a request with a selection, so that a node that has lost a selecting tag gets no permit.
     """
 
@@ -193,7 +193,7 @@ class PermitRequest(Payload, frozen=True):
 
     claim: Claim
     attempt: Counter
-    own_tags: OwnTags | None = None
+    node_tags: OwnTags | None = None
 
 
 class Permit(Payload, frozen=True):
@@ -261,7 +261,7 @@ class LeafPermit(Payload, frozen=True):
 class FromLeaf(Carrier, frozen=True):
     """One message of a leaf about a request of `requester`. It does not say which leaf has sent it.
 
-    With only `own_tags`, it tells the leaf's member that the tags may have changed, and goes no further.
+    With only `node_tags`, it tells the leaf's member that the tags may have changed, and goes no further.
     """
 
     later_fields = 1
@@ -270,7 +270,7 @@ class FromLeaf(Carrier, frozen=True):
     status: OfferStatus | None
     permit_request: PermitRequest | None
     answer: Answer | None
-    own_tags: OwnTags | None = None
+    node_tags: OwnTags | None = None
 
     @classmethod
     def of(cls, requester: bytes, message: Payload) -> FromLeaf:

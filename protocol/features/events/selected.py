@@ -226,7 +226,7 @@ class SelectedRequests(Component):
         if batch is None or node not in batch.pending or node in batch.permits.holders:
             return
         if status.outcome is not OfferOutcome.WITHDRAWN and not self._check_tags(
-            turn, batch, node, status.own_tags
+            turn, batch, node, status.node_tags
         ):
             return
         target = batch.targets[node]
@@ -238,8 +238,8 @@ class SelectedRequests(Component):
 
     def _may_start(self, seq: int, turn: Turn, node: NodeId, asked: PermitRequest) -> bool:
         batch = self._batches[seq]
-        batch.targets[node].is_unchecked = bool(batch.request.tags) and asked.own_tags is None
-        return self._check_tags(turn, batch, node, asked.own_tags)
+        batch.targets[node].is_unchecked = bool(batch.request.tags) and asked.node_tags is None
+        return self._check_tags(turn, batch, node, asked.node_tags)
 
     def _check_tags(self, turn: Turn, batch: Batch, node: NodeId, own: OwnTags | None) -> bool:
         """Return whether a member belongs to the selection. If not, that is its result, unless it has a permit."""

@@ -107,7 +107,7 @@ class LeafRequests(Component):
         }
 
     def end_turn(self, turn: Turn) -> None:
-        if self._announced is not None and self._announced.tags != self._cluster.own_tags():
+        if self._announced is not None and self._announced.tags != self._cluster.node_tags():
             self._announce_tags(turn)
 
     def _on_uplink_up(self, turn: Turn, _: ResendClaims) -> None:
@@ -116,7 +116,7 @@ class LeafRequests(Component):
 
     def _announce_tags(self, turn: Turn) -> None:
         """Send the leaf's tags ahead of its next summary, which can be minutes away, because they select it."""
-        self._announced = OwnTags(self._cluster.own_tags())
+        self._announced = OwnTags(self._cluster.node_tags())
         turn.emit(SendToRequester(FromLeaf(bytes(32), None, None, None, self._announced)))
 
     def _forward_to_leaves(self, turn: Turn, requester: NodeId, message: LeafOffer | LeafPermit) -> None:
