@@ -6,8 +6,8 @@ FILES_PER_COPY, FILES_SPARE = 12, 128
 """The descriptors that an idle copy holds, and those for the connections and the running transfers."""
 TICK_S = 0.5
 """How often the main thread looks for copies whose turn is due. A change of a keyspace does not wait for this."""
-SURVEY_RANGE_S, SURVEY_SHARE = (2.0, 30.0), 0.01
-"""How often the keyspaces are listed, and the share of the time that this may take."""
+SURVEY_RANGE_S, SURVEYED_PER_S = (2.0, 29.0), 30
+"""How often the keyspaces are listed. Within that range, the daemon describes so many keyspaces a second."""
 SWEEP_S, SWEPT_COPIES_MIN = 30.0, 20
 """The time within which the timestamps of all files are read, and the fewest copies for which one tick does that."""
 AUDIT_INTERVAL_S = 600.0

@@ -104,13 +104,14 @@ class Collector:
     def _survey(self) -> None:
         """Follow the list of keyspaces, of whose changes the daemon does not tell."""
         began_s, self._survey_due_s = time.monotonic(), -math.inf
+        keyspaces = self._bridge.node.keyspaces()
         listed = {
             keyspace["name"]: keyspace
-            for keyspace in self._bridge.node.keyspaces()
+            for keyspace in keyspaces
             if keyspace["name"].startswith(self._prefix) and keyspace["defined"]
         }
         shortest_s, longest_s = limits.SURVEY_RANGE_S
-        rest_s = min(max(shortest_s, (time.monotonic() - began_s) / limits.SURVEY_SHARE), longest_s)
+        rest_s = min(max(shortest_s, len(keyspaces) / limits.SURVEYED_PER_S), longest_s)
         self._adopt(listed)
         self._survey_due_s = began_s + rest_s
         self._bridge.log_state(f"collecting the keyspaces {self._bridge.keyspace} in {self._bridge.location}")
