@@ -124,7 +124,7 @@ def test_a_thousand_shops_take_a_few_rows(site: tuple[HttpClient, Browser], brow
         puts = (params | {"key": f"keep/a/{n:016x}", "value": json.dumps(reports[n])} for n in range(200))
         node.call_many([("kv.put", it) for it in puts])
         await_texts(browser, "#bridges .chips li", "✓ a", "✓ 850 sites")
-        assert browser.texts("#verdict") == ["850 of 1,000 sites are fine"]
+        await_texts(browser, "#verdict", "850 of 1,000 sites are fine")
         assert browser.texts("#bridges .count") == ["850 of 1,000 sites up to date"]
         assert browser.texts("#bridges .line > code") == ["/srv/tills"]
         assert browser.texts("#bridges .copies > ul > li")[3:] == ["and 147 more"]
