@@ -98,7 +98,3 @@ def leaf_remarks(leaf: Leaf) -> list[str]:
     problems = leaf.get("site_problems", [CLONED] * leaf["cloned"] + leaf["problems"])  # 0.5 lacks the field
     remarks = [it for it in problems if it not in (AWAY, BEHIND, *bridges)] + bridges
     return remarks + ["and more"] * leaf["truncated"]
-
-
-def needs_attention(leaf: Leaf) -> bool:
-    return bool(leaf["site_problems"])

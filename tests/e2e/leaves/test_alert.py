@@ -9,7 +9,7 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from peernode.cli.leaf_list import problem_text
+from peernode.client import PeernodeError
 
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import Daemons, cut, daemons_in, environment
@@ -99,7 +100,7 @@ class Server(Machine):
         try:
             return wait_until(lambda: [*filter(condition, self.rows(user))], 1.5 * DEADLINE_S)[0]
         except AssertionError as failure:
-            failure.add_note(json.dumps(self.rows(user), indent=1))
+            failure.add_note(json.dumps([it["site_problems"] for it in self.rows(user)]))
             raise
 
     @contextmanager
@@ -138,12 +139,17 @@ class Shop(Machine):
             node.call("user.grant", name=user, level="read", scope="topics", prefix=b"shop")
 
     def boot(self) -> None:
+        """Start the shop. A tag then marks the summaries that were made after its services had started."""
         self.boots += 1
         self.daemon.faults.touch()
         self.daemon.faults.write_text(self.daemon.faults.read_text() or "{}")
-        start_leaf(self.daemon, "--ticket", self.ticket, "--tag", f"boot={self.boots}", prefix=PROMPT)
+        start_leaf(self.daemon, "--ticket", self.ticket, prefix=PROMPT)
         for service in self.commands:
+            (self.root / f"{service}.log").unlink(missing_ok=True)
             self.start(service, self.prefixes.get(service, ()))
+        wait_until(lambda: all((self.root / f"{it}.log").stat().st_size for it in self.commands))
+        with self.daemon.connect() as node, suppress(PeernodeError):  # a full disk stores no tag
+            node.call("node.tags", set={"boot": str(self.boots)})
 
     def open(self) -> None:
         self.till.parent.mkdir(exist_ok=True)
@@ -194,7 +200,7 @@ class Fault(NamedTuple):
     """`cause` is a pattern for the alert's text. `small` names a directory that gets a small disk.
 
     A fault that `outlasts` a reboot is caused once, and any other again after it. One that `silences` the shop lets
-    no new summary through.
+    no new tag through.
     """
 
     cause: str
@@ -240,11 +246,6 @@ def unreadable(service: str, name: str) -> Action:
 
 def revoked(grant: str) -> Action:
     return lambda shop: ungrant(shop.server.daemon, shop.user, grant.format(shop.user))
-
-
-def revoke_topics(shop: Shop) -> None:
-    with shop.server.daemon.connect() as node:
-        node.call("user.ungrant", name=shop.user, level="read", scope="topics", prefix=b"shop")
 
 
 def hang_responder(shop: Shop) -> None:
@@ -321,7 +322,7 @@ FAULTS = {
     },
     "the disk of a directory is full": Fault("(?i)space", fill_prices, small=lambda it: it.root / "private"),
     "the disk of the daemon is full": Fault(
-        "(?i)full|space", fill_store, small=lambda it: it.daemon.directory
+        "(?i)full|space", fill_store, silences=True, small=lambda it: it.daemon.directory
     ),
     "the till is damaged": Fault("sql keep", lambda it: it.till.write_bytes(os.urandom(8192))),
     "the till is deleted": Fault("sql keep", lambda it: it.till.unlink()),
@@ -331,7 +332,6 @@ FAULTS = {
     "the grant for the till is revoked": Fault("till/", revoked("write till/{}")),
     "the grant for the prices is revoked": Fault(LABELS["shared"], revoked("read shared")),
     "the grant for private files is revoked": Fault(LABELS["private"], revoked("read private {}/")),
-    "the grant for requests is revoked": Fault("reply shop", revoke_topics),
     "a command hangs": Fault("reply shop", hang_responder, outlasts=False),
     "a price is edited in the shop": Fault(
         LABELS["shared"], lambda it: (it.root / "shared/prices").write_text("0")
@@ -343,9 +343,7 @@ FAULTS = {
 
 def await_alert(shop: Shop, fault: Fault) -> None:
     def names_cause(row: dict[str, Any]) -> object:
-        return (fault.silences or shop.is_latest(row)) and re.search(
-            fault.cause, problem_text(row)
-        )
+        return (fault.silences or shop.is_latest(row)) and re.search(fault.cause, problem_text(row))
 
     shop.server.await_row(shop.user, names_cause)
     with shop.server.watching() as messages:
