@@ -81,6 +81,8 @@ class AccessControl:
         """The number of refused logins and requests, by frontend and reason."""
         self.logins: dict[Login, Callable[[], None]] = {}
         """The open logins, each with the function that closes its connection."""
+        self._expiring: dict[Login, None] = {}
+        """Those of the `logins` whose credential has an expiry."""
         self._checked_change_count: int | None = None
 
     def authenticate(
@@ -179,9 +181,15 @@ class AccessControl:
             self._api.runtime.after_turn.insert(0, self._after_turn)
             self._api.runtime.start_task(self._close_expired)
         self.logins[login] = close
+        self._note_expiry(login)
 
     def untrack(self, login: Login) -> None:
         self.logins.pop(login, None)
+        self._expiring.pop(login, None)
+
+    def _note_expiry(self, login: Login) -> None:
+        if login.credential.expires_ms:
+            self._expiring[login] = None
 
     def _after_turn(self) -> None:
         if self._checked_change_count != self._directory.change_count:
@@ -192,7 +200,7 @@ class AccessControl:
         while True:
             await trio.sleep(PASSWORD_EXPIRY_CHECK_S)
             time_ms = self._api.node.time_ms(self._api.now())
-            self._review([it for it in self.logins if it.credential.is_expired(time_ms)])
+            self._review([it for it in self._expiring if it.credential.is_expired(time_ms)])
 
     def _review(self, logins: list[Login]) -> None:
         for login in logins:
@@ -200,9 +208,11 @@ class AccessControl:
                 login.rights, login.end_reason = Rights(), reason
             elif (user := self._directory.user(login.user)) is not None:
                 login.rights, login.credential = user.rights, user.credentials[login.credential.id]
+                self._note_expiry(login)
         # Closing a connection can run other requests, so all rights are withdrawn first.
         for login in logins:
-            if login.end_reason and (close := self.logins.pop(login, None)) is not None:
+            if login.end_reason and (close := self.logins.get(login)) is not None:
+                self.untrack(login)
                 self.log.audit("audit.closed", **_describe(login), why=login.end_reason)
                 close()
 

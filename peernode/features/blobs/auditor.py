@@ -12,15 +12,16 @@ from functools import partial
 
 import trio
 
-from peernode.protocol.features.blobs.catalog import Blob, KeyspaceBlobs
+from peernode.protocol.features.blobs.catalog import Blob
 
 from ...runtime.time_and_random import sleep_aligned
 from .chunk_files import CorruptChunk
-from .context import BlobContext
+from .context import BlobContext, batches
 from .disk import parse_list
 from .fetcher import Fetcher
 from .limits import (
     BLOB_AUDIT_CHUNKS,
+    BLOB_AUDIT_KEYSPACES,
     BLOB_AUDIT_REST,
     BLOB_AUDIT_S,
     BLOB_POLL_S,
@@ -42,7 +43,7 @@ class Auditor:
         for space in list(self._context.catalog.values()):
             blobs = iter(list(space.wanted))
             with suppress(BlobError):  # the fetcher reports the error
-                while results := await self._disk.run(partial(self._check, space, blobs, should_sync=True)):
+                while results := await self._disk.run(partial(self._check, blobs, should_sync=True)):
                     for blob in filter(results.get, results):
                         space.set_complete(blob)
                         self._had_blobs_at_startup = True
@@ -68,14 +69,15 @@ class Auditor:
             await trio.sleep(BLOB_SCRUB_S)
 
     async def audit(self) -> None:
-        for space in list(self._context.catalog.values()):
-            blobs = (blob for blob in list(space.blobs.values()) if blob.is_complete)
-            while results := await self._disk.run(partial(self._check, space, blobs, should_sync=False)):
+        """Check all files. Keyspaces share the jobs, because handing one to a thread costs more than a small blob."""
+        for spaces in batches(list(self._context.catalog.values()), BLOB_AUDIT_KEYSPACES):
+            listed = [blob for space in spaces for blob in space.blobs.values()]
+            blobs = (blob for blob in listed if blob.is_complete)
+            while results := await self._disk.run(partial(self._check, blobs, should_sync=False)):
                 for blob, is_intact in results.items():
                     if not is_intact:
                         self._fetcher.repair(blob)
-            with suppress(BlobError):
-                await self._measure(space.keyspace)
+            await self._measure([space.keyspace for space in spaces])
 
     async def scrub(self, rest: float = 0.0) -> None:
         """Verify every chunk. After each, pause for `rest` times as long as it took."""
@@ -88,24 +90,30 @@ class Auditor:
                     await trio.sleep(rest * (trio.current_time() - started_s))
         await self.audit()
 
-    async def _measure(self, keyspace: int) -> None:
-        files, stored = self._disk.files, self._disk.bytes_stored
-        before = stored[keyspace]
-        size = await self._disk.run(
-            lambda: sum(files.size(keyspace, it) or 0 for it in files.hashes(keyspace))
-        )
-        stored[keyspace] = size if stored[keyspace] == before else max(size, stored[keyspace])
+    async def _measure(self, keyspaces: list[int]) -> None:
+        stored = self._disk.bytes_stored
+        before = {keyspace: stored[keyspace] for keyspace in keyspaces}
+        for keyspace, size in (await self._disk.run(partial(self._sizes, keyspaces))).items():
+            stored[keyspace] = size if stored[keyspace] == before[keyspace] else max(size, stored[keyspace])
 
-    def _check(self, space: KeyspaceBlobs, blobs: Iterator[Blob], *, should_sync: bool) -> dict[Blob, bool]:
+    def _sizes(self, keyspaces: list[int]) -> dict[int, int]:
+        """Return the size of the files of each keyspace that can be read, in a thread."""
+        files, sizes = self._disk.files, dict[int, int]()
+        for keyspace in keyspaces:
+            with suppress(OSError):
+                sizes[keyspace] = sum(files.size(keyspace, it) or 0 for it in files.hashes(keyspace))
+        return sizes
+
+    def _check(self, blobs: Iterator[Blob], *, should_sync: bool) -> dict[Blob, bool]:
         """Take some blobs from the iterator, in a thread, and return whether each has all of its files."""
         results, checked = dict[Blob, bool](), 0
         while checked < BLOB_AUDIT_CHUNKS and (blob := next(blobs, None)) is not None:
             ref, results[blob], checked = blob.ref, False, checked + 1
             with suppress(CorruptChunk, BlobError, OSError):  # the fetcher reports the error
-                if (data := self._disk.files.read(space.keyspace, ref.hash)) is not None:
+                if (data := self._disk.files.read(blob.keyspace, ref.hash)) is not None:
                     chunks = parse_list(ref, data)
                     checked += len(chunks)
-                    results[blob] = not self._disk.find_missing(space.keyspace, chunks)
-        if should_sync and any(results.values()):
-            self._disk.files.sync_names(space.keyspace)
+                    results[blob] = not self._disk.find_missing(blob.keyspace, chunks)
+        for keyspace in {blob.keyspace for blob in results if should_sync and results[blob]}:
+            self._disk.files.sync_names(keyspace)
         return results

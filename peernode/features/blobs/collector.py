@@ -86,7 +86,8 @@ class Collector:
         while True:
             await sleep_aligned(BLOB_POLL_S)
             self._end_recovery_if_caught_up()
-            for space in list(self._context.catalog.values()):
+            now_s, spaces = trio.current_time(), self._context.catalog.values()
+            for space in [space for space in spaces if space.leases or space.is_collection_due(now_s)]:
                 started_s = trio.current_time()
                 space.expire_leases(started_s)
                 try:

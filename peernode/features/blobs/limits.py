@@ -60,6 +60,8 @@ BLOB_AUDIT_REST = 500
 """The least interval between such checks, as a multiple of their duration."""
 BLOB_AUDIT_CHUNKS = 4096
 """Files that such a check examines in one step."""
+BLOB_AUDIT_KEYSPACES = 64
+"""Keyspaces that share the steps of such a check."""
 BLOB_SCRUB_S = 86_400.0
 """How often a node reads all chunks to verify their hashes."""
 BLOB_SCRUB_REST = 20

@@ -65,6 +65,8 @@ class LeafAcceptor:
         self._handshake_turn = trio.Lock()
         self._links: dict[NodeId, list[LeafLink]] = {}
         """The links of each client id, oldest first, including those that have not been greeted yet."""
+        self._due_s: dict[LeafLink, float] = {}
+        """When each of those links may next need a ping, or have been silent for too long."""
         self._is_sweeping = False
 
     async def accept(self, sock: trio.socket.SocketType) -> ServeConnection | None:
@@ -124,6 +126,7 @@ class LeafAcceptor:
         access.track(login, partial(self._on_login_ended, link, login))
         try:
             if await link.greet(self._board.hello):
+                self._due_s[link] = 0.0  # the greeting may have shortened its intervals
                 log.event("leaf.connected", user=link.user, id=name)
                 await self._board.serve(link)
                 log.event(
@@ -132,6 +135,7 @@ class LeafAcceptor:
         finally:
             access.untrack(login)
             slot.release()
+            del self._due_s[link]
             self._links[link.peer].remove(link)
             if not self._links[link.peer]:
                 del self._links[link.peer]
@@ -140,6 +144,7 @@ class LeafAcceptor:
         """Count a link in the limits, and close it or another one if there is no room."""
         siblings = self._links.setdefault(link.peer, [])
         siblings.append(link)
+        self._due_s[link] = 0.0
         for old in siblings[:-LEAF_LINKS_MAX]:
             old.close(UNAVAILABLE, "newer connections use the same identity")
         make_room = partial(link.close, UNAVAILABLE, "the member has too many connections")
@@ -165,9 +170,9 @@ class LeafAcceptor:
         """Send the pings of all links, close the silent ones, and bound their buffers, while there are any."""
         while self._links:
             await sleep_aligned(SWEEP_S)
-            now_s, links = trio.current_time(), [it for group in self._links.values() for it in group]
-            for link in links:
-                link.keep_alive(now_s, SWEEP_S)
+            now_s, links = trio.current_time(), self._due_s
+            for link in [link for link, due_s in links.items() if due_s <= now_s]:
+                links[link] = min(link.keep_alive(now_s, SWEEP_S), link.received_s + link.silence_s)
             if (excess := sum(it.buffered_bytes for it in links) - LEAF_BUFFERS_BYTES_MAX) > 0:
                 for link in sorted(links, key=lambda it: it.buffered_bytes, reverse=True):
                     if excess > 0:

@@ -81,7 +81,7 @@ class LeafLink:
         """The beginning of the payload that each channel is receiving."""
         self._queues: dict[int, deque[QueuedPayload]] = {}
         """The channels that have payloads to send, in the order of their next turns."""
-        self._queued_bytes = 0
+        self._queued_bytes = self._partial_bytes = 0
         self._is_writing = self._is_handling = False
         self._sent_s = self.received_s = trio.current_time()
         self._reader, self._writer = trio.CancelScope(), trio.CancelScope()
@@ -148,7 +148,7 @@ class LeafLink:
     @property
     def buffered_bytes(self) -> int:
         """The size of the payloads that wait to be sent, and of those that are partly received."""
-        return self._queued_bytes + sum(map(len, self._parts.values()))
+        return self._queued_bytes + self._partial_bytes
 
     async def _until_closed(self, work: Callable[[], Awaitable[None]]) -> None:
         if self.end is not None:
@@ -179,12 +179,12 @@ class LeafLink:
             if not content:
                 continue
             self._parts.setdefault(channel := content[0], bytearray()).extend(content[1:])
-            if sum(map(len, self._parts.values())) > 2 * PAYLOAD_BYTES_MAX or (
-                len(self._parts[channel]) > PAYLOAD_BYTES_MAX
-            ):
+            self._partial_bytes += len(content) - 1
+            if self._partial_bytes > 2 * PAYLOAD_BYTES_MAX or len(self._parts[channel]) > PAYLOAD_BYTES_MAX:
                 raise ProtocolViolation(CloseReason.TOO_LARGE, f"a payload exceeds {PAYLOAD_BYTES_MAX} bytes")
             if kind is FrameKind.ENVELOPE:
                 self._is_handling = True
+                self._partial_bytes -= len(self._parts[channel])
                 await handle(self, channel, bytes(self._parts.pop(channel)))
                 self._is_handling = False
 

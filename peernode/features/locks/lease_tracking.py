@@ -24,6 +24,7 @@ from peernode.protocol.core.effects import Stage
 from peernode.protocol.core.rows import DroppedRow, Entry, RowBlock
 from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE, SYSTEM_KEYSPACE
+from peernode.protocol.keyspaces.index import LEAF_ROW_PREFIX
 from peernode.protocol.limits import CLOCK_RATE_RATIO_MAX
 
 from ...api.api import Api, FeatureState
@@ -115,8 +116,8 @@ class LeaseObserver:
                 if isinstance(row, Entry):
                     if row.keyspace in keyspaces:
                         self._observe(row.keyspace, row.key, row.hlc, row.value)
-                    elif row.keyspace == SYSTEM_KEYSPACE:  # it may define the keyspace `locks`
-                        self._has_changed.set()
+                    elif row.keyspace == SYSTEM_KEYSPACE and not row.key.startswith(LEAF_ROW_PREFIX):
+                        self._has_changed.set()  # the row may define the keyspace `locks`
                 elif isinstance(row, DroppedRow) and row.keyspace in keyspaces:
                     self._observe(row.keyspace, row.key, 0, None)
                 elif isinstance(row, RowBlock) and row.keyspace in keyspaces:

@@ -62,7 +62,7 @@ TABLES = {
         Row("Idle CPU, % of a core", "idle_percent", 10),
         Row("CPU time from a reboot until all copies are current, s", "reboot_cpu_s", 300),
         Row("CPU time for a sale, ms", "sale_cpu_ms", 18),
-        Row("Bytes written to the disk for a sale, kB", "sale_written_kb", 130),
+        Row("`write_bytes` for a sale, without the file system's journal, kB", "sale_written_kb", 130),
         Row("History for a sale, kB", "sale_history_kb", 2),
         *(command_row(f"`{it}`", it) for it in ("leaf list", "sql status", "health", "doctor", "status")),
         command_row("A refresh of the dashboard", "dashboard"),
