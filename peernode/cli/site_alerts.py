@@ -32,7 +32,7 @@ class SiteAlerts:
         self._problem_ms, self._calm_s = problem_ms, min(problem_ms / 1000, CALM_MAX_S)
         self._alerts: dict[str, Alert] = {}
         self._recovered_s: dict[str, float] = {}
-        """When each site was reported as fine. It is not reported again before the threshold has passed anew."""
+        """When each site was reported as fine. It is not reported again before the threshold has passed once more."""
 
     def changes(self, sites: Sequence[MemberProblems], now_s: float) -> Iterator[tuple[MemberProblems, str]]:
         """Yield (site, "problem" or "fine") for each change since the last call.
@@ -42,11 +42,11 @@ class SiteAlerts:
         by_key = {it["id"] or it["name"]: it for it in sites}
         for key in [it for it in self._alerts if it not in by_key]:
             alert = self._alerts.pop(key)
-            heirs = (
+            replacements = (
                 it for it, site in by_key.items() if site["name"] == alert.name and it not in self._alerts
             )
-            if heir := next(heirs, None):
-                self._alerts[heir] = alert
+            if replacement := next(replacements, None):
+                self._alerts[replacement] = alert
         self._recovered_s = {key: at_s for key, at_s in self._recovered_s.items() if key in by_key}
         for key, site in by_key.items():
             is_failing = site["problem_ms"] > self._problem_ms

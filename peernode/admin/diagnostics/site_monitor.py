@@ -1,4 +1,4 @@
-"""`members.problems`, and the one task that observes the problems of all leaves and members while nobody asks.
+"""`members.problems`, and the one task that observes the problems of all leaves and members in the background.
 
 The durations thus do not depend on the commands that show them: see features/leaves/problem_clock.py.
 """

@@ -31,7 +31,7 @@ SAVE_RANGE_S, SAVE_SHARE = (2.0, 900.0), 0.1
 class Trouble(NamedTuple):
     """A problem of a site. One with `progress` is a *delay*: a state through which a healthy site passes too.
 
-    A delay begins anew whenever its `progress` changes, and is not listed during its first `unlisted_s`.
+    A delay restarts whenever its `progress` changes, and is not listed during its first `unlisted_s`.
     """
 
     text: str
