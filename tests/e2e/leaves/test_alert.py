@@ -255,7 +255,10 @@ def hang_responder(shop: Shop) -> None:
 
 
 def fill_prices(shop: Shop) -> None:
-    fill_up(shop.root / "private/.peernode/ballast")
+    shop.commands["private"][1] = shop.root / "disk/private"
+    shop.start("private")
+    wait_until((shop.root / "disk/private/settings").exists)
+    fill_up(shop.root / "disk/ballast")
     (shop.server.root / "private" / shop.user / "large").write_bytes(os.urandom(300_000))
 
 
@@ -320,7 +323,7 @@ FAULTS = {
             ("unreadable", unreadable(service, name)),
         )
     },
-    "the disk of a directory is full": Fault("(?i)space", fill_prices, small=lambda it: it.root / "private"),
+    "the disk of a directory is full": Fault("No space left", fill_prices, small=lambda it: it.root / "disk"),
     "the disk of the daemon is full": Fault(
         "(?i)full|space", fill_store, silences=True, small=lambda it: it.daemon.directory
     ),
