@@ -73,7 +73,7 @@ TABLES = {
         Row("From a reboot until all copies are current, s", "reboot_s"),
         Row("The slowest write meanwhile, s", "slowest_write_s"),
         Row("Until new prices have reached all shops, s", "prices_s"),
-        Row("Until all shops have answered a request, s", "request_s"),
+        Row("Until all shops have answered a request, s", "request_s", None, "request_cpu_s"),
     ),
     "A shop's five processes": (
         Row("Memory (PSS), MiB", "shop_memory_mib", 116),

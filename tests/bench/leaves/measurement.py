@@ -232,11 +232,9 @@ class Measurement:
         self._note(shop_memory_mib=self._chain.real[self._chain.first].usage()["pss_mib"])
 
     def _measure_request(self, node: Client) -> None:
-        ids, started_s = [it["id"] for it in all_leaves(node)], time.monotonic()
-        results = node.call("event.request", topic="shop", data=b"echo ok", to=ids, timeout_ms=60_000)[
-            "results"
-        ]
-        self._note(request_s=time.monotonic() - started_s)
+        ids = [it["id"] for it in all_leaves(node)]
+        ask = partial(node.call, "event.request", topic="shop", data=b"echo ok", to=ids, timeout_ms=60_000)
+        results = self._measure("request", ask)["results"]
         assert Counter(it["status"] for it in results) == {"ok": self._chain.sizes.shops}
 
     def _measure_price_change(self) -> None:
