@@ -21,7 +21,8 @@ from ..api.subscriptions import NotificationSink
 from ..features.access.admin_calls import log_request
 from ..features.events.methods import EventRequest, decode_topic
 from ..features.events.requests import Candidate, EventRequestResponse, ResultView, StagedRequest, reply_view
-from ..features.leaves.selection import enrolled_leaves, may_receive, receiving_grant
+from ..features.leaves.selection import enrolled_leaves
+from ..features.leaves.topic_grants import may_receive, receiving_grant
 from ..limits import ECHOED_CHARS_MAX
 from ..method_table import REPORT_TOPIC
 

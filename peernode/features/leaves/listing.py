@@ -105,7 +105,7 @@ def leaf_views(api: Api, leaves: Iterable[KnownLeaf]) -> list[Leaf]:
     missing = assign_copies(api, sites, expected_copies(api, reports))
     views = [*(it.view for it in sites), *map(_blank_view, missing)]
     troubles = {
-        _position(it.view): list(site_troubles(it, state.subdirectories.differing))
+        _position(it.view): list(site_troubles(api, it, state.subdirectories.differing))
         for it in sites
         if not it.view["replaced"]
     }

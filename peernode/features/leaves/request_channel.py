@@ -23,10 +23,10 @@ from peernode.protocol.types import NodeId
 from ...api.api import Api
 from .limits import LEAF_ANSWER_BURST_BYTES, LEAF_ANSWER_BYTES_PER_S
 from .link import LeafLink, decode
-from .selection import may_receive
 from .summary import decode_summary, encode_summary
 from .switchboard import SWITCHBOARD, ChannelHandler
 from .token_bucket import TokenBucket
+from .topic_grants import may_receive
 
 MESSAGE_COST_BYTES = 2048
 """What each message costs a leaf besides its size, because the member signs it."""

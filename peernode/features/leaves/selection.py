@@ -7,11 +7,8 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
-from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.features.leaves.link import SUMMARY_BYTES_MAX, KnownLeaf
-from peernode.protocol.types import NodeId
 
-from ...api.access.reserved_topics import BRIDGE_TOPICS
 from ...api.api import Api
 from .listing import replaced_leaves
 from .summary import decode_summary
@@ -34,13 +31,3 @@ def enrolled_leaves(api: Api) -> Iterator[tuple[KnownLeaf, str, Mapping[str, str
             if summary and summary.is_cut and len(msgspec.msgpack.encode(summary.tags)) > CUT_TAGS_BYTES_MIN:
                 summary = None
             yield leaf, user.name, summary.tags if summary else None
-
-
-def receiving_grant(topic: str) -> Permission:
-    return Permission(Level.READ, Scope.TOPICS, prefix=topic.encode())
-
-
-def may_receive(api: Api, leaf: NodeId, topic: str) -> bool:
-    """Return whether a leaf's user may read a topic. No grant covers those of the daemons or the bridges."""
-    user, need = api.node.users.owner_of(leaf), receiving_grant(topic)
-    return user is not None and user.rights.allows(need) and not need.prefix.startswith(BRIDGE_TOPICS)

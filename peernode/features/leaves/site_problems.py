@@ -16,6 +16,7 @@ from ...text.leaves import AWAY, BEHIND, CLONED, OVER_SHARE, Leaf
 from ..expected_bridges import EXPECTED_BRIDGES
 from .problem_clock import Trouble
 from .summary import BridgeSummary, Summary
+from .topic_grants import may_receive
 
 BUSY_UNLISTED_S = 5.0
 """How long a bridge is busy without progress before that is listed as a problem."""
@@ -43,7 +44,7 @@ class ExpectedCopy(NamedTuple):
     report: Report
 
 
-def site_troubles(site: Site, differing: Collection[tuple[str, str, str]]) -> Iterator[Trouble]:
+def site_troubles(api: Api, site: Site, differing: Collection[tuple[str, str, str]]) -> Iterator[Trouble]:
     """Yield the problems of a site, worst first. See `subdirectory_of` for the items of `differing`."""
     view = site.view
     if not view["connected"]:
@@ -55,6 +56,9 @@ def site_troubles(site: Site, differing: Collection[tuple[str, str, str]]) -> It
         label = f"{bridge.command} {bridge.place}"
         if bridge.state in ("stopped", "stuck") and not any(f"`{label}`" in it for it in view["problems"]):
             yield Trouble(f"{label}: {bridge.state}")
+    for topic in site.summary.topics if site.summary else ():
+        if not may_receive(api, site.leaf.client, topic):
+            yield Trouble(f"reply {topic}: it gets no requests, because its user may not read that topic")
     yield from site.copy_troubles
     if view["over_share"]:
         yield Trouble(OVER_SHARE)

@@ -26,6 +26,8 @@ TEXT_CHARS_MAX = 200
 """The length of each text in a summary. The leaf's own `health` has the whole text."""
 ITEMS_MAX = 32
 """A list in an oversized summary is first cut to this length."""
+LOCAL_TOPICS = "local/"
+"""The prefix of topics whose responders serve only their own site, and so need no grant."""
 SUMMARY_BURST = 5
 """The summaries that may follow each other without a pause, as when a leaf and its bridges start."""
 SUMMARY_INTERVAL_S, METERED_SUMMARY_INTERVAL_S = 60.0, 600.0
@@ -54,7 +56,10 @@ class BridgeSummary(msgspec.Struct, frozen=True, array_like=True, omit_defaults=
 
 
 class Summary(msgspec.Struct, frozen=True, array_like=True):
-    """What a leaf reports about itself, unverified. `is_cut` means that tags, problems or bridges were left out."""
+    """What a leaf reports about itself, unverified. `is_cut` means that the end of a list was left out.
+
+    `topics` are those of its running responders that are meant for the members' requests.
+    """
 
     name: str
     version: str
@@ -63,6 +68,7 @@ class Summary(msgspec.Struct, frozen=True, array_like=True):
     problems: list[str]
     bridges: list[BridgeSummary]
     is_cut: bool = False
+    topics: list[str] = []
 
 
 class SummarySchedule:
@@ -76,7 +82,7 @@ class SummarySchedule:
         self._sent = b""
         self._sent_checksums: set[tuple[str, str]] = set()
         self._was_busy = False
-        self._sent_tags: dict[str, str] = {}
+        self._sent_selection: tuple[dict[str, str], list[str]] = {}, []
         self._sent_problems: list[str] = []
         self._known_problems = deque[str](maxlen=2 * ITEMS_MAX)
 
@@ -93,7 +99,7 @@ class SummarySchedule:
         tokens = 1 + is_busy - self._was_busy
         if self._metered_rate and not (
             not checksums <= self._sent_checksums
-            or summary.tags != self._sent_tags
+            or (summary.tags, summary.topics) != self._sent_selection
             or new_problems
             or (problems and not self._sent_problems)
             or (problems != self._sent_problems and self._problem_rate.take(now_s))
@@ -103,7 +109,7 @@ class SummarySchedule:
         self._rate.take(now_s)
         self._was_busy = is_busy and problems == self._sent_problems
         self._sent, self._sent_checksums = encoded, checksums
-        self._sent_tags, self._sent_problems = summary.tags, problems
+        self._sent_selection, self._sent_problems = (summary.tags, summary.topics), problems
         self._known_problems += new_problems
         return encoded
 
@@ -114,8 +120,12 @@ def summarize(api: Api, findings: list[NodeFinding]) -> Summary:
     problems = [_short(re.sub(r"(?<![\w./-])\d[\d.]*(?![\w/-])", "#", it["text"])) for it in findings]
     bridges = list(_bridge_summaries(api, troubled))
     bridges.sort(key=lambda it: (it.state not in ("stuck", "stopped"), it.command, it.place))
-    config = api.node.config
-    return Summary(config.name, config.software, not findings, dict(api.node.record.tags), problems, bridges)
+    running = (it.identity for it in EXPECTED_BRIDGES.get(api).running.values())
+    topics = sorted(
+        {it.place for it in running if it.kind == "reply" and not it.place.startswith(LOCAL_TOPICS)}
+    )
+    config, tags = api.node.config, dict(api.node.record.tags)
+    return Summary(config.name, config.software, not findings, tags, problems, bridges, topics=topics)
 
 
 def _bridge_summaries(api: Api, troubled: set[str]) -> Iterator[BridgeSummary]:
@@ -152,7 +162,7 @@ def _expected_summary(bridge: BridgeIdentity, state: Literal["busy", "stuck", "s
 def encode_summary(summary: Summary) -> bytes:
     """Encode a summary, leaving out the end of its longest list until it fits."""
     tags, problems, bridges = sorted(summary.tags.items()), [*summary.problems], [*summary.bridges]
-    lists: tuple[list[Any], ...] = tags, problems, bridges
+    lists: tuple[list[Any], ...] = tags, problems, bridges, (topics := [*summary.topics])
     while True:
         encoded = msgspec.msgpack.encode(summary)
         if len(encoded) <= SUMMARY_BYTES_MAX:
@@ -160,7 +170,7 @@ def encode_summary(summary: Summary) -> bytes:
         longest = max(lists, key=lambda it: len(msgspec.msgpack.encode(it)))
         del longest[min(len(longest) - 1, ITEMS_MAX) :]
         summary = msgspec.structs.replace(
-            summary, tags=dict(tags), problems=problems, bridges=bridges, is_cut=True
+            summary, tags=dict(tags), problems=problems, bridges=bridges, is_cut=True, topics=topics
         )
 
 

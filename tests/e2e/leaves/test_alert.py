@@ -248,6 +248,11 @@ def revoked(grant: str) -> Action:
     return lambda shop: ungrant(shop.server.daemon, shop.user, grant.format(shop.user))
 
 
+def revoke_requests(shop: Shop) -> None:
+    with shop.server.daemon.connect() as node:
+        node.call("user.ungrant", name=shop.user, level="read", scope="topics", prefix=b"shop")
+
+
 def hang_responder(shop: Shop) -> None:
     shop.request(f"touch {shop.root}/hung; while kill -0 $PPID; do sleep 1; done", "5s")
     wait_until((shop.root / "hung").exists)
@@ -335,6 +340,7 @@ FAULTS = {
     "the grant for the till is revoked": Fault("till/", revoked("write till/{}")),
     "the grant for the prices is revoked": Fault(LABELS["shared"], revoked("read shared")),
     "the grant for private files is revoked": Fault(LABELS["private"], revoked("read private {}/")),
+    "the grant for requests is revoked": Fault("reply shop: it gets no requests", revoke_requests),
     "a command hangs": Fault("reply shop", hang_responder, outlasts=False),
     "a price is edited in the shop": Fault(
         LABELS["shared"], lambda it: (it.root / "shared/prices").write_text("0")
