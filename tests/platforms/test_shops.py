@@ -270,9 +270,12 @@ def test_the_alert_names_a_sender_that_fails_at_boot(chain):
     """The page's service mails the cause, and then its end."""
     server, shop = chain.server, chain.shop
     server.write("/usr/local/bin/mail", MAIL)
-    server.run("chmod +x /usr/local/bin/mail\n" + chain.recipe.commands("7")[0].replace("10m", "20s"))
     shop.run("sed -i 's/--send-only/--send-onyl/' /etc/systemd/system/peernode-sql-*; sync -f /etc")
     chain.cut_power()
+    server.await_output(
+        "{ peernode leaf list --problems 1ms || true; } | grep -o 'sql keep' | uniq", "sql keep"
+    )
+    server.run("chmod +x /usr/local/bin/mail\n" + chain.recipe.commands("7")[0].replace("10m", "5s"))
     server.await_output("grep -o 'sql keep' /var/mail/sent | uniq", "sql keep")
     shop.run("join-shop shop17")
     chain.check(VERSION)

@@ -16,7 +16,9 @@ SALE_AS_TILL = (
     """sqlite3 /mnt/till.db "INSERT INTO sale (total) VALUES (100)"'"""
 )
 """Only root can enter the test's directory, so the till's is mounted elsewhere."""
-UPGRADE = "pip install $1 && systemctl restart peernode 'peernode-files-*' 'peernode-sql-*' && peernode version"
+UPGRADE = (
+    "pip install $1 && systemctl restart peernode 'peernode-files-*' 'peernode-sql-*' && peernode version"
+)
 """A stand-in for `upgrade-shop`, which needs a real systemd."""
 TILL_UNIT = "[Service]\nExecStart=/bin/true\n"
 
@@ -68,7 +70,7 @@ def run_a_command(chain: Chain, first: Box, second: Box) -> None:
     """Step 5, which fails in the shop that lacks the till's unit."""
     (first.root / "units/till.service").write_text(TILL_UNIT)
     lines = chain.server.run(*chain.recipe.commands("5"), code=8).splitlines()
-    assert sorted(lines) == ["shop17  ", "shop18  Unit till.service not found.", "shop18  failed: exit 1"]
+    assert sorted(lines) == ["shop17  ok", "shop18  Unit till.service not found.", "shop18  failed: exit 1"]
     (second.root / "units/till.service").write_text(TILL_UNIT)
 
 
@@ -149,7 +151,7 @@ def replace_a_stolen_box(chain: Chain, stolen: Box) -> Box:
     add_receipts(chain, stolen)
     chain.server.run(*chain.recipe.commands("7"), replacing={"10m": "2s"})
     stolen.run("systemctl power-cut")
-    wait_until(lambda: chain.mail() == ["shop17 away"], what="the alert")
+    wait_until(lambda: "shop17 problem" in chain.mail(), what="the alert")
     chain.server.run(*chain.recipe.commands("9"))
 
     ticket, new = chain.server.run(*chain.recipe.commands("1")).strip(), chain.new_box("shop17")
