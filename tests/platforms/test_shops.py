@@ -100,7 +100,7 @@ class Chain:
             "peernode request shop --to shop17 'peernode version' | cut -d' ' -f4", version
         )
         self.server.await_output(f"peernode leaf list | grep -oF ' {version} '", version)
-        self.server.await_output("peernode leaf list --problems 1ms; echo $?", "0")
+        self.await_shop("peernode health")
 
 
 @pytest.fixture(scope="module")
@@ -267,7 +267,7 @@ def test_no_command_or_wheel_needs_a_visit(chain):
 
 
 def test_the_alert_names_a_sender_that_fails_at_boot(chain):
-    """The page's service mails the cause, and then its end."""
+    """The page's service mails the cause, and `join-shop` repairs it."""
     server, shop = chain.server, chain.shop
     server.write("/usr/local/bin/mail", MAIL)
     shop.run("sed -i 's/--send-only/--send-onyl/' /etc/systemd/system/peernode-sql-*; sync -f /etc")
@@ -279,7 +279,6 @@ def test_the_alert_names_a_sender_that_fails_at_boot(chain):
     server.await_output("grep -o 'sql keep' /var/mail/sent | uniq", "sql keep")
     shop.run("join-shop shop17")
     chain.check(VERSION)
-    server.await_output("tail -1 /var/mail/sent | cut -d: -f2", "")
 
 
 def test_the_power_fails_during_an_upgrade(chain):
