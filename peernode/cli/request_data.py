@@ -77,5 +77,7 @@ def invocation(command: list[str], data: bytes) -> tuple[list[str], bytes]:
     A bare shell is made to read the whole script before it runs any of it.
     """
     if Path(command[0]).name in SHELLS and all(map(SHELL_FLAGS.fullmatch, command[1:])):
-        return [*(it for it in command if it != "-s"), "-c", 'eval "$(cat)"'], plain_script(data)
+        return [*(it for it in command if it != "-s"), "-c", 'eval "$(cat || echo "exit $?")"'], plain_script(
+            data
+        )
     return command, data

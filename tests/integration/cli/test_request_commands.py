@@ -111,3 +111,9 @@ def test_an_unusable_file_is_refused(tmp_path: Path, size: int | None, code: str
     with pytest.raises(PeernodeError) as refused:
         read_data(str(tmp_path / "a"))
     assert refused.value.code == code
+
+
+def test_a_script_that_the_shell_cannot_read_fails(tmp_path: Path) -> None:
+    """Without `cat` on its PATH, the shell has run nothing, so it must not report success."""
+    command, stdin = invocation(["/bin/sh"], b"true")
+    assert run_capturing(command, {"PATH": tmp_path}, stdin, 1000).exit_code == 127
