@@ -79,6 +79,8 @@ def check_moves(api: Api) -> Iterator[NodeFinding]:
             f"this node now advertises {api.node.record.address} and listens on port {api.shared.listen[1]}, "
             f"but these leaves have not connected since, and still dial {known.address}: "
             f"{short_list(sorted(users))}; "
-            f"keep that address working until they have, with --listen :{known.port} and the new --advertise"
+            "keep that address working until they have"
         )
+        if known.port != api.shared.listen[1]:
+            text += f", with --listen :{known.port} and the new --advertise"
         yield problem("members", known.address, text)
