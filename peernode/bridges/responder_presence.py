@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -10,6 +11,7 @@ from contextlib import contextmanager, suppress
 
 from ..client import Client, NotAllowed, PeernodeError, TimedOut
 from ..system.service_manager import is_service
+from .child_command import TERMINATION_SIGNALS
 from .main_loop import exit_reason, shortened
 from .state_reporter import EXIT_TIMEOUT_S, StateReporter
 
@@ -31,13 +33,27 @@ def expected_responder(node: Client, connect: Callable[[], Client], topic: str) 
         return
     presence = ResponderPresence(connect, shortened(topic))
     (thread := threading.Thread(target=presence.run, daemon=True)).start()
+    fatal = [it for it in TERMINATION_SIGNALS if signal.getsignal(it) is signal.SIG_DFL]
+
+    def end() -> None:
+        for signum in fatal:
+            signal.signal(signum, signal.SIG_DFL)
+        presence.has_ended.set()
+        thread.join(EXIT_TIMEOUT_S)
+
+    def on_signal(signum: int, _: object) -> None:
+        presence.reason = f"it got {signal.Signals(signum).name}"
+        end()
+        signal.raise_signal(signum)
+
+    for signum in fatal:
+        signal.signal(signum, on_signal)
     try:
         yield
     finally:
         if isinstance(error := sys.exc_info()[1], Exception) and not isinstance(error, TimedOut):
-            presence.failure = exit_reason(error)
-        presence.has_ended.set()
-        thread.join(EXIT_TIMEOUT_S)
+            presence.reason, presence.is_orderly = exit_reason(error), False
+        end()
 
 
 class ResponderPresence:
@@ -45,7 +61,7 @@ class ResponderPresence:
 
     def __init__(self, connect: Callable[[], Client], topic: str) -> None:
         self._connect, self._topic = connect, topic
-        self.has_ended, self.failure = threading.Event(), ""
+        self.has_ended, self.reason, self.is_orderly = threading.Event(), "it was ended", True
 
     def run(self) -> None:
         while True:
@@ -68,5 +84,4 @@ class ResponderPresence:
             node.call("bridge.heartbeat", name=shortened(f"reply {self._topic}"), pid=os.getpid())
             if self.has_ended.wait(INTERVAL_S):
                 break
-        is_orderly = not self.failure
-        state.send_exit(self.failure or "it was ended", is_orderly=is_orderly, is_retired=is_orderly)
+        state.send_exit(self.reason, is_orderly=self.is_orderly, is_retired=self.is_orderly)
