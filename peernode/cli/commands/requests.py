@@ -158,7 +158,7 @@ def report_totals(output: Output, results: MemberResults) -> int:
         output.notice(
             f"not asked, because they are away and last had other tags: {', '.join(results.unasked)}"
         )
-    if unchecked := [result.member for result in results if result.unchecked]:
+    if not output.is_json and (unchecked := [result.member for result in results if result.unchecked]):
         output.notice(f"selected by their last known tags, which 0.5 cannot confirm: {', '.join(unchecked)}")
     counts = Counter(result.status for result in results)
     if counts["ok"] < len(results) and not output.is_json:
