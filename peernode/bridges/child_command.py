@@ -31,6 +31,7 @@ import click
 
 from ..client import PeernodeError
 from ..system.boot_clock import boot_time_s, wait_steps
+from ..system.service_manager import child_environment
 
 PIPE_BYTES = 1 << 16
 STDERR_TAIL_BYTES = 4096
@@ -62,7 +63,7 @@ class ProcessTree:
         tags = f"{os.environ.get(TAGS_VARIABLE, '')} {self.tag}".strip()
         added = {name: str(value) for name, value in variables.items()}
         try:
-            env = {**os.environ, **added, TAGS_VARIABLE: tags}
+            env = {**child_environment(), **added, TAGS_VARIABLE: tags}
             process = subprocess.Popen(command, env=env, **pipes)
         except OSError as error:
             text = f"cannot run {command[0]}: {error.strerror}"

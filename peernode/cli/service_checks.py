@@ -17,6 +17,7 @@ from ..resilience.health_probes import HealthCheck
 from ..responses import InstanceState
 from ..service_keys import REASON_CHARS_MAX
 from ..system.boot_clock import boot_time_s
+from ..system.service_manager import child_environment
 from ..text.terminal import one_line
 from ..text.url_passwords import without_passwords
 
@@ -113,7 +114,7 @@ class CommandProbe:
 
     def __init__(self, command: str, parent: ProcessTree) -> None:
         self._command, self._tree, self._is_closed = command, ProcessTree(), False
-        self._environment = {**os.environ, "PEERNODE_CHECK_MARKS": f"{parent.tag} {self._tree.tag}"}
+        self._environment = {**child_environment(), "PEERNODE_CHECK_MARKS": f"{parent.tag} {self._tree.tag}"}
         self._starting = threading.Lock()
 
     def close(self) -> None:

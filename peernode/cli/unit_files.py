@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import subprocess
 import time
@@ -112,6 +113,18 @@ def _journal(name: str, since: str) -> list[str]:
         done = subprocess.run(("journalctl", *options), capture_output=True, check=False)
         return done.stdout.decode(errors="replace").splitlines()[-LOG_LINES_SHOWN:]
     return []
+
+
+def command_of(name: str) -> tuple[tuple[str, ...], str]:
+    """Return the arguments that a unit gives to peernode, or none if they are unknown, and its directory."""
+    with suppress(FileNotFoundError):
+        unit = (DIRECTORY / f"{name}.service").read_bytes().replace(b"%%", b"%")
+        pattern = rb"(?ms)^ExecStart=[^\n]*? -m peernode ([^\n]*)$.*^WorkingDirectory=-?([^\n]*)"
+        if unit.startswith(HEADER_START) and (found := re.search(pattern, unit)):
+            words = (it.strip(b'"') for it in re.findall(rb'"[^"]*"|\S+', found[1].replace(b"$$", b"$")))
+            plain = (re.sub(rb"\\x([0-9a-f]{2})", lambda code: bytes([int(code[1], 16)]), it) for it in words)
+            return tuple(map(os.fsdecode, plain)), os.fsdecode(found[2])
+    return (), "/"
 
 
 def uninstall(name: str) -> None:

@@ -14,6 +14,8 @@ from ..text.terminal import one_line
 
 EXIT_RETRY = 75
 """EX_TEMPFAIL of sysexits(3). A service exits with it instead of 2, after which its unit would not restart it."""
+OWN_SOCKET_VARIABLE = "PEERNODE_OWNS_NOTIFY_SOCKET"
+"""Set in the units of client commands. In a unit that a user has written, NOTIFY_SOCKET may be meant for a child."""
 
 
 class Stage(StrEnum):
@@ -32,6 +34,12 @@ def is_service() -> bool:
     if pid := os.environ.get("SYSTEMD_EXEC_PID"):  # since systemd 248
         return pid == str(os.getpid()) and not os.isatty(0)
     return "INVOCATION_ID" in os.environ and os.getppid() == 1 and not os.isatty(0)
+
+
+def child_environment() -> dict[str, str]:
+    """Return the variables for a user's command. Container runtimes that find NOTIFY_SOCKET wait for a report."""
+    hidden = (OWN_SOCKET_VARIABLE, "NOTIFY_SOCKET") if OWN_SOCKET_VARIABLE in os.environ else ()
+    return {name: value for name, value in os.environ.items() if name not in hidden}
 
 
 def report_stage(stage: Stage, *texts: str) -> None:

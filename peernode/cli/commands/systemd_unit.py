@@ -8,6 +8,7 @@ import pwd
 import re
 import signal
 import sys
+from contextlib import chdir
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ from ...bridges.sql_sync import operator_commands
 from ...client import Client, PeernodeError, find_socket
 from ...client.transport.login import PASSWORD_FILE_VARIABLE, password_file
 from ...system import daemon_registry
+from ...system.service_manager import OWN_SOCKET_VARIABLE
 from ...text.file_names import path_variable
 from ...text.url_passwords import URL_PASSWORD
 from .. import unit_files
@@ -45,6 +47,8 @@ LONG_RUNNING_COMMANDS = {
 Other parameters do not change the name of the unit, so a unit with new options replaces the old one.
 """
 LONG_RUNNING_SUBCOMMANDS = ("keep", "sync", "watch")
+EXPECTED_COMMANDS = ("files", "sql", "reply")
+"""The commands whose absence is a problem for the node, until they are dismissed."""
 LOCATION_PARAMETERS = ("path", "folder", "file", "database", "data_dir")
 MOUNT_TABLE = Path("/proc/self/mounts")
 LABEL_CHARS_MAX = 32
@@ -145,8 +149,8 @@ def checked_unit_name(context: click.Context, parameter: click.Parameter, name: 
     "--uninstall",
     "uninstalls",
     is_flag=True,
-    help="As root: stop and remove the unit that --install has made with the same arguments. The node then no longer "
-    "expects its `files` or `sql` command.",
+    help="As root: stop and remove the unit that --install has made with the same arguments, or that --unit names. "
+    "The node then no longer expects its `files`, `sql` or `reply` command.",
 )
 @click.option(
     "--unit",
@@ -178,6 +182,10 @@ def service(
     peernode service sql keep app.db -- ./serve
     peernode service members watch --away 10m -- ./notify.sh
     """
+    if uninstalls and name and not words:
+        words, directory = unit_files.command_of(name)
+        words = words if words and words[0] in EXPECTED_COMMANDS else ()
+        context.with_resource(chdir(directory if Path(directory).is_dir() else "/"))  # as systemd does
     words = words or ("run",)
     parsed = parse_command(context, words)
     name, form = name or unit_name(words[0], parsed), Output(output or "table")
@@ -220,7 +228,7 @@ def uninstall(name: str, parsed: click.Context, form: Output) -> None:
     """Remove a unit. If it has run a bridge or a responder, tell the daemon not to expect that any more."""
     unit_files.uninstall(name)
     options = parsed.params
-    if parsed.info_name in ("files", "sql", "reply"):
+    if parsed.info_name in EXPECTED_COMMANDS:
         location = next(filter(None, map(options.get, LOCATION_PARAMETERS)), None)
         place = options["topic"] if location is None else operator_commands.location_of(str(location))
         try:
@@ -306,7 +314,8 @@ def unit_environment(parsed: click.Context) -> dict[str, object]:
     options = [variable for name, variable in variables_in_use(parsed).items() if name != "ticket"]
     names = ("PATH", *(options if is_daemon else CLIENT_VARIABLES))
     home = {"PEERNODE_HOME": daemon_registry.home()} if is_daemon or path_variable("PEERNODE_HOME") else {}
-    return home | {it: os.environ[it] for it in names if os.environ.get(it)}
+    inherited = {it: os.environ[it] for it in names if os.environ.get(it)}
+    return {**home, **inherited, **({} if is_daemon else {OWN_SOCKET_VARIABLE: 1})}
 
 
 def check_secret_files(parsed: click.Context) -> None:
