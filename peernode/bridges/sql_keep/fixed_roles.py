@@ -198,7 +198,7 @@ class SendingLoop:
     def _unsent(self) -> str:
         """Return why the step that has just ended has not published the file's last commit, or ""."""
         awaited = self._file.obstacle or self._awaited
-        if awaited is None:
+        if awaited is None or self._file.former.are_in_use:
             return "it cannot send; see: peernode health"
         if isinstance(awaited, Obstacle):
             awaited = awaited.awaited(self._file.path.name)
@@ -232,6 +232,11 @@ class SendingLoop:
                 self._send()
         finally:
             self._hold_wal_if_starved()
+        moved = (
+            f"{file.path.name} was moved or replaced while a program had it open, whose commits are therefore not "
+            "sent; restart that program, and copy its latest rows from the old file"
+        )
+        self._bridge.warn("moved", moved * file.former.are_in_use)
         if self._awaited is not None:
             self._note_progress(self._awaited or file.obstacle or "")
         if self._stepped_total is not None and not (self._unsent() or self._bridge.link_problem()):

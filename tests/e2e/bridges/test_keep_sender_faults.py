@@ -69,6 +69,19 @@ def test_a_file_that_is_moved_away_keeps_its_transactions(bridges):
 
 
 @pytest.mark.usefixtures("sender_node")
+def test_an_application_that_writes_to_the_former_file_is_reported(bridges):
+    """An equal file has taken the place of the one that it has open, so nothing else looks wrong."""
+    till, copy, _, _ = start_roles(bridges)
+    with closing(Application()) as application:
+        application.open(till, "PRAGMA journal_mode=WAL")
+        application.run("INSERT INTO t VALUES ('second'); PRAGMA wal_checkpoint(TRUNCATE)")
+        wait_for_values(copy, "first", "second")
+        Path(shutil.copy(till, till.with_name("new.db"))).rename(till)
+        wait_for_problem(bridges, "while a program had it open")
+    wait_until(lambda: "had it open" not in bridges.command("health").stdout, TIMEOUT_S)
+
+
+@pytest.mark.usefixtures("sender_node")
 def test_a_backup_from_an_earlier_epoch_is_noticed_at_the_start(bridges):
     """It has the schema and the size of the cluster's version. The warning outlives the sender."""
     till, copy = (bridges.directory / node / "app.db" for node in ("n1", "n2"))

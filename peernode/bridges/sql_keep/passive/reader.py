@@ -35,7 +35,7 @@ from ..wal import FRAME_BYTES
 from .file_mark import FileMark
 from .file_scan import FileScan
 from .obstacles import NoSnapshot, Obstacle
-from .open_database import OpenDatabase
+from .open_database import FormerFiles, OpenDatabase
 from .probes import HEADER_BYTES, Stamp, opened, sync
 from .recent_pages import RecentPages
 from .wal_reader import WalBroken, WalEnd, WalFile, WalFollower
@@ -67,6 +67,7 @@ class PassiveFile:
         self.was_swapped = False
         """Whether that was a rename amid transactions, some of which no snapshot has shown. The caller resets it."""
         self.on_progress: ProgressListener = ignore_progress
+        self.former = FormerFiles(path)
         self._open: OpenDatabase | None = None
         self._scan, self._recent = FileScan(0), RecentPages()
         self._follower: WalFollower | None = None
@@ -82,6 +83,10 @@ class PassiveFile:
         self._had_visible_wal = False
 
     def close(self) -> None:
+        self.former.close()
+        self._close_database()
+
+    def _close_database(self) -> None:
         if self._open is not None:
             self._open.close()
         self._open = self._follower = self._scanned = self._whole = None
@@ -106,6 +111,7 @@ class PassiveFile:
     def refresh(self) -> None:
         """Take a snapshot of the last commit, or else keep the previous one and set `obstacle`. Raises OSError."""
         try:
+            self.former.refresh()
             self._take_snapshot()
         except (NoSnapshot, PermissionError) as error:
             obstacle = error.obstacle if isinstance(error, NoSnapshot) else Obstacle.NO_PERMISSION
@@ -181,7 +187,8 @@ class PassiveFile:
         if self._open is not None and self._open.is_replaced:
             last_ns = os.fstat(self._open.descriptor).st_mtime_ns
             self._has_missed_writes = self.mark is not None and self.mark.mtime_ns != last_ns
-            self.close()
+            self.former.add(self._open.descriptor)
+            self._close_database()
             self._is_replaced = True
         if (database := self._open or self._open_again()) is None:
             self._accept_absence()
