@@ -136,15 +136,19 @@ def running_pids(tag: str, root_pid: int | None, known: Collection[int] = ()) ->
 
 
 def run_to_completion(
-    command: list[str], variables: Mapping[str, object], stdin: bytes = b""
+    command: list[str], variables: Mapping[str, object], stdin: bytes = b"", kill_after_s: float = inf
 ) -> subprocess.CompletedProcess[bytes]:
     """Run a command until it exits, with `variables` added to its environment.
 
-    If this process receives a termination signal, it terminates the command first. Raises PeernodeError if the
-    command cannot start.
+    The command is terminated after `kill_after_s`, or when this process receives a termination signal. Raises
+    PeernodeError if it cannot start.
     """
-    with supervised(command, variables, stdin=subprocess.PIPE) as (process, _):
-        process.communicate(stdin)
+    with supervised(command, variables, stdin=subprocess.PIPE) as (process, tree):
+        try:
+            process.communicate(stdin, None if kill_after_s == inf else kill_after_s)
+        except subprocess.TimeoutExpired:
+            tree.terminate(GRACE_S)
+            return subprocess.CompletedProcess(command, process.poll() or -signal.SIGTERM)
     return subprocess.CompletedProcess(command, process.returncode)
 
 

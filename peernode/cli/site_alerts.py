@@ -1,11 +1,15 @@
-"""Decides which messages `members watch --problems` sends: one when a site fails, and one when it has recovered."""
+"""Decides which messages `members watch --problems` sends, and repeats those that could not be delivered."""
 
 from __future__ import annotations
 
+import re
+import socket
 import time
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
 from math import inf
+from typing import Any
 
 from ..client.errors import NoDaemon, PeernodeError, TimedOut
 from ..text.leaves import CALM_MAX_S, Leaf, MemberProblems
@@ -15,6 +19,12 @@ from .leaf_list import all_leaves, member_problems
 POLL_SHARE = 0.02
 """The share of the time for which the watch keeps the daemon busy with listing a large number of leaves."""
 POLL_PAUSE_MAX_S = 30.0
+CAUSES_REMEMBERED = 64
+"""The causes of one alert that are not reported a second time."""
+COMMAND_MAX_S = 120.0
+"""How long the user's command may run. The other sites' messages wait for it."""
+RETRY_MAX_S = 900.0
+"""The longest pause before a failed command runs again. The pauses double up to it."""
 
 
 @dataclass
@@ -23,6 +33,18 @@ class Alert:
 
     name: str
     failing_s: float
+    reported: deque[str] = field(default_factory=lambda: deque(maxlen=CAUSES_REMEMBERED))
+    unreported_s: dict[str, float] = field(default_factory=dict)
+    """Since when each further cause has been present."""
+
+    def take_news(self, problems: list[str], now_s: float, lasting_s: float) -> list[str]:
+        """Return the problems that have lasted for `lasting_s`, and differ in more than numbers from the reported."""
+        causes = {re.sub(r"\d+", "#", it): it for it in problems}
+        self.unreported_s = {it: self.unreported_s.get(it, now_s) for it in causes if it not in self.reported}
+        if all(now_s < since_s + lasting_s for since_s in self.unreported_s.values()):
+            return []
+        self.reported += self.unreported_s
+        return [causes[it] for it in self.unreported_s]
 
 
 class SiteAlerts:
@@ -37,6 +59,7 @@ class SiteAlerts:
     def changes(self, sites: Sequence[MemberProblems], now_s: float) -> Iterator[tuple[MemberProblems, str]]:
         """Yield (site, "problem" or "fine") for each change since the last call.
 
+        A site that is failing is reported again when a further cause has lasted, which is then listed first.
         A new site inherits the alert of a vanished one with its name, as when a machine is replaced.
         """
         by_key = {it["id"] or it["name"]: it for it in sites}
@@ -49,39 +72,104 @@ class SiteAlerts:
                 self._alerts[replacement] = alert
         self._recovered_s = {key: at_s for key, at_s in self._recovered_s.items() if key in by_key}
         for key, site in by_key.items():
-            is_failing = site["problem_ms"] > self._problem_ms
+            is_failing, problems = site["problem_ms"] > self._problem_ms, site["site_problems"]
             if key not in self._alerts:
                 if is_failing and 1000 * (now_s - self._recovered_s.get(key, -inf)) > self._problem_ms:
                     self._alerts[key] = Alert(site["name"], now_s)
+                    self._alerts[key].take_news(problems, now_s, 0)
                     yield site, "problem"
             elif is_failing:
                 self._alerts[key].failing_s = now_s
-            elif not site["site_problems"] and now_s >= self._alerts[key].failing_s + self._calm_s:
+                if news := self._alerts[key].take_news(
+                    problems, now_s, max(self._problem_ms / 1000, CALM_MAX_S)
+                ):
+                    yield {**site, "site_problems": [*dict.fromkeys(news + problems)]}, "problem"
+            elif not problems and now_s >= self._alerts[key].failing_s + self._calm_s:
                 del self._alerts[key]
                 self._recovered_s[key] = now_s
                 yield site, "fine"
 
 
-def poll_sites(context: Context, interval_s: float) -> Iterator[list[MemberProblems]]:
+@dataclass
+class Message:
+    """A change that has not been delivered, with the pause after its next failure."""
+
+    change: dict[str, Any]
+    pause_s: float
+    due_s: float = -inf
+
+
+class Outbox:
+    """Keeps each message until `deliver` has returned True for it. Those of one site keep their order."""
+
+    def __init__(self, deliver: Callable[[dict[str, Any]], bool], first_pause_s: float) -> None:
+        self._deliver, self._first_pause_s = deliver, first_pause_s
+        self._waiting: dict[str, list[Message]] = {}
+
+    def add(self, change: dict[str, Any]) -> None:
+        """Add a message. A problem supersedes the waiting ones about the same machine, and a waiting recovery."""
+        waiting = self._waiting.setdefault(change["name"], [])
+        if change["state"] == "problem":
+            waiting[:] = (
+                it for it in waiting if it.change["state"] == "problem" and it.change["id"] != change["id"]
+            )
+        waiting.append(Message(change, self._first_pause_s))
+
+    def flush(self, clock: Callable[[], float] = time.monotonic) -> None:
+        """Try the messages that are due, new ones first. Return early if the command is slow to fail."""
+        began_s = clock()
+        for name, waiting in sorted(self._waiting.items(), key=lambda it: it[1][0].due_s):
+            while waiting and (message := waiting[0]).due_s <= began_s:
+                if self._deliver(message.change):
+                    del waiting[0]
+                    continue
+                message.due_s, message.pause_s = (
+                    clock() + message.pause_s,
+                    min(2 * message.pause_s, RETRY_MAX_S),
+                )
+                if clock() > began_s + POLL_PAUSE_MAX_S:
+                    return
+            if not waiting:
+                del self._waiting[name]
+
+
+def poll_sites(context: Context, interval_s: float, start_wait_s: float) -> Iterator[list[MemberProblems]]:
     """Yield the members and the leaves repeatedly. While the daemon does not answer, that is its own problem.
 
-    The other sites then keep a problem of no duration, so that they neither fail nor recover. Raises PeernodeError
-    if the first query fails or an error is permanent, and TimedOut when --timeout expires.
+    The other sites then keep a problem of no duration, so that they neither fail nor recover. A daemon that has not
+    answered within `start_wait_s` of the start is listed under the name of its host. Raises PeernodeError if an
+    error is permanent, and TimedOut when --timeout expires.
     """
+    failed_s: float | None = None
+    began_s = time.monotonic()
+    try:
+        context.connect_persistent(start_wait_s).close()
+    except PeernodeError as error:
+        if not isinstance(error, TimedOut) and time.monotonic() < began_s + start_wait_s:
+            raise
+        failed_s = began_s
     deadline_s = time.monotonic() + context.timeout_s if context.has_timeout else inf
-    sites: list[MemberProblems] = []
-    failed_s = None
+    host: MemberProblems = {
+        "name": socket.gethostname(),
+        "id": "",
+        "address": "",
+        "last_seen_ms": None,
+        "site_problems": [],
+        "problem_ms": 0,
+    }
+    sites, has_answered = [host], False
     while (began_s := time.monotonic()) < deadline_s:
         listing_s = 0.0
         try:
             with context.connect() as node:
                 members, listed_s = member_problems(node), time.monotonic()
                 leaves = [_as_member(it) for it in all_leaves(node) if not it["replaced"]]
-            if not sites:
+            if not has_answered:
                 context.output.notice("watching; press Ctrl-C to stop")
-            sites, failed_s, listing_s = members + leaves, None, time.monotonic() - listed_s
+            sites, failed_s, listing_s = [*members, host, *leaves], None, time.monotonic() - listed_s
+            has_answered = True
         except PeernodeError as error:
-            if not sites or not (isinstance(error, NoDaemon | TimedOut) or error.retryable):
+            if not (isinstance(error, NoDaemon | TimedOut) or error.retryable):
                 raise
             if failed_s is None:
                 failed_s = began_s

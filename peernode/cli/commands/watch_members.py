@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Mapping
 from functools import partial
+from math import inf
 from typing import Any
 
 import click
@@ -18,7 +19,7 @@ from ..global_options import ClientCommand, Context, Duration, client_command
 from ..leaf_list import all_leaves, problem_text
 from ..output import one_line
 from ..polling import poll
-from ..site_alerts import SiteAlerts, poll_sites
+from ..site_alerts import COMMAND_MAX_S, Outbox, SiteAlerts, poll_sites
 
 STATES = ("alive", "stalled", "suspect", "dead", "left")
 
@@ -97,7 +98,8 @@ def watch(
     already away. A leaf is reported under the name of its user, and without an address.
 
     --problems works likewise. The state is `problem` or `fine`, and PEERNODE_MEMBER_PROBLEM has the duration and the
-    causes on one line. A daemon that does not answer for that long is reported too.
+    causes on one line. A further cause that lasts is reported too, and so is a daemon that does not answer. CMD is
+    killed after two minutes, and is repeated until it succeeds.
 
     \b
     peernode members watch
@@ -136,15 +138,19 @@ def watch_absences(context: Context, away_ms: int, command: list[str]) -> None:
 
 
 def watch_problems(context: Context, problem_ms: int, command: list[str]) -> None:
-    context.connect_persistent().close()  # waits for the daemon to start
+    def deliver(change: dict[str, Any]) -> bool:
+        last_seen = "" if change["last_seen_ms"] is None else format_time(change["last_seen_ms"])
+        return report(
+            context, change, command, {"problem": change["why"], "last_seen": last_seen}, COMMAND_MAX_S
+        )
+
     interval_s = min(max(problem_ms / 10_000, POLL_MIN_S), POLL_MAX_S)
-    alerts = SiteAlerts(problem_ms)
-    for sites in poll_sites(context, interval_s):
+    alerts, outbox = SiteAlerts(problem_ms), Outbox(deliver, 4 * interval_s)
+    for sites in poll_sites(context, interval_s, problem_ms / 1000):
         for site, state in alerts.changes(sites, time.monotonic()):
-            problem, seen_ms = problem_text(site) if state == "problem" else "", site["last_seen_ms"]
-            change = {**site, "state": state, "why": problem, "at_ms": int(time.time() * 1000)}
-            last_seen = "" if seen_ms is None else format_time(seen_ms)
-            report(context, change, command, {"problem": problem, "last_seen": last_seen})
+            problem = problem_text(site) if state == "problem" else ""
+            outbox.add({**site, "state": state, "why": problem, "at_ms": int(time.time() * 1000)})
+        outbox.flush()
 
 
 def roster_with_leaves(context: Context, refusals: set[str], node: Client) -> list[RosterMember]:
@@ -203,15 +209,23 @@ def is_away(member: RosterMember, for_ms: int) -> bool:
     return member["away_ms"] > for_ms
 
 
-def report(context: Context, change: dict[str, Any], command: list[str], extra: Mapping[str, str]) -> None:
-    """Print a change, or run the user's command with its `FIELDS` and `extra` in the environment."""
+def report(
+    context: Context,
+    change: dict[str, Any],
+    command: list[str],
+    extra: Mapping[str, str],
+    kill_after_s: float = inf,
+) -> bool:
+    """Print a change, or run the user's command with its `FIELDS` and `extra`. Return whether that has succeeded."""
     if command:
         fields = {**{name: change[name] for name in FIELDS}, **extra}
         variables = {f"PEERNODE_MEMBER_{name.upper()}": value for name, value in fields.items()}
-        if code := run_to_completion(command, variables).returncode:
+        if code := run_to_completion(command, variables, kill_after_s=kill_after_s).returncode:
             context.output.notice(f"{command[0]} failed for {change['name']}, {change['state']}: exit {code}")
+            return False
     elif context.output.is_json:
         context.output.lines([change])
     else:
         texts = [one_line(change[name]) for name in ("name", "state", "why")]
         print(format_time(change["at_ms"]), *texts, sep="  ", flush=True)
+    return True

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import subprocess
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
 from peernode.cli.leaf_list import PROBLEM_COLUMNS_MAX, problem_text
-from peernode.cli.site_alerts import SiteAlerts
+from peernode.cli.site_alerts import Outbox, SiteAlerts
 from peernode.features.leaves.problem_clock import ProblemClock, Trouble
 from peernode.text.leaves import MemberProblems
 
@@ -90,3 +91,38 @@ def test_a_leafs_text_stays_one_line_of_text() -> None:
     ).stdout
     assert (echoed, text.isprintable(), len(text)) == (text + "\n", True, PROBLEM_COLUMNS_MAX)
     assert text.startswith("for ")
+
+
+def test_a_further_cause_is_reported_once_it_has_lasted() -> None:
+    """A shop with an old, harmless problem would otherwise lose its sender in silence."""
+    edited = [Trouble("edited")]
+    assert messages(lambda s: edited + STOPPED * (s >= 1000)) == [(601, "problem"), (1600, "problem")]
+    assert messages(lambda s: edited + AWAY * (s % 1000 > 800)) == [(601, "problem")]
+    assert messages(lambda s: AWAY if s // 900 % 2 else edited) == [(601, "problem"), (1500, "problem")]
+    assert messages(lambda s: [Trouble(f"for {s // 1000} h")]) == [(601, "problem")]
+
+
+def test_messages_outlast_a_failing_command_and_keep_their_order() -> None:
+    """A message that always fails holds back neither another site, nor a later problem of its own."""
+    sent, failing, now_s = [], {"a problem", "b fine"}, 0.0
+
+    def deliver(change: dict[str, Any]) -> bool:
+        if is_sent := (text := f"{change['name']} {change['state']}") not in failing:
+            sent.append(text)
+        return is_sent
+
+    def send(*texts: str) -> list[str]:
+        sent.clear()
+        for name, state in map(str.split, texts):
+            outbox.add({"name": name, "id": name, "state": state})
+        outbox.flush(lambda: now_s)
+        return sent
+
+    outbox = Outbox(deliver, 10)
+    assert send("a problem", "b problem") == ["b problem"]
+    assert send("a fine", "b fine") == []
+    failing.remove("a problem")
+    assert send("b problem") == ["b problem"]
+    now_s = 10.0
+    assert send() == ["a problem", "a fine"]
+    assert send() == []
