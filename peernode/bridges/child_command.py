@@ -31,7 +31,7 @@ import click
 
 from ..client import PeernodeError
 from ..system.boot_clock import boot_time_s, wait_steps
-from ..system.service_manager import child_environment
+from ..system.service_manager import child_environment, is_service
 
 PIPE_BYTES = 1 << 16
 STDERR_TAIL_BYTES = 4096
@@ -271,10 +271,14 @@ def _pass_on(pipe: IO[bytes], tail: deque[int]) -> None:
 def supervised(
     command: list[str], variables: Mapping[str, object], **pipes: int
 ) -> Iterator[tuple[subprocess.Popen[bytes], ProcessTree]]:
-    """Start a command, and terminate it first if this process receives a termination signal during the block."""
-    process_tree = ProcessTree()
+    """Start a command, and terminate it first if this process receives a termination signal during the block.
+
+    The command of a service gets its own process group, so that a `kill 0` in it spares this process. Elsewhere it
+    may need the terminal, or a supervisor's signal to the group.
+    """
+    process_tree, group = ProcessTree(), 0 if is_service() else None
     with terminate_on_signal(process_tree) as early:
-        process = process_tree.start(command, variables, **pipes)
+        process = process_tree.start(command, variables, process_group=group, **pipes)
         if early:
             signal.raise_signal(early.pop())
         yield process, process_tree

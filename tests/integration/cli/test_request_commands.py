@@ -117,3 +117,11 @@ def test_a_script_that_the_shell_cannot_read_fails(tmp_path: Path) -> None:
     """Without `cat` on its PATH, the shell has run nothing, so it must not report success."""
     command, stdin = invocation(["/bin/sh"], b"true")
     assert run_capturing(command, {"PATH": tmp_path}, stdin, 1000).exit_code == 127
+
+
+def test_a_command_of_a_service_has_its_own_process_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the common `trap 'kill 0' EXIT` would end the responder, and lose the answer."""
+    monkeypatch.setattr(os, "isatty", lambda _: False)
+    for pid, is_shared in ((os.getpid(), False), (os.getppid(), True)):
+        monkeypatch.setenv("SYSTEMD_EXEC_PID", str(pid))
+        assert (int(run(b"cut -d ' ' -f 5 /proc/$$/stat").stdout) == os.getpgrp()) == is_shared
