@@ -29,6 +29,7 @@ from ...features.leaves.summary_channel import UPLINK_NOTES
 from ...features.surveys import survey_stores, surveyed_stop_verdict
 from ...limits import CLAIM_POLL_S, LEAF_STANDING_S
 from ...responses import NO_MEMBER, LeafStatus, NodeFinding, SyncPeer
+from ...text.leaves import MEMBER_TROUBLE
 from .interface import CatchUp, Comparison, KeyCopies, NodeClaims
 
 ANY_MEMBER = "any member"
@@ -80,7 +81,7 @@ class LeafClaims(NodeClaims):
             remedy = api.shared.uplink_error.hint if api.shared.uplink_error else "see: peernode logs"
             yield problem("members", "uplink", self._cut_off_reason(), remedy, is_public=True)
         elif trouble := self._notes.member_trouble:
-            text = f"this leaf may miss changes, because its member {member} {trouble}"
+            text = f"{MEMBER_TROUBLE} {member} {trouble}"
             yield problem("members", "uplink", text, f"on {member}: peernode health")
         if status.damage:
             remedy = f"write the key again, or start a member that has it; on {member}: peernode health"

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.features.leaves.link import KnownLeaf
+from peernode.protocol.types import NodeId
 
 from ...api.api import Api
 from ...bridge_reports import COMMANDS, RECEIVES, WRITER_ROLES, Report, copy_problem, keeps
-from ...text.leaves import AWAY, BEHIND, CLONED, OVER_SHARE, Leaf
+from ...text.leaves import AWAY, BEHIND, CLONED, MEMBER_TROUBLE, OVER_SHARE, Leaf
 from ..expected_bridges import EXPECTED_BRIDGES
 from .problem_clock import Trouble
 from .summary import BridgeSummary, Summary
@@ -51,7 +52,7 @@ def site_troubles(api: Api, site: Site, differing: Collection[tuple[str, str, st
         yield Trouble(AWAY)
     if view["cloned"]:
         yield Trouble(CLONED)
-    yield from map(Trouble, view["problems"])
+    yield from (Trouble(it) for it in view["problems"] if not it.startswith(MEMBER_TROUBLE))
     for bridge in site.bridges:
         label = f"{bridge.command} {bridge.place}"
         if bridge.state in ("stopped", "stuck") and not any(f"`{label}`" in it for it in view["problems"]):
@@ -100,9 +101,7 @@ def mark_replaced(api: Api, sites: Sequence[Site]) -> None:
                     successors[mark].append(site)
             for old in absent:
                 old.view["replaced"] = any(
-                    _replaces(new, old, enrolled_ms.get(new.leaf.client, 0))
-                    for mark in _marks(old)
-                    for new in successors[mark]
+                    _replaces(new, old, enrolled_ms) for mark in _marks(old) for new in successors[mark]
                 )
 
 
@@ -112,18 +111,21 @@ def _marks(site: Site) -> list[tuple[str, str]]:
     return [("name", name), *(("sends", it.keyspace) for it in _senders(site))]
 
 
-def _replaces(new: Site, old: Site, enrolled_ms: int) -> bool:
+def _replaces(new: Site, old: Site, enrolled_ms: Mapping[NodeId, int]) -> bool:
     """Whether `new` runs all senders of `old`, or has its name and was enrolled after its last contact.
 
+    A former box that returns has a sender too, which is refused. The sender of the older leaf must therefore be idle.
     The last contact of an orphaned leaf may have been later than its record says.
     """
     old_sent, old_ms = {it.keyspace for it in _senders(old)}, old.leaf.last_contact_ms
     if not (new.leaf.is_connected or new.leaf.last_contact_ms > old_ms):
         return False
-    if old_sent and old_sent <= {it.keyspace for it in _senders(new) if it.state != "stopped"}:
+    new_ms = enrolled_ms.get(new.leaf.client, 0)
+    running = ("idle", "busy", "stuck") if new_ms >= enrolled_ms.get(old.leaf.client, 0) else ("idle",)
+    if old_sent and old_sent <= {it.keyspace for it in _senders(new) if it.state in running}:
         return True
     is_alike = _marks(new)[0] == _marks(old)[0] and {it.keyspace for it in _senders(new)} <= old_sent
-    return is_alike and enrolled_ms > old_ms and not old.leaf.is_orphaned
+    return is_alike and new_ms > old_ms and not old.leaf.is_orphaned
 
 
 def _senders(site: Site) -> list[BridgeSummary]:

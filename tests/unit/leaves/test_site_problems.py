@@ -1,0 +1,61 @@
+"""Which site a problem counts for, and which of two boxes has replaced the other."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from peernode.features.leaves.listing import _blank_view
+from peernode.features.leaves.site_problems import Site, mark_replaced, site_troubles
+from peernode.features.leaves.summary import BridgeSummary, Summary
+from peernode.protocol.features.leaves.link import KnownLeaf
+from peernode.protocol.types import NodeId
+
+OLD, NEW = NodeId(b"old"), NodeId(b"new")
+
+
+def box(client: NodeId, state: Any = "idle", *, is_connected: bool = True) -> Site:
+    leaf = KnownLeaf(client, "shop", NodeId(b"hub"), is_connected, 5000, 0, is_connected, False, b"")
+    summary = Summary(
+        "shop", "0.6.0", True, {}, [], [BridgeSummary("sql keep", "till.db", "till/shop", state)]
+    )
+    return Site(leaf, summary, _blank_view("shop"))
+
+
+@pytest.mark.parametrize(
+    ("present", "state", "is_replaced"),
+    [
+        (NEW, "idle", True),
+        (NEW, "stuck", True),
+        (OLD, "idle", True),
+        (OLD, "stuck", False),
+        (OLD, "busy", False),
+    ],
+)
+def test_a_former_box_replaces_its_successor_only_if_it_sends(
+    present: NodeId, state: str, is_replaced: bool
+) -> None:
+    """Otherwise its return would hide the outage of the box that has the shop's sales."""
+    rows = {
+        it: SimpleNamespace(credential=SimpleNamespace(id=it), author=SimpleNamespace(at_ms=at_ms))
+        for it, at_ms in ((OLD, 1000), (NEW, 2000))
+    }
+    api: Any = SimpleNamespace(
+        node=SimpleNamespace(users=SimpleNamespace(effective_additions=lambda _: rows))
+    )
+    absent = box(OLD if present == NEW else NEW, is_connected=False)
+    mark_replaced(api, [box(present, state), absent])
+    assert absent.view["replaced"] == is_replaced
+
+
+def test_the_trouble_of_a_member_is_no_problem_of_its_leaves() -> None:
+    """The death of one of two hubs would otherwise cause a message for each shop."""
+    site = Site(box(NEW).leaf, Summary("shop", "0.5.0", False, {}, [], []), _blank_view("shop"))
+    api: Any = None
+    problems = ["this leaf may miss changes, because its member hub reaches no other member"]
+    site.view.update({"connected": True, "current": True, "healthy": False, "problems": problems})
+    assert list(site_troubles(api, site, ())) == []
+    problems.append("the disk is full")
+    assert [it.text for it in site_troubles(api, site, ())] == ["the disk is full"]
