@@ -127,6 +127,8 @@ class Node:
         self.questions += 1
         if method == "sync.wait":
             return self.catch_up()
+        if method == "bridge.senders":  # a sender reports through the daemon, which is not simulated
+            return {"items": []}
         assert method == "sync.keys"
         key = params["prefix"]
         if (row := self.rows.get(key)) is None or row.value is None:
