@@ -12,6 +12,7 @@ from math import inf
 from typing import Any
 
 from ..client.errors import NoDaemon, PeernodeError, TimedOut
+from ..system.service_manager import Stage, report_stage
 from ..text.leaves import CALM_MAX_S, Leaf, MemberProblems
 from .global_options import Context
 from .leaf_list import all_leaves, member_problems
@@ -165,6 +166,7 @@ def poll_sites(context: Context, interval_s: float, start_wait_s: float) -> Iter
                 members, listed_s = member_problems(node), time.monotonic()
                 leaves = [_as_member(it) for it in all_leaves(node) if not it["replaced"]]
             if not has_answered:
+                report_stage(Stage.RUNNING)
                 context.output.notice("watching; press Ctrl-C to stop")
             sites, failed_s, listing_s = [*members, host, *leaves], None, time.monotonic() - listed_s
             has_answered = True
