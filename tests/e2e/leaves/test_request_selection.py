@@ -144,7 +144,7 @@ def test_unknown_and_outdated_tags_skip_no_leaf(daemons: Daemons) -> None:
 
 
 @pytest.mark.rotating
-def test_a_node_that_has_heard_nobody_does_not_select(daemons: Daemons) -> None:
+def test_a_node_that_has_heard_no_member_does_not_select(daemons: Daemons) -> None:
     """The other member may have changed its tags, or admitted further ones, while this node was stopped."""
     first, second = daemons.start("ab")
     first.terminate()
