@@ -7,7 +7,7 @@ from typing import Literal, NotRequired, TypedDict
 LEAF_STATES = ("current", "behind", "away")
 CLONED = "two machines use this identity"
 OVER_SHARE = "over its share of the disk"
-AWAY, BEHIND, NEVER_CONNECTED = "away", "behind: changes are waiting to be sent", "no leaf has connected"
+AWAY, BEHIND, NEVER_CONNECTED = "away", "behind", "no leaf has connected"
 PUBLIC_PROBLEMS = (AWAY, BEHIND, NEVER_CONNECTED, CLONED, OVER_SHARE)
 """The problems of a site whose text cannot name a key."""
 MEMBER_TROUBLE = "this leaf may miss changes, because its member"
@@ -98,5 +98,5 @@ def leaf_remarks(leaf: Leaf) -> list[str]:
         for it in leaf["bridges"]
     ]
     problems = leaf.get("site_problems", [CLONED] * leaf["cloned"] + leaf["problems"])  # 0.5 lacks the field
-    remarks = [it for it in problems if it not in (AWAY, BEHIND, *bridges)] + bridges
+    remarks = [it for it in problems if it not in (leaf_state(leaf), *bridges)] + bridges
     return remarks + ["and more"] * leaf["truncated"]

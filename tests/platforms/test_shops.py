@@ -60,7 +60,7 @@ class Chain:
         path = self._wheel.with_name(self._wheel.name.replace(VERSION, version))
         with (
             zipfile.ZipFile(self._wheel) as source,
-            zipfile.ZipFile(f"/proc/{self.server.init}/root/wheels/{path.name}", "w") as target,
+            zipfile.ZipFile(Path(f"/proc/{self.server.init}/root", "wheels", path.name), "w") as target,
         ):
             for name in source.namelist():
                 data = source.read(name)
@@ -187,7 +187,7 @@ def test_a_shop_of_0_5_is_upgraded_and_returns(bare_chain, old_source):
     old = Recipe(old_source / "docs/recipes/shops/README.md")
     old_wheel = build_wheel(old_source / "dist", old_source)
     for machine in (server, shop):
-        shutil.copy(old_wheel, f"/proc/{machine.init}/root/wheels")
+        shutil.copy(old_wheel, Path(f"/proc/{machine.init}/root", "wheels"))
     shop.run(INSTALL.format(version="0.5.0"))
     ticket = server.run("\n".join((*old.commands("Set"), *old.commands("1")))).split()[-1]
     shop.run("\n".join(old.commands("1", 1)).replace("TICKET", ticket))

@@ -88,6 +88,8 @@ class MessageFuzzer:
                 count = max(type_info.min_length or 0, rng.choice((0, 1, 1, 2)))
                 made = [self.make(item) for _ in range(count)]
                 return made if isinstance(type_info, inspect.ListType) else tuple(made)
+            case inspect.DictType(key_type=key, value_type=value):
+                return {self.make(key): self.make(value) for _ in range(rng.choice((0, 1, 2)))}
             case inspect.TupleType(item_types=items):
                 return tuple(map(self.make, items))
             case inspect.StructType(cls=cls, fields=fields) | inspect.NamedTupleType(cls=cls, fields=fields):

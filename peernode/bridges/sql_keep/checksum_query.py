@@ -12,7 +12,7 @@ from contextlib import suppress
 from itertools import takewhile
 
 from ...bridge_reports import KEEP_TOPIC as TOPIC
-from ...bridge_reports import RECEIVES, SENDS, WRITER_ROLES, Report, refreshed
+from ...bridge_reports import COMMANDS, RECEIVES, SENDS, WRITER_ROLES, Report, refreshed
 from ...client import Client, Event, PeernodeError
 from ..cluster_clock import ClusterClock
 from ..main_loop import RESPONSE_TIMEOUT_S, Bridge, request_reports, survey_reports
@@ -135,7 +135,9 @@ def note_leaf_senders(node: Client, orphans: list[Report]) -> None:
     with suppress(PeernodeError):  # this node is a leaf, or the user may not list them
         while after is not None:
             page = node.call("leaf.list", after=after)
-            bridges = (it for leaf in page["items"] for it in leaf["bridges"] if it["command"] == "sql keep")
+            bridges = (
+                it for leaf in page["items"] for it in leaf["bridges"] if it["command"] == COMMANDS["keep"]
+            )
             keyspaces.update(it["keyspace"] for it in bridges if it.get("role") != RECEIVES)
             after = page["next"]
     for status in orphans:

@@ -31,10 +31,10 @@ class OpenRequest(msgspec.Struct):
     ends_s: float
     on_answer: Callable[[Turn, NodeId, Answer], None]
     """Called once for each claim that is answered."""
+    may_start: Callable[[Turn, NodeId, PermitRequest], bool]
+    """Asked before each permit."""
     admitted: set[NodeId] | None = None
     """The members that may get a permit, or None for all."""
-    may_start: Callable[[Turn, NodeId, PermitRequest], bool] | None = None
-    """If set, it is asked before each permit."""
     holders: dict[NodeId, Claim] = {}
     """The members that have got a permit, each with its first claim."""
     answered: set[tuple[NodeId, int]] = set()
@@ -75,7 +75,7 @@ class PermitIssuer:
 
     def _on_permit_request(self, turn: Turn, node: NodeId, asked: PermitRequest) -> Permit:
         request, valid_ms = self._find(node, asked.claim), 0
-        if request is not None and request.may_start and not request.may_start(turn, node, asked):
+        if request is not None and not request.may_start(turn, node, asked):
             request = None
         if request is not None and (valid_ms := self._valid_ms(turn, request)):
             request.holders.setdefault(node, asked.claim)

@@ -162,7 +162,7 @@ class SelectedRequests(Component):
         seq, pending = next(self._numbers), set(request.members)
         ends_s = turn.now.mono_s + request.timeout_ms / 1000
         on_answer, may_start = partial(self._on_answer, seq), partial(self._may_start, seq)
-        permits = OpenRequest(request.topic, ends_s, on_answer, pending, may_start)
+        permits = OpenRequest(request.topic, ends_s, on_answer, may_start, pending)
         offer = RequestOffer(self._run, seq, EventBody(request.topic, request.data, is_request=True))
         batch = Batch(request, offer, permits, {node: Target() for node in request.members}, pending)
         self._batches[seq], self._issuer.selected[seq] = batch, permits

@@ -341,7 +341,7 @@ FAULTS = {
     "the grant for the prices is revoked": Fault(LABELS["shared"], revoked("read shared")),
     "the grant for private files is revoked": Fault(LABELS["private"], revoked("read private {}/")),
     "the grant for requests is revoked": Fault("reply shop: it gets no requests", revoke_requests),
-    "a command hangs": Fault("reply shop", hang_responder, outlasts=False),
+    "a command hangs": Fault("the responder for `shop` has been busy", hang_responder, outlasts=False),
     "a price is edited in the shop": Fault(
         LABELS["shared"], lambda it: (it.root / "shared/prices").write_text("0")
     ),
@@ -367,7 +367,7 @@ def test_the_alert_names_the_cause_before_and_after_a_reboot(shop: Shop, name: s
     fault = FAULTS[name]
     with ExitStack() as stack:
         if fault.small:
-            stack.enter_context(small_disk(fault.small(shop), 8))
+            stack.enter_context(small_disk(fault.small(shop), 32))
             stack.callback(shop.power_off)
         shop.open()
         fault.begin(shop)

@@ -120,7 +120,7 @@ def test_unselected_site_gets_no_traffic():
 @caught_by(interrupted_while_busy, "Q1")
 def permits_ended_requests(patch):
     """A request that is not open any more gets a permit too."""
-    ended = lambda claim: OpenRequest(claim.topic, 1e9, noop)  # noqa: E731
+    ended = lambda claim: OpenRequest(claim.topic, 1e9, noop, lambda *_: True)  # noqa: E731
     wrap(
         patch, PermitIssuer, "_find", lambda find, self, node, claim: find(self, node, claim) or ended(claim)
     )
