@@ -11,8 +11,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from itertools import takewhile
 
-from ...bridge_reports import KEEP_TOPIC as TOPIC
 from ...bridge_reports import COMMANDS, RECEIVES, SENDS, WRITER_ROLES, Report, refreshed
+from ...bridge_reports import KEEP_TOPIC as TOPIC
 from ...client import Client, Event, PeernodeError
 from ..cluster_clock import ClusterClock
 from ..main_loop import RESPONSE_TIMEOUT_S, Bridge, request_reports, survey_reports

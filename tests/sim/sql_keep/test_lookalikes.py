@@ -1,11 +1,14 @@
 """Ordinary events that resemble a restore raise no alarm, and restores that resemble ordinary work lose no row."""
 
 import sqlite3
+import subprocess
+import sys
 from contextlib import closing
 
 import pytest
 
 from peernode.bridges.sql_keep import replaced_rows, sent_format
+from peernode.bridges.sql_keep.passive.reader import PassiveFile
 from peernode.bridges.sql_keep.sender_state import write_sidecar
 from peernode.bridges.sql_keep.sent_store import SentStore
 from peernode.limits import WRITER_TERMS_KEPT
@@ -217,3 +220,21 @@ def test_replaced_rows_are_found_in_every_kind_of_table(tmp_path, monkeypatch):
     first = first.rename(tmp_path / "rows-0.db")
     later = [replaced_rows.keep_replaced_rows(new, old, temporary) for _ in range(2)]
     assert sorted(tmp_path.glob("rows-*")) == later
+
+
+def test_a_commit_between_a_rename_and_its_judgment_counts_as_a_swap(tmp_path):
+    """The sender first sees the result of VACUUM INTO unchanged, but compares its rows only after the next update."""
+    path = tmp_path / "till.db"
+
+    def run(script):
+        program = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).executescript(sys.argv[2])"
+        subprocess.run([sys.executable, "-c", program, path, script], check=True)
+
+    run("CREATE TABLE ledger (cents); INSERT INTO ledger VALUES (0)")
+    with closing(PassiveFile(path)) as file:
+        assert file.await_snapshot(60)
+        run(f"VACUUM INTO '{path}.new'")
+        path.with_suffix(".db.new").rename(path)
+        assert file.await_snapshot(60) and (file.is_suspect, file.was_swapped) == (True, False)
+        run("UPDATE ledger SET cents = 1")
+        assert file.await_snapshot(60) and file.was_swapped

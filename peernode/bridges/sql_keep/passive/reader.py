@@ -78,6 +78,8 @@ class PassiveFile:
         self._doubted = 0
         """A page that did not have its checksum on the disk. A later commit must explain that."""
         self._is_replaced, self._has_missed_writes, self._audited = False, False, 0
+        self._is_renamed = False
+        """Whether the file is suspect because it was renamed into place."""
         self._failure: Obstacle | None = None
         self._failure_since_s = self._absent_since_s = 0.0
         self._had_visible_wal = False
@@ -355,10 +357,11 @@ class PassiveFile:
             end.seal.hex() if end and end.frames else "",
         )
         if self.mark is not None and ((self._is_replaced and differing) or not mark.may_follow(self.mark)):
-            is_renamed = self._is_replaced and mark.inode != self.mark.inode
-            # The result of VACUUM INTO has a change counter of 1.
-            self.was_swapped = is_renamed and (self._has_missed_writes or counter > 1)
-            self.is_suspect = True
+            self._is_renamed = self._is_replaced and mark.inode != self.mark.inode
+            self.is_suspect, self.was_swapped = True, self._is_renamed and self._has_missed_writes
+        self._is_renamed &= self.is_suspect
+        # The result of VACUUM INTO has a change counter of 1. A commit may come before the sender has judged it.
+        self.was_swapped |= self._is_renamed and counter > 1
         self.first_page, self.mark = first_page, mark
         self.mode = os.fstat(self._open.descriptor).st_mode & PERMISSIONS
         self._is_replaced, self._doubted, self._whole = False, 0, None
