@@ -31,7 +31,7 @@ def test_a_chain_of_0_5_works_before_and_after_its_move(
         current, recipe = chain.recipe, Recipe(old / "docs/recipes/shops/README.md")
         for box in (server, shop):
             install(box, old)
-        ticket = server.run(*recipe.commands("Set"), *recipe.commands("1")).strip()
+        ticket = server.run(*recipe.commands("Set"), *recipe.commands("7"), *recipe.commands("1")).strip()
         shop.run(*recipe.commands("1", 1), replacing={"TICKET": ticket})
         exchange(chain, shop, "on 0.5")
         assert "0.5.0" in chain.await_listing(shop, "current")
