@@ -19,7 +19,7 @@ SITES = (
     "Restoring a backup",
     "Ignore files",
 )
-LARGE = ("Large files",)
+LARGE, SUBDIRECTORIES = ("Large files",), ("Subdirectories",)
 LOCAL = {
     r"(?<=files )/etc/nginx/|(?<=[yr] )/etc/nginx/|(?<=[f.] )/etc/nginx/|(?<=files )/srv/": "",
     r"/etc/nginx/|/srv/": ".../",
@@ -43,7 +43,7 @@ def machines(tmp_path):
 def test_every_example_has_a_test():
     """The pages have no example outside the sections that the tests below run completely."""
     check_sections(PAGE, SITES)
-    check_sections(REFERENCE, LARGE)
+    check_sections(REFERENCE, LARGE + SUBDIRECTORIES)
 
 
 @pytest.mark.rotating
@@ -134,3 +134,17 @@ def test_large_files(machines):
         gate.unlink()
         a.run_until("peernode files status", says="image: the file is larger than the limit of 100 MiB")
         wait_for_value(lambda: [it.read_bytes() == content for it in (b.directory / "www").iterdir()], [True])
+
+
+@pytest.mark.rotating
+def test_subdirectories(machines):
+    """The second machine gets one subdirectory, and not its neighbor."""
+    a, b = machines
+    write(a.directory / "private", {"shop17/till.conf": "17", "shop1/till.conf": "1"})
+    a.run("peernode user add shop17")
+    with examples_in(REFERENCE, SUBDIRECTORIES) as examples:
+        local = {r"^\w+\$ +|/srv/": ""}
+        a.start(examples.take("server$ peernode files", local), says="synchronizing")
+        a.run(examples.take("server$ peernode user", local))
+        b.start(examples.take("shop$", local), says="synchronizing")
+        wait_for_value(lambda: texts(b.directory / "private"), {"till.conf": "17"})

@@ -15,7 +15,7 @@ from .machines import check_sections, examples_in, parse_examples, two_machines,
 
 KEEP_PAGE, SYNC_PAGE = "docs/guide/sqlite-failover.md", "docs/guide/sql-sync.md"
 COPIES_PAGE = "docs/guide/sqlite-copies.md"
-COPIES = ("Send a file and receive a copy", "Replace the sender's machine")
+COPIES = ("Send a file and receive a copy", "Replace the sender's machine", "Collect many files")
 REFERENCE = "docs/reference/sql.md"
 KEEP = (
     "Replicate a SQLite file with failover",
@@ -76,6 +76,10 @@ def test_sql_copies(machines):
         sender = a.start(examples.take("peernode sql keep till.db", VARYING))
         b.start(examples.take("peernode sql keep shop17.db", VARYING))
         b.run_until(examples.take("peernode sql status", VARYING))
+        (b.directory / "tills").mkdir()
+        collector = b.start(examples.take("peernode sql keep /srv/tills", {"/srv/": ""}))
+        b.run_until("sqlite3 -readonly tills/shop17.db .tables", says="sale")
+        collector.terminate()
         sender.terminate()
         b.run(examples.take("peernode sql recover"))
         b.start(examples.take("peernode sql keep till.db"), says="b sends till.db")

@@ -230,7 +230,9 @@ def test_a_commit_between_a_rename_and_its_judgment_counts_as_a_swap(tmp_path):
         program = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).executescript(sys.argv[2])"
         subprocess.run([sys.executable, "-c", program, path, script], check=True)
 
-    run("CREATE TABLE ledger (cents); INSERT INTO ledger VALUES (0)")
+    run(
+        "CREATE TABLE ledger (cents); INSERT INTO ledger VALUES (zeroblob(9000)); UPDATE ledger SET cents = 0"
+    )
     with closing(PassiveFile(path)) as file:
         assert file.await_snapshot(60)
         run(f"VACUUM INTO '{path}.new'")
