@@ -142,6 +142,7 @@ def test_subdirectories(machines):
     a, b = machines
     write(a.directory / "private", {"shop17/till.conf": "17", "shop1/till.conf": "1"})
     a.run("peernode user add shop17")
+    (b.directory / "private").mkdir()
     with examples_in(REFERENCE, SUBDIRECTORIES) as examples:
         local = {r"^\w+\$ +|/srv/": ""}
         a.start(examples.take("server$ peernode files", local), says="synchronizing")
