@@ -206,7 +206,7 @@ class Measurement:
 
     def _measure_sql_status(self) -> None:
         lines = self._run_command("sql status").splitlines()[1:]
-        listed = sorted(it.split()[0].removesuffix(".db") for it in lines if it.split()[-1] == "yes")
+        listed = sorted(it.split()[0].removesuffix(".db") for it in lines if it.split().count("yes") == 2)
         assert listed == self._chain.names, f"`sql status` shows {len(listed)} copies as equal: {lines[:3]}"
 
     def _measure_metrics(self) -> None:
