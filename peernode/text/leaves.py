@@ -10,8 +10,6 @@ OVER_SHARE = "over its share of the disk"
 AWAY, BEHIND, NEVER_CONNECTED = "away", "behind", "no leaf has connected"
 PUBLIC_PROBLEMS = (AWAY, BEHIND, NEVER_CONNECTED, CLONED, OVER_SHARE)
 """The problems of a site whose text cannot name a key."""
-MEMBER_TROUBLE = "this leaf may miss changes, because its member"
-"""How a leaf of any version begins to repeat a problem of its member. That counts for the members, not the site."""
 CALM_MAX_S = 150.0
 """A site that has been fine for this long has recovered, however long its problems have lasted."""
 EQUALITY = {True: "equal", False: "differs"}

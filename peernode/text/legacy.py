@@ -87,3 +87,12 @@ def hold_kind(reason: str) -> str:
     if reason.startswith("it has returned to an earlier content without a trigger"):
         return "reverted"
     return "vanished" if reason.startswith("it disappeared without a DELETE that a trigger saw") else reason
+
+
+MEMBER_TROUBLE = "this leaf may miss changes, because its member"
+"""How a leaf begins to repeat a problem of its member. A summary has only texts, as in 0.5, so this one is fixed."""
+
+
+def is_member_trouble(problem: str) -> bool:
+    """Return whether a problem in a leaf's summary is one of its member, and not of its site."""
+    return problem.startswith(MEMBER_TROUBLE)

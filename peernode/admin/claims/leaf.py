@@ -29,7 +29,7 @@ from ...features.leaves.summary_channel import UPLINK_NOTES
 from ...features.surveys import survey_stores, surveyed_stop_verdict
 from ...limits import CLAIM_POLL_S, LEAF_STANDING_S
 from ...responses import NO_MEMBER, LeafStatus, NodeFinding, SyncPeer
-from ...text.leaves import MEMBER_TROUBLE
+from ...text.legacy import MEMBER_TROUBLE
 from .interface import CatchUp, Comparison, KeyCopies, NodeClaims
 
 ANY_MEMBER = "any member"

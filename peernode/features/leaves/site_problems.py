@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.features.leaves.link import KnownLeaf
-from peernode.protocol.types import NodeId
 
 from ...api.api import Api
 from ...bridge_reports import COMMANDS, RECEIVES, WRITER_ROLES, Report, copy_problem, keeps
-from ...text.leaves import AWAY, BEHIND, CLONED, MEMBER_TROUBLE, OVER_SHARE, Leaf
+from ...text.leaves import AWAY, BEHIND, CLONED, OVER_SHARE, Leaf
+from ...text.legacy import is_member_trouble
 from ..expected_bridges import EXPECTED_BRIDGES
 from .problem_clock import Trouble
 from .summary import BridgeSummary, Summary
@@ -52,7 +52,7 @@ def site_troubles(api: Api, site: Site, differing: Collection[tuple[str, str, st
         yield Trouble(AWAY)
     if view["cloned"]:
         yield Trouble(CLONED)
-    yield from (Trouble(it) for it in view["problems"] if not it.startswith(MEMBER_TROUBLE))
+    yield from (Trouble(it) for it in view["problems"] if not is_member_trouble(it))
     for bridge in site.bridges:
         label = f"{bridge.command} {bridge.place}"
         if bridge.state in ("stopped", "stuck") and not any(f"`{label}`" in it for it in view["problems"]):
@@ -111,7 +111,7 @@ def _marks(site: Site) -> list[tuple[str, str]]:
     return [("name", name), *(("sends", it.keyspace) for it in _senders(site))]
 
 
-def _replaces(new: Site, old: Site, enrolled_ms: Mapping[NodeId, int]) -> bool:
+def _replaces(new: Site, old: Site, enrolled_ms: Mapping[bytes, int]) -> bool:
     """Whether `new` runs all senders of `old`, or has its name and was enrolled after its last contact.
 
     A former box that returns has a sender too, which is refused. The sender of the older leaf must therefore be idle.
@@ -147,7 +147,7 @@ def expected_copies(api: Api, reports: Sequence[tuple[str, Report]]) -> list[Exp
         return []
     sent = {it["keyspace"] for it in keepers if it["role"] in WRITER_ROLES}
     names = {it.name for it in api.node.keyspaces()} - sent
-    copies = []
+    copies = list[ExpectedCopy]()
     for report in receivers:
         pattern, collects = report["keyspace"], report.get("collects")
         kept = sorted(it for it in names if keeps(report, it)) if collects else names & {pattern}
