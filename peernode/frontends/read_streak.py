@@ -19,6 +19,8 @@ from ..limits import READ_STREAK_PAUSE_S, READ_STREAK_S
 
 FD_SETSIZE = 1024
 """`select` accepts only lower file descriptors. Unlike `poll`, it has timeouts of less than a millisecond."""
+CROWD_DESCRIPTORS, CROWD_PAUSE_S = 256, 10.0
+"""Asking trio whether it is idle costs time for each descriptor that it waits for, so with many there is a pause."""
 
 
 class NodeActivity(Protocol):
@@ -44,11 +46,13 @@ class ReadStreaks:
         self._last_served_s = self._now()
 
     def _is_node_idle(self, now_s: float) -> bool:
-        return (
-            now_s - max(self._activity.last_turn_s, self._last_futile_s) > READ_STREAK_PAUSE_S
-            and max(self._activity.poller_fds) < FD_SETSIZE
-            and not trio.lowlevel.current_statistics().tasks_runnable
-        )
+        if now_s - max(self._activity.last_turn_s, self._last_futile_s) <= READ_STREAK_PAUSE_S:
+            return False
+        statistics = trio.lowlevel.current_statistics()
+        if getattr(statistics.io_statistics, "tasks_waiting_read", 0) > CROWD_DESCRIPTORS:
+            self._last_futile_s = now_s + CROWD_PAUSE_S
+            return False
+        return max(self._activity.poller_fds) < FD_SETSIZE and not statistics.tasks_runnable
 
     def _serve_until(self, until_s: float, poll_once: Callable[[], object]) -> None:
         activity, only_clients = self._activity, [self._fd]

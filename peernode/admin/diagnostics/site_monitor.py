@@ -30,7 +30,7 @@ from ..members import roster_view
 from .health import health_findings
 from .member_reports import GATHERER, MembersReports
 
-ROUND_RANGE_S, LEAVES_PER_S = (2.0, 30.0), 50
+ROUND_RANGE_S, LEAVES_PER_S = (2.0, 30.0), 33
 """The interval between two observations of the leaves. It grows with their number, which limits the share of CPU."""
 MEMBER_ROUND_S = 10.0
 """The interval between two observations of the members, and between two checks for a first leaf."""

@@ -30,7 +30,8 @@ The first shop has a till of {megabytes:.1f} MB, whose sender has logged {sizes.
 Imitated:
 - The other shops are links in this process, each with its own user, certificate and TLS connection. They compare
   their ranges, upload recorded sales of the first shop, and answer requests without running them. Their summaries
-  are the first shop's, with the checksums that the server has for their own directories.
+  are the first shop's, with the checksums that the server has for their own directories. Their pings lack
+  the reports of a sender.
 - Their users, grants and keyspaces are made through the API, like those that `add-shop` has made for the first shop.
   Their rows, chunks, copies and histories are clones of the first shop's, so no first transfer is measured.
 - There is no systemd, and no network but the loopback interface. All processes share their libraries, which lowers

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import time
 import urllib.request
@@ -206,8 +207,9 @@ class Measurement:
 
     def _measure_sql_status(self) -> None:
         lines = self._run_command("sql status").splitlines()[1:]
-        listed = sorted(it.split()[0].removesuffix(".db") for it in lines if it.split().count("yes") == 2)
-        assert listed == self._chain.names, f"`sql status` shows {len(listed)} copies as equal: {lines[:3]}"
+        current = (it for it in lines if re.search(r" (yes|unknown) +yes ", it))
+        listed = sorted(it.split()[0].removesuffix(".db") for it in current)
+        assert listed == self._chain.names, f"`sql status` shows {len(listed)} copies as current: {lines[:3]}"
 
     def _measure_metrics(self) -> None:
         metrics = self._measure("metrics", partial(self._fetch, "metrics")).decode()

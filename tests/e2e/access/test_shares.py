@@ -166,12 +166,13 @@ def test_selected_requests_leave_memory_for_another_user(owner):
         responder = stack.enter_context(RawClient(owner.path))
         assert responder.ask("event.subscribe", {"pattern": "s", "answers": True, "permits": True})[2] is None
         send_many(greedy, 257, "event.request", topic="s", all=True, timeout_ms=600_000)
-        assert greedy.receive()[3]["results"][0]["status"] == "not_delivered"
+        refused = greedy.receive()[3]["results"][0]
+        assert refused["status"] == "not_delivered"
         greedy.send(request("api.info", number=1000))
         wait_until(lambda: greedy.receive()[1] == 1000)
 
         result = modest.ask("event.request", {"topic": "s", "all": True, "timeout_ms": 1})[3]["results"][0]
-        assert "error" not in result
+        assert result.get("error") != refused["error"]  # it may say that the responder is busy
 
 
 @pytest.mark.parametrize("method", ["kv.get", "event.publish"])

@@ -10,6 +10,7 @@ import pytest
 import trio
 import trio.testing
 
+from peernode.frontends import read_streak
 from peernode.frontends.read_streak import ReadStreaks
 from peernode.limits import READ_STREAK_PAUSE_S, READ_STREAK_S
 
@@ -77,4 +78,16 @@ def test_futile_wait_pauses_streaks(loop: Loop) -> None:
     loop.client.sendall(bytes(100))
     assert loop.wake() == 0
     loop.now_s += 2 * READ_STREAK_PAUSE_S
+    assert [loop.wake(), loop.wake()] == [0, FULL_STREAK]
+
+
+def test_many_descriptors_pause_streaks(loop: Loop, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a hub with a thousand links, each read would otherwise make trio count them."""
+    loop.client.sendall(bytes(100))
+    loop.wake()
+    with monkeypatch.context() as patch:
+        patch.setattr(read_streak, "CROWD_DESCRIPTORS", -1)
+        assert loop.wake() == 0
+    assert loop.wake() == 0
+    loop.now_s += 2 * read_streak.CROWD_PAUSE_S
     assert [loop.wake(), loop.wake()] == [0, FULL_STREAK]
