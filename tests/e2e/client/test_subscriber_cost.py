@@ -24,7 +24,8 @@ def trace(frame, event, arg):
     lines += 1
     return trace if "/peernode/" in frame.f_code.co_filename else None
 def toggle(api):
-    sys.settrace(None if sys.gettrace() else trace)
+    if sys._getframe(1).f_globals is vars(status):
+        sys.settrace(None if sys.gettrace() else trace)
     return lines
 Api.uptime_ms = property(toggle)
 """

@@ -124,7 +124,9 @@ def test_sql_keep(machines):
         a.run("sqlite3 -cmd '.timeout 30000' app.db \"UPDATE note SET text = 'second'\"")
         wait_for_notes("second\n")
         b.run_until(examples.take("peernode sql history", VARYING | {"1377": "..."}))
-        b.run(examples.take("peernode sql recover app.db", VARYING | {"14:05 ": "now ", "6m": "..."}))
+        recovery = examples.take("peernode sql recover app.db", VARYING | {"14:05 ": "now ", "6m": "..."})
+        recovery.shown.append("that is this copy's latest state, ...")
+        b.run(recovery)
         b.run(examples.take("peernode sql recover -k"))
         assert b.run("sqlite3 current.db 'SELECT text FROM note'") == "second\n"
         (b.directory / "copy.db").rename(a.directory / "copy.db")

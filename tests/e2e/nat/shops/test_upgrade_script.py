@@ -29,13 +29,13 @@ sync() { : >$root/unsynced; step; }
 sleep() { [ $1 = 5 ]; } # ends a loop that would wait for its deadline
 timeout() { shift 3; "$@"; }
 peernode() {
-    read -r version <$root/opt/peernode/version && [ $version != bad ] && echo ' sends '
+    read -r version <$root/opt/peernode/version && [ $version != bad ] && echo ' sends "in_sync": true'
 }
 systemctl() {
     case $1:$2 in
     *start:upgrade-shop) [ ! -e $root/opt/peernode.d/trial ] || sh $root/opt/peernode.d/upgrade-shop --watch 1 ;;
-    *start:*) shift; for unit; do command cp $root/opt/peernode/version $root/running/$unit; done ;;
-    stop:*) shift; for unit; do : >$root/running/$unit; done ;;
+    *start:*) shift; for unit; do command cp $root/opt/peernode/version $root/running/${unit%.service}.service; done ;;
+    stop:*) shift; for unit; do : >$root/running/${unit%.service}.service; done ;;
     show:*) echo MainPID=1; return ;;
     esac
     step
