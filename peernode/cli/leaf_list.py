@@ -13,10 +13,12 @@ PROBLEM_COLUMNS_MAX = 900
 """The length of the text of a site's problems. With the site's name, it fits into a line of a mail's header."""
 
 
-def all_leaves(node: Client) -> Iterator[Leaf]:
+def all_leaves(node: Client, *, with_expected: bool = False) -> Iterator[Leaf]:
+    """Yield the leaves, and `with_expected` also the sites that have none, if the daemon is recent enough."""
+    is_asked = with_expected and "members.problems" in node.call("api.info")["methods"]
     after: str | None = ""
     while after is not None:
-        page = node.call("leaf.list", after=after)
+        page = node.call("leaf.list", after=after, **({"expected": True} if is_asked else {}))
         yield from page["items"]
         after = page["next"]
 

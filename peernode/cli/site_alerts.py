@@ -164,7 +164,7 @@ def poll_sites(context: Context, interval_s: float, start_wait_s: float) -> Iter
         try:
             with context.connect() as node:
                 members, listed_s = member_problems(node), time.monotonic()
-                leaves = [_as_member(it) for it in all_leaves(node) if not it["replaced"]]
+                leaves = [_as_member(it) for it in all_leaves(node, with_expected=True) if not it["replaced"]]
             if not has_answered:
                 report_stage(Stage.RUNNING)
                 context.output.notice("watching; press Ctrl-C to stop")

@@ -64,7 +64,7 @@ def list_leaves(context: Context, away_ms: int | None, problem_ms: int | None) -
         reports = []
         with suppress(PeernodeError):  # a user who may not read the reports still gets the list
             reports = survey_reports(node, "files")[0]
-        leaves, members = list(all_leaves(node)), []
+        leaves, members = list(all_leaves(node, with_expected=problem_ms is not None)), []
         if away_ms is not None:
             leaves = [it for it in leaves if it["away_ms"] > away_ms and not it.get("replaced")]
         if problem_ms is not None:

@@ -156,7 +156,7 @@ def health(context: Context, seen: bool, of_all: bool) -> int:
             return 0 if all(row["healthy"] for row in rows) else 8
         report, sites = node.health(), ""
         with suppress(PeernodeError):  # a leaf, or a member that cannot list its leaves yet
-            sites = site_warning(all_leaves(node))
+            sites = site_warning(all_leaves(node, with_expected=True))
     if context.output.is_json:
         context.output.document({**report, "warnings": [sites]} if sites else report)
     else:

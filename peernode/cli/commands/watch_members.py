@@ -157,7 +157,7 @@ def roster_with_leaves(context: Context, refusals: set[str], node: Client) -> li
     """Return the roster, and the leaves in the same form. Each new reason for omitting the leaves is printed."""
     leaves = []
     try:
-        leaves = [it for it in all_leaves(node) if it["id"] and not it.get("replaced")]
+        leaves = [it for it in all_leaves(node) if not it.get("replaced")]
     except (NoDaemon, TimedOut):
         raise
     except PeernodeError as refusal:  # as on a witness, or without the grant `read --status`

@@ -37,10 +37,14 @@ ON_A_LEAF = RequestError(
 
 
 class LeafList(Params, frozen=True):
-    """Parameters of `leaf.list`. `after` is the `next` of the previous page."""
+    """Parameters of `leaf.list`. `after` is the `next` of the previous page.
+
+    `expected` adds a row without an id for each site that should send a database, and has no leaf.
+    """
 
     after: str = ""
     limit: Annotated[int, msgspec.Meta(ge=1)] = LEAF_PAGE_MAX
+    expected: bool = False
 
 
 class Outage(NamedTuple):
@@ -88,7 +92,7 @@ def list_page(api: Api, params: LeafList, respond: Responder[LeafPage]) -> None:
     if params.after not in rows or now.mono_s > sites.listed_s + PAGES_KEPT_S:
         rows = {_position(it): it for it in leaf_views(api, api.node.known_leaves(now))}
         sites.listed_s = now.mono_s
-    positions = sorted(it for it in rows if it > params.after)
+    positions = sorted(it for it, row in rows.items() if it > params.after and (row["id"] or params.expected))
     page = positions[: min(params.limit, LEAF_PAGE_MAX)]
     has_more = len(page) < len(positions)
     sites.unsent_rows = rows if has_more else {}

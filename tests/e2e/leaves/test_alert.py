@@ -94,7 +94,7 @@ class Server(Machine):
 
     def rows(self, user: str) -> list[dict[str, Any]]:
         with self.daemon.connect() as node:
-            return [it for it in node.call("leaf.list")["items"] if it["user"] == user]
+            return [it for it in node.call("leaf.list", expected=True)["items"] if it["user"] == user]
 
     def await_row(self, user: str, condition: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
         try:

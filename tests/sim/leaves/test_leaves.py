@@ -147,7 +147,9 @@ def later_only(patch):
         patch,
         Mirror,
         "_yields",
-        lambda yields, it, local, row: mirror.is_later(row, local) if row else yields(it, local, row),
+        lambda yields, it, key, local, row: (
+            mirror.is_later(row, local) if row else yields(it, key, local, row)
+        ),
     )
 
 

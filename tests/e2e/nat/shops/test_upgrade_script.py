@@ -34,7 +34,8 @@ peernode() {
 systemctl() {
     case $1:$2 in
     *start:upgrade-shop) [ ! -e $root/opt/peernode.d/trial ] || sh $root/opt/peernode.d/upgrade-shop --watch 1 ;;
-    *start:*) shift; for unit; do command cp $root/opt/peernode/version $root/running/${unit%.service}.service; done ;;
+    *start:*) shift
+        for unit; do command cp $root/opt/peernode/version $root/running/${unit%.service}.service; done ;;
     stop:*) shift; for unit; do : >$root/running/${unit%.service}.service; done ;;
     show:*) echo MainPID=1; return ;;
     esac
