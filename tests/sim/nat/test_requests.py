@@ -148,12 +148,15 @@ def offers_to_all(patch):
 
     wrap(patch, Courier, "send", send)
     patch.setattr(OpenRequest, "admits", lambda *_: True)
+    patch.setattr(SelectedRequests, "_may_start", lambda *_: True)
 
 
 @caught_by(each_kind_of_member, "Q4")
 def takes_silence_for_success(patch):
     """A member that has reported no failure has succeeded."""
-    patch.setattr(SelectedRequests, "_result_of", lambda self, batch, node: MemberResult(node, Verdict.OK))
+    patch.setattr(
+        SelectedRequests, "_result_of", lambda self, turn, batch, node: MemberResult(node, Verdict.OK)
+    )
 
 
 def answer_comes_too_late():
@@ -169,7 +172,9 @@ def forgets_its_permits(patch):
         patch,
         SelectedRequests,
         "_result_of",
-        lambda original, self, batch, node: batch.permits.holders.clear() or original(self, batch, node),
+        lambda original, self, turn, batch, node: (
+            batch.permits.holders.clear() or original(self, turn, batch, node)
+        ),
     )
 
 
