@@ -141,9 +141,9 @@ class Chain:
         while True:
             await trio.sleep(5)
             if self.server.is_up and self.server.is_ready:
-                (self.row,) = (await result_of(lambda it: list_page(self.server.api, LeafList(), it)))[
-                    "items"
-                ]
+                (self.row,) = (
+                    await result_of(lambda it: list_page(self.server.api, LeafList(expected=True), it))
+                )["items"]
                 for row, state in alerts.changes([self.row], trio.current_time()):
                     self.messages.append((trio.current_time(), state, row["site_problems"]))
 
