@@ -57,7 +57,7 @@ def lost_rows_dropped(patch):
 @caught_by(scripts.restored_leaf_has_a_refused_write, "last write|no rollback")
 def receipt_of_a_copy_trusted(patch):
     "A restored leaf takes all that its original's receipt has passed for uploaded."
-    patch.setattr(Resupply, "repeat", noop)
+    patch.setattr(Resupply, "repeat", lambda *_: [])
 
 
 @caught_by(scripts.only_hub_is_damaged, "only copy")
