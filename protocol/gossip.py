@@ -21,6 +21,8 @@ anti-entropy. All state is bounded: retained bytes, sequence numbers after a gap
 Pushing first and then pulling missing messages follows Demers et al., "Epidemic Algorithms for Replicated Database
 Maintenance" (1987). The tree and its "lazy push" follow Leitao et al., "Epidemic Broadcast Trees" (2007), but with
 one tree per author: a shared tree doubles the path length for all authors except its root.
+
+A message is numbered even while its author has no link, so that peers can request it later.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Network profiles: what a member says about its own link, so that all observers judge its silence by it."""
+"""Network profiles: what a member says about its own link, so that all observers judge its silence by it.
+
+On each link, the longer tolerated outage of the two ends applies.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,8 @@ A site must keep dialing its hub's address, where a proxy or another node may an
 costs several kB, and a knock 450 bytes. The dialer sends `K` and the start of its cluster's id. A member of that
 cluster answers `K`. A node that holds a ticket for it answers `J`, and then joins on this connection, because it
 cannot dial the site. An answer proves nothing: it only selects a handshake, which authenticates both ends.
+
+A site also knocks while an earlier connection to its hub is stalled, because a proxy may keep that one open for ever.
 """
 
 from __future__ import annotations

@@ -9,6 +9,8 @@ The record of an unfinished session is its *mark*, and is stored in the same com
 when the store has reached the cut with entries from any peers, when the sender is gone and no linked peer has more,
 or when an operator runs `peernode sync skip`. A mark does not affect the store's `Completeness`, because a peer that
 breaks off its upload must not make this node unfit to serve others.
+
+A session of one chunk is atomic, and needs no mark.
 """
 
 from __future__ import annotations

@@ -30,6 +30,12 @@ look older than it is, and needs further rules (see also replica/gc_horizon.py):
 - For an incoming live value that was written earlier, a local counter that started from nothing counts as no entry.
 - A counter that started from nothing wins against a tombstone that predates it by 5 minutes, and against an earlier
   counter delete that is 5 minutes old. The tombstone then counts as purged.
+
+Ranks cannot show whether a lifted copy of a counter that started from nothing has been deleted. A node that has
+deleted the copy's source therefore turns the copy into a delete, with or without a horizon. Only its author deletes
+an increment row that no version vector covers, even if another node has rewritten it as an orphan.
+
+Apart from these rules, a pre-horizon tombstone simply counts as purged.
 """
 
 from __future__ import annotations

@@ -19,6 +19,9 @@ It is deleted if the manifest lists none although the sender covers one.
 
 An incoming version of the same write that loses locally also keeps the key alive if the peer lists it. Its absence
 proves nothing: the peer may have replaced it with a refresh that this node received and replaced earlier.
+
+Removals reach up to the sender's version vector, or further if the sender has fetched the entries first
+(`received_from_stale`). They affect only the origins in the manifest, and only keyspaces with GC enabled.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@ A slow peer also need not send its backlog to every node separately. After each 
 has with a few peers that lack the backlog too. A session is *overtaken* if one of those peers delivers its entries
 first. It then pauses for as long as the entries keep coming from there. The node that is furthest ahead is never
 overtaken, and gets the slow link to itself.
+
+No other session runs during a snapshot, or during the removals of a manifest.
 """
 
 from __future__ import annotations

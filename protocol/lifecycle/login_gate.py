@@ -1,4 +1,12 @@
-"""Suspends logins while this node may lack a revocation that its peers hold."""
+"""Suspends logins while this node may lack a revocation that its peers hold.
+
+After a corrupt or unreadable access row, that lasts until anti-entropy has replaced the row. With a lost or copied
+data directory, it lasts until the first sync. After a restart, logins wait for a sync, but at most two seconds if no
+peer connects.
+
+Nothing else loses a revocation. Clock repair and the rewriting by a witness keep an entry's key and value. `backup`
+and `restore` neither read nor write access rows, and with `--identity` their result is a copied data directory.
+"""
 
 from __future__ import annotations
 

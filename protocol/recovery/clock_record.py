@@ -6,6 +6,12 @@ itself is therefore stored, with commits that happen anyway.
 
 Nothing shows that a clock has gone forward, because the machine may have been off for that long. Purges therefore
 resume where they had stopped, until a majority of the members' clocks shows how much time has passed.
+
+Until then, purges lag by the time since the last write. While a member with an earlier clock is away, they lag by the
+difference.
+
+If most clocks were ahead, and are set back across a restart, they count as behind, like stale ones. Cluster time
+returns when they meet a right clock that is not behind, or when all members are connected and corrected.
 """
 
 from __future__ import annotations

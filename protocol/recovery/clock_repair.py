@@ -12,6 +12,13 @@ again, but is gone from the nodes that replaced it. So a node that learns of a r
 above the cutoff from every peer, once (`Pull.refetch_above`).
 
 Live entries keep their full TTL. Entries that had expired by the wrong clock are rewritten as deletes.
+
+Without a synchronized clock, a node first waits to hear from all clocks, for up to a minute after its start. A node
+without peers repairs its entries only if its clock is synchronized, because the clock may be stale instead.
+
+In a key with siblings, the tombstone of a row's earlier version could win against the rewritten one. The repair
+therefore duplicates a live version of a reused row into a new row. A write that supersedes the original also
+supersedes the duplicate.
 """
 
 from __future__ import annotations

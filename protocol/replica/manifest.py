@@ -7,6 +7,8 @@ bytes per entry.
 
 A row that the sender's disk has lost would pass for a deleted one. The sender therefore ends a manifest only if the
 sequence numbers that it has read add up to the sum of those that were written (`ManifestCheck`).
+
+The inference relies on recovery/write_gate.py, which keeps an author from skipping a number that it has used before.
 """
 
 from __future__ import annotations

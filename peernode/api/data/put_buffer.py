@@ -2,6 +2,9 @@
 
 A request joins the batch only if the core is certain to accept it. Any other request is left to `put` in kv.py, which
 gives it its own error. A batch therefore fails only if its commit fails.
+
+So that clients do not notice batches, one is submitted before any other request runs. The exception is a plain read
+by a client that has no write in the batch.
 """
 
 from __future__ import annotations

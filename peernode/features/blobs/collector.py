@@ -7,6 +7,8 @@ An upload or a transfer that begins during a collection claims its chunks, which
 an ordinary start, collection waits for one sync, unless all other members are dead or have left. After a possible
 loss of entries, it waits until this node has caught up with all members, none of them is unreachable, and any
 reported data loss is repaired or acknowledged.
+
+Unneeded chunks stay briefly to save transfers, but safety does not depend on that.
 """
 
 from __future__ import annotations

@@ -7,6 +7,15 @@ last progress, or at once when a link comes up.
 A metered member is asked last, and should upload a blob only once. The members are therefore ranked: unmetered ones
 first, then those that are not behind NAT, then by id. Here, a *hub* is an unmetered member that ranks before this
 node. A node does not ask the metered member while a hub says that it is fetching the blob.
+
+The node takes over after 3 s if the hub is full or cannot reach the source, and after at most two minutes if the hub
+hangs or runs version 0.4. All transfers slow down while clients write small values, and leave a part of the disk
+free.
+
+Unless both ends are `lan`, a chunk travels as its differences from the chunks at the same place in a *base*, which is
+an earlier blob. After an insertion or a cut, the receiver finds the new place by searching the base for the chunk
+that has just arrived. The node keeps the base, also across restarts, until the new blob is complete or the disk is
+full. The copies for `acks` and for voters are made before a key names the blob, so they have no base.
 """
 
 from __future__ import annotations

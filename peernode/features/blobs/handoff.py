@@ -2,6 +2,9 @@
 
 Every member fetches the blobs that its entries name, so a handoff only has to wait. A blob that the departing members
 do not hold either is no reason to keep them.
+
+Only linked members count as holders, and the last member of a cluster may leave. A leaving node reports no blobs, so
+two members cannot leave by counting on each other.
 """
 
 from __future__ import annotations

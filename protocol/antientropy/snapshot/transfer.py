@@ -13,6 +13,9 @@ peer and for the store of its offer, so a shard's tag rule holds. A receiver awa
 horizon, and has either fewer keys than that or an unfinished snapshot. Ordinary sync takes over after `sync skip`,
 or if the receiver purges or retracts an entry. A rebuild of the receiver's database forgets the position, because
 rows before it may be lost.
+
+The snapshot starts again if the donor changes. After three failures in a row, ordinary sync takes over. Witnesses,
+and nodes that know of retracted writes, use no snapshots.
 """
 
 from __future__ import annotations

@@ -28,6 +28,8 @@ one response must come from a full replica that has caught up.
 
 After a *forced* reconfiguration no majority of the old voters exists. The new voters then take the state of those
 old voters that are reachable.
+
+A voter that has learned of the next voter set still takes part in the ballots of earlier transactions.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ a permit and the answer are repeated until the requester responds.
 
 A requester of 0.4 or earlier gives no permits. This node then grants the permit itself, if the request is recent
 (old_requesters.py).
+
+A leaf numbers its deliveries from a random start, so that two copies of its data directory never make the same claim.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ A member's node may hand a request to its responders more than once, for example
 *delivery*, and only the delivery that asks first gets permits. A responder that has not started may ask again under
 the same `Claim`, and gets the same permit with a new duration, so a lost message loses nothing. The responder itself
 uses each claim once.
+
+After a stall, the requester's node gives no permit for 0.5 s, in which it notices the clients that have left.
+Diagnostic reports and the status of bridges only read, and need no permit.
 """
 
 from __future__ import annotations

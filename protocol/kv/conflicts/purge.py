@@ -11,6 +11,11 @@ write is ever ordered against a purged one, so these keyspaces need no GC horizo
 
 The rows are deleted by replicated writes, so that nodes with equal version vectors have equal digests. Otherwise
 the repair of the difference would copy superseded versions back.
+
+The last 10,000 deletes of a dropped keyspace are never purged. A key keeps only the newest 128 tombstones of its
+version rows.
+
+A row name is never used twice, because a new write could replace a delete that another node still holds.
 """
 
 from __future__ import annotations

@@ -10,6 +10,10 @@ the version vector covers it, or when the store stops waiting for the rest of th
 Only `WITHHELD_VERSIONS_MAX` versions are listed with their rivals. The others are *unlisted*: only a range of their
 sequence numbers is kept for each origin, and every version outside those ranges counts as their rival. All versions
 in a range appear together, and are then reported to the watchers a few at a time.
+
+Gossip could deliver such a version early too, so a gossiped version that may cause a false conflict is left to
+anti-entropy. If the sender of the sync is gone, its versions stay withheld while it is a member, because the
+remaining nodes may be the ones that are cut off.
 """
 
 from __future__ import annotations

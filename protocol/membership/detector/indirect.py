@@ -21,6 +21,9 @@ ends it there. A member that returns is therefore asked to publish a newer recor
 and knows of the verdict.
 
 A node that has lost its relay observes no member behind it, and so declares none of them dead.
+
+A hub also judges the sites that it has never heard of, because a live one would dial it. The exception is a hub whose
+peers hear a member that the hub has never had a link to, because those sites may use that member instead.
 """
 
 from __future__ import annotations

@@ -35,6 +35,9 @@ its suspicions as after a start, so no member is blamed for the outage.
 A node that was paused has observed nothing in that time. A timer that fires late reveals the pause. All members'
 timeouts are extended by its length, and dials that timed out during it are ignored. A refused connection still
 counts, because it came from the kernel.
+
+A proxy changes the dialer's port, while most NAT routers keep it. Both ends therefore compare that port in the
+handshake, to find out whether the link may have a proxy.
 """
 
 from __future__ import annotations

@@ -12,6 +12,8 @@ has a direct link to both. That member is their *relay*. A path has at most one 
 members that can both be dialed is a fault, and is not routed around.
 
 Only a cluster that is small enough for a full mesh has relays.
+
+A hub that some peer cannot dial still relays, and opens the relayed connections to that peer itself.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ silent, reads are sent again and writes fail with `unknown_outcome`. Nothing is 
 
 Pipelined requests stay in order because all requests in flight on a lane go to one member, a member that rejects one
 rejects the rest of that generation, and the lane changes its target only when nothing is in flight.
+
+Redis commands must run at the primary, so another replica relays them if only the direct link is broken.
 """
 
 from __future__ import annotations

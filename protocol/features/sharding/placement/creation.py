@@ -1,4 +1,8 @@
-"""Creates sharded keyspaces: stores the definition, the first assignment and the founders in one commit."""
+"""Creates sharded keyspaces: stores the definition, the first assignment and the founders in one commit.
+
+The *founders* are the stores whose replicas start empty and ready. A new disk has a new store id, so it is no
+founder.
+"""
 
 from __future__ import annotations
 

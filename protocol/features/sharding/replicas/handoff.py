@@ -7,6 +7,10 @@ A session that leaves out corrupt rows does not count as complete.
 
 A frozen replica confirms nothing, so two replicas cannot be dropped on the strength of each other. A replica that
 confirms and is dropped later needs the full number of confirmations itself.
+
+The freeze must be able to end, because a successor rejects the replica's manifest while it holds an old write that
+the replica has not seen. After a timeout, the replica therefore becomes ready again, pulls, and makes another
+attempt. This cannot lose a write, because it voids all confirmations.
 """
 
 from __future__ import annotations

@@ -7,6 +7,12 @@ syncs as any copy does, so that a wholly restored cluster recovers.
 
 Forgetting the members that took its place does not make the copy complete. To distinguish them from members that were
 lost before the copy was made, a complete replica stores which forgotten holders it has *outlived*.
+
+A copy is withheld if as many other members as the keyspace has replicas hold complete ones, or if one does and the
+copy is not assigned. The same applies when a peer proves a rollback. That lasts until the copy has compared with the
+others, or a rebalance is forced. It cannot compare with a forgotten holder, so only a complete replica or a forced
+rebalance then releases it. A copy whose node has a link is also withheld until the node has the current assignment
+and holdings.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ entries, but serves no client and no peer, counts for no acknowledgement, and pu
 
 A replica writes under a new lineage (writer id) each time that it is opened. It may have been filled from a peer
 that lacks this node's earlier writes, so it cannot know which sequence numbers it has used before.
+
+A filling replica must keep its tombstones, because the deleted values may still arrive. A session that skips corrupt
+rows does not complete a fill.
 """
 
 from __future__ import annotations
