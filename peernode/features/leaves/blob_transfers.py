@@ -3,6 +3,9 @@
 Chunks are shared within a keyspace, but a leaf may be granted only a part of it. The hash of a chunk must therefore
 neither give access to it, nor reveal whether it exists. A leaf has to send every chunk that it cannot read, even if
 the member has it, and only blobs that it can read serve as the base of differences.
+
+The member remembers for an hour, in memory, which chunks a leaf has sent, so an upload resumes on the same member.
+Each user may transfer 20 MiB a second in each direction.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Remembers the counters that uploads have found at least half full, so that `health` can warn in time."""
+"""Remembers the counters that uploads have found at least half full, so that `health` can warn in time.
+
+Like a member, a leaf neither reuses nor merges the counter rows of earlier starts. With reuse, a restored or cloned
+disk would overwrite a later total. With merging, a concurrent set would not cancel an amount that had moved to
+another row.
+"""
 
 from __future__ import annotations
 

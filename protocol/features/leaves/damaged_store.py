@@ -2,6 +2,8 @@
 
 A leaf takes the absence of a row for a delete. Each page therefore names its unreadable rows, and is marked as
 doubtful while the member may have lost rows whose keys it does not know. comparison.py has the leaf's side.
+
+A damaged member turns each leaf away once if another member is alive.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""A member's side of its leaf links: enforces the grants, serves pages, and forwards changes."""
+"""A member's side of its leaf links: enforces the grants, serves pages, and forwards changes.
+
+A leaf that needs the current state of the cluster sends `Ask`. The member then surveys the other members, at most ten
+times a second for all leaves together, and its answer follows the rows that it has committed until then.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """Stores the rows that a leaf uploads, as writes of this member that keep the leaf's timestamps.
 
 No timestamp is altered, because rows refer to each other's. A row from the future therefore has to wait.
+
+A TTL refresh or an increment continues an earlier write. If the member has had that write and lacks it now, the write
+was deleted, and the row is discarded.
 """
 
 from __future__ import annotations

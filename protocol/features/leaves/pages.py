@@ -1,4 +1,7 @@
-"""Divides a range into pages, and caches their digests for all leaves that hold the range."""
+"""Divides a range into pages, and caches their digests for all leaves that hold the range.
+
+Where most rows are deleted, both ends skip the tombstones that the leaf has had, except in one comparison a week.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,13 @@
 
 A leaf sends whatever lies beyond them, so it repeats no write that may have been deleted since, and it repeats every
 write that a member has lost. Each member writes its own receipt, in the commit of the rows that it stands for.
+
+A receipt counts only on a member that covers the version vector in it. Until then that member refuses the leaf,
+unless the missing writes are lost. In that case the leaf sends its rows again, as it does to a member that was
+restored from a backup.
+
+When a leaf loses access, each member deletes its receipts and presence rows for that leaf. The members adopt the
+receipts of a member that has gone, and then delete them.
 """
 
 from __future__ import annotations

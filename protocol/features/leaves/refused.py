@@ -2,6 +2,10 @@
 
 A refused key is shown in `REFUSED_KEYSPACE`, and its rows are kept unchanged in a record beside it. Deleting the key
 there gives the write up. A key without a record, as version 0.5 writes them, is only shown.
+
+The rows return to the outbox with their grant, unless they are older than the member's GC horizon. Sequence numbers
+mean nothing to another cluster or user. After a move to one, the leaf therefore erases its ranges, and shows each
+writable key as refused until it finds the key equal there.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 The requester's node treats a leaf like a member (events/selected.py), and the leaf runs the responder's side
 unchanged (events/deliveries.py). The member between them only forwards. Every decision thus stays with the requester,
 and a leaf can continue on any other member. The I/O layer of the forwarding member checks the leaf's grants.
+
+It also adds the id from the leaf's certificate to each response, and forwards responses at a limited rate.
 """
 
 from __future__ import annotations

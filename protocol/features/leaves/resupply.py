@@ -1,4 +1,8 @@
-"""Returns rows to a leaf's outbox: those that the members have lost, and refused writes that they may now take."""
+"""Returns rows to a leaf's outbox: those that the members have lost, and refused writes that they may now take.
+
+The leaf uploads lost rows as its own, in the ranges that it may write. It learns of a loss from an origin that has
+ended below the leaf's own head, or from a member whose record of the leaf's uploads (receipts.py) has gone back.
+"""
 
 from __future__ import annotations
 
