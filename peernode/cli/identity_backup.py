@@ -2,6 +2,9 @@
 
 Rows keep their timestamps and origins, so writes that leaves or members send afterwards merge as usual. The restored
 directory starts like any other copy of a data directory (protocol/recovery/write_gate.py).
+
+The archive is not encrypted, so it gets mode 0600 wherever it is written. The audit log records the backup as a call
+of `store.copy`. If rows or blobs are damaged, the command names them and exits with 1.
 """
 
 from __future__ import annotations

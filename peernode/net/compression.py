@@ -2,6 +2,9 @@
 
 A frame can refer to earlier ones, which removes the ids and keys that small messages repeat. The length of a
 compressed frame therefore says something about all others in the window, so secrets must bypass the compressor.
+
+These are the passwords and grants of users, tickets, and the requests that are forwarded to a shard. The members'
+diagnostic reports are compressed even with `--no-compression`, but never together with other data.
 """
 
 from __future__ import annotations

@@ -1,4 +1,16 @@
-"""Decides whether a sender's file may replace the cluster's version, and saves that version if in doubt."""
+"""Decides whether a sender's file may replace the cluster's version, and saves that version if in doubt.
+
+docs/guide/sqlite-copies.md lists the refusals. In these doubtful cases, the file is sent:
+
+- It was replaced or restored, or equals a recent version. The cluster's version is saved, and `health` names it.
+- It merely has fewer pages or rows, as after a delete. The version is saved if there is room, and reported for a day.
+- VACUUM has compacted it. That causes no alarm unless it lacks rows.
+- The cluster was restored from an older backup. A version that is too old for the sender to remember is saved.
+
+A file that has changed without a sender may have been overwritten with a backup. Unless it has the last change that
+was sent, it counts as restored. If a file is replaced while an application has it open in WAL mode, the new one is
+judged in the same way, and `health` has a problem until the application closes the old one.
+"""
 
 from __future__ import annotations
 

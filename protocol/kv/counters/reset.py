@@ -7,6 +7,9 @@ increment.py). An expiry starts a new *generation* of the counter, which has its
 A tombstone or an ordinary integer value under the key would hide the increments that it had not observed. A node
 that finds such hidden increments recreates the counter, with its former expiry time. The author of the increments
 does so immediately, and other nodes only if the increments are still hidden after a few seconds.
+
+If a node disappears while it sends a set or a delete, the others cannot tell what it had observed. They then cancel
+the increments with earlier timestamps.
 """
 
 from __future__ import annotations
