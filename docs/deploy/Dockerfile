@@ -23,6 +23,7 @@ ENV PATH=/opt/peernode/bin:$PATH \
 USER 10001:10001
 VOLUME /var/lib/peernode
 EXPOSE 7755 7750
+# The check needs the HTTP port to stay 7750. A witness is never ready, so request /livez there instead of /readyz.
 # The port may or may not use TLS. The certificate need not be valid for 127.0.0.1, so it is not verified.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s \
     CMD ["python", "-c", "import http.client as h, ssl, sys\n\

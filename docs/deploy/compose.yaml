@@ -7,6 +7,7 @@ x-node: &node
     dockerfile: docs/deploy/Dockerfile
   environment:
     PEERNODE_SECRET_FILE: /run/secrets/cluster-secret
+    # If your engine returns only one address for the shared alias, write node1,node2,node3,node4,node5.
     PEERNODE_SEED: peernode
     PEERNODE_EXPECT: "5" # the number of nodes, not a majority
     PEERNODE_HTTP: 0.0.0.0:7750
