@@ -117,6 +117,7 @@ def waits_for_a_clock_in_1970(patch):
     )
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""

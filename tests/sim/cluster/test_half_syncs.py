@@ -412,6 +412,7 @@ def watchers_miss_unlisted_versions(patch):
 MUTANTS = mutants_of(__name__)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("schedule", scripts_of(MUTANTS))
 def test_schedule_passes_without_mutants(schedule):
     """Clients see what each schedule expects."""

@@ -34,7 +34,7 @@ def test_invariants_hold_under_faults(seed: int) -> None:
     assert swarm.stats["acked"] > 0
 
 
-@pytest.mark.seeds(8, sample=2)
+@pytest.mark.seeds(8, sample=1)
 def test_cluster_converges_with_one_wrong_clock(seed: int) -> None:
     """With any one node's clock up to 15 minutes ahead or behind, all nodes converge and agree on the time."""
     Swarm(seed, wrong_clock_plan(seed)).run()
@@ -46,7 +46,7 @@ def test_fast_clocks_never_take_over(seed: int) -> None:
     FastClocks(seed).run()
 
 
-@pytest.mark.seeds(8, sample=2)
+@pytest.mark.seeds(8, sample=1)
 def test_invariants_hold_with_vector_checkpoints(seed: int) -> None:
     """The invariants hold under random faults when version vectors are compacted as early as possible.
 

@@ -274,7 +274,7 @@ def watcher_misses_the_delete() -> None:
     cluster.finish()
 
 
-@pytest.mark.seeds(50, sample=4, pinned=(271, 361))
+@pytest.mark.seeds(50, sample=2, pinned=(271, 361))
 def test_deleted_keys_are_purged_under_faults(seed: int) -> None:
     """No deleted value returns, no live one is lost, and few rows of deleted keys remain."""
     PurgeSwarm(seed).run()

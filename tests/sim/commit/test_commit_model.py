@@ -56,6 +56,7 @@ def test_every_kind_of_fault_is_injected(totals: Totals) -> None:
     assert len(points) == len(CrashPoint)
 
 
+@pytest.mark.rotating
 def test_the_same_seed_gives_the_same_trace() -> None:
     """Two processes with different hash seeds print the same trace, so set iteration order has no effect."""
     traces = {trace_with_hash_seed(seed) for seed in ("1", "2")}

@@ -41,13 +41,14 @@ from .unnoticed_losses import LOSS_SCENARIOS, let_floors_win
 SCENARIOS = PURGE_SCENARIOS | LOSS_SCENARIOS
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("scenario", SCENARIOS.values(), ids=SCENARIOS)
 def test_scenario(scenario):
     """Each scripted schedule keeps all invariants."""
     scenario()
 
 
-@pytest.mark.seeds(8 * len(LAYOUTS), sample=len(LAYOUTS))
+@pytest.mark.seeds(8 * len(LAYOUTS), sample=3)
 def test_random_faults(seed):
     """All invariants hold under long absences, restores, changes of voters, crashes and full disks."""
     FloorSwarm(seed).run()

@@ -392,6 +392,7 @@ def closed_gap_cancels_every_announcement(patch):
 MUTANTS = mutants_of(__name__)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("schedule", scripts_of(MUTANTS))
 def test_schedule_passes_without_mutants(schedule):
     """The survivors go on, and keep all invariants."""

@@ -217,6 +217,7 @@ def lasting_difference_backs_off():
     require(len(syncs) <= 10, f"B5: {len(syncs)} syncs of member tables")
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("is_chain", [False, pytest.param(True, marks=pytest.mark.sampled(4))])
 @pytest.mark.parametrize("outage", OUTAGES)
 @pytest.mark.parametrize(
@@ -227,6 +228,7 @@ def test_broadcast_reaches_every_member(scenario, outage, is_chain):
     scenario(outage, is_chain=is_chain)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     "scenario",
     [

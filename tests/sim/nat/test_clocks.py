@@ -108,6 +108,7 @@ SCENARIOS = {
 }
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_scenario(name):
     """Each scenario has the outcome that its docstring describes."""

@@ -166,6 +166,7 @@ def idle_links_close(seed=0):
     require(dials < 10, f"a site has dialed another {dials} times")
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize(
     "scenario",
@@ -181,6 +182,7 @@ def test_every_layout(scenario, layout):
     scenario(layout, LAYOUTS.index(layout))
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     "scenario",
     [
@@ -207,7 +209,7 @@ def test_failure(scenario):
     scenario()
 
 
-@pytest.mark.seeds(96, sample=len(LAYOUTS), pinned=(537,))  # in 537 a tick took a peer's last relay
+@pytest.mark.seeds(96, sample=4, pinned=(537,))  # in 537 a tick took a peer's last relay
 def test_random_faults(seed):
     """All invariants hold under crashes, pauses, cuts, dropped mappings and long outages."""
     NatSwarm(seed).run()

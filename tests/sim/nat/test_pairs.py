@@ -169,6 +169,7 @@ SCENARIOS = {
 }
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_scenario(name):
     """Each scenario has the outcome that its docstring describes."""

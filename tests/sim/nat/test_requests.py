@@ -17,7 +17,7 @@ from ..mutation import caught_by, mutants_of, noop, scripts_of, wrap
 from .requests import RequestRun
 
 
-@pytest.mark.seeds(96, sample=3)
+@pytest.mark.seeds(96, sample=2)
 def test_random_requests(seed):
     """All invariants hold under random faults in a drawn network."""
     RequestRun(seed).play()

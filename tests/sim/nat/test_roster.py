@@ -287,6 +287,7 @@ SCHEDULES = {
 }
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_roster(name):
     """Each schedule keeps A1 to A3."""

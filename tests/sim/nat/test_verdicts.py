@@ -282,6 +282,7 @@ SCENARIOS = {
 }
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_scenario(name):
     """Each scenario has the outcome that its docstring describes."""
@@ -361,6 +362,7 @@ def accepted_probe_never_fails(patch):
     patch.setattr(observer, "STALLED_PROBES_MIN", inf)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""
