@@ -29,7 +29,7 @@ from peernode.text.leaves import Leaf
 
 from .chain import Chain
 from .imitation import ImitatedShop, dialing
-from .machines import PATIENCE_S, Machine, bytes_in, recipe_commands
+from .machines import PATIENCE_S, Machine, bytes_in
 from .tills import Till, checksum_of, last_sale
 
 Result = TypeVar("Result")
@@ -249,7 +249,7 @@ class Measurement:
         self._note(prices_s=time.monotonic() - started_s)
 
     def _measure_backup(self) -> None:
-        (command,) = (it for it in recipe_commands("Back up") if it.startswith("peernode backup"))
+        command = "peernode backup --identity server.tar.gz"  # as in the recipe's backup-server
         archive = self._server.root / command.split()[-1]
         megabytes = bytes_in([self._server.data_directory]) / 1e6
         self._note(disk_gb=bytes_in([self._server.home, self._server.srv]) / 1e9)
