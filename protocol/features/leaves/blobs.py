@@ -1,4 +1,4 @@
-"""Relates the rows that cross a leaf link to the blobs that they name.
+"""Finds the blobs that a leaf's rows refer to, and decides which blobs a leaf may read.
 
 A leaf can read every blob that its keys name. A member therefore takes such a row only after the leaf has supplied
 the blob, even if the member has it already.
@@ -22,7 +22,7 @@ from .rows import owner_of
 
 
 def blobs_named(rows: list[Row]) -> list[BlobRef]:
-    """Return the blobs that the uploaded rows of one key name.
+    """Return the blobs that the uploaded rows of one key refer to.
 
     Those of superseded versions are included, because a later upload can make such a version live again.
     """
@@ -32,7 +32,7 @@ def blobs_named(rows: list[Row]) -> list[BlobRef]:
 
 
 def referrer_for(owner: FullKey, ranges: Ranges) -> bytes:
-    """Return the name under which the catalog of blobs knows a granted key."""
+    """Return the key under which the blob catalog records the blobs of a key that a leaf is granted."""
     return (
         owner[1] if ranges.definition(owner[0]).rules.sibling_tag is None else siblings.version_prefix(owner)
     )
@@ -48,7 +48,7 @@ def may_read_referrer(store: Store, ranges: Ranges, keyspace: int, referrer: byt
 
 
 def without_superseded_blob(store: Store, owner: FullKey, entry: Entry) -> Entry:
-    """Return `entry`, with its value erased if it is a superseded version that names a blob.
+    """Return `entry`, with its value erased if it is a superseded version that refers to a blob.
 
     The leaf no longer keeps that blob, and so could not supply it.
     """

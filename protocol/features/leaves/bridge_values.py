@@ -1,4 +1,4 @@
-"""Recognizes the writes of bridges, and refuses those of a leaf that would make one act beyond the leaf's grants.
+"""Refuses a leaf's writes that would make a sync process (bridge) act beyond the leaf's grants.
 
 A stored value does not say who wrote it, and outlasts the writer's grants. A bridge therefore cannot judge it, so the
 members keep such values out. The formats are those of peernode/bridges/. Only the fields that matter are decoded, so
@@ -19,7 +19,7 @@ from ...errors import DECODE_ERRORS
 IGNORE_FILE = b".peernodeignore"
 MOVED_TO = b"moved to "
 SENDER_PREFIXES = b"image/", b"log/"
-"""The keys of `sql keep --send-only`."""
+"""The key prefixes under which `sql keep --send-only` stores a database's images and its log."""
 
 _version_decoder = Decoder(tuple[Raw, Raw, Raw, Raw, Raw])
 _file_decoder = Decoder(tuple[Literal["file", "link", "folder"], Raw, Raw, str, str, Raw])
@@ -28,7 +28,10 @@ _row_decoder = Decoder(tuple[Raw, str, list[bytes]])
 
 
 def bridge_objection(key: bytes, value: bytes, may_write: Callable[[bytes], bool]) -> str:
-    """Return why a leaf must not write this, or "". `may_write` judges another key of the same keyspace."""
+    """Return why a leaf must not write this value, which a sync process (bridge) would act on, or else "".
+
+    `may_write` tells whether the leaf may write another key of the same keyspace.
+    """
     if IGNORE_FILE in key.lower().split(b"/"):
         return "only a member may change an ignore file, because it decides which files are sent"
     try:
@@ -49,12 +52,12 @@ def bridge_objection(key: bytes, value: bytes, may_write: Callable[[bytes], bool
 
 
 def is_bridge_write(key: bytes, value: bytes) -> bool:
-    """Return whether a value is a version of a file or row, or a part of a database that `sql keep` sends."""
+    """Return whether a value is a synced file or table row, or a part of a database that `sql keep` sends."""
     return key.startswith(SENDER_PREFIXES) or _body_of(value) is not None
 
 
 def is_bridge_delete(value: bytes) -> bool:
-    """Return whether a value is the version with which a bridge deletes a file or row."""
+    """Return whether a value is the record with which `files` or `sql sync` deletes a file or table row."""
     return (body := _body_of(value)) is not None and not any(body[:1])
 
 

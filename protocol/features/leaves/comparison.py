@@ -1,4 +1,4 @@
-"""Decides what a leaf may conclude from a member's page, which may be damaged or sparse.
+"""Decides what a leaf may conclude from a page of a member's rows, which may omit corrupt rows or tombstones.
 
 The leaf keeps its own copy of a row that the member cannot read. If that copy is the version that the member had,
 and the leaf may write the key, it uploads the row again like any write of its own, so it gains no new right. A key
@@ -30,26 +30,32 @@ from .rows import compared_rows, full_key_at, has_hidden_rows, is_later, owner_o
 
 COMPARISON_META_KEY = "leaf_comparison"
 LOCAL_ROWS_MAX = 2 * OVERSIZE * PAGE_ROWS
-"""The local rows that are compared with one page. The leaf may have many that the member has purged."""
+"""The most local rows that are compared with one page of the member's.
+
+The leaf may have many that the member has purged.
+"""
 DAMAGED_ROWS_MAX = 1024
-"""The damaged rows that a leaf remembers. With more, its rounds stay incomplete."""
+"""How many of the member's corrupt rows a leaf remembers.
+
+With more, no comparison with the member counts as complete.
+"""
 DENSE_INTERVAL_MS = 7 * 24 * 3600 * 1000
-"""How often a round asks for no sparse pages, in order to drop the hidden rows of keys that are long deleted."""
+"""How often a comparison with the member includes all tombstones, to drop the internal rows of long-deleted keys."""
 DOUBT = "the member has lost rows, and cannot tell which"
 
 
 class Gap(msgspec.Struct, array_like=True):
-    """A row that the member cannot read.
+    """A leaf's record of a row that is corrupt on its member.
 
     `is_held` says that the leaf had received that version when it learned of the damage. This cannot be found out
-    later, because the leaf adopts the member's heads all the same.
+    later, because the leaf adopts the member's version vector all the same.
     """
 
     keyspace: int
     row: DamagedRow
     is_held: bool
     returned: Dot = (0, 0)
-    """The dot under which the leaf has put the row into its outbox."""
+    """The (lineage, sequence number) under which the leaf has queued its own copy of the row for upload."""
 
     @property
     def owner(self) -> FullKey:
@@ -63,11 +69,14 @@ class Gap(msgspec.Struct, array_like=True):
 class ComparisonState(msgspec.Struct):
     gaps: list[Gap] = []
     dense_ms: int = 0
-    """When the last round without sparse pages ended."""
+    """When the last comparison that included all tombstones ended."""
 
 
 class Comparison:
-    """Applies a member's rows around its damage, and selects the local rows that a page speaks for."""
+    """Applies a member's rows on a leaf, without mistaking the member's corrupt or lost rows for deletes.
+
+    It also selects the local rows with which each page of the member's rows is compared.
+    """
 
     def __init__(self, root: StoreComponents, mirror: Mirror) -> None:
         self._root, self._replica, self._mirror = root, root.replica, mirror
@@ -75,7 +84,7 @@ class Comparison:
         self._state = stored[0] if stored else ComparisonState()
         self.stored = StoredState(COMPARISON_META_KEY)
         self.is_doubtful = False
-        """Whether any row may be missing from the last page."""
+        """Whether the member's last page said that it has lost rows, and cannot tell which."""
         self.may_be_sparse = False
 
     @property
@@ -95,7 +104,11 @@ class Comparison:
         self.may_be_sparse = abs(self._root.time.time_ms(turn.now) - self._state.dense_ms) < DENSE_INTERVAL_MS
 
     def end_round(self, turn: Turn, *, is_current: bool) -> None:
-        """Only a leaf that `is_current` knows that a lost key which is no longer damaged does not exist."""
+        """Finish a comparison of all granted keys, and update the keys that count as lost to the member's damage.
+
+        Only a leaf that `is_current` knows that a lost key which the member no longer reports as damaged does not
+        exist.
+        """
         if gaps := self._state.gaps:
             self._state.gaps = [it for it in gaps if self._mirror.ranges.may_read(it.owner)]
             self.stored.is_outdated |= self._state.gaps != gaps
@@ -104,7 +117,7 @@ class Comparison:
         self._save(turn, set() if is_current else self._replica.lost_keys.keys)
 
     def apply(self, turn: Turn, rows: list[Row]) -> None:
-        """Apply a member's rows, except those that would make a part of a lost key readable."""
+        """Apply a member's rows, except those of a key that lacks a corrupt internal row, and would read wrongly."""
         partial = {it.owner for it in self._state.gaps if it.owner != it.full_key}
         lost = {owner for owner in partial if self._replica.newest(owner) is None}
         for row in rows if self.is_doubtful else ():
@@ -115,7 +128,11 @@ class Comparison:
         self._mirror.apply(turn, [row for row in rows if row.owner not in lost] if lost else rows)
 
     def drop_absent(self, turn: Turn, keyspace: int, local: list[tuple[Position, Entry]], page: Page) -> None:
-        """Act on the rows of `local_page` that a whole page lacks."""
+        """Handle the `local` rows that a complete page of the member's rows lacks.
+
+        Those that the member may have lost are uploaded again. The rest are dropped, unless it cannot tell what it
+        has lost.
+        """
         present = {row.full_key for row in page.rows}
         absent = [(key, it) for (key, _, _), it in local if (it.keyspace, it.key) not in present]
         for _, entry in absent:
@@ -127,7 +144,7 @@ class Comparison:
             )
 
     def apply_page(self, turn: Turn, span: FullKey, after: Position, page: Page) -> None:
-        """Replace what is known about the damage within a page, and apply its rows."""
+        """Apply a page of the member's rows, and update the record of which rows in it are corrupt there."""
 
         def is_on_page(gap: Gap) -> bool:
             position = gap.row.position
@@ -156,7 +173,10 @@ class Comparison:
     def local_page(
         self, span: FullKey, after: Position, page: Page
     ) -> tuple[list[tuple[Position, Entry]], Position | None]:
-        """Return the stored rows that a page speaks for, and their end, which is earlier if there are too many."""
+        """Return the local rows in the key range of a member's page, and the position at which they end.
+
+        That is before the end of the page if there are too many.
+        """
         store, until = self._root.store, page.until
         stored = read_range(store, span, after, {} if page.is_sparse else None)
         read = list(islice(takewhile(lambda it: until is None or it[0] <= until, stored), LOCAL_ROWS_MAX))
@@ -184,7 +204,7 @@ class Comparison:
         return self._replica.newest(gap.full_key) is None
 
     def _return(self, turn: Turn, gap: Gap) -> None:
-        """Put a damaged row into the outbox. Once is enough, even if the member does not take it."""
+        """Queue this leaf's copy of a row that is corrupt on the member for upload. It is tried only once."""
         mirror, entry = self._mirror, self._replica.newest(gap.full_key)
         if entry is None or (entry.lineage, entry.seq) == gap.returned:
             return
@@ -197,7 +217,7 @@ class Comparison:
             self.stored.is_outdated = True
 
     def _supply(self, turn: Turn, entry: Entry) -> None:
-        """Put a live row into the outbox if the member has had it, and this leaf may write it."""
+        """Queue a live row for upload again, if the member once had it and this leaf may write it."""
         mirror, clock = self._mirror, self._root.clock
         is_valid = entry.is_live_at(clock.time.time_ms(turn.now)) and not clock.is_ahead(entry.hlc, turn.now)
         owner = owner_of(entry)
@@ -205,7 +225,7 @@ class Comparison:
             mirror.outbox.requeue(turn, entry, is_unseen=True)
 
     def _drop_incomplete(self, turn: Turn, owner: FullKey) -> None:
-        """Drop a key that lacks a hidden row, if the member has had all its other rows."""
+        """Drop a key of which an internal row is missing here, if the member has had all its other rows."""
         rows = self._mirror.outbox.rows_of(owner)
         if rows and all(map(self._mirror.outbox.is_seen, rows)):
             for row in rows:
@@ -222,6 +242,6 @@ class Comparison:
 
 
 def _may_be_lost(entry: Entry, page: Page) -> bool:
-    """Return whether damage, and no purged delete, can explain that a page lacks a write."""
+    """Return whether the member's damage, rather than a purged delete, can explain that its page lacks a write."""
     written_ms = timestamp_ms(entry.hlc)
     return written_ms > page.purged_ms and (page.is_doubtful or written_ms <= page.lost_ms)

@@ -11,12 +11,14 @@ from ...types import FullKey, LinkId, NodeId
 from .messages import START, Compared, Page, Position, Push, Standing
 
 ROUND_RETRY_S = (0.5, 600.0)
-"""The first and the longest delay before another round, after one that has left a difference."""
+"""The first and the longest delay before a leaf compares its keys with the member again, after finding a
+difference.
+"""
 PUSH_RETRY_S = (0.05, 30.0)
 
 
 class Round(msgspec.Struct):
-    """One comparison of all ranges with the member.
+    """The progress of one comparison of all of a leaf's keys with the member's, page by page.
 
     It `is_spoiled` if changes were missed in the meantime, or a failed commit has lost rows.
     """
@@ -29,7 +31,10 @@ class Round(msgspec.Struct):
 
 
 class Connection(msgspec.Struct):
-    """The state of one link. `is_complete` means that a round has ended, and no row was missed since."""
+    """A leaf's state for its link to a member.
+
+    `is_complete` means that a comparison of all granted keys has ended, and no change was missed since.
+    """
 
     link: LinkId
     member: NodeId
@@ -44,7 +49,7 @@ class Connection(msgspec.Struct):
     half_synced: list[int] = []
     round: Round | None = None
     unchecked: tuple[Page, int] | None = None
-    """The page that waits for its rows to become durable, and the time of its digest."""
+    """The member's page of rows that is compared once those are durable here, and the time of its digest."""
     round_at_s: float = 0.0
     round_retry_s: float = ROUND_RETRY_S[0]
     was_full: bool = False
@@ -54,9 +59,12 @@ class Connection(msgspec.Struct):
     push_retry_s: float = PUSH_RETRY_S[0]
     upload_problem: str = ""
     compared: Compared | None = None
-    """The last such message that was sent."""
+    """The last `Compared` message that was sent on this link."""
     wanted: int = 0
     asked: int = 0
     answered: int = 0
-    """The numbers of the last `AskMember`, of the last that was sent, and of the one that `standing` answers."""
+    """The number of the last `AskMember` that the member has answered, in `standing`.
+
+    `wanted` is the number of the latest one, and `asked` that of the last one that was sent.
+    """
     standing: Standing | None = None

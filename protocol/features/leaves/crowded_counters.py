@@ -1,4 +1,4 @@
-"""Remembers the counters that uploads have found at least half full, so that `health` can warn in time.
+"""Remembers the counters that have at least half of `COUNTER_ROWS_MAX` rows, so that `health` can warn in time.
 
 Like a member, a leaf neither reuses nor merges the counter rows of earlier starts. With reuse, a restored or cloned
 disk would overwrite a later total. With merging, a concurrent set would not cancel an amount that had moved to
@@ -16,11 +16,11 @@ from ...types import FullKey
 
 CROWDED_META_KEY = "crowded counters"
 CROWDED_COUNTERS_MAX = 16
-"""The counters that are remembered. One that is left out returns with its next new writer."""
+"""How many nearly full counters are remembered. One that is left out returns with its next new writer."""
 
 
 class CrowdedCounters:
-    """The most recently found of these counters, each with the prefix of the rows of that generation."""
+    """The counters that uploads have most recently found at least half full, each with the key prefix of its rows."""
 
     def __init__(self, replica: Replica, store: Store) -> None:
         self._replica, self._stored = replica, StoredState(CROWDED_META_KEY)
@@ -36,7 +36,7 @@ class CrowdedCounters:
             self._stored.stage(turn, self._found)
 
     def live_at(self, time_ms: int) -> list[FullKey]:
-        """Return the keys of those that have not been deleted or replaced, and have not expired."""
+        """Return the keys of the remembered counters that have not been deleted or replaced, and have not expired."""
         entries = ((self._replica.newest(owner), prefix) for owner, prefix in self._found)
         return [
             (entry.keyspace, entry.key)

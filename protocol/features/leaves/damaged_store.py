@@ -25,7 +25,7 @@ LOSS_META_KEY = "leaf_loss"
 
 
 class StoreDamage:
-    """Describes the corrupt, lost and vanished rows of a member's root store."""
+    """Tells a member's leaves which of its rows are corrupt or lost, so that they do not take those for deleted."""
 
     def __init__(self, root: StoreComponents) -> None:
         self._root, self._store, self._lost = root, root.store, root.replica.lost_keys
@@ -47,7 +47,7 @@ class StoreDamage:
 
     @property
     def is_doubtful(self) -> bool:
-        """Whether the store may lack rows of which it cannot name the user key."""
+        """Whether the store may have lost rows without knowing their keys."""
         root, lost = self._root, self._lost
         has_vanished = lost.vanished_rows.has_any or root.completeness.awaits_refetch
         has_unnamed = lost.has_more or any(keyspace in HIDDEN_KEYSPACES for keyspace, _ in lost.keys)
@@ -55,18 +55,24 @@ class StoreDamage:
 
     @property
     def _wants_rows(self) -> bool:
-        """Whether a scrub has counted the corrupt rows. If one is replaced earlier, the scrub reports a loss."""
+        """Whether leaves should upload their copies of corrupt rows now.
+
+        They must wait until the integrity scan (scrub) has counted those rows, or it would report a loss.
+        """
         return bool(self._store.corrupt_keys) and self._root.scrubber.is_at_rest
 
     def has_changed(self) -> bool:
-        """Return whether pages would now be marked differently than at the last call."""
+        """Return whether the damage that leaves are told about has changed since the last call."""
         corrupt = self._store.corrupt_keys
         earlier = self._announced
         self._announced = len(corrupt), len(self._lost.keys), self._wants_rows, self.is_doubtful
         return self._announced != earlier
 
     def turns_away(self, client: NodeId) -> bool:
-        """Return whether a leaf should try another member. It is told so once, because it may reach no other."""
+        """Return whether this damaged member should send a leaf to another member.
+
+        Each leaf is turned away only once, because it may reach no other.
+        """
         cluster = self._root.cluster
         if self._root.completeness.state is not Completeness.DAMAGED and not self.is_doubtful:
             self._turned_away.clear()
@@ -76,12 +82,12 @@ class StoreDamage:
         return False
 
     def has_lost_receipt(self, client: NodeId) -> bool:
-        """Return whether a leaf's receipt is corrupt, and no other member can have it or the rows behind it."""
+        """Return whether this member's record of a leaf's uploads is corrupt, and no other member can have it."""
         own_key = SYSTEM_KEYSPACE, RECEIPT_PREFIX + client + self._root.replica.origin[0]
         return own_key in self._store.corrupt_keys and self._root.cluster.is_only_holder()
 
     def marked(self, page: Page, pull: Pull) -> Page:
-        """Return a page with the dots of its corrupt rows, with its lost keys, and with the marks of the store."""
+        """Return a page of rows for a leaf, with notes on the corrupt and lost rows that it omits."""
         damaged = [self._describe(pull.keyspace, it.position) for it in page.damaged]
         lost = self._lost.between(pull.keyspace, pull.prefix, pull.after[0], page.until and page.until[0])
         damaged += [

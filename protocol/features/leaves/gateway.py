@@ -1,4 +1,4 @@
-"""A member's side of its leaf links: enforces the grants, serves pages, and forwards changes.
+"""A member's side of its leaf links: enforces the grants, serves rows in pages, and forwards changes.
 
 A leaf that needs the current state of the cluster sends `Ask`. The member then surveys the other members, at most ten
 times a second for all leaves together, and its answer follows the rows that it has committed until then.
@@ -53,7 +53,7 @@ from .uploads import Uploads
 REQUESTS_MAX = 4
 """How many requests may wait on one link. A leaf has at most one of each kind in progress."""
 PRESENCE_INTERVAL_S = 1.0
-"""How often the changed presence rows are written."""
+"""How often a member writes the changed records of its leaves' connections (presence.py)."""
 PRESENCE_DELAY_S = 0.001
 OPEN_COST = 200
 
@@ -77,13 +77,16 @@ class Gateway(Component):
         self._damage = StoreDamage(root)
         self.sessions: dict[LinkId, Session] = {}
         self._by_client: defaultdict[NodeId, list[Session]] = defaultdict(list)
-        """The open sessions of each identity, oldest first."""
+        """The open links of each leaf id, oldest first."""
         self._to_update: dict[Session, None] = {}
         self._half_synced: set[int] = set()
         self._unwritten: dict[NodeId, Presence] = {}
         self._write_presences_s = 0.0
         self._told_time = 0.0, False
-        """The lead of cluster time over the monotonic clock, and whether it was stale, as last announced."""
+        """The offset of cluster time from the monotonic clock, as the leaves were last told it.
+
+        The second item says whether cluster time was behind this member's own timestamps.
+        """
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
         return {
@@ -194,8 +197,8 @@ class Gateway(Component):
     def _send(self, turn: Turn, session: Session) -> None:
         """Send a leaf the update that is due, if any.
 
-        A keyspace that has become half synced causes no update by itself, and is reported with the next one. The end
-        of that state is reported at once.
+        A keyspace that an unfinished sync has left incomplete (half synced) causes no update by itself, and is
+        reported with the next one. The end of that state is reported at once.
         """
         half_synced = sorted(self._half_synced_keyspaces().intersection(it for it, _ in session.ranges.spans))
         is_due = session.has_rows or session.has_response or session.standing is not None
@@ -207,7 +210,7 @@ class Gateway(Component):
             session.send(turn, vector, time_ms, clock, is_time_stale=is_stale, is_doubtful=is_doubtful)
 
     def _announce_time(self, turn: Turn) -> None:
-        """Make all leaves compare their ranges if cluster time has jumped.
+        """Make all leaves compare their keys with this member again if cluster time has jumped.
 
         The responses tell them the new time, and restore the values that they have purged by the old one.
         """
@@ -322,7 +325,7 @@ class Gateway(Component):
                 self._resume(turn, session)
 
     def _serve(self, turn: Turn, session: Session, payload: bytes) -> int:
-        """Handle one request, and return its cost."""
+        """Handle one request of a leaf, and return its cost for rate limiting, in rows read."""
         try:
             request = decode_request(payload)
         except DECODE_ERRORS as error:

@@ -43,7 +43,7 @@ from .validation import is_well_formed, latest_timestamp, with_limited_ttl
 from .version_intake import StoredVersions
 
 COUNTER_ROWS_MAX = 65_536
-"""The rows of a counter beyond which no upload adds a writer. Each start of a leaf is a writer of its own."""
+"""The most rows that uploads may give one counter. Each start of a leaf that increments it adds a row."""
 COUNTER_FULL = "the counter has too many rows; use one counter for each site or each month"
 
 Objection = tuple[Verdict, str]
@@ -57,12 +57,14 @@ class Intake:
         self._authors = RowAuthors()
         self.crowded_counters = CrowdedCounters(root.replica, root.store)
         self.read_cost = 0
-        """The work of reading stored rows for the present push, in the unit of shares.py."""
+        """The work of reading stored rows for the current batch of uploads, counted in rows for the rate limit."""
         self._stale_lead_ms: int | None = None
-        """While this member's timestamps are ahead, their lead over the monotonic clock at the first push."""
+        """While this member's timestamps are in the future, their lead over the monotonic clock at the first
+        upload.
+        """
 
     def timestamp_limit(self, turn: Turn) -> int:
-        """Return the latest timestamp that the rows of a push may have.
+        """Return the latest timestamp that this member accepts in a leaf's batch of uploads (a push).
 
         With this limit, a push advances this member's clock no further than the same number of local writes would.
         If its timestamps are ahead of its time, a leaf's may be a little further ahead still. The limit then rises
@@ -79,7 +81,7 @@ class Intake:
         return max(clock.last, time_ms << COUNTER_BITS) + PUSH_ROWS
 
     def objection(self, rows: list[Row], ranges: Ranges, limit: int) -> Objection | None:
-        """Return why the rows of one key cannot be stored now, or None if they can."""
+        """Return why the uploaded rows of one key cannot be stored now, or None if they can."""
         owner = rows[0].owner
         if not ranges.may_write(owner) or any(row.owner != owner for row in rows):
             return Verdict.REFUSED, "the user may not write this key"
@@ -106,7 +108,7 @@ class Intake:
         return stored.objection([it for it in entries if it.keyspace == SIBLINGS_KEYSPACE])
 
     def store(self, turn: Turn, rows: list[Row], ranges: Ranges) -> list[Row]:
-        """Merge the rows of one key, and return those whose content this member does not hold afterwards."""
+        """Merge the uploaded rows of one key, and return those that have lost against this member's state."""
         root, owner = self._root, rows[0].owner
         keyspace = ranges.definition(owner[0])
         record_keyspace_name(turn, self._replica, root.keyspaces, keyspace)
@@ -124,7 +126,7 @@ class Intake:
         return [row for row in rows if not _has_content(self._replica.newest(row.full_key), row.entry)]
 
     def finish_push(self, turn: Turn) -> None:
-        """Complete the repairs of the keys that a push has stored, before any leaf is told of them."""
+        """Restore the invariants of the data types after a batch of uploads, before any leaf is sent the changes."""
         for repair in self._root.repairs:
             repair.finish_adoption(turn)
         self.crowded_counters.save(turn)
@@ -140,8 +142,8 @@ class Intake:
     def _repair_cost(self, owner: FullKey, uploaded: list[Entry]) -> int:
         """Return the work that an upload to an `lww` key causes in proportion to what the key already holds.
 
-        The repairs unpack and convert a packed collection, and search a former counter for hidden increments. If
-        the type of the key changes, its rows are forwarded to the leaves again.
+        The repairs unpack and convert a packed collection, and search the rows of a replaced counter for increments
+        that still count. If the type of the key changes, its rows are forwarded to the leaves again.
         """
         own = [it for it in uploaded if it.keyspace == owner[0]]
         entries = [*filter(None, [self._replica.newest(owner)]), *own]
@@ -228,9 +230,10 @@ class Intake:
             replica.rewrite(turn, entry if current is None else self._ranked_above(entry, current))
 
     def _as_own(self, row: Row, current: Entry | None) -> Entry:
-        """Return an uploaded row as an entry with this member's next dot.
+        """Return an uploaded row as an entry of this member, with its next sequence number.
 
-        The row's `source` names a dot of the leaf, which no member knows, so it is replaced too.
+        The row's `source` names a write by the leaf's own sequence number, which no member knows, so it is replaced
+        too.
         """
         origin, seq = self._replica.origin, self._replica.versions.next_seq
         entry = replace(row.entry, node=origin[0], lineage=origin[1], seq=seq, source=b"")
@@ -254,7 +257,7 @@ class Intake:
         return self._replica.is_pre_horizon(tombstone) and not (rules and rules.is_exempt(tombstone))
 
     def _ranked_above(self, entry: Entry, current: Entry) -> Entry:
-        """Return a form of the winning `entry` that also wins on the other members, which decide by rank."""
+        """Return a form of the winning `entry` that also wins the other members' last-write-wins comparison."""
         is_obsolete = self._replica.retractions.is_retracted(current) or self._replaces_old_tombstone(
             entry, current
         )
@@ -284,8 +287,8 @@ def _has_content(current: Entry | None, entry: Entry) -> bool:
 def _is_gone(entry: Entry, current: Entry | None) -> bool:
     """Return whether the write that `entry` refreshes or increments has been deleted on this member.
 
-    `current` is the stored entry of its key. For a header, its absence proves nothing. Nor does it for a TTL row or a
-    converted row, which continues the write of another key.
+    `current` is the stored entry of its key. For a collection's header, its absence proves nothing. Nor does it for a
+    TTL row or a row that was converted from a packed collection, which continues the write of another key.
     """
     if entry.keyspace == COUNTERS_KEYSPACE:
         return current is None or current.value is None

@@ -55,7 +55,7 @@ class LeafTime:
         return self._repair_timestamps(turn)
 
     def _repair_timestamps(self, turn: Turn) -> list[FullKey]:
-        """Rewrite the waiting rows whose timestamps the member would not take, and drop such uploaded rows.
+        """Give the unsent rows whose timestamps are in the future new ones, and drop such rows that were uploaded.
 
         `ClockRepair` gives them the present time. That is set to the member's highest timestamp meanwhile, if that is
         later, so that each write still wins against the values that it has replaced.
@@ -72,9 +72,10 @@ class LeafTime:
 
 
 def _is_clock_behind(time_ms: int, state: ClockState, own_ms: int) -> bool:
-    """Return whether a member whose time is behind its timestamps is wrong now, and was right when it issued them.
+    """Return whether a member whose time is behind its own timestamps has a slow clock now.
 
-    It may as well have been ahead then. Without a time service, the leaf's own clock decides which is more likely.
+    Its clock may instead have been fast when it issued them. Without a time service, the leaf's own clock decides
+    which is more likely.
     """
     is_outvoted = state.last_ms - own_ms < own_ms - time_ms
     return not state.is_synchronized and (is_outvoted or time_ms < PLAUSIBLE_CLOCK_MIN_MS)

@@ -20,9 +20,9 @@ from ...types import LinkId, NodeId
 from .messages import Standing
 
 PAYLOAD_BYTES_MAX = 8 * 1024 * 1024
-"""The largest payload. Most are below 256 KiB, but the rows of one key may have to travel together."""
+"""The largest message on a leaf link. Most are below 256 KiB, but the rows of one key may have to travel together."""
 SUMMARY_BYTES_MAX = 4096
-"""The largest summary of a leaf, which every member stores."""
+"""The largest status report (summary) of a leaf, which every member stores."""
 REFUSED_KEYSPACE = "local/refused"
 """Where a leaf keeps the writes that it may no longer upload, under `KEYSPACE/KEY`."""
 REFUSED_ID = define(REFUSED_KEYSPACE).id
@@ -46,7 +46,7 @@ class UplinkConnected(Input, frozen=True):
 
 
 class LeafPayloadReceived(Input, frozen=True, gc=False):
-    """The other end has sent a payload."""
+    """The other end of a leaf link has sent a payload."""
 
     link: LinkId
     payload: bytes
@@ -65,16 +65,19 @@ class LeafLinkDown(Input, frozen=True):
 
 
 class SetLeafSummary(Input, frozen=True):
-    """On a member: keep `summary` with the record of the link's leaf. One above `SUMMARY_BYTES_MAX` is ignored."""
+    """On a member: store `summary`, the status report of the link's leaf.
+
+    One above `SUMMARY_BYTES_MAX` is ignored.
+    """
 
     link: LinkId
     summary: bytes
     is_urgent: bool = False
-    """Whether to store it without waiting for the changes of other leaves."""
+    """Whether to store the report at once, instead of batching it with those of other leaves."""
 
 
 class AskMember(Input, frozen=True):
-    """On a leaf: ask the member for its `Standing`, which `Uplink.answer_to(number)` then returns.
+    """On a leaf: ask the member whether it is up to date. `Uplink.answer_to(number)` then returns the answer.
 
     Each request must have a higher `number` than the one before.
     """
@@ -83,13 +86,13 @@ class AskMember(Input, frozen=True):
 
 
 class LeafAsked(Notification, frozen=True):
-    """On a member: survey the other members, and report the result with `AnswerLeaf`."""
+    """On a member: a leaf asks whether this member is up to date. Query the others, and report with `AnswerLeaf`."""
 
     link: LinkId
 
 
 class AnswerLeaf(Input, frozen=True):
-    """On a member: the result of a survey that began after `LeafAsked`."""
+    """On a member: the answer to `LeafAsked`, from a query of the other members that began after it."""
 
     link: LinkId
     standing: Standing
@@ -107,7 +110,7 @@ class SendLeafPayload(Notification, frozen=True, gc=False):
 
 
 class FetchLeafBlob(Notification, frozen=True):
-    """On a member: have the leaf supply the blob that an upload to `referrer` names, and report `LeafBlobFetched`."""
+    """On a member: fetch the blob of a leaf's upload to the key `referrer`, and report `LeafBlobFetched`."""
 
     link: LinkId
     keyspace: int
@@ -139,7 +142,10 @@ class CloseLeafLink(Notification, frozen=True):
 
 
 class LeafRange(msgspec.Struct, frozen=True):
-    """The keys of one grant. `is_filled` means that the leaf has downloaded all of them at least once."""
+    """A keyspace and key prefix that a leaf is granted.
+
+    `is_filled` means that it has downloaded all those keys at least once.
+    """
 
     keyspace: str
     prefix: bytes
@@ -148,7 +154,7 @@ class LeafRange(msgspec.Struct, frozen=True):
 
 
 class UplinkStatus(msgspec.Struct, frozen=True):
-    """The result of `Uplink.status()` on a leaf.
+    """A leaf's replication status: its member, its grants, and the writes that it has yet to upload.
 
     `Uplink.is_uploaded(keyspace, keys)` also tells whether a member holds the current rows of particular keys.
     """
@@ -167,7 +173,10 @@ class UplinkStatus(msgspec.Struct, frozen=True):
 
 
 class KnownLeaf(msgspec.Struct, frozen=True):
-    """An element of `Presences.known_leaves(now)` on any member. Times are in cluster time, and 0 means never."""
+    """What any member knows about one leaf, from `Presences.known_leaves`.
+
+    Times are in cluster time, and 0 means never.
+    """
 
     client: NodeId
     user: str

@@ -16,32 +16,41 @@ from ...types import FullKey, NodeId
 from ...wire.fields import Counter, Head, Id32, KeyBytes, Timestamp
 
 PUSH_ROWS = 256
-"""The number of rows at which a leaf ends a push. A member stores them in one turn."""
+"""The number of rows at which a leaf ends a batch of uploads. A member stores them in one commit."""
 KEY_ROWS_MAX = 2048
 """The most rows of one key that travel together, such as the resets of a counter that many leaves increment."""
 BATCH_BYTES = 128 * 1024
-"""The size at which an upload or a page ends. It takes a slow link a few seconds."""
+"""The size at which a batch of uploaded or downloaded rows ends. It takes a slow link a few seconds."""
 
 Position = tuple[KeyBytes, Counter, KeyBytes]
-"""The place of a row in a range: (user key, hidden keyspace, key of the hidden row), or (user key, 0, b"")."""
+"""The position of a row in the order in which leaves and members compare rows.
+
+It is (user key, 0, b"") for a key's own entry, and (user key, keyspace, key) for one of its internal rows.
+"""
 START: Position = (b"", 0, b"")
 
 Progress = dict[int, tuple[int, int]]
-"""How far the members hold a leaf's outbox, by lineage of the leaf.
+"""How far the members have received a leaf's writes, by the leaf's writer id (lineage), which is new at each start.
 
-Each value is the sequence number that the uploads have reached, and the one at which the outbox was last empty.
+Each value has the sequence number that the uploads have reached, and the one at which nothing was last left to
+upload.
 """
 
 HeldOrigins = Annotated[list[tuple[Id32, Counter, Counter, Counter]], msgspec.Meta(max_length=ORIGINS_MAX)]
-"""The members' origins that a leaf knows: (node, lineage, adopted head, highest sequence number held)."""
+"""A leaf's version vector, for the members' writes only.
+
+Each item is (node, writer id, sequence number up to which it has all writes, highest sequence number held).
+"""
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """Base class of the payloads and their parts. Unknown trailing fields are ignored."""
+    """Base class of the messages on a leaf link, and of their parts. Unknown trailing fields are ignored."""
 
 
 class Row(Message, frozen=True, gc=False):
-    """An entry, with the user key that it belongs to. A `seq` of 0 says that the member has no such entry.
+    """A stored entry as it crosses a leaf link, with the user key that it belongs to.
+
+    A `seq` of 0 says that the member has no such entry.
 
     `continues` marks an uploaded refresh or increment of a write that the members have had.
     """
@@ -114,10 +123,10 @@ class Range(Message, frozen=True):
 
 
 class Open(Message, frozen=True, tag=1):
-    """The first request on a link. `run` differs for each start of the leaf.
+    """The first request on a leaf link. `run` differs for each start of the leaf.
 
-    `reached` is the last dot of its outbox that a member has confirmed. A leaf of version 0.5 sends none, and does
-    not understand the marks of a damaged `Page`.
+    `reached` is the (writer id, sequence number) of the leaf's last write that a member has confirmed. A leaf of
+    version 0.5 sends none, and does not understand the fields of `Page` that describe damage.
     """
 
     run: Counter
@@ -126,9 +135,10 @@ class Open(Message, frozen=True, tag=1):
 
 
 class Pull(Message, frozen=True, tag=2):
-    """Asks for the page after a position: the rows above the leaf's heads, or all rows if `is_whole`.
+    """A leaf's request for the next page of the rows under `prefix`, which starts after the position `after`.
 
-    With `may_be_sparse`, the leaf says that it has had the tombstones up to its heads.
+    The page has only the rows that are newer than the leaf's version vector, or all rows if `is_whole`. With
+    `may_be_sparse`, the member may skip the tombstones that this vector covers.
     """
 
     keyspace: Counter
@@ -140,7 +150,7 @@ class Pull(Message, frozen=True, tag=2):
 
 
 class Upload(Message, frozen=True):
-    """The outbox's row with the dot (`lineage`, `seq`), and the waiting rows of its key that must accompany it.
+    """One write that a leaf uploads, numbered (`lineage`, `seq`), with the related unsent rows of its key.
 
     It `is_joined` if it belongs to the same commit as the upload before it. If one of those waits, all do.
     """
@@ -152,7 +162,10 @@ class Upload(Message, frozen=True):
 
 
 class Push(Message, frozen=True, tag=3):
-    """Uploads a leaf's outbox up to the dot (`lineage`, `seq`). `is_last` means that no further row is waiting."""
+    """A batch of a leaf's unsent writes, up to the one numbered (`lineage`, `seq`).
+
+    `is_last` means that no further row is waiting.
+    """
 
     uploads: Annotated[list[Upload], msgspec.Meta(max_length=PUSH_ROWS)]
     lineage: Counter
@@ -161,7 +174,7 @@ class Push(Message, frozen=True, tag=3):
 
 
 class Compared(Message, frozen=True, tag=4):
-    """Tells the member that the leaf has compared all its ranges, and holds the member's rows.
+    """Tells the member that the leaf has compared all its granted keys, and holds the member's rows.
 
     `missed` is the number of updates with `has_missed` that the leaf has received on this link. The leaf sends
     the message again when `has_waiting_keys` changes, which says that the member has put off some of its uploads.
@@ -172,11 +185,11 @@ class Compared(Message, frozen=True, tag=4):
 
 
 class Ask(Message, frozen=True, tag=5):
-    """Asks for a `Standing`. The member's earlier changes arrive with it or before it."""
+    """Asks a member whether it is up to date. The member's earlier changes arrive with the answer or before it."""
 
 
 class Standing(Message, frozen=True):
-    """A member's answer to `Ask`: whether it is up to date, as found by a fresh survey of the other members.
+    """A member's answer to `Ask`: whether it is up to date, as found by querying the other members.
 
     `problem` says why it may lack another member's writes, and `unreachable` names those that did not answer.
     """
@@ -187,7 +200,10 @@ class Standing(Message, frozen=True):
 
 
 class Opened(Message, frozen=True):
-    """The response to `Open`. `horizons` has the timestamp of the newest purged delete, by keyspace."""
+    """A member's response to `Open`: the leaf's grants, and how far its uploads have arrived.
+
+    `horizons` has the timestamp of the newest purged delete, by keyspace.
+    """
 
     user: str
     ranges: list[Range]
@@ -197,22 +213,22 @@ class Opened(Message, frozen=True):
 
 
 class DamagedRow(Message, frozen=True):
-    """A row that a member cannot read, with its dot if that is known."""
+    """A row that is corrupt on a member, with the writer and sequence number of its write if those are known."""
 
     position: Position
     dot: Head | None = None
 
 
 class Page(Message, frozen=True):
-    """The response to `Pull`: one page of a range, which ends at `until`, or at the end of the range if that is None.
+    """The response to `Pull`: one page of a member's rows, which ends at `until`, or with the prefix if that is None.
 
-    `digest` covers all rows of the page that are live at `Update.time_ms`, including those that `rows` omits.
-    If the page `is_sparse`, it covers no hidden rows of deleted keys, and `rows` may omit tombstones.
+    `digest` covers all rows of the page that are live at `Update.time_ms`, including those that `rows` omits. If the
+    page `is_sparse`, it covers no internal rows of deleted keys, and `rows` may omit tombstones.
 
-    The page says nothing of the `damaged` rows, nor of the hidden rows of a damaged user's entry. The member
-    `wants_damaged` once it is ready to take them back. If the page `is_doubtful`, any row may be missing from it,
-    and no row that was written after `purged_ms` is missing because of a purge. Otherwise only the rows that were
-    written up to `lost_ms`, when the member last found damage, may be missing or replaced by earlier writes.
+    The page says nothing of the `damaged` rows, nor of the internal rows of a damaged user's entry. The member
+    `wants_damaged` once it is ready to take them back. If the page `is_doubtful`, any row may be missing from it, and
+    no row that was written after `purged_ms` is missing because of a purge. Otherwise only the rows that were written
+    up to `lost_ms`, when the member last found damage, may be missing or replaced by earlier writes.
     """
 
     until: Position | None
@@ -227,7 +243,7 @@ class Page(Message, frozen=True):
 
 
 class Verdict(IntEnum):
-    """What a member says of an upload."""
+    """A member's decision on one write that a leaf has uploaded."""
 
     TAKEN = 0
     EARLY = 1  # it may be taken later
@@ -261,12 +277,12 @@ class ClockState(Message, frozen=True):
 
 
 class Update(Message, frozen=True):
-    """The rows and heads that have changed since the last update, and the responses that are due.
+    """A member's message to a leaf: the changed rows and version vector items, and any responses that are due.
 
-    `has_missed` means that changed rows were left out, so that the leaf must compare its ranges again. `ended` has
-    the heads up to which the writes of lost origins count as seen. `time_ms` is the member's cluster time, or 0 if
-    the update has no response. `is_time_stale` means that this time is behind the member's own timestamps.
-    `clock` accompanies the time, unless the member runs 0.5.
+    `has_missed` means that changed rows were left out, so that the leaf must compare all its keys again. `ended`
+    lists the writers whose last writes the members have lost for good, each with the highest sequence number that the
+    leaf holds. `time_ms` is the member's cluster time, or 0 if the update has no response. `is_time_stale` means that
+    this time is behind the member's own timestamps. `clock` accompanies the time, unless the member runs 0.5.
     """
 
     rows: list[Row]

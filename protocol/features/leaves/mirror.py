@@ -1,4 +1,4 @@
-"""A leaf's copy of its ranges: applies a member's rows, and erases the rows that are no longer granted."""
+"""A leaf's replica of its granted keys: applies a member's rows, and erases the rows that are no longer granted."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ ERASE_STEP_ROWS = 1024
 
 
 class MirrorState(msgspec.Struct):
-    """What a leaf stores about its ranges. `names` has every keyspace that was ever granted."""
+    """What a leaf stores about its grants and its progress. `names` has every keyspace that was ever granted."""
 
     user: str = ""
     ranges: list[Range] = []
@@ -43,7 +43,7 @@ class MirrorState(msgspec.Struct):
     half_synced: set[int] = set()
     is_erasing: bool = False
     reached: Dot = (0, 0)
-    """The last dot of this leaf's outbox that the most recent member had taken.
+    """The (writer id, sequence number) of this leaf's last write that the most recent member had accepted.
 
     While there is no link, it tells which rows wait for upload and so must not be purged.
     """
@@ -51,16 +51,16 @@ class MirrorState(msgspec.Struct):
     """The reason for the most recent move of a write to `REFUSED_KEYSPACE`."""
     cluster: bytes = b""
     member: bytes = b""
-    """The member that `reached` stems from."""
+    """The member that has confirmed the uploads up to `reached`."""
     rolled_back: bytes = b""
-    """A member that has lost its own receipt, until this leaf has offered it its writes again.
+    """A member that has forgotten uploads that it had confirmed, until this leaf has offered it the writes again.
 
     It runs on an older disk, and its version vector may claim writes that it no longer has.
     """
     is_moving: bool = False
     """Whether the stored rows are being erased because they stem from another cluster or user."""
     was_writable: list[FullKey] = []
-    """The spans that the user could write before the grants that are being erased were removed."""
+    """The (keyspace, prefix) pairs that the user could write before losing the grants whose keys are being erased."""
     is_regranted: bool = False
     """Whether refused writes may have got their grant back. Clients must not write before those are requeued."""
 
@@ -70,7 +70,10 @@ class MirrorState(msgspec.Struct):
 
 
 class LeafCustody(Custody):
-    """A leaf leaves its ranges to the members. `mirror` returns its `Mirror`, which needs the replica first."""
+    """Tells a leaf's store which keys only the members may repair or clean up: the granted ones.
+
+    `mirror` is a function, because the `Mirror` is constructed after the replica.
+    """
 
     def __init__(self, mirror: Callable[[], Mirror]) -> None:
         self._mirror = mirror
@@ -83,7 +86,10 @@ class LeafCustody(Custody):
 
 
 class Mirror:
-    """Applies a member's rows, sets refused writes aside, and erases what is no longer granted."""
+    """A leaf's replica of its granted keys.
+
+    It applies a member's rows, sets refused writes aside, and erases what is no longer granted.
+    """
 
     def __init__(self, root: StoreComponents) -> None:
         self._root, self._replica, self._store = root, root.replica, root.store
@@ -97,13 +103,15 @@ class Mirror:
         self.outbox.resume_at(self.state.reached)
         self.refused = RefusedWrites(root, self.outbox, self.state.names)
         self.differs = False
-        """Set when the mirror is known to differ from the member in a way that no upload or update will resolve."""
+        """Set when the leaf's rows are known to differ from the member's, so that only a new comparison resolves
+        it.
+        """
         self.changed: set[int] = set()
-        """The keyspaces in which rows were replaced or dropped since the uplink last cleared this."""
+        """The keyspaces in which rows were replaced or dropped since `Uplink` last cleared this set."""
         self.erased_until: FullKey = (SYSTEM_KEYSPACE, b"")
 
     def on_commit_failed(self) -> None:
-        """Repeat the erasure, and the review of refused writes, if the failed commit may have ended one."""
+        """Repeat the erasing of ungranted keys and the retry of refused writes, which the commit may have ended."""
         self.erased_until = (SYSTEM_KEYSPACE, b"")
         for durable in StoredState.decode(self._store.get_meta(MIRROR_META_KEY), list[MirrorState]):
             self.state.is_erasing |= durable.is_erasing
@@ -112,17 +120,17 @@ class Mirror:
             self.state.rolled_back = self.state.rolled_back or durable.rolled_back
 
     def is_mirrored(self, full_key: FullKey) -> bool:
-        """Return whether the members, and not this leaf, repair a user key."""
+        """Return whether a user key is replicated from the members, so that only they may repair it."""
         return full_key[0] in self.state.names and not is_local_key(full_key)
 
     def holds(self, entry: Entry) -> bool:
-        """Return whether an entry, which may be a hidden row, belongs to a key that the members repair."""
+        """Return whether an entry or internal row belongs to a key that is replicated from the members."""
         if (owner := owner_of(entry)) is not None:
             return self.is_mirrored(owner)
         return entry.keyspace != COUNTERS_KEYSPACE and int.from_bytes(entry.key[:8]) in self.state.names
 
     def must_keep(self, entry: Entry) -> bool:
-        """Return whether a dead entry waits for upload, or has hidden rows that only the members may delete."""
+        """Return whether a dead entry waits for upload, or has internal rows that only members may delete."""
         if self.outbox.is_waiting(entry):
             return True
         is_user_entry = self.is_mirrored((entry.keyspace, entry.key))
@@ -165,7 +173,7 @@ class Mirror:
             self.changed.add(row.keyspace)
 
     def _is_old_total(self, owner: FullKey, entry: Entry, local: Entry) -> bool:
-        """Return whether `entry` would replace an increment row of this start with one of its earlier totals.
+        """Return whether `entry` would overwrite this leaf's running total for a counter with an earlier total.
 
         A member that repairs its timestamps gives such a total a new one, which may be later than the leaf's.
         """
@@ -269,7 +277,10 @@ class Mirror:
                 replica.put(turn, (SYSTEM_KEYSPACE, keyspace.key), definitions.encode(keyspace), 0)
 
     def erase_step(self, turn: Turn) -> None:
-        """Drop the next rows that lie outside the ranges, or after a move all rows. User keys come first."""
+        """Drop the next batch of rows that are no longer granted. User keys come before internal rows.
+
+        After the leaf has moved to another cluster or user, that applies to all rows.
+        """
         entries = list(islice(self._store.entries_after(self.erased_until), ERASE_STEP_ROWS))
         for entry in entries:
             owner = owner_of(entry)
@@ -310,14 +321,14 @@ class Mirror:
         return not is_rest_valid
 
     def doubt(self, turn: Turn, owner: FullKey, doubtful: list[Entry]) -> None:
-        """Drop a key, and keep its `doubtful` rows until it is known whether the members have had them."""
+        """Drop a key, and set its `doubtful` rows aside until it is known whether the members have had them."""
         if rows := self.outbox.rows_of(owner):
             self.state.refusal = "this leaf runs on an older copy of its disk"
             self.refused.keep(turn, owner, rows, doubtful, self.state.enrollment, is_doubtful=True)
             self._drop(turn, owner[0], rows)
 
     def _set_aside(self, turn: Turn, owner: FullKey, rows: list[Entry], why: str) -> None:
-        """Keep the rows of a key that the member has not had, because this leaf may have their only copy."""
+        """Save a key's rows that the member has not had as a refused write, because they may be the only copy."""
         outbox = self.outbox
         unsent = [
             it

@@ -1,8 +1,8 @@
-"""A leaf's outbox: the rows that the leaf has written, and that no member's receipt covers yet.
+"""A leaf's outbox: the rows that the leaf has written, and that no member has confirmed yet.
 
-The outbox is not stored separately, but is read from the store's index by origin. Downloaded rows keep the members'
-origins, so they are never uploaded. A leaf takes a new lineage at each start, and uploads in order, so a receipt for
-one lineage also stands for the earlier ones on this disk.
+The outbox is not stored separately, but is read from the store's index by writer (origin). Downloaded rows keep the
+members' origins, so they are never uploaded. A leaf takes a new writer id (lineage) at each start, and uploads in
+order, so a confirmation for one lineage also stands for the earlier ones on this disk.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ if TYPE_CHECKING:
     from random import Random
 
 SCANNED_ROWS_MAX = 2048
-"""The rows that one step reads. Most of them may be local ones, which are not uploaded."""
+"""The most rows that one search for unsent rows reads. Most of them may be local ones, which are not uploaded."""
 PREFIX_BYTES = 24
-"""The part of a collection row's or version row's key that identifies its user key."""
+"""The length of the prefix that identifies the user key in the key of a collection row or version row."""
 
 Dot = tuple[int, int]
-"""(lineage, sequence number) of a write of this leaf."""
+"""Identifies a write of this leaf: its writer id (lineage), which is new at each start, and its sequence number."""
 
 
 class Outbox:
-    """Knows which rows the member has seen, and assembles pushes from the others.
+    """Knows which of a leaf's rows the member has seen, and assembles batches of uploads from the others.
 
     `is_mirrored` returns whether an entry belongs to a keyspace that is or was granted.
     """
@@ -55,21 +55,23 @@ class Outbox:
         self._replica, self._store, self._is_mirrored = replica, store, is_mirrored
         self._me = replica.origin[0]
         self.member_heads: dict[Origin, int] = {}
-        """How far the connected member has seen each of the members' origins."""
+        """The connected member's version vector: the sequence number up to which it has seen each writer's
+        entries.
+        """
         self.ended_heads: dict[Origin, int] = {}
-        """How far the leaf holds the origins whose writes beyond `member_heads` the members have lost for good."""
+        """For each writer whose last writes the members have lost, the highest sequence number that this leaf has."""
         self.reached: Dot = (0, 0)
         self.drained: Dot = (0, 0)
         self._skipped: Dot = (0, 0)
-        """The dot up to which no row needs an upload. It is at or after `reached`."""
+        """The (writer id, sequence number) up to which no row needs an upload. It is at or after `reached`."""
 
     def resume_at(self, reached: Dot) -> None:
         self.reached = self._skipped = reached
 
     def set_progress(self, progress: Progress) -> None:
-        """Set how far the member holds this outbox, from its receipts.
+        """Set how far the member has received this leaf's writes, from its report.
 
-        They may cover less than earlier receipts did. Lineages that this disk does not know are ignored.
+        That may be less than an earlier report said. Writer ids that this disk does not know are ignored.
         """
         own = {
             it: numbers for it, numbers in progress.items() if (self._me, it) in self._replica.versions.vector
@@ -80,7 +82,7 @@ class Outbox:
         self.drained = max(((it, seq) for it, (_, seq) in own.items() if seq), default=(0, 0))
 
     def passed_by_a_copy(self, progress: Progress, after: Dot) -> list[Entry]:
-        """Return the rows beyond `after` that count as seen, if the receipts also cover writes that this disk lacks.
+        """Return the seemingly uploaded rows after `after`, if the member has confirmed writes that this disk lacks.
 
         The disk is then an older copy. The original may have set those rows aside instead of uploading them.
         """
@@ -111,11 +113,14 @@ class Outbox:
 
     @property
     def parking_origin(self) -> Origin:
-        """The origin of the waiting rows that pushes leave out (see waiting_keys.py). The next start's is higher."""
+        """The writer id of the rows that are set aside for a later upload (see waiting_keys.py).
+
+        Uploads skip it. The next start's id is higher, so the rows are then uploaded like any others.
+        """
         return self._me, self._replica.origin[1] + 1
 
     def rows_of(self, owner: FullKey) -> list[Entry]:
-        """Return the entry of a user key and its hidden rows, as they will be once all staged changes are durable."""
+        """Return the entry of a user key and its internal rows, including the changes of pending commits."""
         entry = self._replica.newest(owner)
         return [] if entry is None else [entry, *self.hidden_rows_of(entry)]
 
@@ -134,9 +139,9 @@ class Outbox:
         return [row for row in map(self._replica.newest, full_keys) if row is not None]
 
     def requeue(self, turn: Turn, entry: Entry, *, is_unseen: bool = False) -> None:
-        """Stage a row again at the end of the outbox, with its timestamp.
+        """Queue a row for upload again, by rewriting it with a new sequence number and its old timestamp.
 
-        If it `is_unseen`, the members lack the write that it refreshes or increments, whatever their receipts say.
+        If it `is_unseen`, the members lack the write that it refreshes or increments, whatever they have confirmed.
         """
         replica, full_key, source = self._replica, (entry.keyspace, entry.key), self.with_source(entry).source
         if source and is_unseen:
@@ -146,7 +151,10 @@ class Outbox:
         replica.put_at(turn, full_key, replica.newest(full_key), entry.value, entry.hlc, *lifetime)
 
     def with_source(self, entry: Entry) -> Entry:
-        """Return a row in a form that names the write that it continues even if it gets another dot."""
+        """Return an increment row with its `source` set, which names its first write even after renumbering.
+
+        Any other row is returned unchanged.
+        """
         is_increment = entry.keyspace == COUNTERS_KEYSPACE and entry.key == increment_key(entry.key)
         if entry.source or not is_increment:
             return entry
@@ -162,7 +170,7 @@ class Outbox:
         return any(self._has_had(*dot) for dot in sources)
 
     def unconfirmed(self) -> Iterator[Entry]:
-        """Yield this leaf's stored rows beyond the member's receipt, in the order of their upload."""
+        """Yield this leaf's stored rows that the member has not confirmed, in the order of their upload."""
         return self._written_after(*self._skipped)
 
     def count(self, limit: int) -> int:
@@ -171,9 +179,9 @@ class Outbox:
         return sum(1 for _ in islice(filter(self.is_waiting, chain(staged.entries(), stored)), limit))
 
     def next_push(self, ranges: Ranges) -> tuple[Push | None, dict[FullKey, Entry], bool]:
-        """Return the next push, the keys that may not be written, and whether more rows are waiting.
+        """Return the next batch of uploads, the keys that the leaf may not write, and whether more rows are waiting.
 
-        The second item has one row of each such key. If there is any, the push is None.
+        The second item has one row of each such key. If there is any, the batch is None.
         """
         entries = list(islice(self._unsent(), SCANNED_ROWS_MAX))
         uploads, included, refused = list[Upload](), set[FullKey](), dict[FullKey, Entry]()
@@ -220,7 +228,7 @@ class Outbox:
     ) -> FullKey | None:
         """Return the user key to which an entry belongs, or None if it cannot be found.
 
-        The tombstone of a hidden row has only a hash of that key. The key is taken from another row with the same
+        The tombstone of an internal row has only a hash of that key. The key is taken from another row with the same
         hash, or else found by hashing the keys of the keyspace. `owners` caches the results.
         """
         if (owner := owner_of(entry)) is not None:
@@ -284,10 +292,10 @@ class Outbox:
         return replace(Row.of(owner, entry), seq=0, node=b"", lineage=0, continues=self.continues(entry))
 
     def _has_had(self, origin: Origin, seq: int) -> bool:
-        """Return whether the member has certainly had the write with this dot.
+        """Return whether the member has certainly had the write with this writer and sequence number.
 
-        For the leaf's own writes, this needs the outbox to have been empty since. A receipt that has merely passed a
-        write proves nothing, because an upload skips the rows that were replaced.
+        For the leaf's own writes, this needs the outbox to have been empty since. The confirmation of a later write
+        proves nothing, because an upload skips the rows that were replaced.
         """
         if origin[0] == self._me:
             return (origin[1], seq) <= self.drained
@@ -300,7 +308,7 @@ def _without_last_commit(uploads: list[Upload]) -> list[Upload]:
 
 
 def with_new_lineage(identity: RunIdentity, node: NodeId, store: Store, rng: Random) -> RunIdentity:
-    """Return `identity` with a new lineage, which a leaf takes at each start.
+    """Return `identity` with a new writer id (lineage), which a leaf takes at each start.
 
     A leaf has no peer that could tell it that its disk was rolled back.
     """

@@ -1,4 +1,4 @@
-"""Divides a range into pages, and caches their digests for all leaves that hold the range.
+"""Divides the keys of a grant into pages, and caches their digests for all leaves that have the grant.
 
 Where most rows are deleted, both ends skip the tombstones that the leaf has had, except in one comparison a week.
 """
@@ -19,21 +19,31 @@ from .messages import BATCH_BYTES, START, DamagedRow, Page, Position, Pull, Row
 from .rows import compared_rows, digest_of, for_leaf, read_range
 
 PAGE_ROWS = 512
-"""The rows at which a page ends. A member reads them in one step, and a leaf fetches them all if it differs."""
+"""The number of rows at which a page ends.
+
+A member reads them in one step, and a leaf fetches them all if its digest differs.
+"""
 OVERSIZE = 4
 """How many times the usual size a page may have, so that it need not end among the rows of one key."""
 SPARSE_ORIGINS_MAX = 64
-"""The most origins whose new tombstones a sparse read looks for. Each adds a comparison for every tombstone."""
+"""The most writers whose new tombstones a read that skips old tombstones looks for.
+
+Each adds a comparison for every tombstone.
+"""
 SPARSE_TOMBSTONE_COST = 10
-"""The cost of a tombstone in a sparse read, in rows read. It may stand for many that were passed over."""
+"""The cost, in rows read, of each tombstone that a read returns while it skips old ones.
+
+It may stand for many that were skipped.
+"""
 
 StoredRows = list[tuple[Position, Entry | None]]
 
 
 class PageSummary(NamedTuple):
-    """A cached page, without its rows.
+    """The cached digest and bounds of a page of rows.
 
-    It answers a `Pull` without reading rows if the leaf's heads cover `max_seqs`, and is valid until a row expires.
+    It answers a `Pull` without reading rows if the leaf's version vector covers `max_seqs`, and is valid until a row
+    expires.
     """
 
     page: Page
@@ -45,10 +55,10 @@ class PageSummary(NamedTuple):
 
 
 class Pages:
-    """Reads the pages of one range, and caches their summaries.
+    """Reads the rows under one granted prefix in pages, and caches the pages' digests.
 
-    Only the consecutive pages from the start of the range are cached, so a request for an arbitrary position cannot
-    enlarge the cache.
+    Only the consecutive pages from the first key are cached, so a request for an arbitrary position cannot enlarge
+    the cache.
     """
 
     def __init__(self, store: Store, span: FullKey) -> None:
@@ -59,10 +69,10 @@ class Pages:
     def page(
         self, pull: Pull, heads: Mapping[Origin, int], ahead: Mapping[Origin, int], time_ms: int
     ) -> tuple[Page, int]:
-        """Return the page for a leaf with these `heads`, and the number of rows read.
+        """Return the requested page for a leaf whose version vector is `heads`, and the cost in rows read.
 
-        `ahead` has the leaf's heads of the origins of which the store has later writes. Where most rows are deleted,
-        the page is sparse, and so extends over many tombstones.
+        `ahead` is the part of `heads` in which this store has later writes. Where most rows are deleted, the page is
+        *sparse*: it skips the tombstones that the leaf has had, and so covers many more keys.
         """
         cached = self._summaries.get(pull.after)
         is_usable = cached is not None and not pull.is_whole and cached.page.is_sparse <= pull.may_be_sparse
@@ -133,7 +143,10 @@ def _count_deleted(rows: StoredRows) -> int:
 
 
 def _summarize(page: Page, entries: list[Entry], unread: Mapping[Origin, int], time_ms: int) -> PageSummary:
-    """`unread` are the heads up to which the page has rows that are not among `entries`."""
+    """Build the cache entry for a page.
+
+    `unread` is the version vector up to which it has rows that are not in `entries`.
+    """
     max_seqs = dict(unread)
     for entry in entries:
         if entry.seq > max_seqs.get(origin := entry.origin, 0):

@@ -31,11 +31,14 @@ PRESENCE_PREFIX = b"\0leaf-presence"
 RUNS_KEPT = 4
 RUNNING_META_KEY, RUNNING_NOTE_S = "leaves_served_ms", 60.0
 PLACES_CACHED_S = 10.0
-"""How long the location of a leaf is cached. A request looks up each leaf that it awaits twice a second."""
+"""How long the member to which a leaf is connected is cached.
+
+A request looks up each leaf that it awaits twice a second.
+"""
 CLONE_MEMORY_MS = 24 * 3600 * 1000
 """How long a leaf's identity counts as used by two machines after the last evidence of that.
 
-Each of those machines compares its ranges once in this time.
+Each of those machines compares all its keys with a member once in this time.
 """
 
 
@@ -63,7 +66,7 @@ class Presence(Message, frozen=True):
 
 
 class Presences(Component):
-    """Reads and writes the presence rows of the root store."""
+    """Reads and writes the replicated records of each leaf's last connection to each member."""
 
     def __init__(self, root: StoreComponents) -> None:
         self._root, self._receipts, self._me = root, Receipts(root), root.replica.origin[0]
@@ -155,10 +158,13 @@ class Presences(Component):
 
 
 class LeafRecordsTask:
-    """A `GcTask` for the presence rows and receipts of this member and of former ones, and for users' accounts.
+    """A `GcTask` that deletes obsolete replicated records about leaves.
 
-    It deletes those of leaves that have lost their access, which is final on a member that has once admitted them.
-    It also records the end of the links of earlier runs, if their leaves have not returned by then. A former
+    Those are the records of their connections (presence rows), of how far their uploads have arrived (receipts), and
+    of their users' disk quotas. It handles the records of this member, and of members that have left the cluster.
+
+    It deletes those of leaves that have lost their access, which is final on a member that has once admitted them. It
+    also records the end of the links from before a restart, if their leaves have not returned by then. A departed
     member's presence row stays only while it is the latest of its leaf, which would otherwise be unknown.
     """
 
@@ -219,18 +225,21 @@ class LeafRecordsTask:
 
 
 def _latest(rows: Iterable[Entry]) -> tuple[Presence, NodeId] | None:
-    """Return the latest link in the presence rows of one leaf, and its member."""
+    """Return the latest of the connections that these records of one leaf describe, and its member."""
     links = [(it, NodeId(row.key[-32:])) for row in rows if (it := decode_presence(row))]
     return max(links, key=lambda link: link[0].opened, default=None)
 
 
 def client_of(entry: Entry) -> NodeId:
-    """Return the leaf of a presence row or a receipt. Their keys end with its id and the member's."""
+    """Return the id of the leaf that a connection or upload record is about.
+
+    Its key ends with that id and the member's.
+    """
     return NodeId(entry.key[-64:-32])
 
 
 def decode_presence(entry: Entry) -> Presence | None:
-    """Decode an entry of the system keyspace, if it is a presence row."""
+    """Decode an entry of the system keyspace as the record of a leaf's connection, or else return None."""
     if entry.value and entry.key.startswith(PRESENCE_PREFIX):
         with suppress(*DECODE_ERRORS):
             return msgspec.msgpack.decode(entry.value, type=Presence)

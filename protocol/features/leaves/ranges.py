@@ -27,7 +27,10 @@ def is_local_key(full_key: FullKey) -> bool:
 
 
 class Ranges:
-    """The ranges of one leaf. `spans` has the (keyspace, prefix) of those that lie within no other."""
+    """The keys that one leaf is granted.
+
+    `spans` has the (keyspace, prefix) of each grant that lies within no other.
+    """
 
     def __init__(self, ranges: Iterable[Range] = ()) -> None:
         self.all = list(ranges)
@@ -58,7 +61,7 @@ def was_dropped(name: str, keyspaces: Keyspaces) -> bool:
 
 
 def resolve_grants(rights: Rights, keyspaces: Keyspaces) -> tuple[list[Range], list[str]]:
-    """Return a user's ranges, and the grants on keys that a leaf cannot hold."""
+    """Return the grants on keys that a user's leaf replicates, and descriptions of those that a leaf cannot hold."""
     ranges, unreplicated = [], []
     for grant in sorted(rights.grants):
         if grant.scope is Scope.ALL_KEYS:

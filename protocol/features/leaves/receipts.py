@@ -1,4 +1,4 @@
-"""Receipts: replicated rows that say how far the members hold the outbox of each leaf.
+"""Receipts: replicated rows that say how far the members have received each leaf's writes.
 
 A leaf sends whatever lies beyond them, so it repeats no write that may have been deleted since, and it repeats every
 write that a member has lost. Each member writes its own receipt, in the commit of the rows that it stands for.
@@ -31,15 +31,18 @@ from .messages import Message, Progress, encode
 
 RECEIPT_PREFIX = b"\0leaf-receipt"
 LINEAGES_KEPT = 16
-"""The lineages of a leaf in one receipt. Only a restored or cloned leaf needs any but the last."""
+"""The most writer ids of a leaf in one record of its uploads.
+
+Only a restored or cloned leaf needs any but the last.
+"""
 
 
 class Receipt(Message, frozen=True):
-    """How far one member holds a leaf's outbox.
+    """The replicated record of how far one member has received a leaf's writes.
 
-    `progress` is valid only on a member whose version vector covers `vector`. Its most recent lineage comes last.
-    `adopted` has the timestamps of former members' receipts that this one includes. `uploaded_ms` is the time of the
-    last upload, if that was not when this receipt was written.
+    `progress` is valid only on a member whose version vector covers `vector`. The leaf's most recent writer id comes
+    last in it. `adopted` has the timestamps of departed members' receipts that this one includes. `uploaded_ms` is
+    the time of the last upload, if that was not when this receipt was written.
     """
 
     progress: Progress
@@ -49,23 +52,24 @@ class Receipt(Message, frozen=True):
 
 
 class Receipts:
-    """Reads and writes the receipts of the root store."""
+    """Reads and writes the receipts: replicated records of how far each member has received each leaf's writes."""
 
     def __init__(self, root: StoreComponents) -> None:
         self._root, self._replica = root, root.replica
 
     def progress_of(self, client: NodeId) -> Progress | None:
-        """Return how far this member holds a leaf's outbox.
+        """Return how far this member has received a leaf's writes.
 
-        Returns None while a receipt stands for rows that have not arrived here yet, but still may.
+        Returns None while another member has recorded uploads that have not been replicated here yet, but still may
+        be.
         """
         receipt = self._combined(client)
         return None if receipt is None else receipt.progress
 
     def retire(self, turn: Turn, client: NodeId, members: set[NodeId]) -> None:
-        """Take one step towards deleting a leaf's receipts that none of the present `members` has written.
+        """Take one step towards deleting the records of a leaf's uploads that nodes outside `members` have written.
 
-        Each member first adopts them into its own receipt. They are deleted once all have, so that no member depends
+        Each member first merges them into its own record. They are deleted once all have, so that no member depends
         on the order in which it receives another's writes.
         """
         stored = {NodeId(it.key[-32:]): it for it in self._stored(client) if it.value}
@@ -81,7 +85,10 @@ class Receipts:
             self._replica.put(turn, self._own_key(client), encode(receipt), 0)
 
     def write(self, turn: Turn, client: NodeId, progress: Progress) -> None:
-        """Stage this member's receipt. It keeps what another link of the same identity has uploaded."""
+        """Record how far this member has received a leaf's writes.
+
+        It keeps what another link of the same identity has uploaded.
+        """
         versions, full_key = self._replica.versions, self._own_key(client)
         old = _decode(self._replica.newest(full_key))
         if _missing(old, lambda it: max(versions.staged_head(it), versions.checkpoints.head_of(it))):
@@ -95,7 +102,7 @@ class Receipts:
         return {key[len(RECEIPT_PREFIX) : -32]: time_ms for time_ms, key in uploads}
 
     def has_ended(self, origin: Origin) -> bool:
-        """Return whether the writes of an origin that this member lacks are lost for good."""
+        """Return whether the writes that this member lacks from one writer (origin) are lost for good."""
         (node, lineage), cluster, sync = origin, self._root.cluster, self._root.sync_receiver
         if sync.is_catching_up:
             return False
@@ -107,7 +114,10 @@ class Receipts:
         return has_restarted and node in sync.compared and not sync.lag(node).behind
 
     def _combined(self, client: NodeId) -> Receipt | None:
-        """Return one receipt for all that are valid here, or None if another one may yet become valid."""
+        """Merge all members' records of a leaf's uploads whose rows this member has.
+
+        Returns None if the rows of another record may still arrive.
+        """
         if self._replica.is_staged(self._own_key(client)):
             return None
         progress: Progress = {}
@@ -130,7 +140,7 @@ class Receipts:
 
 
 def merged(earlier: Progress, later: Progress) -> Progress:
-    """Combine two `Progress` values by taking the higher numbers of each lineage.
+    """Combine two records of a leaf's uploads by taking the higher sequence numbers of each writer id (lineage).
 
     Beyond `LINEAGES_KEPT`, the least recently used lineages are dropped, because a higher one need not be newer.
     """

@@ -38,7 +38,7 @@ REVIEW_STEP_RECORDS = 64
 
 
 class Refusal(Message, frozen=True):
-    """The record of one refused key.
+    """A leaf's stored record of a write that the members have refused, from which it can be uploaded later.
 
     `rows` may be uploaded under `enrollment`, which names a cluster and a user. `state` is the `fingerprint` of a key
     that has no `rows` because it stems from an earlier enrollment. `shown` has a digest of each key that shows the
@@ -57,7 +57,10 @@ class Refusal(Message, frozen=True):
 
 
 class RefusedWrites:
-    """The refused writes of a leaf. `names` has the name of each keyspace that was ever granted."""
+    """Stores a leaf's refused writes, and shows them in `REFUSED_KEYSPACE`.
+
+    `names` has the name of each keyspace that was ever granted.
+    """
 
     def __init__(self, root: StoreComponents, outbox: Outbox, names: Mapping[int, str]) -> None:
         self._root, self._replica, self._store = root, root.replica, root.store
@@ -91,7 +94,10 @@ class RefusedWrites:
         *,
         is_doubtful: bool = False,
     ) -> None:
-        """Keep the `unsent` rows of a key for a later upload. `rows` are all its rows, the user's entry first."""
+        """Save the `unsent` rows of a key as a refused write, for a later upload.
+
+        `rows` are all its rows, the user's entry first.
+        """
         earlier = self._load(self._shown_key(owner), self._root.time.time_ms(turn.now))
         if earlier is not None and earlier.enrollment != enrollment:
             earlier = None
@@ -111,14 +117,16 @@ class RefusedWrites:
         self._save(turn, refusal, views, earlier)
 
     def keep_state(self, turn: Turn, owner: FullKey, rows: list[Entry]) -> None:
-        """Show a key of an earlier enrollment, until it is known to be the same under the present one."""
+        """Show a key from the leaf's previous cluster or user as refused, until the current one has the same
+        value.
+        """
         state = fingerprint(self._root, rows, self._root.time.time_ms(turn.now))
         self._save(
             turn, Refusal(owner, b"", [], state, {}, 0, 0), views_of(self._root, turn, rows, rows), None
         )
 
     def on_written(self, turn: Turn, entries: Iterable[Entry]) -> None:
-        """Forget the refused writes that these durable local writes give up or replace."""
+        """Forget the refused writes that these local writes delete from `REFUSED_KEYSPACE`, or replace."""
         for entry in entries:
             if entry.keyspace == REFUSED_ID:
                 is_given_up = entry.value is None and not self._replica.exists((REFUSED_ID, entry.key), 0)
@@ -131,7 +139,7 @@ class RefusedWrites:
                     self.remove(turn, refusal)
 
     def after(self, turn: Turn, key: bytes) -> tuple[list[Refusal], bytes | None]:
-        """Return the refusals that follow a key in `REFUSED_KEYSPACE`, and the key to go on from, if any."""
+        """Return the next batch of refused writes after a key, and the key to continue from, if any."""
         keys = list(self._store.records_after(REFUSED_RECORD, key, REVIEW_STEP_RECORDS))
         loaded = {key: self._load(key, self._root.time.time_ms(turn.now)) for key in keys}
         for stale in (key for key, refusal in loaded.items() if refusal is None):
@@ -139,7 +147,10 @@ class RefusedWrites:
         return list(filter(None, loaded.values())), keys[-1] if len(keys) == REVIEW_STEP_RECORDS else None
 
     def retry(self, turn: Turn, refusal: Refusal) -> None:
-        """Return a refused write to the outbox. Its rows keep their timestamps, and so yield to later writes."""
+        """Queue a refused write for upload again.
+
+        Its rows keep their timestamps, and so lose against later writes.
+        """
         given_up = {
             row for key, (_, row) in refusal.shown.items() if row and not self._is_shown(refusal, key)
         }
@@ -179,7 +190,10 @@ class RefusedWrites:
         return row
 
     def _save(self, turn: Turn, refusal: Refusal, views: list[View], earlier: Refusal | None) -> None:
-        """Store and show a refusal. `earlier` is the one that it continues, whose views it may replace."""
+        """Store a refused write, and show it in `REFUSED_KEYSPACE`.
+
+        `earlier` is the previous refusal of its key, which it extends.
+        """
         record_keyspace_name(turn, self._replica, self._root.keyspaces, define(REFUSED_KEYSPACE))
         (keyspace, key), main_key = refusal.owner, self._shown_key(refusal.owner)
         shown = dict(earlier.shown) if earlier else {}
@@ -194,14 +208,17 @@ class RefusedWrites:
         self.may_have_records = True
 
     def _move_away(self, turn: Turn, key: bytes) -> None:
-        """Copy what a key shows to `KEY/TIMESTAMP`, before another write takes its place. It is never retried."""
+        """Copy a value in `REFUSED_KEYSPACE` to `KEY/TIMESTAMP`, before another write replaces it.
+
+        The copy is never retried.
+        """
         entry = self._replica.newest((REFUSED_ID, key))
         if entry is not None and entry.is_live_at(self._root.time.time_ms(turn.now)):
             copy = REFUSED_ID, _shortened(b"%b/%d" % (key, entry.hlc))
             self._root.lww_writer.put(turn, copy, entry.value, entry.expires_ms if entry.has_expiry else 0)
 
     def _load(self, key: bytes, time_ms: int) -> Refusal | None:
-        """Return the refusal that a key shows, unless it is damaged, or the key was deleted or changed since.
+        """Return the refused write behind a key in `REFUSED_KEYSPACE`, or None if it is corrupt, deleted or changed.
 
         An expired write is no longer shown, but still replaces the value that preceded it.
         """

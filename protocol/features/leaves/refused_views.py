@@ -23,7 +23,10 @@ IN_PARTS = b"(a large collection; each unsent element has a key of its own)"
 
 
 class View(NamedTuple):
-    """A key that shows a refused write, or with a `suffix` a part of it, which is the hidden row `row`."""
+    """The value that shows a refused write in `REFUSED_KEYSPACE`.
+
+    With a `suffix` for its key, it shows only a part of the write: the internal row `row`.
+    """
 
     value: bytes
     expires_ms: int = 0
@@ -32,7 +35,10 @@ class View(NamedTuple):
 
 
 def views_of(root: StoreComponents, turn: Turn, rows: list[Entry], unsent: list[Entry]) -> list[View]:
-    """Return the views of a key with these rows. The first, like the first row, is that of the key itself."""
+    """Return the values that show a refused key with these rows in `REFUSED_KEYSPACE`.
+
+    The first value, like the first row, is that of the key itself.
+    """
     entry, time_ms = rows[0], root.time.time_ms(turn.now)
     if entry.is_versioned:
         return _views_of_siblings(rows, unsent) or [View(DELETED)]
@@ -87,7 +93,10 @@ def _value_of(rows: list[Entry], time_ms: int) -> bytes | None:
 
 
 def _views_of_siblings(rows: list[Entry], unsent: list[Entry]) -> list[View]:
-    """Return a view of each unsent sibling, the latest first. Each must be shown, so that its blob is kept."""
+    """Return the values that show a refused key's unsent concurrent versions, the latest first.
+
+    Each must be shown, so that its blob is kept.
+    """
     keys = {row.key[-len(version.name) :]: row.key for row in unsent for version in KeyVersions([row]).all}
     live = [it for it in reversed(KeyVersions(_rows_in(SIBLINGS_KEYSPACE, rows)).live) if it.name in keys]
     return [

@@ -38,7 +38,7 @@ from ..events.permits import PermitIssuer
 
 
 class ToLeaf(msgspec.Struct, frozen=True, array_like=True):
-    """What a member sends to a leaf on behalf of `requester`: an offer or a permit."""
+    """What a member forwards to a leaf from the node `requester`: a request, or the permit to start one."""
 
     requester: Id32
     offer: RequestOffer | None
@@ -53,13 +53,13 @@ class ForwardFromLeaf(Input, frozen=True):
 
 
 class ReceiveFromRequester(Input, frozen=True):
-    """On a leaf: its member has sent a message."""
+    """On a leaf: its member has forwarded a request, or the permit to start one."""
 
     message: ToLeaf
 
 
 class ResendClaims(Input, frozen=True):
-    """On a leaf: a link is up, so repeat the permit requests and answers that no requester has confirmed."""
+    """On a leaf: a link is up, so resend the unconfirmed answers, and ask again for permits to start requests."""
 
 
 class ForwardToLeaves(Notification, frozen=True):
@@ -70,13 +70,13 @@ class ForwardToLeaves(Notification, frozen=True):
 
 
 class SendToRequester(Notification, frozen=True):
-    """On a leaf: send a message to its member, or drop it if there is no link."""
+    """On a leaf: send a message for a requester to this leaf's member, or drop it if there is no link."""
 
     message: FromLeaf
 
 
 class UplinkCourier(Courier):
-    """The courier of a leaf, which reaches every other node through its member."""
+    """Sends a leaf's messages about requests. It reaches every other node through the leaf's member."""
 
     def send(self, turn: Turn, node: NodeId, message: Payload) -> bool:
         if self.is_linked(node):
@@ -86,7 +86,7 @@ class UplinkCourier(Courier):
 
 
 class LeafRequests(Component):
-    """Passes the messages about requests between the leaf links, the courier and the issuer of permits."""
+    """Routes the messages of request/reply between requesters and leaves, on the leaf and on the members."""
 
     def __init__(
         self, cluster: ClusterView, courier: Courier, issuer: PermitIssuer, deliveries: Deliveries
@@ -117,7 +117,10 @@ class LeafRequests(Component):
         self._deliveries.on_uplink_up(turn)
 
     def _announce_tags(self, turn: Turn) -> None:
-        """Send the leaf's tags ahead of its next summary, which can be minutes away, because they select it."""
+        """Send the leaf's tags at once.
+
+        Requests select it by them, and its next status report can be minutes away.
+        """
         self._announced = OwnTags(self._cluster.node_tags())
         turn.emit(SendToRequester(FromLeaf(bytes(32), None, None, None, self._announced)))
 
@@ -133,8 +136,8 @@ class LeafRequests(Component):
     def _on_response(self, turn: Turn, member: NodeId, response: LeafResponse) -> None:
         """On the requester's node, handle a leaf's message, and send any permit back through the leaf's member.
 
-        A claim to a request without a selection gets no permit. Such a request admits any node, but is not for
-        leaves.
+        A leaf gets no permit to start a request that selects no nodes. Any member may answer such a request, but no
+        leaf.
         """
         leaf, message = NodeId(response.leaf), response.message.content
         if isinstance(message, OfferStatus):

@@ -1,7 +1,8 @@
-"""Returns rows to a leaf's outbox: those that the members have lost, and refused writes that they may now take.
+"""Queues rows for upload again: those that the members have lost, and refused writes that they may now accept.
 
-The leaf uploads lost rows as its own, in the ranges that it may write. It learns of a loss from an origin that has
-ended below the leaf's own head, or from a member whose record of the leaf's uploads (receipts.py) has gone back.
+The leaf uploads lost rows as its own, in the ranges that it may write. It learns of a loss from a writer that is
+gone, and of which the leaf has more writes than the members, or from a member whose record of the leaf's uploads
+(receipts.py) has gone back.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ RESTORED_TTL_ERROR_MS = 60_000
 
 
 class Resupply:
-    """Works through both kinds of rows in steps, while the leaf is connected."""
+    """Queues a leaf's rows for upload again, in small steps: those that the members have lost, and refused writes."""
 
     def __init__(self, root: StoreComponents, mirror: Mirror) -> None:
         self._root, self._mirror, self._outbox, self._state = root, mirror, mirror.outbox, mirror.state
@@ -42,7 +43,10 @@ class Resupply:
         self._retries_all, self._retry_all_at_s = False, 0.0
 
     def begin(self, turn: Turn, horizons: Mapping[int, int] | None) -> None:
-        """Start over for a new link, whose member has these GC horizons. A member of version 0.5 names none."""
+        """Start over for a new link.
+
+        `horizons` has the member's newest purged delete by keyspace, or is None for version 0.5.
+        """
         self._horizons, self._retries_all = horizons, turn.now.mono_s >= self._retry_all_at_s
         self.restart()
 
@@ -52,17 +56,17 @@ class Resupply:
 
     @property
     def lost_origin(self) -> Origin | None:
-        """An origin of which this leaf may have lost rows that it has not examined yet."""
+        """A writer whose last writes the members may have lost, and whose rows this leaf has yet to examine."""
         return next((it for it, last in self._lost_until().items() if self._examined(it) < last), None)
 
     @property
     def is_review_due(self) -> bool:
-        """Whether refused writes wait to be compared with the member's rows, which the leaf now has."""
+        """Whether refused writes wait to be retried or discarded, now that the leaf has all of the member's rows."""
         is_filled = all(is_within(span, self._state.filled) for span in self._mirror.ranges.spans)
         return self._reviewed_until is not None and is_filled and not self._state.is_erasing
 
     def supply_step(self, turn: Turn, origin: Origin) -> None:
-        """Make the next lost rows of an origin this leaf's own writes, if it may write them."""
+        """Queue the next batch of a writer's lost rows for upload, as far as this leaf may write them."""
         rows = list(islice(self._root.store.by_origin(origin, self._examined(origin), corrupt=[]), STEP_ROWS))
         owners: dict[FullKey, FullKey | None] = {}
         for entry in filter(self._root.replica.is_newest, rows):
@@ -77,9 +81,9 @@ class Resupply:
     def repeat(self, turn: Turn, rows: list[Entry], time_ms: int) -> list[FullKey]:
         """Upload rows again that the members may have had, unless that could undo a later change.
 
-        A write from before the GC horizon could undo a purged delete. A future timestamp would be repaired, and could
-        then undo later writes. Such rows are set aside until the member's rows show whether it has had them, unless a
-        bridge has their data in its files. Returns their keys, which must be fetched again.
+        A write that is older than the newest purged tombstone could undo a delete. A future timestamp would be
+        repaired, and could then undo later writes. Such rows are set aside until the member's rows show whether it
+        has had them, unless a bridge has their data in its files. Returns their keys, which must be fetched again.
         """
         doubtful, of_bridges = defaultdict[FullKey, list[Entry]](list), set[FullKey]()
         for row in rows:
@@ -97,7 +101,10 @@ class Resupply:
         return owners
 
     def review_step(self, turn: Turn) -> None:
-        """Retry the next refused writes, and forget those of an earlier enrollment that the cluster has."""
+        """Retry the next batch of refused writes.
+
+        Those from a previous cluster or user are forgotten if this cluster has them.
+        """
         refused, time_ms = self._mirror.refused, self._root.time.time_ms(turn.now)
         refusals, self._reviewed_until = refused.after(turn, self._reviewed_until or b"")
         for refusal in refusals:
@@ -115,7 +122,7 @@ class Resupply:
             self._state.is_regranted = False
 
     def _is_in_cluster(self, turn: Turn, refusal: Refusal, time_ms: int) -> bool:
-        """Return whether a key of an earlier enrollment has the same value and expiry time under the present one."""
+        """Return whether a key from the leaf's previous cluster or user has the same value and expiry time now."""
         rows = self._outbox.rows_of(refusal.owner)
         expires_ms = views_of(self._root, turn, rows, [])[0].expires_ms if rows else 0
         is_same_ttl = abs(expires_ms - refusal.expires_ms) <= RESTORED_TTL_ERROR_MS
@@ -137,7 +144,10 @@ class Resupply:
         return max(self._supplied.get(origin, 0), seen)
 
     def _may_retry(self, refusal: Refusal, time_ms: int) -> bool:
-        """A write from before the GC horizon is not retried, because it could undo a delete that was purged."""
+        """Return whether a refused write should be uploaded again now.
+
+        One that is older than the member's newest purged tombstone is not, because it could undo that delete.
+        """
         is_due = self._state.is_regranted or self._retries_all
         is_granted = refusal.enrollment == self._state.enrollment and self._mirror.ranges.may_write(
             refusal.owner

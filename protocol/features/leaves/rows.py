@@ -1,4 +1,4 @@
-"""Relates user keys to their hidden rows, and compares rows across a leaf link, where their dots differ.
+"""Relates user keys to their internal rows, and compares rows between a leaf and a member, which number them apart.
 
 *Hidden rows* are the internal entries behind a key: its collection rows, version rows and counter rows.
 """
@@ -24,11 +24,11 @@ from .messages import Position, Row, encode
 from .ranges import is_local_key
 
 HIDDEN_KEYSPACES = (MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE, COUNTERS_KEYSPACE)
-"""The keyspaces of hidden rows, in the order of their ids."""
+"""The keyspaces of the internal rows of collections, concurrent versions and counters, in the order of their ids."""
 
 
 def owner_of(entry: Entry) -> FullKey | None:
-    """Return the user key that an entry belongs to, or None for the tombstone of a hidden row, which names none."""
+    """Return the user key that an entry belongs to, or None for the tombstone of an internal row."""
     if entry.keyspace == MEMBERS_KEYSPACE:
         return collections.owner_of(entry)
     user_entry = user_entry_of(entry)
@@ -36,12 +36,15 @@ def owner_of(entry: Entry) -> FullKey | None:
 
 
 def values_of(entry: Entry) -> list[bytes]:
-    """Return the values of the versions in a version row. Any other entry yields one empty value."""
+    """Return the values in an internal row that holds a concurrent version of a key.
+
+    Any other entry yields one empty value.
+    """
     return [it.entry.value or b"" for it in KeyVersions([entry]).all] or [b""]
 
 
 def hidden_prefix(hidden_keyspace: int, entry: Entry) -> bytes:
-    """Return the prefix of the hidden rows that belong to a user's entry."""
+    """Return the key prefix of the internal rows that belong to a user's entry, in the keyspace `hidden_keyspace`."""
     if hidden_keyspace == COUNTERS_KEYSPACE:
         return counter_prefix(entry)
     prefix_of = collections.prefix_of if hidden_keyspace == MEMBERS_KEYSPACE else version_prefix
@@ -54,7 +57,10 @@ def hidden_rows(
     keyspaces: Iterable[int] = HIDDEN_KEYSPACES,
     corrupt: list[bytes] | None = None,
 ) -> Iterator[Entry]:
-    """Yield the stored hidden rows of a user's entry, whatever its present type. `corrupt` is as for `scan`."""
+    """Yield the stored internal rows of a user's entry, whatever its present type.
+
+    `corrupt` is as for `Store.scan`.
+    """
     for keyspace in keyspaces:
         yield from store.scan(keyspace, hidden_prefix(keyspace, entry), None, corrupt)
 
@@ -64,7 +70,7 @@ def has_hidden_rows(entry: Entry) -> bool:
 
 
 def full_key_at(keyspace: int, position: Position) -> FullKey:
-    """Return the key under which the row at a position of a range in `keyspace` is stored."""
+    """Return the (keyspace, key) under which the row at `position` among the user keys of `keyspace` is stored."""
     key, hidden_keyspace, hidden_key = position
     return (hidden_keyspace, hidden_key) if hidden_keyspace else (keyspace, key)
 
@@ -72,9 +78,10 @@ def full_key_at(keyspace: int, position: Position) -> FullKey:
 def read_range(
     store: Store, span: FullKey, after: Position, heads: Mapping[Origin, int] | None = None
 ) -> Iterator[tuple[Position, Entry | None]]:
-    """Yield the stored rows of a range that follow a position, with None for a corrupt one.
+    """Yield the stored rows under the (keyspace, prefix) `span` that follow a position, with None for a corrupt one.
 
-    Each user's entry precedes its hidden rows. `heads` makes it a sparse read, as for `Store.scan_sparse`.
+    Each user's entry precedes its internal rows. With a version vector in `heads`, the tombstones that it covers are
+    skipped, as in `Store.scan_sparse`.
     """
     keyspace, prefix = span
     used = [it for it in HIDDEN_KEYSPACES if _has_any(store, it, keyspace)]
@@ -158,7 +165,10 @@ def stored_rows(store: Store, owner: FullKey) -> Iterator[Row]:
 
 
 def content(entry: Entry) -> tuple[int, bytes, int, bytes | None, int, bool]:
-    """Return the fields by which entries are compared across a leaf link. Uploads, lifts and rewrites keep them."""
+    """Return the fields by which a leaf and a member compare an entry.
+
+    They stay the same when it is uploaded or rewritten.
+    """
     return entry.keyspace, entry.key, entry.write_hlc, entry.value, entry.expires_ms, entry.is_counter
 
 
@@ -169,7 +179,7 @@ def digest_of(entries: Iterable[Entry], time_ms: int) -> bytes:
 
 
 def is_later(entry: Entry, other: Entry) -> bool:
-    """Return whether `entry` is a strictly later write of its key than `other`, regardless of dots and lifts."""
+    """Return whether a client wrote `entry` strictly later than `other`, however either has been rewritten since."""
     if entry.is_lifted or other.is_lifted:
         if client_order(entry) != client_order(other):
             return client_order(entry) > client_order(other)

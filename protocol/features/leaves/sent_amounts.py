@@ -1,7 +1,7 @@
-"""Remembers how much of each of a leaf's increment rows the members have.
+"""Remembers how much of a leaf's increments to each counter the members have received.
 
-Such a row has the total of one start of the leaf. If it is refused, only the part that was not uploaded may be shown
-as refused, because a user who repeats the whole would count the rest twice.
+An increment row has the total of one start of the leaf. If it is refused, only the part that was not uploaded may be
+shown as refused, because a user who repeats the whole would count the rest twice.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from .outbox import Dot, Outbox
 
 SENT_RECORD = "sent-amount"
 FORGOTTEN_PER_PUSH = 8
-"""How many records each pushed row checks for removal, so that those of earlier starts do not accumulate."""
+"""How many old records of uploaded increments each new one checks for removal, so that they do not accumulate."""
 
 
 class SentAmounts:
-    """Keeps a record for each pushed increment row, with its last two totals and the dots of their uploads."""
+    """Records the last two totals that a leaf has uploaded for each counter, with their sequence numbers."""
 
     def __init__(self, store: Store, outbox: Outbox) -> None:
         self._store, self._outbox = store, outbox
         self._checked_until = b""
 
     def on_push(self, turn: Turn, uploads: Iterable[Upload], lineage: int) -> None:
-        """Record the increments of a push. `lineage` is the one under which this leaf writes."""
+        """Record the counter totals in a batch of uploads. `lineage` is this leaf's current writer id."""
         for upload in uploads:
             for entry in filter(_is_increment, (row.entry for row in upload.rows)):
                 self._forget_some(turn, lineage)
@@ -39,13 +39,16 @@ class SentAmounts:
                 turn.stage(RecordRow(SENT_RECORD, entry.key, encode(totals)), can_wait=True)
 
     def on_rejected(self, turn: Turn, uploads: Iterable[Upload]) -> None:
-        """Forget the totals of a push that was not taken, because a later receipt may pass their dots."""
+        """Forget the counter totals in uploads that the member did not accept.
+
+        A later confirmation would seem to include them.
+        """
         for entry in filter(_is_increment, (row.entry for upload in uploads for row in upload.rows)):
             totals = self._delivered(entry.key)
             turn.stage(RecordRow(SENT_RECORD, entry.key, encode(totals) if totals else None), can_wait=True)
 
     def unsent_amount(self, entry: Entry) -> int:
-        """Return what a waiting row adds to its counter beyond what the members have, or 0 for other rows."""
+        """Return what an unsent row adds to its counter beyond what the members have, or 0 for other rows."""
         if not _is_increment(entry):
             return 0
         return amount_of(entry) - sum(total for _, total in self._delivered(entry.key))

@@ -19,9 +19,12 @@ from .presence import Presence
 from .ranges import Ranges
 
 WINDOW_BYTES = 64 * 1024
-"""How much is handed to a link before the next update waits until the link has taken it."""
+"""How many bytes a member sends to a leaf before it waits until they have been written to the socket."""
 QUEUED_BYTES_MAX = 512 * 1024
-"""The changed rows that wait for one leaf. Beyond this they are dropped, and the leaf compares its ranges again."""
+"""The most bytes of changed rows that wait for one leaf.
+
+Beyond this they are dropped, and the leaf compares all its keys again.
+"""
 
 
 class LinkFault(Exception):
@@ -33,7 +36,10 @@ class LinkFault(Exception):
 
 
 class AwaitedBlob(NamedTuple):
-    """The blob that is being fetched for the upload with this index in a push. The response waits for it."""
+    """The blob that a member is fetching for a leaf's write, whose index in the batch is `upload`.
+
+    The response waits for it.
+    """
 
     keyspace: int
     ref: BlobRef
@@ -43,8 +49,8 @@ class AwaitedBlob(NamedTuple):
 class Session:
     """The state of one leaf link on a member.
 
-    An update holds the latest state of each row that has changed, so the heads in it never cover a row that the leaf
-    has not been sent.
+    An update holds the latest state of each row that has changed, so the version vector in it never covers a row that
+    the leaf has not been sent.
     """
 
     def __init__(self, connected: LeafConnected) -> None:
@@ -54,23 +60,26 @@ class Session:
         self.is_scheduled = False
         self.user: User | None = None
         self.presence: Presence | None = None
-        """None until the leaf's `Open` has been accepted."""
+        """The replicated record of this connection, or None until the leaf's `Open` has been accepted."""
         self.ranges = Ranges()
         self.unreplicated: list[str] = []
         self.progress: Progress = {}
         self.leaf_heads: dict[Origin, int] = {}
         self.sent_heads: dict[Origin, int] = {}
-        """The origins that concern the leaf, each with the head that it was told last."""
+        """The version vector that the leaf was sent last, limited to the writers that concern it."""
         self.knows_damage = False
-        """Whether the leaf understands the marks of a damaged page."""
+        """Whether the leaf understands the fields of `Page` that describe damage. One of version 0.5 does not."""
         self.has_damaged_page = False
-        """Whether a page of the leaf's latest round had such a mark."""
+        """Whether a page of the leaf's latest comparison has reported corrupt or lost rows."""
         self.is_compared = False
         self.missed = 0
         """How many updates have said, or will say, that rows were left out."""
         self.summary: bytes | None = None
         self.uploaded: dict[FullKey, int] = {}
-        """The rows of the running push, with their sequence numbers here. The leaf is not sent them again."""
+        """The rows of the batch that is being stored, with their sequence numbers here.
+
+        The leaf is not sent them again.
+        """
         self.supplied: set[tuple[int, BlobRef]] = set()
         """The blobs that the leaf has supplied for its next upload, with their keyspaces."""
         self.awaited_blob: AwaitedBlob | None = None
@@ -125,7 +134,10 @@ class Session:
         is_time_stale: bool,
         is_doubtful: bool,
     ) -> None:
-        """Send all that waits as one update. A member whose store `is_doubtful` reports no row as absent."""
+        """Send the leaf all queued rows and responses as one `Update`.
+
+        If this member may have lost rows (`is_doubtful`), it reports no row as absent.
+        """
         rows = [row for row in self._rows.values() if row.seq or not is_doubtful]
         for row in (*rows, *(self.page.rows if self.page else ())):
             if row.seq:

@@ -16,7 +16,7 @@ from .session import Session
 MEMBER_ROWS_PER_S = 200_000
 """The rows per second that a member reads for all leaves together."""
 MEMBER_BURST_S = 0.005
-"""How much unused time a member may catch up on. It bounds the work of one turn to about a thousand rows."""
+"""How much unused time a member may catch up on in serving leaves. It limits one burst to about a thousand rows."""
 LEAF_ROWS_PER_S = 20_000
 LEAF_BURST_S = 2.0
 REQUEST_COST = 20
@@ -29,7 +29,7 @@ BYTES_PER_ROW = 256
 
 
 class Shares:
-    """The sessions that have a request, in the order in which they may be served."""
+    """A rate-limited queue of the leaf links that have a request, in the order in which they may be served."""
 
     def __init__(self) -> None:
         self._waiting: list[tuple[float, int, Session]] = []

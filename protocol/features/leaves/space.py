@@ -33,11 +33,16 @@ from .ranges import Ranges
 
 ACCOUNT_PREFIX = b"\0leaf-space"
 COPIES = 3
-"""How often an uploaded byte counts: for the store, for a bridge's copy, and for that bridge's history."""
+"""How often an uploaded byte counts against a quota: for the store, for a synced file, and for that file's
+history.
+"""
 FILE_BYTES = 16 * 1024
-"""What the file of a chunk counts as, apart from its content. An ext4 disk has one inode for this much space."""
+"""The bytes that each chunk file counts against a quota, besides its content.
+
+An ext4 disk has one inode for this much space.
+"""
 KEPT_BYTES_MAX = 64 << 20
-"""The free space that belongs to no share. On a small disk it is a sixteenth of the size."""
+"""The free space that is excluded from all users' upload quotas. On a small disk it is a sixteenth of the size."""
 SETTLE_S = 60.0
 """The time constant with which an upload and its copies are assumed to show in the measured free space."""
 DAY_MS = 24 * 3600 * 1000
@@ -47,7 +52,7 @@ OVER_SHARE = "the member's disk is short of space, and this write exceeds the us
 
 
 class Price(NamedTuple):
-    """The bytes that uploads count as."""
+    """The bytes that uploads count against a disk quota, and whether they have blobs or only remove data."""
 
     total: int = 0
     has_blobs: bool = False
@@ -62,7 +67,7 @@ class Price(NamedTuple):
 
 
 class Account(Message, frozen=True):
-    """What a user has `spent` of the share of one day. `waiting` is the price of an upload that did not fit."""
+    """What a user has `spent` of one day's disk quota. `waiting` is the cost of an upload that did not fit."""
 
     day: int
     spent: int = 0
@@ -70,7 +75,10 @@ class Account(Message, frozen=True):
 
 
 class Bill:
-    """The price of the uploads of one commit, apart from the blobs that were `prepaid` when they were fetched."""
+    """What the uploads of one commit count against a user's disk quota.
+
+    Blobs that are `prepaid` were counted when they were fetched.
+    """
 
     def __init__(self, user: str, ranges: Ranges) -> None:
         self.user, self.ranges = user, ranges
@@ -79,18 +87,18 @@ class Bill:
 
 
 class Space:
-    """Prices uploads, and decides whether a user may store them now."""
+    """Enforces each user's daily quota for uploads from leaves, while the disk is short of space."""
 
     def __init__(self, root: StoreComponents, blobs: BlobCatalog) -> None:
         self._root, self._replica, self._blobs = root, root.replica, blobs
         self._fetched = defaultdict[str, dict[tuple[int, BlobRef], int]](dict)
-        """The prices of the blobs that each user has paid for today, and that no stored upload has named yet."""
+        """The cost of each blob that a user has been charged for today, and that no stored row refers to yet."""
         self._day = 0
         self._unsettled_bytes = self._unsettled_s = 0.0
         self._user_count = -1, 0
 
     def admits(self, turn: Turn, bill: Bill, rows: list[Row]) -> bool:
-        """Add the rows of one key to a bill, and return whether its user may store all of it now."""
+        """Add the cost of one key's rows to `bill`, and return whether the total fits into its user's disk quota."""
         if (day := self._today(turn.now)) != self._day:
             self._day = day
             self._fetched.clear()
@@ -120,7 +128,7 @@ class Space:
             self._write(turn, bill.user, account)
 
     def charge_fetch(self, turn: Turn, bill: Bill, keyspace: int, ref: BlobRef) -> None:
-        """Charge a blob before it is fetched, because its chunks take space even if no row ever names it."""
+        """Count a blob against the user's quota before it is fetched, because its chunks take space in any case."""
         if (keyspace, ref) not in (fetched := self._fetched[bill.user]):
             if len(fetched) > KEY_ROWS_MAX:
                 fetched.clear()
@@ -129,11 +137,14 @@ class Space:
             fetched[keyspace, ref] = bill.price.total
 
     def is_over_share(self, user: str, now: Instant) -> bool:
-        """Return whether an upload of a user has had to wait today, and is not known to fit by now."""
+        """Return whether an upload of a user has exceeded today's disk quota, and is not known to fit by now."""
         return self._account(user, now).waiting is not None
 
     def _price(self, bill: Bill, rows: list[Row]) -> Price:
-        """Return the price of the rows of one key. Rows that only remove what the member holds are free."""
+        """Return what the rows of one key count against a disk quota.
+
+        Rows that only remove what the member holds are free.
+        """
         new = [
             it for it in rows if (old := self._replica.newest(it.full_key)) is None or old.value != it.value
         ]
@@ -158,9 +169,10 @@ class Space:
         )
 
     def _versions_price(self, rows: list[Row]) -> Price:
-        """Price version rows. They are free if they supersede live versions, and have at most half of their size.
+        """Return what the versions of a key in an `fww` or `manual` keyspace count against a disk quota.
 
-        That includes the deletes of bridges, which are short values.
+        They are free if they supersede live versions, and have at most half of their size. That includes the deletes
+        of `files` and `sql sync`, which are short values.
         """
         if not rows:
             return Price()
@@ -184,9 +196,10 @@ class Space:
         return not total or left >= total // LOW_SPACE_DIVISOR
 
     def _is_within_share(self, account: Account, bill: Bill, price: Price) -> bool:
-        """All shares together are half of the rest. The other half is for removals that are not free.
+        """Return whether an upload fits into its user's daily quota.
 
-        Those include the delete of a key that this member does not hold, which adds a tombstone.
+        All quotas together are half of the usable free space. The other half is for removals that are not free, such
+        as the delete of a key that this member does not hold, which adds a tombstone.
         """
         users = self._root.keyspaces.users
         if self._user_count[0] != users.change_count:
@@ -196,7 +209,10 @@ class Space:
         return account.spent + price.total <= (2 * share if price.only_removes else share)
 
     def _free_bytes(self, bill: Bill, price: Price) -> int:
-        """For an upload with blobs, count the blobs beside it at their declared size, which a backup has to write."""
+        """Return the free disk space that an upload may use.
+
+        For an upload with blobs, the user's other blobs count at their declared size, which a backup has to write.
+        """
         free = self._root.disk.state.free_bytes
         if not price.has_blobs:
             return free

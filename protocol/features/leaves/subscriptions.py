@@ -1,4 +1,4 @@
-"""Routes each committed row to the leaves whose ranges have its user key, and to no others."""
+"""Routes each committed row to the leaves that are granted its user key, and to no others."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from .session import Session
 
 
 class Subscription:
-    """The leaves that hold one range, and its pages."""
+    """The connected leaves that are granted one key prefix, and the cached digests of its pages."""
 
     def __init__(self, pages: Pages) -> None:
         self.pages = pages
@@ -28,16 +28,19 @@ class Subscription:
 
 
 class Subscriptions(MergeObserver):
-    """The ranges of all connected leaves. It observes the replica only while there are any."""
+    """Forwards committed rows to the connected leaves that are granted them.
+
+    It observes the replica only while there are any.
+    """
 
     def __init__(self, replica: Replica, store: Store) -> None:
         self._replica, self._store = replica, store
         self.by_span: dict[FullKey, Subscription] = {}
         self._index: defaultdict[int, PrefixIndex[Subscription]] = defaultdict(PrefixIndex)
         self._owners: dict[FullKey, FullKey] = {}
-        """The user keys of the hidden rows that staged commits delete."""
+        """The user keys of the internal rows that pending commits delete."""
         self._continued: set[FullKey] = set()
-        """The user keys whose staged entry has the same hidden rows as the one that it replaces."""
+        """The user keys whose pending entry has the same internal rows as the one that it replaces."""
 
     def add(self, session: Session) -> None:
         for span in session.ranges.spans:
@@ -70,7 +73,7 @@ class Subscriptions(MergeObserver):
             self._continued.add(full_key)
 
     def route(self) -> dict[Session, None]:
-        """Queue the rows of the last durable commit, and return the sessions that they concern."""
+        """Queue the rows of the last durable commit for the leaves that are granted them. Return their sessions."""
         changes: defaultdict[FullKey, dict[FullKey, Entry]] = defaultdict(dict)
         for entry in self._replica.committed_entries:
             full_key = entry.keyspace, entry.key
@@ -96,8 +99,9 @@ class Subscriptions(MergeObserver):
     def _rows_of(self, owner: FullKey, entries: dict[FullKey, Entry]) -> list[Row] | None:
         """Return what leaves need for the changes of one key, or None if they have to fetch it.
 
-        Leaves hold hidden rows only together with the entry under the user's key. Changed hidden rows are therefore
-        sent with that entry, and a new such entry is sent with the hidden rows that have arrived before it.
+        Leaves hold a key's internal rows only together with the entry under the user's key. Changed internal rows are
+        therefore sent with that entry, and a new such entry is sent with the internal rows that have arrived before
+        it.
         """
         try:
             rows = {

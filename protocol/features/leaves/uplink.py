@@ -1,4 +1,6 @@
-"""A leaf's side of its link: opens it, uploads the outbox, and compares the ranges in rounds.
+"""A leaf's side of its link: opens it, uploads the leaf's writes, and compares its granted keys with the member's.
+
+One such comparison, page by page, is a *round*.
 
 The member's updates are handled in order. A page is checked only when the rows before it are durable, and later
 updates wait for that, so the store is compared in the state that the page describes.
@@ -49,16 +51,16 @@ from .rows import digest_of
 from .waiting_keys import WaitingKeys
 
 ROUND_INTERVAL_S = 24 * 3600.0
-"""How often a connected leaf compares its ranges, because either disk may lose rows."""
+"""How often a connected leaf compares all its keys with the member's, because either disk may lose rows."""
 STEP_S = 0.005
-"""The pause between two steps of local work."""
+"""The pause between two steps of a leaf's background work, such as erasing keys or retrying refused writes."""
 INBOX_BYTES_MAX = 4 * links.PAYLOAD_BYTES_MAX
-"""The updates that wait for a slow disk. Beyond this the link is closed."""
+"""The most bytes of a member's updates that may wait for the leaf's slow disk. Beyond this the link is closed."""
 WAITING_COUNTED_MAX = 10_000
 
 
 class Uplink(Component):
-    """Keeps a leaf's ranges equal to those of whichever member it is connected to."""
+    """Keeps a leaf's granted keys equal to those of whichever member it is connected to."""
 
     def __init__(self, root: StoreComponents, now: Instant) -> None:
         self._root, self._replica = root, root.replica
@@ -68,7 +70,7 @@ class Uplink(Component):
         self._comparison = Comparison(root, self.mirror)
         self._connection: Connection | None = None
         self._awaited = AwaitedCommit()
-        """The last commit with rows of the mirror."""
+        """The last commit in which this component has written rows, until it is durable."""
         self._step_at_s = 0.0
         self._time = LeafTime(root, self.mirror, now)
 
@@ -84,7 +86,10 @@ class Uplink(Component):
 
     @property
     def ranges(self) -> tuple[LeafRange, ...]:
-        """The granted ranges. Unlike `status`, this reads nothing from the store."""
+        """The keyspaces and prefixes that this leaf is granted.
+
+        Unlike `status`, this reads nothing from the store.
+        """
         return tuple(
             LeafRange(it.name, it.prefix, it.level, self._is_usable(it.name, (it.keyspace, it.prefix)))
             for it in self._state.ranges
@@ -113,7 +118,10 @@ class Uplink(Component):
         )
 
     def answer_to(self, number: int) -> Standing | None:
-        """Return the member's answer to this `AskMember` or a later one, once the rows before it are staged."""
+        """Return the member's answer to the `AskMember` with this number or a later one, or None so far.
+
+        The rows that the member has sent before the answer have been applied by then.
+        """
         connection = self._connection
         return connection.standing if connection and connection.answered >= number else None
 
@@ -257,7 +265,7 @@ class Uplink(Component):
         return [(*it, versions.staged_head(it), versions.max_seq_of(it)) for it in origins[-ORIGINS_MAX:]]
 
     def _proceed(self, turn: Turn) -> None:
-        """Take every step that is due, and does not have to wait for a commit."""
+        """Handle the member's updates, and start any upload or comparison that is due and need not wait."""
         while (connection := self._connection) is not None:
             rows = len(turn.rows)
             if connection.unchecked is not None and not self._awaited.is_pending:
@@ -279,7 +287,7 @@ class Uplink(Component):
         self._settle(turn, rows)
 
     def _work_locally(self, turn: Turn) -> None:
-        """Take one step of the work that needs the member's heads, but no request."""
+        """Do one step of background work: requeue lost rows, erase ungranted keys, or retry refused writes."""
         if not self._state.is_moving and (origin := self._resupply.lost_origin) is not None:
             self._resupply.supply_step(turn, origin)
         elif self._state.is_erasing:
@@ -306,8 +314,8 @@ class Uplink(Component):
     def _settle(self, turn: Turn, earlier_rows: int) -> None:
         """Update the state after a step of work.
 
-        If the leaf is current, it adopts the member's heads, and otherwise it schedules another round. It also
-        records which keyspaces are half synced.
+        If the leaf is current, it adopts the member's version vector, and otherwise it schedules another comparison.
+        It also records which keyspaces are only partly synced.
         """
         connection, changed = self._connection, self.mirror.changed
         if connection is not None and connection.is_open:
@@ -455,7 +463,7 @@ class Uplink(Component):
                 self._refill(connection, rows[0].owner)
 
     def _refill(self, connection: Connection, owner: FullKey) -> None:
-        """Count the range of a dropped key as not filled until the next round, so that no read finds it absent."""
+        """Mark a dropped key's grant as not downloaded until the next comparison, so no read finds the key absent."""
         if self.mirror.ranges.may_read(owner):
             self._state.filled = [span for span in self._state.filled if not is_within(owner, [span])]
             self.mirror.stored.is_outdated = True

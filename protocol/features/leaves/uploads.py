@@ -1,4 +1,4 @@
-"""A member's handling of a leaf's pushes: takes the uploads in order, and says why the next one was not taken."""
+"""A member's handling of a leaf's batches of writes: stores them in order, or says why it does not."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from .shares import BYTES_PER_ROW, UPLOADED_ROW_COST
 from .space import OVER_SHARE, Bill, Space
 
 PUSH_READ_COST_MAX = 20_000
-"""How much work one push may cause by reading stored rows, in the unit of shares.py.
+"""How many stored rows, or the equivalent in work, one batch of uploads may make a member read.
 
 The uploads beyond this limit are not taken, and the leaf sends them again.
 """
@@ -32,7 +32,10 @@ LACKS_BLOB: Objection = Verdict.EARLY, ""
 
 
 class StagedPush(NamedTuple):
-    """A push whose response waits for a commit. `lost` are its rows that this member has not taken."""
+    """A batch of uploads whose response waits for a commit.
+
+    `lost` are its rows that have lost against this member's.
+    """
 
     commit_number: CommitNumber
     session: Session
@@ -41,7 +44,10 @@ class StagedPush(NamedTuple):
 
 
 class Uploads:
-    """Stores the uploads of all leaves, each push in one commit with its receipt."""
+    """Stores the uploads of all leaves.
+
+    Each batch shares a commit with the record of how far the leaf's writes have arrived.
+    """
 
     def __init__(self, root: StoreComponents, receipts: Receipts, blobs: BlobCatalog) -> None:
         self._root, self._replica, self._receipts, self._blobs = root, root.replica, receipts, blobs
@@ -50,7 +56,7 @@ class Uploads:
         self._staged: deque[StagedPush] = deque()
 
     def push(self, turn: Turn, session: Session, push: Push) -> int:
-        """Handle a push, and return its cost. Raises `LinkFault` or `CorruptRow`."""
+        """Handle a leaf's batch of uploads, and return its cost in rows read. Raises `LinkFault` or `CorruptRow`."""
         row_count = sum(len(upload.rows) for upload in push.uploads)
         if row_count > PUSH_ROWS + KEY_ROWS_MAX:
             raise LinkFault("an upload has too many rows", LeafCloseReason.PROTOCOL)
@@ -62,7 +68,7 @@ class Uploads:
         return UPLOADED_ROW_COST * row_count + self.intake.read_cost
 
     def on_blob_fetched(self, session: Session, problem: str) -> None:
-        """Answer the push that has waited for a blob, so that the leaf repeats it."""
+        """Answer the batch of uploads that has waited for a blob, so that the leaf sends it again."""
         if (awaited := session.awaited_blob) is not None:
             if not problem:
                 session.supplied.add((awaited.keyspace, awaited.ref))
@@ -71,7 +77,7 @@ class Uploads:
             session.pushed = Pushed(session.progress, 0, Verdict.EARLY, problem, waiting)
 
     def on_durable(self, commit_number: CommitNumber) -> Iterator[Session]:
-        """Answer the pushes that are now durable, and yield their sessions."""
+        """Answer the batches of uploads that are now durable, and yield their sessions."""
         while self._staged and self._staged[0].commit_number <= commit_number:
             _, session, response, lost = self._staged.popleft()
             session.is_storing, session.uploaded, session.pushed = False, {}, response
@@ -82,12 +88,12 @@ class Uploads:
             yield session
 
     def on_commit_failed(self) -> list[Session]:
-        """Forget the pushes that were not durable, and return their sessions."""
+        """Forget the batches of uploads that the failed commit has lost, and return their sessions."""
         staged, self._staged = self._staged, deque()
         return [it.session for it in staged]
 
     def _take(self, turn: Turn, session: Session, push: Push) -> None:
-        """Stage a push's uploads, up to the first one that is refused, or whose commit has to wait.
+        """Write a batch of uploads, up to the first one that is refused, or whose commit has to wait.
 
         If that is the very first upload, the leaf is told why at once.
         """
@@ -120,7 +126,7 @@ class Uploads:
         """Return the uploads of one commit that can be stored now, or else the index of one that cannot, and why.
 
         A commit is divided before a refused upload, and before a second one of the same key, whose check depends on
-        the first. It is also divided where the work of the push reaches its limit.
+        the first. It is also divided where the work of the batch reaches its limit.
         """
         commit: dict[FullKey, Upload] = {}
         for index, upload in enumerate(uploads[first:], first):
@@ -145,7 +151,7 @@ class Uploads:
         return self._missing_blob(session, upload.rows) and LACKS_BLOB
 
     def _store(self, turn: Turn, session: Session, upload: Upload) -> list[Row]:
-        """Merge the rows of one key, and return those that have lost."""
+        """Merge the uploaded rows of one key, and return those that have lost against this member's state."""
         losers = self.intake.store(turn, upload.rows, session.ranges)
         for full_key in {row.full_key for row in upload.rows} - {row.full_key for row in losers}:
             entry = self._replica.newest(full_key)
@@ -157,7 +163,9 @@ class Uploads:
     def _object(
         self, turn: Turn, session: Session, push: Push, index: int, objection: Objection, limit: int
     ) -> None:
-        """Answer a push of which nothing is taken because of the upload at `index`, or fetch that upload's blob."""
+        """Tell a leaf that its batch is not accepted because of the upload at `index`, or fetch that upload's
+        blob.
+        """
         rows, (verdict, problem), waiting = push.uploads[index].rows, objection, []
         if objection is LACKS_BLOB and (ref := self._missing_blob(session, rows)) is not None:
             self._fetch_blob(turn, session, rows[0].owner, AwaitedBlob(rows[0].keyspace, ref, index))
@@ -172,7 +180,7 @@ class Uploads:
     def _also_waiting(
         self, turn: Turn, session: Session, push: Push, first: int, limit: int
     ) -> Iterator[int]:
-        """Yield the indexes of the further uploads that wait, so that the leaf need not ask for each in turn."""
+        """Yield the indexes of the later uploads that must wait too, so that the leaf learns of all at once."""
         for index, upload in enumerate(push.uploads[first:], first):
             if self.intake.read_cost > PUSH_READ_COST_MAX:
                 break

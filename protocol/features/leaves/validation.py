@@ -1,6 +1,7 @@
 """Checks that an uploaded row is one that a write of its user key could have produced.
 
-A hidden row names its key twice, by a hash in its own key and in its value, and both must be the granted key.
+An internal row of a collection, counter or concurrent version names its key twice, by a hash in its own key and in
+its value, and both must be the granted key.
 """
 
 from __future__ import annotations

@@ -23,22 +23,22 @@ from .messages import Verdict
 from .shares import BYTES_PER_ROW
 
 VERSION_NAMES_MAX = CONTEXT_ROWS_MAX - 64
-"""The most row names in the versions of a key. With more, a member's write could not supersede them all."""
+"""The most rows that the versions of one key may name. With more, a member's write could not supersede them all."""
 KEY_VERSIONS_BYTES_MAX = PAYLOAD_BYTES_MAX
 """The total size of a key's version rows beyond which an upload may not enlarge them. Each read needs them all."""
 SUPERSEDED_ROWS_KEPT = 24
-"""The newest superseded rows of leaves that a key keeps.
+"""How many of the newest superseded versions from leaves a key keeps.
 
 A running leaf can write its row again, and a member that lags should get a later version before the delete.
 """
 ABSENT_NAMES_MAX = 128
-"""How many names of leaves' rows the contexts of a key may have without those rows. A few may be on their way."""
+"""How many missing rows of leaves the causal contexts of a key may name. A few may still be on their way."""
 READS_PER_UPLOAD = 4
 """How often an upload makes a member read the versions of its key: to check, store, repair and erase them."""
 
 
 class StoredVersions:
-    """The version rows of one key on a member, and the names among them that the next upload deletes."""
+    """The stored versions of one `fww` or `manual` key on a member, and those that the next upload deletes."""
 
     def __init__(self, root: StoreComponents, authors: RowAuthors, owner: FullKey) -> None:
         self._root, self._replica, self._authors = root, root.replica, authors
@@ -50,7 +50,7 @@ class StoredVersions:
 
     @property
     def cost(self) -> int:
-        """The work of reading these rows for one upload, in the unit of shares.py."""
+        """The work of reading the key's versions for one upload, counted in rows for the rate limit."""
         size = sum(map(row_bytes, self._rows.values()))
         return READS_PER_UPLOAD * (len(self._rows) + size // BYTES_PER_ROW)
 
@@ -78,7 +78,7 @@ class StoredVersions:
         return self._check_context(named)
 
     def delete_obsolete(self, turn: Turn) -> None:
-        """Stage tombstones for the obsolete names, which later writes then leave out of their contexts.
+        """Write tombstones for the obsolete version rows of leaves, which later writes then omit from their contexts.
 
         Each tombstone loses against a later write to its row. That of an absent row loses against any write.
         """
@@ -102,7 +102,7 @@ class StoredVersions:
         return [name for _, name in ages[:-SUPERSEDED_ROWS_KEPT] if not is_retracted(self._rows[name])]
 
     def _absent_names(self) -> list[bytes]:
-        """Return the names that contexts have without a row, if there are too many.
+        """Return the absent rows of leaves that the key's causal contexts name, if there are too many.
 
         A leaf that was away brings such names back after their tombstones were purged.
         """
@@ -113,7 +113,7 @@ class StoredVersions:
         return len(name) == ROW_NAME_BYTES and not self._authors.of(name, self._replica.versions.vector)
 
     def _check_context(self, named: list[Dot]) -> tuple[Verdict, str] | None:
-        """Return an objection if the `named` dots include a member's write that this member does not have.
+        """Return an objection if an upload claims to supersede a member's write that this member does not have.
 
         If that write has yet to be made, a context that names it would supersede it in advance.
         """

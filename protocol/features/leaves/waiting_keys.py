@@ -1,9 +1,9 @@
-"""Moves the keys that a member has put off out of the way of a leaf's other uploads, and retries them.
+"""Sets aside the keys that a member cannot accept yet, so that a leaf's other uploads go on, and retries them.
 
-A receipt is a single position in the outbox, so a row that an upload skipped would count as delivered. Such a row is
-therefore *parked*: it gets a dot in a lineage above the one in use, which no push reaches. It stays readable and
-unsent, and after a restart it is an ordinary part of the outbox. To be retried, it gets a new dot at the end.
-Either way it then follows later writes, so the deletes among those are parked in turn.
+A member confirms only one position in the leaf's writes, so a row that an upload skipped would count as delivered.
+Such a row is therefore *parked*: it is renumbered under a writer id above the one in use, which no upload reaches. It
+stays readable and unsent, and after a restart it is uploaded like any other. To be retried, it gets a new sequence
+number at the end. Either way it then follows later writes, so the deletes among those are parked in turn.
 """
 
 from __future__ import annotations
@@ -28,23 +28,33 @@ from .outbox import Dot, Outbox
 from .rows import owner_of
 
 RETRY_S = (0.5, 30.0)
-"""The first and the longest delay before parked rows are offered again."""
+"""The first and the longest delay before a leaf offers the rows again that a member has postponed."""
 PARKED_ROWS_MAX = 65_536
-"""Beyond this, a key that waits holds up the later ones."""
+"""The most rows that a leaf sets aside for a later upload.
+
+Beyond this, a key that must wait holds up the later ones.
+"""
 NAMED_KEYS_MAX = 8
 START_ROWS_MAX = 2 * PARKED_ROWS_MAX
-"""How much of the outbox a start searches for rows that were parked."""
+"""How many unsent rows a starting leaf searches for those that it had set aside before."""
 
 
 class Parked(NamedTuple):
-    """What a parked row holds back: the rows of its millisecond, and a bridge's deletes in `keyspace`, unless 0."""
+    """The uploads that must wait behind a postponed row.
+
+    They are the rows of the millisecond `time_ms`, and the deletes of `files` or `sql sync` in `keyspace`, unless
+    that is 0.
+    """
 
     time_ms: int
     keyspace: int
 
 
 class WaitingKeys:
-    """Parks the uploads that wait, and those that must not pass them. `problems` names some of their keys."""
+    """Sets aside (parks) the uploads that a member has postponed, and those that must not overtake them.
+
+    `problems` has the reasons for some of their keys.
+    """
 
     def __init__(self, root: StoreComponents, outbox: Outbox) -> None:
         self._replica, self._store, self._outbox = root.replica, root.store, outbox
@@ -54,7 +64,7 @@ class WaitingKeys:
         self._parked: dict[FullKey, Parked] = {}
         self._commits, self._keyspaces = Counter[int](), Counter[int]()
         self._returned: dict[FullKey, tuple[Parked, Dot]] = {}
-        """The writes of bridges that are in the outbox again, behind later writes."""
+        """The postponed writes of sync processes (bridges) that are queued for upload again, behind later writes."""
         latest = 0
         for entry in islice(outbox.unconfirmed(), START_ROWS_MAX):
             if entry.hlc < latest and outbox.is_waiting(entry):
@@ -66,7 +76,7 @@ class WaitingKeys:
         return bool(self.problems or self._parked)
 
     def put_off(self, turn: Turn, uploads: list[Upload], problem: str) -> bool:
-        """Park uploads that the member has put off. Return False if there is no room for them."""
+        """Set aside the uploads that the member has postponed. Return False if there is no room for them."""
         if len(self._parked) >= PARKED_ROWS_MAX:
             return False
         owner = uploads[0].rows[0].owner
@@ -76,14 +86,17 @@ class WaitingKeys:
         return True
 
     def hold_back(self, turn: Turn, uploads: list[Upload]) -> bool:
-        """Park the uploads that share a commit with a parked row, or delete after it. Return whether any do."""
+        """Set aside the uploads that share a commit with a postponed row, or delete after it.
+
+        Return whether there are any.
+        """
         self._returned = {key: it for key, it in self._returned.items() if it[1] > self._outbox.reached}
         held = list(filter(self._must_wait, uploads)) if self._parked or self._returned else []
         self._park(turn, held)
         return bool(held)
 
     def retry(self, turn: Turn) -> None:
-        """Return the oldest parked rows to the outbox, about as many as one push takes."""
+        """Queue the oldest postponed rows for upload again, about as many as fit into one batch."""
         rows = iter(self._store.by_origin(self._outbox.parking_origin, 0, corrupt=[]))
         batch = list(islice(rows, PUSH_ROWS))
         for entry in rows:
@@ -103,7 +116,7 @@ class WaitingKeys:
         self._delay_s, self._is_retry_taken = min(2 * self._delay_s, RETRY_S[1]), bool(batch)
 
     def on_outbox_empty(self, turn: Turn) -> None:
-        """Go on at once with the next parked rows if the member has taken all of the last retry."""
+        """Retry the next postponed rows at once if the member has accepted all of the last retry."""
         if self._is_retry_taken:
             self.retry_soon(turn)
 
