@@ -67,13 +67,13 @@ class LeafAcceptor:
         )
         self._handshake_turn = trio.Lock()
         self._links: dict[NodeId, list[LeafLink]] = {}
-        """The links of each client id, oldest first, including those that have not been greeted yet."""
+        """The links of each client id, oldest first, including those that have not exchanged HELLO frames yet."""
         self._due_s: dict[LeafLink, float] = {}
-        """When each of those links may next need a ping, or have been silent for too long."""
+        """When each link may next need a ping, or may have to be closed for silence."""
         self._is_sweeping = False
 
     async def accept(self, sock: trio.socket.SocketType) -> ServeConnection | None:
-        """Move a connection from the peer port's handshakes to those of the leaves."""
+        """Pass a leaf's new connection from the peer port's listener to the separate queue for leaves' handshakes."""
         try:
             address = join_address(*sock.getpeername()[:2])
         except OSError:  # the leaf has disconnected already
@@ -144,7 +144,7 @@ class LeafAcceptor:
                 del self._links[link.peer]
 
     def _admit(self, link: LeafLink) -> Slot:
-        """Count a link in the limits, and close it or another one if there is no room."""
+        """Count a new link against the connection limits, and close it or another one if there is no room."""
         siblings = self._links.setdefault(link.peer, [])
         siblings.append(link)
         self._due_s[link] = 0.0
@@ -164,7 +164,7 @@ class LeafAcceptor:
         """Close a link because its user's login has ended.
 
         The reason is `REVOKED` only if the leaf has no user any more. A leaf that has only lost a grant connects
-        again, and then learns its new ranges.
+        again, and then learns which keys it may still hold.
         """
         is_known = self._api.node.users.owner_of(link.peer) is not None
         link.close(UNAVAILABLE if is_known else REVOKED, login.end_reason)

@@ -1,7 +1,7 @@
 """The channel on which each end of a leaf link asks the other for chunks of blobs.
 
 A leaf's fetcher asks for the blobs that its rows name. A member asks for the blob of an uploaded row, which the core
-holds back meanwhile. Both ends serve a chunk only as a part of a blob that a key in the leaf's ranges names.
+holds back meanwhile. Both ends serve a chunk only as a part of a blob that a key within the leaf's grants refers to.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Ask(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The encoded chunk, or why it is not served."""
+    """The response to `Ask`: the encoded chunk, or why it is not served."""
 
     id: int
     encoded: Annotated[bytes, msgspec.Meta(max_length=2 * CHUNK_BYTES_MAX)]
@@ -58,7 +58,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Transfers:
-    """The requests that are open on one link, in both directions."""
+    """The requests for chunks that are open on one leaf link, in both directions."""
 
     def __init__(self, link: LeafLink, channel: int) -> None:
         self.link, self._channel = link, channel
@@ -93,7 +93,7 @@ class Transfers:
 
 
 class BlobOnLink:
-    """One blob at the other end of a link, as a `LinkSource`."""
+    """Fetches the chunks of one blob from the other end of a leaf link. It implements `LinkSource`."""
 
     def __init__(self, transfers: Transfers, ref: BlobRef) -> None:
         self._transfers, self._ref = transfers, ref

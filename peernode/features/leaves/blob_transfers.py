@@ -31,7 +31,7 @@ from ..blobs.types import unavailable
 from .limits import LEAF_BASE_CANDIDATES_MAX, LEAF_BLOB_BYTES_PER_S, LEAF_BLOB_RESUME_S, LEAF_CHUNK_COST_BYTES
 
 MayRead = Callable[[bytes], bool]
-"""Returns whether a leaf may read the key of a referrer."""
+"""A function that returns whether the leaf may read a key that refers to a blob."""
 
 
 class LeafTransfers:
@@ -41,7 +41,7 @@ class LeafTransfers:
         self._context, self._disk, self._exchange = context, context.disk, exchange
 
     def is_readable(self, keyspace: int, ref: BlobRef, may_read: MayRead) -> bool:
-        """Return whether a key that the leaf may read names a blob."""
+        """Return whether any key that the leaf may read refers to this blob."""
         if (blob := self._context.catalog.find(keyspace, ref)) is None or not blob.entries:
             return False
         referrers = reversed(self._context.catalog[keyspace].referrers.items())
@@ -50,9 +50,10 @@ class LeafTransfers:
     async def receive(
         self, source: LinkSource, leaf: bytes, referrer: bytes, keyspace: int, ref: BlobRef, may_read: MayRead
     ) -> None:
-        """Fetch from a leaf the blob that its row `referrer` is about to name. Calls for one leaf must not overlap.
+        """Fetch a blob from a leaf, which is uploading a reference to it under the key `referrer`.
 
-        A lease records the chunks that the leaf has proved to have, so a later call resumes an interrupted one.
+        Calls for one leaf must not overlap. A `ChunkLease` records the chunks that the leaf has proved to have, so a
+        later call resumes an interrupted one.
         """
         space, is_readable = self._context.catalog[keyspace], self.is_readable(keyspace, ref, may_read)
         if is_readable and self._context.catalog.is_complete(keyspace, ref):
@@ -111,14 +112,15 @@ class LeafTransfers:
 
 
 async def rest_after(started_s: float, size: int) -> None:
-    """Sleep for as long as keeps the transfer of a chunk, begun at `started_s`, within `LEAF_BLOB_BYTES_PER_S`."""
+    """Sleep long enough to keep a chunk's transfer, begun at `started_s`, within `LEAF_BLOB_BYTES_PER_S`."""
     await trio.sleep_until(started_s + max(size, LEAF_CHUNK_COST_BYTES) / LEAF_BLOB_BYTES_PER_S)
 
 
 def _base_of(space: KeyspaceBlobs, referrer: bytes, may_read: MayRead) -> BlobRef | None:
     """Return a complete blob against which a leaf can send a new one as differences, or None.
 
-    That is the blob that `referrer` names now, or else the one most recently named by a key that the leaf may read.
+    That is the blob that the key `referrer` holds now, or else the one most recently named by a key that the leaf may
+    read.
     """
     for candidate in (referrer, *islice(reversed(space.referrers), LEAF_BASE_CANDIDATES_MAX)):
         for blob in space.referrers.get(candidate, ()):

@@ -18,7 +18,7 @@ Create = Callable[[Api, int], ChannelHandler]
 
 
 def open_channels(api: Api, check_health: HealthCheck) -> None:
-    """Create the handler of each channel, which is the first of its pair on a member, and the second on a leaf."""
+    """Create this node's handler for each channel of the leaf link. Members and leaves use different classes."""
     channels: dict[int, tuple[Create, Create]] = {
         0: (CoreChannel, CoreChannel),
         1: (NewsSender, NewsReceiver),

@@ -1,4 +1,4 @@
-"""Channel 0, which carries the payloads of `protocol/features/leaves/` between the cores of a leaf and a member."""
+"""Channel 0 of the leaf link, which carries the replication messages of `protocol/features/leaves/`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from .switchboard import SWITCHBOARD, ChannelHandler
 
 
 class CoreChannel(ChannelHandler):
-    """Turns the events of leaf links into the core's inputs, and performs its effects on them."""
+    """Passes the events of leaf links to the sans-IO core, and sends payloads or closes links when it says so."""
 
     def __init__(self, api: Api, channel: int) -> None:
         self._dispatch, self._board, self._channel = api.runtime.dispatch, SWITCHBOARD.get(api), channel

@@ -53,7 +53,7 @@ class LeafDialer:
         self._refusals: dict[str, tuple[float, float]] = {}
         """For each address that has refused the leaf: the length of its pause, and the time at which that ends."""
         self._failures: dict[str, LinkEnd] = {}
-        """What has happened at each address since the last link was up."""
+        """The latest failure at each address since a link was last up."""
         self._last_address = ""
 
     def configure(self, credential: Credential) -> None:
@@ -69,7 +69,7 @@ class LeafDialer:
             backoff_s = min(2 * backoff_s, HUB_REDIAL_S)
 
     async def _dial_round(self) -> float:
-        """Try each address until a link comes up, and serve that. Return how long it has lasted."""
+        """Try each address until a link comes up, and serve it. Return for how many seconds it was up."""
         for name in self._shuffled(self.credential.addresses):
             # The preferred address stays in the saved list after a connection, even if no member advertises it.
             self.credential.prefer(name)
@@ -109,7 +109,7 @@ class LeafDialer:
         return lasted_s
 
     async def _open(self, address: str, attempt: trio.CancelScope) -> LeafLink:
-        """Return a link that is up, or that the member has refused."""
+        """Connect to a member, and return the link. If the member has refused it, the link's `end` says why."""
         try:
             stream = await self._handshake(address, LEAF_PREFIX, attempt)
         except trio.BrokenResourceError as error:

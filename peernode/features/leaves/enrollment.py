@@ -25,7 +25,7 @@ from .limits import LEAF_REDIAL_S
 
 
 class TicketWithoutUser(Exception):
-    """The ticket is for a node, or for a remote client with all rights."""
+    """Raised if a leaf is given a ticket that names no user: one for a node, or for a client with all rights."""
 
 
 async def enroll(

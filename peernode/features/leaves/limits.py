@@ -6,7 +6,7 @@ LEAF_LINKS_MAX = 4
 There can be several because of clones, and because of links that the leaf has abandoned.
 """
 LEAF_HANDSHAKES_MAX = 1024
-"""Leaves that wait for their handshake, up to an eighth of the file descriptors."""
+"""The most leaves that may wait for their handshake. An eighth of the file descriptors is a further limit."""
 LEAF_HANDSHAKES_PER_S = 100
 """The rate at which a member begins the handshakes of leaves. Each takes a few milliseconds of CPU time."""
 LEAF_HANDSHAKE_S = 30.0
@@ -17,22 +17,31 @@ LEAF_HANDSHAKE_WAIT_S = 15.0
 Otherwise each leaf of a long queue would get its turn just before its handshake times out.
 """
 LEAF_TURNS_MAX = 32
-"""The payloads of leaf links that one pass of the event loop handles. With one, a busy client starves the leaves."""
+"""The most payloads of leaf links that one pass of the event loop handles.
+
+With only one, a busy client would starve the leaves.
+"""
 LEAF_WORK_S, LEAF_WORK_SHARE = 0.01, 0.8
 """After `LEAF_WORK_S` of work for leaf links, a daemon pauses that work.
 
 The pause is long enough that such work takes at most `LEAF_WORK_SHARE` of the time.
 """
 LEAF_PART_BYTES = 16_000
-"""The part of a payload in one frame of a leaf link. The frame fits into one TLS record."""
+"""The most bytes of a payload in one frame of a leaf link, so that the frame fits into one TLS record."""
 LEAF_WINDOW_BITS = 12
 """The base-2 logarithm of a leaf link's compression window. These 4 KiB take 44 kB of memory at each end."""
 LEAF_QUEUE_BYTES_MAX = 32 << 20
-"""Unsent payloads of one leaf link. Each channel limits its own, so only a faulty peer is disconnected by this."""
+"""The most unsent bytes on one leaf link.
+
+Each channel limits its own queue, so only a faulty peer is disconnected by this.
+"""
 LEAF_BUFFERS_BYTES_MAX = 256 << 20
-"""Unsent and partly received payloads of all leaf links together. Beyond it, the links with the most are closed."""
+"""The most unsent and partly received bytes on all leaf links together.
+
+Beyond it, the links with the most are closed.
+"""
 LEAF_ANSWER_BYTES_PER_S, LEAF_ANSWER_BURST_BYTES = 64 << 10, 1 << 20
-"""The rate and the burst size of the messages that a member forwards from one leaf link to requesters.
+"""The rate and the burst size of the answers to requests that a member forwards from one leaf link.
 
 The member also allows for one answer to each request that it has offered to the leaf.
 """

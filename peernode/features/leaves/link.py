@@ -38,7 +38,7 @@ PING = frame(FrameKind.ENVELOPE, b"")
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True):
-    """The first frame of each end. The slower network profile applies to the link."""
+    """The first frame that each end of a leaf link sends. The link uses the slower of the two network profiles."""
 
     network: Network
     compresses: bool
@@ -57,7 +57,10 @@ class QueuedPayload(NamedTuple):
 
 
 PayloadHandler = Callable[["LeafLink", int, bytes], Awaitable[None]]
-"""Takes a link, a channel and a payload, and may raise `ProtocolViolation`. The link reads nothing meanwhile."""
+"""A callback for each received payload, with its link and channel.
+
+It may raise `ProtocolViolation`, and the link reads nothing while it runs.
+"""
 
 
 class LeafLink:
@@ -80,7 +83,7 @@ class LeafLink:
         self._parts: dict[int, bytearray] = {}
         """The beginning of the payload that each channel is receiving."""
         self._queues: dict[int, deque[QueuedPayload]] = {}
-        """The channels that have payloads to send, in the order of their next turns."""
+        """The channels that have payloads to send, in round-robin order."""
         self._queued_bytes = self._partial_bytes = 0
         self._is_writing = self._is_handling = False
         self._sent_s = self.received_s = trio.current_time()

@@ -1,4 +1,4 @@
-"""`leaf.list`: the leaves that have contacted any member, with their summaries and the problems of their sites."""
+"""`leaf.list`: lists the leaves that have contacted any member, with their status reports and problems."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class LeafList(Params, frozen=True):
 
 
 class Outage(NamedTuple):
-    """What is known about the end of a member's leaf links, if the member could not record that itself.
+    """An estimate of when a member's leaf links ended, for a member that stopped without recording it.
 
     `last_seen_ms` is when the member was last heard, or 0. `known_ms` is how long its links are known to be gone.
     """
@@ -58,12 +58,12 @@ class Outage(NamedTuple):
 
 
 class Sites:
-    """What a member remembers about the sites between two observations."""
+    """A member's state for `leaf.list` between calls, such as how long each site has had problems."""
 
     def __init__(self, api: Api) -> None:
         self.clock, self.subdirectories = open_clock(api, "leaves"), SubdirectoryComparison(api)
         self.unsent_rows: dict[str, Leaf] = {}
-        """The rows of the last listing by position, while it has further pages."""
+        """The rows of the last listing by their cursor, kept while the listing has further pages."""
         self.listed_s = 0.0
 
 
@@ -100,7 +100,9 @@ def list_page(api: Api, params: LeafList, respond: Responder[LeafPage]) -> None:
 
 
 def leaf_views(api: Api, leaves: Iterable[KnownLeaf]) -> list[Leaf]:
-    """Observe the sites, and return their rows. `leaves` must be all known leaves.
+    """Return the rows of `leaf.list`, and update how long each site has had problems.
+
+    `leaves` must be all known leaves.
 
     A site that should send a database, and has no leaf, gets a row without an id.
     """
@@ -128,7 +130,10 @@ def leaf_views(api: Api, leaves: Iterable[KnownLeaf]) -> list[Leaf]:
 
 
 def replaced_leaves(api: Api, leaves: Iterable[KnownLeaf]) -> set[NodeId]:
-    """Return the old identities of replaced machines. `leaves` must have all leaves of their users."""
+    """Return the ids of the leaves whose machines have been replaced.
+
+    `leaves` must have all leaves of their users.
+    """
     return {it.leaf.client for it in _sites(api, leaves, {}) if it.view["replaced"]}
 
 
@@ -196,7 +201,7 @@ def _blank_view(user: str) -> Leaf:
 
 
 def _outages(api: Api) -> dict[NodeId, Outage]:
-    """Return an `Outage` for each member of the roster.
+    """Return an `Outage` for each member that is expected in the cluster, whether it is running or not.
 
     For a member that is running again, it is known only that its earlier links had ended by the time of its return.
     """
@@ -213,7 +218,10 @@ def _outages(api: Api) -> dict[NodeId, Outage]:
 
 
 def _totals_on_members(reports: Sequence[tuple[str, Report]]) -> dict[str, set[str]]:
-    """Return, by keyspace, the checksums that the bridges on members report. A bridge that is busy contributes ""."""
+    """Return, by keyspace, the checksums that the sync processes (bridges) on members report.
+
+    One that is busy contributes "".
+    """
     totals = defaultdict[str, set[str]](set)
     for report in (it for _, it in reports if "subdirectory" not in it):
         is_settled = not any(report.get(it) for it in (*OUT_OF_SYNC_FIELDS, "transfer"))

@@ -17,15 +17,24 @@ import msgspec
 from ...text.leaves import CALM_MAX_S
 
 CALM_MIN_S = 5.0
-"""An episode outlasts a pause of this length, such as the moment for which a crashing command looks fine."""
+"""A site must be fine for longer than this before its problems count as over.
+
+A command that keeps crashing looks fine for a moment.
+"""
 STALLED_S = 150.0
-"""A delay counts as a fault after this time without progress. A busy leaf reports its progress once a minute."""
+"""A normally transient state, such as busy, counts as a fault after this time without progress.
+
+A busy leaf reports its progress once a minute.
+"""
 RELAPSES_MIN = 3
-"""After so many pauses in one episode, the site is listed during the further ones too."""
+"""After a site has recovered and failed again so many times, it is listed as failing even while it looks fine."""
 STEP_MAX_S = 40.0
-"""A longer time between two observations means that this node was paused, and is cut to this."""
+"""The longest time between two observations that counts. A longer one means that this node was paused."""
 SAVE_RANGE_S, SAVE_SHARE = (2.0, 900.0), 0.1
-"""The interval between saves, and its share of the youngest episode. A crash shortens the durations by as much."""
+"""The bounds of the interval between saves of the problems' durations, and its fraction of the shortest duration.
+
+A crash shortens the durations by up to one interval.
+"""
 
 
 class Trouble(NamedTuple):
@@ -45,7 +54,11 @@ class Verdict(NamedTuple):
 
 
 class Episode(msgspec.Struct, array_like=True):
-    """`lasted_s` is the time from the first fault to the latest one, which was `cause`, and `calm_s` that since."""
+    """A period in which a site has had faults, with at most short pauses between them.
+
+    `lasted_s` is the time from the first fault to the latest one, whose text is `cause`. `calm_s` is the time since
+    then.
+    """
 
     lasted_s: float
     cause: str = ""
@@ -54,7 +67,7 @@ class Episode(msgspec.Struct, array_like=True):
 
 
 class SiteHistory(msgspec.Struct, array_like=True):
-    """The open episode of a site, and the age of each of its delays."""
+    """One site's current period of faults, if any, and the age of each of its transient states, such as busy."""
 
     episode: Episode | None = None
     delays_s: dict[str, float] = {}
@@ -86,7 +99,10 @@ class SiteHistory(msgspec.Struct, array_like=True):
 
 
 class ProblemClock:
-    """The histories of a group of sites. `saved` is an earlier result of `take_unsaved`, or empty."""
+    """Tracks how long each site of a group has had problems.
+
+    `saved` is an earlier result of `take_unsaved`, or empty.
+    """
 
     def __init__(self, saved: bytes, now_s: float) -> None:
         self._sites: dict[str, SiteHistory] = {}
@@ -98,7 +114,10 @@ class ProblemClock:
     def observe(
         self, troubles: Mapping[str, Sequence[Trouble]], away_ms: Mapping[str, int], now_s: float
     ) -> dict[str, Verdict]:
-        """Record the state of all sites, and forget any others. `away_ms` dates an absence that has just begun."""
+        """Record the current problems of all sites, and return what to list for each, with its duration.
+
+        Sites that are not in `troubles` are forgotten. `away_ms` dates an absence that has just begun.
+        """
         step_s, self._observed_s = min(now_s - self._observed_s, STEP_MAX_S), now_s
         self._sites = {site: self._sites.get(site) or SiteHistory() for site in troubles}
         return {
@@ -107,7 +126,10 @@ class ProblemClock:
         }
 
     def take_unsaved(self, *, is_final: bool) -> bytes | None:
-        """Return the encoded histories if it is time to save them. Delays alone cause no periodic writes."""
+        """Return the encoded durations of all problems if it is time to save them, or else None.
+
+        Transient states, such as busy, cause no periodic writes by themselves.
+        """
         episodes, (shortest_s, longest_s) = self._episodes(), SAVE_RANGE_S
         intervals_s = (min(max(SAVE_SHARE * it.lasted_s, shortest_s), longest_s) for it in episodes.values())
         troubled = {site: it for site, it in self._sites.items() if it.episode or it.delays_s}

@@ -29,19 +29,25 @@ from .token_bucket import TokenBucket
 from .topic_grants import may_receive
 
 MESSAGE_COST_BYTES = 2048
-"""What each message costs a leaf besides its size, because the member signs it."""
+"""The bytes that each message counts as in a leaf's rate limit besides its size, because the member signs it."""
 MESSAGES_PER_OFFER = 4
 TAG_CHANGE_INTERVAL_S, TAG_CHANGE_BURST = 30.0, 64
 """How often a link may change its leaf's tags. Each change costs the members a replicated write."""
 
 
 class RequestForwarder(ChannelHandler):
-    """The member's end. It drops the messages beyond a leaf's allowance, and the leaf repeats those that matter."""
+    """The member's end, which forwards requests to leaves, and their answers back.
+
+    It drops the messages beyond a leaf's rate limit, and the leaf repeats those that matter.
+    """
 
     def __init__(self, api: Api, channel: int) -> None:
         self._api, self._channel = api, channel
         self._links: dict[NodeId, dict[LeafLink, TokenBucket]] = {}
-        """For each link, the bytes that it may still send to requesters. Each offer adds enough for its answer."""
+        """For each link, the bytes that it may still send to requesters.
+
+        Each forwarded request adds enough for its answer.
+        """
         self._tag_rates: dict[LeafLink, TokenBucket] = {}
         self._shares: dict[tuple[bytes, int, int], int] = {}
         """For each recent request, by (requester, run, seq), how many bytes of an answer its requester keeps."""
@@ -78,7 +84,10 @@ class RequestForwarder(ChannelHandler):
             self._links.pop(link.peer, None)
 
     def _store_tags(self, link: LeafLink, tags: dict[str, str]) -> None:
-        """Put a leaf's tags into its last summary. One that has none yet is asked by every request with tags."""
+        """Update the tags in the stored status report (summary) of a leaf.
+
+        A leaf without a summary needs no update, because every request that selects by tags asks it.
+        """
         summary = decode_summary(self._api.node.leaf_summary(link.id))
         if summary is None or summary.tags == tags:
             return
@@ -122,7 +131,7 @@ class RequestForwarder(ChannelHandler):
 
 
 class RequestReceiver(ChannelHandler):
-    """The leaf's end, which passes requests and permits to the core, and sends the core's messages to the member."""
+    """The leaf's end, which passes requests and the permits to start them to the core, and sends its answers."""
 
     def __init__(self, api: Api, channel: int) -> None:
         self._dispatch, self._board, self._channel = api.runtime.dispatch, SWITCHBOARD.get(api), channel

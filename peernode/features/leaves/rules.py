@@ -80,7 +80,7 @@ NOT_UPLOADED = RequestError(
 
 
 class LeafRules:
-    """Refuses the requests that lie outside a leaf's ranges, or that only a member can serve."""
+    """Refuses the requests that lie outside a leaf's grants, or that only a member can serve."""
 
     def __init__(self, api: Api) -> None:
         assert api.node.uplink is not None
@@ -103,7 +103,7 @@ class LeafRules:
         return refusal
 
     def check(self, name: str, needs: Iterable[Permission]) -> RequestError | None:
-        """Return the refusal of a method or Redis command with these needs, or None if the leaf serves it."""
+        """Return the refusal of a method or Redis command that needs these permissions, or None."""
         if name in NOTIFICATIONS:
             return None
         for need in needs:
@@ -160,7 +160,7 @@ class LeafRules:
 LEAF_RULES: FeatureState[LeafRules | None] = FeatureState(
     lambda api: LeafRules(api) if api.node.config.is_leaf else None
 )
-"""The rules of this node, or None if it is a member."""
+"""The `LeafRules` of this node, or None if it is a member."""
 
 
 def stays_at_site(keyspace: str, key: bytes) -> bool:
@@ -168,12 +168,12 @@ def stays_at_site(keyspace: str, key: bytes) -> bool:
 
 
 def grant_text(held: LeafRange) -> str:
-    """Return a range as the arguments of `peernode user grant NAME`."""
+    """Format one of a leaf's grants as the arguments of `peernode user grant NAME`."""
     return Permission(held.level, Scope.KEYS, held.keyspace, held.prefix).arguments()
 
 
 def _grant_hint(grant: Permission, user: str, held: list[LeafRange]) -> str:
-    """Return the remedy for a missing grant, given the ranges that the leaf holds in that keyspace.
+    """Return the remedy for a missing grant, given the grants that the leaf has in that keyspace.
 
     An operator has limited a site to reading, or to a prefix, on purpose. No command that undoes it is suggested.
     """

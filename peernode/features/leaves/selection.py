@@ -1,4 +1,4 @@
-"""The leaves that a request can select."""
+"""Lists the leaves to which a request can be sent, with the users and tags by which it selects them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .listing import replaced_leaves
 from .summary import decode_summary
 
 CUT_TAGS_BYTES_MIN = SUMMARY_BYTES_MAX // 16
-"""Tags that take less room are complete even in a summary that was cut, because only its longest list is cut."""
+"""Tags of at most this size are complete even in a truncated status report, because only its longest list is cut."""
 
 
 def enrolled_leaves(api: Api) -> Iterator[tuple[KnownLeaf, str, Mapping[str, str] | None]]:

@@ -1,7 +1,7 @@
-"""What each `sql keep --send-only` has last found in its file, and how long ago that was.
+"""Tracks when each `sql keep --send-only` last found that its database had no unsent changes.
 
-A sender tells its daemon every few seconds which version it has found to be all of its file. A leaf passes that on
-in place of a ping. Members keep the reports in memory, so they cause no write and need no timer, and the report of a
+Every few seconds, such a *sender* reports to its daemon which sent version equals its file. A leaf passes that on in
+place of a ping. Members keep the reports in memory, so they cause no write and need no timer, and the report of a
 sender that hangs, stops or is cut off simply gets older. Only durations are exchanged, so no clock has to be right.
 """
 
@@ -31,9 +31,9 @@ from .link import LeafLink, decode
 from .switchboard import SWITCHBOARD, ChannelHandler
 
 LEAF_REPORTS_MAX, OWN_REPORTS_MAX = 64, 2048
-"""The keyspaces whose reports a member keeps for one leaf, and those that a node keeps for its own senders."""
+"""For how many keyspaces a node keeps the reports of `sql keep --send-only`: for each leaf, and for itself."""
 LISTED_MAX = 4096
-"""The reports that one node lists. It omits the oldest."""
+"""The most reports of `sql keep --send-only` that one node lists. It omits the oldest."""
 PING_LEAD_S = 6.0
 """How long before its ping a leaf may send the reports instead. A sender renews its report within this time."""
 GATHER_TIMEOUT_S = 1.0
@@ -43,11 +43,11 @@ BULK_KIND = "senders"
 Count = Annotated[int, msgspec.Meta(ge=0)]
 KeyspaceName = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 Version = tuple[Count, Count, Count]
-"""The fence of a sender's log, a position in that log, and the file checksum."""
+"""A version of a sent database: the fencing token of the sender's log, a position in it, and the file's checksum."""
 
 
 class ReportPayload(msgspec.Struct, frozen=True, array_like=True):
-    """What a leaf sends: for each keyspace, the version and its age in seconds."""
+    """A leaf's reports on the databases that it sends: the keyspace, the version, and the report's age in seconds."""
 
     rows: Annotated[list[tuple[KeyspaceName, Version, Count]], msgspec.Meta(max_length=LEAF_REPORTS_MAX)]
 
@@ -84,7 +84,7 @@ class SenderReport(NamedTuple):
 
 
 class SenderReports:
-    """The reports of this node's senders and, on a member, those that leaves have sent to it."""
+    """Stores the latest reports of this node's `sql keep --send-only` and, on a member, those of its leaves."""
 
     def __init__(self, api: Api) -> None:
         self._api = api
@@ -93,7 +93,7 @@ class SenderReports:
         self._sent: tuple[LinkId | None, float] = None, -math.inf
         """On a leaf, the link on which the reports were last sent, and when."""
         self.channel: int | None = None
-        """On a leaf, the channel for the reports."""
+        """On a leaf, the number of the link's channel that carries the reports."""
 
     def note_own(self, params: BridgeSent) -> None:
         now_s, keyspace = self._api.now().mono_s, self._api.node.canonical_keyspace_name(params.keyspace)
@@ -122,7 +122,7 @@ class SenderReports:
                 _keep(self._of_leaves.setdefault(leaf, {}), keyspace, report, LEAF_REPORTS_MAX)
 
     def views(self) -> list[SenderView]:
-        """Return the reports that this node holds, the latest first."""
+        """Return the reports of `sql keep --send-only` that this node holds, the latest first."""
         node = self._api.node
         views = [*self._views_of(node.config.name, self._own, is_leaf=False)]
         for leaf, reports in self._of_leaves.items():
@@ -149,7 +149,7 @@ SENDER_REPORTS = FeatureState(SenderReports)
 
 
 def _keep(reports: dict[str, SenderReport], keyspace: str, report: SenderReport, count_max: int) -> None:
-    """Put a report last, and drop the first one if there are too many."""
+    """Store a report as the most recent one, and drop the oldest if there are more than `count_max`."""
     reports.pop(keyspace, None)
     reports[keyspace] = report
     if len(reports) > count_max:
@@ -157,7 +157,7 @@ def _keep(reports: dict[str, SenderReport], keyspace: str, report: SenderReport,
 
 
 class ReportReceiver(ChannelHandler):
-    """The member's end of the channel. It also serves this member's reports to the others."""
+    """The member's end of the channel for reports of `sql keep --send-only`. It also serves them to other members."""
 
     def __init__(self, api: Api, channel: int) -> None:
         self._reports = SENDER_REPORTS.get(api)
@@ -174,7 +174,7 @@ class ReportReceiver(ChannelHandler):
 
 
 class ReportSender(ChannelHandler):
-    """The leaf's end of the channel."""
+    """The leaf's end of the channel for reports of `sql keep --send-only`."""
 
     def __init__(self, api: Api, channel: int) -> None:
         SENDER_REPORTS.get(api).channel = channel

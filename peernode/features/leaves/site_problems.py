@@ -1,4 +1,4 @@
-"""Decides what is wrong with each site, from its leaf's summary and from what the members' own bridges report."""
+"""Decides what is wrong with each site, from its leaf's status report and those of the members' sync processes."""
 
 from __future__ import annotations
 
@@ -20,12 +20,15 @@ from .summary import BridgeSummary, Summary
 from .topic_grants import may_receive
 
 BUSY_UNLISTED_S = 5.0
-"""How long a bridge is busy without progress before that is listed as a problem."""
+"""How long a sync process (bridge) may be busy without progress before that is listed as a problem."""
 
 
 @dataclass
 class Site:
-    """A leaf's row, with what it was made from. `copy_troubles` concern the members' copies of its databases."""
+    """A leaf's row in `leaf.list`, with the data behind it.
+
+    `copy_troubles` are the problems of the members' copies of its databases.
+    """
 
     leaf: KnownLeaf
     summary: Summary | None
@@ -38,7 +41,10 @@ class Site:
 
 
 class ExpectedCopy(NamedTuple):
-    """A receive-only copy on a member. `name` is that of its file in a collector, or else of its keyspace."""
+    """A member's `sql keep --receive-only` copy of a database, which some site is expected to send.
+
+    `name` is its file's name if the command collects many databases, and otherwise its keyspace.
+    """
 
     keyspace: str
     name: str
@@ -46,7 +52,10 @@ class ExpectedCopy(NamedTuple):
 
 
 def site_troubles(api: Api, site: Site, differing: Collection[tuple[str, str, str]]) -> Iterator[Trouble]:
-    """Yield the problems of a site, worst first. See `subdirectory_of` for the items of `differing`."""
+    """Yield the problems of a site, worst first.
+
+    `differing` has the (keyspace, subdirectory, checksum) of each copy that differs from the members' directory.
+    """
     view = site.view
     if not view["connected"]:
         yield Trouble(AWAY)
@@ -106,16 +115,21 @@ def mark_replaced(api: Api, sites: Sequence[Site]) -> None:
 
 
 def _marks(site: Site) -> list[tuple[str, str]]:
-    """Return what a leaf may have in common with its successor. A leaf without a summary has its user's name."""
+    """Return the traits by which a leaf's replacement is recognized: its name, and the keyspaces that it sends.
+
+    A leaf that has sent no status report has its user's name.
+    """
     name = site.summary.name if site.summary else site.leaf.user
     return [("name", name), *(("sends", it.keyspace) for it in _senders(site))]
 
 
 def _replaces(new: Site, old: Site, enrolled_ms: Mapping[bytes, int]) -> bool:
-    """Whether `new` runs all senders of `old`, or has its name and was enrolled after its last contact.
+    """Return whether the leaf `new` is the replacement of the machine `old`.
 
-    A former box that returns has a sender too, which is refused. The sender of the older leaf must therefore be idle.
-    The last contact of an orphaned leaf may have been later than its record says.
+    It is if it sends all databases that `old` sent, or has its name and was enrolled after its last contact. A
+    replaced machine that returns also tries to send, and is refused, so the leaf that was enrolled earlier counts
+    only if its sender is idle. The last contact of `old` is unreliable if its member has stopped without recording
+    it.
     """
     old_sent, old_ms = {it.keyspace for it in _senders(old)}, old.leaf.last_contact_ms
     if not (new.leaf.is_connected or new.leaf.last_contact_ms > old_ms):
@@ -129,13 +143,19 @@ def _replaces(new: Site, old: Site, enrolled_ms: Mapping[bytes, int]) -> bool:
 
 
 def _senders(site: Site) -> list[BridgeSummary]:
-    """Return the `sql keep --send-only` of a leaf. A running receiver has no role in a summary, but a checksum."""
+    """Return a leaf's `sql keep --send-only` processes.
+
+    In its status report, a running receiver has a checksum and no role.
+    """
     keepers = (it for it in site.bridges if it.command == COMMANDS["keep"])
     return [it for it in keepers if (it.role != RECEIVES if it.role else not it.total)]
 
 
 def expected_copies(api: Api, reports: Sequence[tuple[str, Report]]) -> list[ExpectedCopy]:
-    """Return the members' receive-only copies to which no member sends, including those of a stopped collector."""
+    """Return the members' `sql keep --receive-only` copies to which no member sends, so that a leaf must.
+
+    That includes the copies of a command that has stopped.
+    """
     keepers = [report for kind, report in reports if kind == "keep"]
     receivers = [it for it in keepers if it["role"] == RECEIVES]
     receivers += (
@@ -158,7 +178,10 @@ def expected_copies(api: Api, reports: Sequence[tuple[str, Report]]) -> list[Exp
 def assign_copies(
     api: Api, sites: Sequence[Site], copies: Sequence[ExpectedCopy]
 ) -> dict[str, list[Trouble]]:
-    """Add the problems of each copy to the site that should send it. Return the others, by the site's name."""
+    """Add the problems of each member's copy of a database to the site that should send it.
+
+    Returns the problems for which there is no such site, by the name that the site would have.
+    """
     users, senders, by_user = api.node.users, dict[str, Site](), dict[str, Site]()
     for site in sorted((it for it in sites if not it.view["replaced"]), key=lambda it: it.leaf.is_connected):
         by_user[site.leaf.user] = site

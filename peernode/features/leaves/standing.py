@@ -20,7 +20,10 @@ from ..surveys import survey_stores, unreachable_names
 
 
 class StandingReporter:
-    """Starts at most one survey in `CLAIM_POLL_S`, however many leaves ask."""
+    """Answers leaves that ask whether this member is up to date, by querying the other members' version vectors.
+
+    It does so at most once in `CLAIM_POLL_S`, however many leaves ask.
+    """
 
     def __init__(self, api: Api) -> None:
         self._api = api

@@ -1,6 +1,7 @@
-"""Compares the leaves' copies of subdirectories with the members' directories, whose stored reports cannot show that.
+"""Compares each leaf's copy of a subdirectory with the same subdirectory on the members, for `leaf.list`.
 
-The members' bridges are asked only after a checksum has changed, so an idle cluster sends no requests.
+The stored reports of `peernode files` on a member have only the checksum of its whole directory, so those processes
+must be asked. That happens only after a checksum has changed, so an idle cluster sends no requests.
 """
 
 from __future__ import annotations
@@ -30,18 +31,21 @@ from ..surveys import metered_names
 from .summary import bridge_reports
 
 ANSWER_MS = 2000
-"""How long the bridges of a keyspace have to answer."""
+"""How long the `peernode files` processes of a keyspace have to report their subdirectories' checksums."""
 RETRY_S = 20.0
-"""The time before the bridges are asked again about subdirectories for which they had no checksum."""
+"""The time before `peernode files` is asked again about subdirectories for which it had no checksum."""
 METERED_REQUEST_S = 300.0
-"""The least time between two requests if they reach a metered member."""
+"""The least time between two requests for checksums if they reach a member on a metered network."""
 
 Copy = tuple[str, str, str]
 """The keyspace, the name and the checksum of a leaf's copy of a subdirectory."""
 
 
 class Comparison(NamedTuple):
-    """The result for each copy of one keyspace, while the members' whole directories had `totals`."""
+    """Whether each leaf's copy of a subdirectory of one keyspace equals the members', or None if that is unknown.
+
+    The results hold while the members' whole directories have the checksums `totals`.
+    """
 
     totals: set[int]
     results: dict[Copy, bool | None]
@@ -49,7 +53,10 @@ class Comparison(NamedTuple):
 
 
 class SubdirectoryComparison:
-    """`differing` has the copies that differed from the members' at the last call of `compare`."""
+    """Compares the leaves' copies of subdirectories with the members'.
+
+    `differing` has the copies that differed at the last call of `compare`.
+    """
 
     def __init__(self, api: Api) -> None:
         self._api = api

@@ -23,22 +23,24 @@ from ..expected_bridges import EXPECTED_BRIDGES, BridgeIdentity
 from .token_bucket import TokenBucket
 
 TEXT_CHARS_MAX = 200
-"""The length of each text in a summary. The leaf's own `health` has the whole text."""
+"""The most characters of each text in a leaf's status report. The leaf's own `health` has the whole text."""
 ITEMS_MAX = 32
-"""A list in an oversized summary is first cut to this length."""
+"""A list in an oversized status report of a leaf is first cut to this length."""
 LOCAL_TOPICS = "local/"
 """The prefix of topics whose responders serve only their own site, and so need no grant."""
 SUMMARY_BURST = 5
-"""The summaries that may follow each other without a pause, as when a leaf and its bridges start."""
+"""How many status reports a leaf may send without a pause, as when it starts with its sync processes."""
 SUMMARY_INTERVAL_S, METERED_SUMMARY_INTERVAL_S = 60.0, 600.0
-"""The least average time between the summaries of a leaf that keeps changing.
+"""The least average time between the status reports of a leaf whose state keeps changing.
 
 A metered leaf uses the shorter one for what an operator waits for: a new checksum, tag or problem.
 """
 
 
 class BridgeSummary(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """One bridge. `total` is the checksum of a directory's versions, or of a copy of a database.
+    """The state of one sync process (bridge) of a leaf, such as `peernode files`.
+
+    `total` is the checksum of a directory's versions, or of a copy of a database.
 
     `role` is given for a bridge that has stopped or not yet started. Why it has exited is among the summary's
     problems, because that text may name a key. The copy of a `subdirectory` has its checksum in `subtotal`, because a
@@ -56,7 +58,7 @@ class BridgeSummary(msgspec.Struct, frozen=True, array_like=True, omit_defaults=
 
 
 class Summary(msgspec.Struct, frozen=True, array_like=True):
-    """What a leaf reports about itself, unverified. `is_cut` means that the end of a list was left out.
+    """A leaf's status report, which members do not verify. `is_cut` means that the end of a list was left out.
 
     `topics` are those of its running responders that are meant for the members' requests.
     """
@@ -72,13 +74,13 @@ class Summary(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SummarySchedule:
-    """Decides which summaries a leaf sends on one link."""
+    """Limits the rate at which a leaf sends its status report (`Summary`) on one link."""
 
     def __init__(self, *, is_metered: bool) -> None:
         self._rate = TokenBucket(SUMMARY_INTERVAL_S, SUMMARY_BURST)
         self._metered_rate = TokenBucket(METERED_SUMMARY_INTERVAL_S, SUMMARY_BURST) if is_metered else None
         self._problem_rate = TokenBucket(METERED_SUMMARY_INTERVAL_S, SUMMARY_BURST)
-        """Lets a problem end or return at once on a metered link, unless it keeps doing so."""
+        """The rate limit for reporting at once that a problem has ended or returned, on a metered link."""
         self._sent = b""
         self._sent_checksums: set[tuple[str, str]] = set()
         self._was_busy = False
@@ -115,7 +117,10 @@ class SummarySchedule:
 
 
 def summarize(api: Api, findings: list[NodeFinding]) -> Summary:
-    """Describe this leaf. The numbers in its problems become `#`, because most of them change all the time."""
+    """Build this leaf's status report.
+
+    The numbers in its problems become `#`, because most of them change all the time.
+    """
     troubled = {it["bridge"] for it in findings if "bridge" in it}
     problems = [_short(re.sub(r"(?<![\w./-])\d[\d.]*(?![\w/-])", "#", it["text"])) for it in findings]
     bridges = list(_bridge_summaries(api, troubled))
@@ -129,9 +134,10 @@ def summarize(api: Api, findings: list[NodeFinding]) -> Summary:
 
 
 def _bridge_summaries(api: Api, troubled: set[str]) -> Iterator[BridgeSummary]:
-    """Yield this leaf's bridges, and its responders that do not work. `health` has a problem for the `troubled`.
+    """Yield the state of this leaf's sync processes (bridges), and of its `reply` commands that do not work.
 
-    A running bridge has no report before it has started, or if the disk is full.
+    `troubled` names those for which `health` has a problem. A running bridge has no report before it has started, or
+    if the disk is full.
     """
     expected = EXPECTED_BRIDGES.get(api)
     failing = expected.failing(counts_loops=True)
@@ -160,7 +166,7 @@ def _expected_summary(bridge: BridgeIdentity, state: Literal["busy", "stuck", "s
 
 
 def encode_summary(summary: Summary) -> bytes:
-    """Encode a summary, leaving out the end of its longest list until it fits."""
+    """Encode a leaf's status report, shortening its longest list until it fits into `SUMMARY_BYTES_MAX`."""
     tags, problems, bridges = sorted(summary.tags.items()), [*summary.problems], [*summary.bridges]
     lists: tuple[list[Any], ...] = tags, problems, bridges, (topics := [*summary.topics])
     while True:
@@ -175,7 +181,7 @@ def encode_summary(summary: Summary) -> bytes:
 
 
 def decode_summary(encoded: bytes) -> Summary | None:
-    """Decode what a leaf has sent, or return None if it is no summary."""
+    """Decode a leaf's status report, or return None if it is malformed."""
     try:
         return msgspec.msgpack.decode(encoded, type=Summary)
     except DECODE_ERRORS:
@@ -183,7 +189,7 @@ def decode_summary(encoded: bytes) -> Summary | None:
 
 
 def bridge_reports(api: Api) -> Iterator[tuple[str, Report]]:
-    """Yield the kind and the report of each bridge that runs in this node's cluster."""
+    """Yield the kind and the status report of each sync process (bridge) that runs in this node's cluster."""
     for keyspace, entry in api.store.queries.ephemeral_entries():
         if keyspace == REPORTS_KEYSPACE and (report := decode_report(entry.key, entry.value)):
             yield entry.key.partition(b"/")[0].decode(), report

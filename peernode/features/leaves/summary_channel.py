@@ -1,4 +1,4 @@
-"""The channel on which the ends of a link describe themselves: a leaf sends its summary, and a member its name."""
+"""The channel on which a leaf sends its status report, and a member its name and any trouble that it has."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from .switchboard import SWITCHBOARD, ChannelHandler
 from .token_bucket import TokenBucket
 
 SUMMARY_CHECK_S = 2.0
-"""How often a connected leaf checks whether its summary has changed, and a member its own description."""
+"""How often each end of a leaf link checks whether the status that it has reported has changed."""
 QUIET_CHECKS_MAX = 4
 """A leaf without problems checks its health only in one of so many checks, unless a bridge's report has changed."""
 PATIENCE_S = (60.0, 3600.0)
@@ -37,7 +37,7 @@ The time doubles while the leaf finds no better member.
 """
 
 HealthCheck = Callable[[Api], Iterable[NodeFinding]]
-"""Finds all problems of a node. That takes every feature, so it is passed in from above them."""
+"""A function that finds all problems of a node. It needs every feature, so the layer above them passes it in."""
 
 
 @dataclass
@@ -55,7 +55,7 @@ UPLINK_NOTES = FeatureState(lambda api: UplinkNotes("", api.shared.started_s))
 
 
 class SummaryReceiver(ChannelHandler):
-    """The member's end, which receives the summaries of leaves and sends them a description of this member.
+    """The member's end, which receives the leaves' status reports and sends them a description of this member.
 
     The description is the member's name, and on a second line why it may miss the other members' writes. A link that
     sends summaries at more than twice the allowed rate is closed, because a dropped summary would not be sent again.
@@ -65,7 +65,10 @@ class SummaryReceiver(ChannelHandler):
         self._api, self._channel = api, channel
         self._rates: dict[LinkId, TokenBucket] = {}
         self._description = b""
-        """What every link was told last. It is empty while `_announce_changes` does not run."""
+        """The description of this member that all links were sent last.
+
+        It is empty while `_announce_changes` does not run.
+        """
 
     def on_up(self, link: LeafLink) -> None:
         self._rates[link.id] = TokenBucket(SUMMARY_INTERVAL_S / 2, SUMMARY_BURST)
@@ -103,7 +106,7 @@ class SummaryReceiver(ChannelHandler):
 
 
 class SummarySender(ChannelHandler):
-    """The leaf's end, which sends the leaf's summary, and closes the link if the member keeps reporting trouble.
+    """The leaf's end, which sends its status report, and closes the link if the member keeps reporting trouble.
 
     The first summary on a link is delayed, because it would otherwise describe only the reconnection.
     """

@@ -17,10 +17,10 @@ from .link import Hello, LeafLink
 
 
 class ChannelHandler:
-    """One end of a channel, for all links of a daemon."""
+    """The base class for the handler of one numbered channel, on all leaf links of a daemon."""
 
     def on_up(self, link: LeafLink) -> None:
-        """Begin to serve a link that has been greeted."""
+        """Begin to serve a link whose ends have exchanged their HELLO frames."""
 
     def on_payload(self, link: LeafLink, payload: bytes) -> None:
         """Handle a payload. This may raise `ProtocolViolation`."""
@@ -30,7 +30,10 @@ class ChannelHandler:
 
 
 class Switchboard:
-    """The leaf links that are up: any number on a member, and at most one on a leaf."""
+    """Passes the payloads of leaf links to their channels' handlers.
+
+    A member has any number of links, and a leaf at most one.
+    """
 
     def __init__(self, api: Api) -> None:
         self._nursery = api.runtime.nursery
@@ -45,7 +48,7 @@ class Switchboard:
         return LeafLink(stream, LinkId(next(self._ids)), peer, self._nursery)
 
     async def serve(self, link: LeafLink) -> None:
-        """Serve a link that has been greeted, until it ends."""
+        """Serve a link whose ends have exchanged their HELLO frames, until it ends."""
         self.links[link.id] = link
         try:
             for handler in self.handlers.values():

@@ -1,10 +1,10 @@
-"""Limits the rate of what a leaf sends besides its rows."""
+"""A token bucket, which limits the rate of a leaf's status reports, tag changes and answers to requests."""
 
 from __future__ import annotations
 
 
 class TokenBucket:
-    """Gains a token in each `interval_s`, and holds at most `burst` of them."""
+    """A rate limiter that gains a token in each `interval_s`, and holds at most `burst` of them."""
 
     def __init__(self, interval_s: float, burst: int) -> None:
         self._interval_s, self._burst = interval_s, burst

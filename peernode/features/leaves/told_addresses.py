@@ -1,4 +1,4 @@
-"""Remembers where this member has told its leaves to dial, to notice those that a move has left behind.
+"""Remembers the addresses that this member has given its leaves, to find leaves that know only an old one.
 
 A member cannot dial a leaf. One that was away while the only member changed its name or port never learns of that.
 """
@@ -19,7 +19,7 @@ from ...responses import NodeFinding
 
 MOVES_KEPT_MAX = 32
 LINK_AGE_MS = 60_000
-"""A leaf's link is recorded before the leaf asks for the addresses. A move is dated back by this much for that."""
+"""How far a change of address is dated back, because a leaf's link is recorded before it asks for the addresses."""
 
 
 class Endpoint(msgspec.Struct, frozen=True):
@@ -40,7 +40,7 @@ class ToldAddresses:
             self._endpoints = msgspec.json.decode(api.runtime.data_dir.told_addresses(), type=list[Endpoint])
 
     def note_told(self) -> None:
-        """Record that a leaf is being told the present address."""
+        """Record that this member's current address is being sent to a leaf."""
         api = self._api
         address, port = api.node.record.address, api.shared.listen[1]
         if [(it.address, it.port) for it in self._endpoints[-1:]] != [(address, port)]:
