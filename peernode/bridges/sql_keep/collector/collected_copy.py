@@ -1,6 +1,7 @@
-"""One copy of a collector: the `LocalCopy` of `--receive-only`, advanced in turns that never wait for long.
+"""One of the many databases that `sql keep DIR --receive-only` receives, updated in short attempts (turns).
 
-A turn that fails becomes a problem of its copy and is repeated later, so it stops neither the process nor a worker.
+An attempt that fails becomes a problem of its copy and is repeated later, so it stops neither the process nor a
+worker thread.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ Signature = tuple[tuple[int, int, int] | None, ...]
 
 
 class Lane(IntEnum):
-    """What a turn is expected to be: a small update, the opening or audit of a copy, or something that takes long."""
+    """The priority class of a copy's next update: a small change, opening or verifying the copy, or a long task."""
 
     URGENT = 0
     ORDINARY = 1
@@ -46,14 +47,17 @@ class Lane(IntEnum):
 
 
 class Source(NamedTuple):
-    """The definition of a keyspace. Its `id` may change when it is dropped and created again."""
+    """The keyspace that a copy follows. Its `id` may change when it is dropped and created again."""
 
     id: str
     has_sender: bool
 
 
 class Outcome(NamedTuple):
-    """What the last turn has found. It holds while `changes` and `signature` are still those of the copy."""
+    """The result of the last attempt to update a copy.
+
+    It holds while the copy's `changes` and `signature` are the same.
+    """
 
     pages: int = 0
     total: int | None = None
@@ -63,11 +67,11 @@ class Outcome(NamedTuple):
     changes: int = -1
     signature: Signature = ()
     position: tuple[int, int] | None = None
-    """The fence and the log position of the version that the file has, if that is the latest."""
+    """The fencing token and the log position of the version that the file has, if that is the latest."""
 
 
 class Collection:
-    """What the copies of one collector share. `node` is the client for the workers."""
+    """The state that all copies of one `sql keep DIR --receive-only` share. `node` is the worker threads' client."""
 
     def __init__(self, bridge: Bridge, node: Client, *, may_discard: bool, history_s: float) -> None:
         self.bridge, self.node, self.may_discard, self.history_s = bridge, node, may_discard, history_s
@@ -79,14 +83,14 @@ class Collection:
 
     @property
     def has_directory(self) -> bool:
-        """Whether the bridge's path still names the directory that the collector has locked."""
+        """Whether the command's path still names the directory that it has locked."""
         with suppress(OSError):
             return os.path.samestat(self._directory, Path(self.bridge.location).stat())
         return False
 
     @contextmanager
     def reserving(self, path: Path, keyspace: str) -> Iterator[None]:
-        """Keep the other copies from a file, which its POSIX lock does not. Raises PeernodeError and OSError.
+        """Reserve a file for one copy, since POSIX locks do not exclude threads. Raises PeernodeError and OSError.
 
         Two names mean one file through a symbolic or a hard link, or on a file system that ignores case.
         """
@@ -113,7 +117,10 @@ class Collection:
         return None
 
     def claim_expiry(self) -> bool:
-        """Return whether the caller should expire the histories of stopped bridges, which is needed only rarely."""
+        """Return whether the caller should now expire the undo logs of stopped `sql keep` commands.
+
+        This is rarely true.
+        """
         with self._lock:
             if is_due := time.monotonic() >= self._expiry_due_s:
                 self._expiry_due_s = time.monotonic() + limits.AUDIT_INTERVAL_S
@@ -121,10 +128,10 @@ class Collection:
 
 
 class CollectedCopy:
-    """The copy of `keyspace` at `path`, and the `CopyHost` of its `LocalCopy`.
+    """The local copy of the database in `keyspace`, as one of many that a process receives.
 
-    Only the thread that has the turn uses the file. Other threads set `source`, `changes` and `is_written`, and read
-    `outcome` and `transfer`.
+    Only the worker thread that is updating the copy uses the file. Other threads set `source`, `changes` and
+    `is_written`, and read `outcome` and `transfer`.
     """
 
     def __init__(self, collection: Collection, keyspace: str, path: Path) -> None:
@@ -133,15 +140,15 @@ class CollectedCopy:
         self.name, self.cluster_id, self.clock = bridge.name, bridge.cluster_id, bridge.clock
         self.log: Callable[[str], None] = self._log
         self.source: Source | None = None
-        """The keyspace to follow. Without one, the next turn closes the file."""
+        """The keyspace to follow. If it is None, the next update closes the file."""
         self.changes = 0
-        """Counts the reasons to think that the store has changed."""
+        """A counter that is raised whenever the keyspace may have changed."""
         self.is_written = False
-        """Whether a watch has reported a write since the last turn began."""
+        """Whether a watch has reported a write to the keyspace since the last update began."""
         self.outcome = Outcome()
         self.transfer: Transfer | None = None
         self.due_s, self.rest_until_s = math.inf, -math.inf
-        """When the copy needs a turn even without a change, and the earliest time for any turn."""
+        """The earliest time for the copy's next update. `due_s` is when one is needed even without a change."""
         self._resources = ExitStack()
         self._opened: tuple[Source, LocalCopy, PageStore] | None = None
         self._file = os.path.realpath(path)
@@ -149,13 +156,13 @@ class CollectedCopy:
         self._slow_turns = 0
         self._postponable: Activity = "receiving"
         self._is_postponed = False
-        """Whether the running turn has found that it belongs in the slow lane."""
+        """Whether the running update has turned out to be long, and must be repeated by a worker for slow ones."""
         self._state = self._gap = self._suspected_gap = ""
         self._audit_due_s = time.monotonic() + random.uniform(0, limits.AUDIT_INTERVAL_S)
         self._search_allowed_s = self._progress_s = -math.inf
         self._wants_gap_search = False
         self._searched: tuple[FileHead | None, float] = None, -math.inf
-        """The version at the last search for a gap, and when another version allows the next one."""
+        """The version at the last search for missing log records, and the earliest time to search in another."""
         self._behind_since_s = math.inf
 
     @property
@@ -176,7 +183,10 @@ class CollectedCopy:
         return signature_of(self.path), signature_of(Path(f"{self._file}-wal"))
 
     def take_turn(self, reach: Lane) -> None:
-        """Bring the file up to date, as far as a worker may whose slowest lane is `reach`. This never raises."""
+        """Make one attempt to bring the file up to date. This never raises.
+
+        `reach` is the slowest class of work that the calling worker serves. Slower work is left to another one.
+        """
         began_s, changes, was_open = time.monotonic(), self.changes, self.is_open
         self._reach, self._progress_s, self._is_postponed = reach, began_s, False
         outcome, awaited = self._attempt()
@@ -209,7 +219,10 @@ class CollectedCopy:
             self._resources.close()
 
     def wait(self, timeout_s: float) -> None:
-        """Wait for missing pages only with failover. A sender's version is complete when it appears, or is wrong."""
+        """Sleep while pages are missing, or raise TransferCancelled if waiting would not help.
+
+        It helps only with failover. A version from `--send-only` is complete when it appears, or is wrong.
+        """
         if self.source is None or self.source.has_sender:
             raise TransferCancelled
         self._require_slow_lane()
@@ -317,7 +330,10 @@ class CollectedCopy:
             )
 
     def _search_for_gap(self, store: SentStore, head: FileHead | None) -> None:
-        """Search the log if that is wanted and allowed. A gap that is found only once may be a reordering."""
+        """Search the sender's log for missing records, if that is wanted and the rate limit allows it.
+
+        A gap counts only if it is found twice, because records may arrive out of order.
+        """
         began_s = time.monotonic()
         if head != self._searched[0]:
             self._search_allowed_s = self._searched[1]

@@ -1,4 +1,4 @@
-"""The main thread of a collector: it finds and watches the keyspaces, stores one report, and answers `sql status`."""
+"""The main thread of `sql keep DIR --receive-only`: finds and watches the keyspaces, and reports their status."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from .workers import WORKER_LANES, Workers
 
 
 def collect(bridge: Bridge, *, may_discard: bool, history_s: float) -> int:
-    """Keep the copies in the bridge's directory until it is stopped. Return the exit code. Raises PeernodeError."""
+    """Run `sql keep DIR --receive-only` until it is stopped, and return the exit code. Raises PeernodeError."""
     directory = Path(bridge.location)
     if not os.access(directory, os.R_OK | os.W_OK | os.X_OK):
         raise invalid_error(f"cannot write {directory}", "run this command as the owner of that directory")
@@ -46,7 +46,7 @@ def collect(bridge: Bridge, *, may_discard: bool, history_s: float) -> int:
 
 
 class Collector:
-    """Keeps `NAME.db` for each keyspace whose name is the bridge's pattern with NAME in place of the `*`."""
+    """Keeps a read-only copy, `NAME.db`, of the database in each keyspace that matches `PREFIX*`."""
 
     def __init__(self, collection: Collection) -> None:
         self._collection, self._bridge = collection, collection.bridge
@@ -54,12 +54,12 @@ class Collector:
         self._copies: dict[str, CollectedCopy] = {}
         self._listed: set[str] = set()
         self._refusals: dict[str, str] = {}
-        """Why each listed keyspace that has no copy is not collected."""
+        """For each matching keyspace of which no copy is kept, the reason."""
         self._watches: dict[str, WatchGroup] = {}
         self._group: WatchGroup | None = None
         self._unswept: deque[CollectedCopy] = deque()
         self._waiting: dict[str, tuple[Outcome, float]] = {}
-        """For each copy that needs a turn, the outcome of its last one, and since when it has been waiting."""
+        """For each copy that needs an update, the result of its last one, and since when it has been waiting."""
         self._survey_due_s = -math.inf
         self._workers = Workers()
 
@@ -102,7 +102,7 @@ class Collector:
                 self._waiting[name] = outcome, since_s if known is outcome else now_s
 
     def _survey(self) -> None:
-        """Follow the list of keyspaces, of whose changes the daemon does not tell."""
+        """List the keyspaces, and start or stop copies to match. The daemon sends no notifications of new ones."""
         began_s, self._survey_due_s = time.monotonic(), -math.inf
         keyspaces = self._bridge.node.keyspaces()
         listed = {
@@ -186,7 +186,7 @@ class Collector:
             self._workers.request(copy)
 
     def _sweep(self) -> None:
-        """Look at the next few files, and give a turn to each that another program has changed."""
+        """Check the next few files, and schedule an update of each that another program has changed."""
         self._unswept = self._unswept or deque(self._copies.values())
         count = max(limits.SWEPT_COPIES_MIN, math.ceil(len(self._copies) * limits.TICK_S / limits.SWEEP_S))
         for copy in [self._unswept.popleft() for _ in range(min(count, len(self._unswept)))]:
@@ -194,7 +194,7 @@ class Collector:
                 self._is_unchanged(copy, copy.outcome)
 
     def _is_unchanged(self, copy: CollectedCopy, outcome: Outcome) -> bool:
-        """Return whether the file is as its last turn has left it. If it is not, request another turn."""
+        """Return whether a copy's file is as its last update has left it. If it is not, schedule another update."""
         if not (is_unchanged := copy.signature() == outcome.signature):
             self._workers.request(copy)
         return is_unchanged
@@ -222,7 +222,10 @@ class Collector:
         return report | {"troubled": self._brief_problems(troubled), "troubled_count": len(troubled)}
 
     def _brief_problems(self, names: list[str]) -> dict[str, str]:
-        """Return the shortened problems of each copy, or only a hint if those do not all fit, for as many as fit."""
+        """Return the shortened problems of each copy, for the stored status report.
+
+        If they do not all fit, each copy gets only a hint, for as many copies as fit.
+        """
         problems = (shortened("; ".join(self._problems(it)))[: limits.TROUBLED_CHARS_MAX] for it in names)
         found = dict(zip(names, problems, strict=True))
         if len(json.dumps(found)) <= limits.TROUBLED_BYTES_MAX:
@@ -232,7 +235,7 @@ class Collector:
         return {it: hint for it, size in zip(names, sizes, strict=True) if size <= limits.TROUBLED_BYTES_MAX}
 
     def _answer(self, request: Event) -> Report:
-        """Return the report, and if the request asks for them, the copies that follow a given keyspace."""
+        """Answer `sql status` with the report and, if it asks for them, the copies after a given keyspace."""
         answer = self._report() | {"place": self._bridge.location}
         del answer["troubled"]  # the copies need the room
         if not request.data.startswith(COPIES_AFTER):

@@ -1,7 +1,8 @@
-"""Gives the copies of a collector their turns on a fixed number of threads.
+"""Updates many received databases on a fixed number of threads.
 
-Each copy waits in one of three lanes, and not every worker serves every lane. Slow copies can therefore occupy at
-most two workers, and one worker is always left for the small updates of copies that are already open.
+Each copy waits in one of three priority queues (lanes), and not every worker serves every lane. Slow copies can
+therefore occupy at most two workers, and one worker is always left for the small updates of copies that are already
+open.
 """
 
 from __future__ import annotations
@@ -17,24 +18,24 @@ WORKER_LANES = (
     (Lane.SLOW, Lane.URGENT, Lane.ORDINARY),
     (Lane.SLOW, Lane.ORDINARY, Lane.URGENT),
 )
-"""The lanes that each worker serves, in its order of preference."""
+"""The priority queues that each worker thread serves, in its order of preference."""
 
 
 class Workers:
-    """Runs `CollectedCopy.take_turn`, for each copy in one thread at a time. Any thread may call the methods."""
+    """A thread pool that updates the received databases, each in one thread at a time. Any thread may call it."""
 
     def __init__(self) -> None:
         self._condition = threading.Condition()
         self._waiting: dict[Lane, dict[CollectedCopy, None]] = {lane: {} for lane in Lane}
         self._running: dict[CollectedCopy, bool] = {}
-        """For each copy that has its turn, whether it needs another."""
+        """For each copy that is being updated, whether it needs another update afterwards."""
         self._is_closed = False
         self._threads = [threading.Thread(target=self._work, args=(lanes,)) for lanes in WORKER_LANES]
         for thread in self._threads:
             thread.start()
 
     def request(self, copy: CollectedCopy) -> None:
-        """Give the copy a turn that begins after this call. If it has to rest, only make that turn due."""
+        """Schedule an update of the copy that begins after this call, and after any backoff that it is in."""
         with self._condition:
             if copy in self._running:
                 self._running[copy] = True
@@ -47,12 +48,12 @@ class Workers:
                 self._condition.notify_all()
 
     def has(self, copy: CollectedCopy) -> bool:
-        """Return whether the copy has its turn, or waits for it."""
+        """Return whether the copy is being updated, or is queued for an update."""
         with self._condition:
             return copy in self._running or any(copy in queue for queue in self._waiting.values())
 
     def close(self) -> None:
-        """Wait for the turns that have begun, and begin no more."""
+        """Wait for the running updates, and begin no more."""
         with self._condition:
             self._is_closed = True
             self._condition.notify_all()
