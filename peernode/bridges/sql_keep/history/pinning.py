@@ -1,4 +1,4 @@
-"""Keeps a state that is at least a day old when the log of a history cannot.
+"""Saves a full copy of a database's state from a day ago, when its undo log is about to lose that state.
 
 A state in the undo log needs every later record, so a few large changes can displace all states. Before that happens,
 one state is *pinned*: all of its pages are saved, as a log of their own. Pinned states do not count toward the size
@@ -29,13 +29,15 @@ from .records import Record, ReplacedPages, encode
 from .segments import SEGMENT_BYTES, SegmentLog, list_pinned, list_segments, start_s
 
 RETRY_S = 600.0
-"""How long no state is pinned after a failure, because each attempt may read the whole file."""
+"""How long after a failure no full copy of an old state is saved, because each attempt may read the whole file."""
 LOSS_REPORTED_S = 86400
 TEMPORARY_NAME = "pinning"
 
 
 class StatePinner:
-    """Pins states of `file`, whose history is kept for `age_s`. `now_ms` reads the clock of the arrival times.
+    """Saves (pins) full copies of old states of `file`, so that they outlast its undo log.
+
+    The history is kept for `age_s`. `now_ms` reads the clock that dates the arrival of states.
 
     A loss is recorded as an empty file `TIME-.loss`, which needs no space and outlasts a restart.
     """
@@ -45,7 +47,7 @@ class StatePinner:
         self._retry_s = self._lost_s = -math.inf
 
     def before_eviction(self, log: SegmentLog, surviving: list[str]) -> None:
-        """Pin a state if all segments but `surviving` are about to be lost, and no old state would remain."""
+        """Save a full copy of a state if dropping all log segments but `surviving` would leave no day-old state."""
         if not self._is_enabled or log.reaches_back(surviving):
             return
         pinned, old_ms = list_pinned(log.directory), self._now_ms() - PINNED_S * 1000
@@ -60,7 +62,7 @@ class StatePinner:
             self._record_loss(log)
 
     def prune(self, log: SegmentLog) -> None:
-        """Drop the pinned states that the disk has no room for even without the log, and an incomplete one."""
+        """Delete the full copies of old states that do not fit on the disk even alone, and an incomplete one."""
         shutil.rmtree(log.directory / TEMPORARY_NAME, ignore_errors=True)
         while (size := pinned_bytes(log.directory)) and size > self._bytes_max(log):
             self.drop_newest(log)
@@ -77,7 +79,7 @@ class StatePinner:
         return self._is_enabled and max([self._lost_s, *recorded]) > log.now_s() - LOSS_REPORTED_S
 
     def _pin_if_needed(self, log: SegmentLog, surviving: list[str], pinned: list[Path], old_ms: int) -> None:
-        """Pin the newest state that had arrived by `old_ms`, unless it survives.
+        """Save a full copy of the newest state that had arrived by `old_ms`, unless it stays in the log.
 
         Without such a state, the oldest one will be the first to qualify. If a pinned state qualifies already, its
         successor is the newest state, so that the next one is needed only in a day.
@@ -102,7 +104,10 @@ class StatePinner:
                 shutil.rmtree(superseded)
 
     def _records(self, reader: HistoryReader, state: State, directory: Path) -> Iterator[Record]:
-        """Yield the mark of `state` and all of its pages. Raises OSError if they do not match."""
+        """Yield the records for a full copy of `state`: its description, then all pages.
+
+        Raises OSError if they differ.
+        """
         mark, total = state.mark, 0
         yield mark
         progress = with_progress(
@@ -118,7 +123,10 @@ class StatePinner:
             raise OSError("the file has changed")
 
     def _write(self, log: SegmentLog, records: Iterator[Record], target: Path) -> None:
-        """Create `target` with one segment for each record, within half of the free space. Raises OSError."""
+        """Write a full copy of a state to `target`, one file per record, within half of the free space.
+
+        Raises OSError.
+        """
         temporary = log.directory / TEMPORARY_NAME
         shutil.rmtree(temporary, ignore_errors=True)
         room = min(self._bytes_max(log) - pinned_bytes(log.directory), disk_usage(log.directory).free // 2)

@@ -23,11 +23,13 @@ from .records import Mark, ReplacedPages, difference
 from .segments import history_path, list_pinned, list_segments, read_segment
 
 Position = tuple[str, int]
-"""The name of a segment, and the offset of a record in it."""
+"""A position in the undo log: the name of a segment file, and the offset of a record in it."""
 
 
 class State(NamedTuple):
-    """A state that the copy has had. The next one was published at `next_ms`, which is None for the last one.
+    """A past state of a database copy, from its history.
+
+    The next one was published at `next_ms`, or else that is None.
 
     `has_gap` means that the database may have had other states in between, or since. `precedes_eviction` means that
     the history has dropped the next states. `pinned` is the directory with all pages, if the log cannot supply them.
@@ -43,7 +45,7 @@ class State(NamedTuple):
 
 
 class Period(NamedTuple):
-    """Consecutive states that are `recoverable` or `lost`, or a gap whose states the copy has `missed`."""
+    """One line of `sql history`: consecutive `recoverable` or `lost` states, or a gap of `missed` ones."""
 
     status: Literal["recoverable", "lost", "missed"]
     from_ms: int
@@ -72,9 +74,10 @@ def open_history(database: Path, listener: ProgressListener) -> Iterator[History
 
 
 class HistoryReader:
-    """Combines the log in `directory` with a snapshot of the file, whose pages have `checksums`.
+    """Rebuilds a database's past states from the undo log in `directory` and a snapshot of the file.
 
-    The log must be read after the snapshot was taken. States that were marked before `settled` precede the snapshot.
+    The snapshot's pages have `checksums`. The log must be read after the snapshot was taken. States that were logged
+    before the position `settled` precede the snapshot.
     """
 
     def __init__(
@@ -84,7 +87,7 @@ class HistoryReader:
         self._segments = list(list_segments(directory))
 
     def states(self) -> Iterator[State]:
-        """Yield each state once, from the newest to the oldest."""
+        """Yield each state in the history once, from the newest to the oldest."""
         marks = ((pinned_mark(it), it) for it in list_pinned(self._directory))
         pinned = {(mark.at_ms, mark.total): (mark, path) for mark, path in marks if mark}
         later: Mark | None = None
@@ -101,7 +104,7 @@ class HistoryReader:
             later = mark
 
     def logged_states(self) -> Iterator[State]:
-        """Yield the states that the log has marks for, as if none were pinned."""
+        """Yield the states in the undo log, newest first, ignoring those that are saved as full copies."""
         later: State | None = None
         for mark, position, is_recoverable in self._marks():
             if later is None:
@@ -131,7 +134,7 @@ class HistoryReader:
         return best.get(True), None if last is best.get(True) else last
 
     def last_arrived(self, before_ms: int) -> tuple[State | None, State | None]:
-        """Like `last_before`, for the states that had arrived by then. No clock of a writer affects the result."""
+        """Like `last_before`, but by when this copy received each state, so that no writer's clock matters."""
         lost = None
         for state in self.states():
             if state.mark.arrived_ms < before_ms:
@@ -167,7 +170,7 @@ class HistoryReader:
     def _undo_differences(
         self, state: State, numbers: PageSet, directory: Path
     ) -> Iterator[tuple[int, bytes]]:
-        """Take some pages back from the file's snapshot to `state`, one change at a time."""
+        """Yield the content that some pages had in `state`, by undoing their later changes one at a time."""
         size, spooled = state.mark.page_bytes, PageSet()
         with tempfile.TemporaryFile(dir=directory) as spool:
 
@@ -197,9 +200,9 @@ class HistoryReader:
                     yield record
 
     def _marks(self) -> Iterator[tuple[Mark, Position, bool]]:
-        """Yield each mark, newest first, with its position and whether its state can be recovered.
+        """Yield each state in the undo log, newest first, with its position and whether it can be recovered.
 
-        This applies the undo log to the page checksums alone, and tests whether they add up to the mark's checksum.
+        This applies the undo log to the page checksums alone, and tests whether they add up to the state's checksum.
         """
         checksums: array[int] = self._checksums.of_range(range(1, len(self._checksums) + 1))
         count, total = len(checksums), self._checksums.total
@@ -221,7 +224,7 @@ class HistoryReader:
 
 
 def pinned_mark(directory: Path) -> Mark | None:
-    """Return the mark of a pinned state, or None if it is damaged."""
+    """Return the description of the state whose full copy is in `directory`, or None if it is damaged."""
     records = (
         record for name in list(list_segments(directory))[:1] for _, record in read_segment(directory, name)
     )
@@ -229,12 +232,12 @@ def pinned_mark(directory: Path) -> Mark | None:
 
 
 def is_gap(mark: Mark, following: Mark | FileHead) -> bool:
-    """Return whether the database may have had other states between `mark` and `following`, for a notable time."""
+    """Return whether the database may have had other states between these two, for a notable time."""
     return not is_next(mark, following) and abs(following.at_ms - mark.at_ms) >= GAP_MS_MIN
 
 
 def is_next(mark: Mark, following: Mark | FileHead) -> bool:
-    """Return whether `following` is the direct successor of `mark`.
+    """Return whether the state `following` is the direct successor of the state `mark`.
 
     A sender's version names its predecessor. With failover, the positions in the page log are compared instead.
     """

@@ -39,11 +39,14 @@ EXPIRE_OTHERS_INTERVAL_S = 600.0
 RECORD_BYTES = 256 << 10
 """The size of the pages in one record, before compression."""
 IMAGE_STEP_RECORDS = 32
-"""How many records of a large file a new writer saves in one `step`, during which it publishes nothing."""
+"""How many records of a file's full copy a new writer saves in one `step`, while it publishes nothing."""
 IMAGE_FILE_BYTES_MAX = 32 << 20
-"""The largest file that is saved whole in one go, while the copy or a failover waits."""
+"""The largest file of which the history saves a full copy at once, while an update or a failover waits."""
 WHOLE_INTERVAL_PAGES = 256
-"""A small change is saved whole after this many replaced pages. That limits the reach of a damaged difference."""
+"""After this many replaced pages, a small change is logged as whole pages instead of differences.
+
+That limits how many states one damaged difference can cost.
+"""
 CHANGES_PER_IMAGE = 16
 """A small file is saved whole once the replaced pages add up to this multiple of its size.
 
@@ -52,13 +55,13 @@ Damage to later records or to the file then does not affect the earlier states.
 
 
 class HistoryRecorder:
-    """Keeps the states of `file` for `age_s`. `clock` dates their arrival.
+    """Writes the undo log from which the states of `file` can be recovered for `age_s`. `clock` dates their arrival.
 
     `problem` describes a failure other than a lack of space, and `loss` the recent loss of the oldest state.
     """
 
     expires_others = True
-    """Whether `step` also expires the other histories in the home. One recorder of a process is enough for that."""
+    """Whether `step` also expires the histories of other databases. One recorder of a process is enough for that."""
 
     def __init__(
         self, file: SqliteFile, age_s: float, log: Callable[[str], None], clock: ClusterClock
@@ -71,18 +74,21 @@ class HistoryRecorder:
         self.problem = self.loss = self._last_logged = ""
         self._epoch_end_s = self._next_prune_s = self._next_expiry_s = self._replaced_s = -math.inf
         self._epoch_pages = 0
-        """The size of the file when the epoch began. Earlier states need no page that was added since."""
+        """The file's page count when the current period of `EPOCH_S` began. Earlier states need no later page."""
         self._synced = PageSet()
-        """The pages that were saved whole and synced in this epoch."""
+        """The pages that were saved whole and synced in the current period of `EPOCH_S`."""
         self._last_replaced = PageSet()
         """The pages of the last change if it was small. It was saved at `_replaced_s`."""
         self.pages_since_image = 0
-        """How many pages were replaced since the last image. The caller carries this over a restart."""
+        """How many pages were replaced since the last full copy of the file.
+
+        The caller keeps this across restarts.
+        """
         self._pending: Iterator[None] = iter(())
-        """Saves the rest of the image that `prepare_for_writes` has begun, one record for each item."""
+        """A generator that saves the rest of the full copy that `prepare_for_writes` has begun, a record per item."""
 
     def close(self) -> None:
-        """Complete a pending image, for which the file must still be open."""
+        """Finish any pending full copy of the file, which must still be open, and close the log."""
         self._continue_image()
         if self._opened is not None:
             with suppress(OSError):
@@ -118,7 +124,7 @@ class HistoryRecorder:
         """Prevent a false gap in the history if the page log shows that `head` is one commit after the file's state.
 
         The positions alone suggest a gap after a failover, and when a commit fills several chunks of the log. The
-        last mark is therefore moved to the position just before `head`.
+        last logged state is therefore moved to the position just before `head`.
         """
         mark = self._current_mark()
         if mark is None or page_store.has_sender or head.end <= mark.end or not is_gap(mark, head):
@@ -149,7 +155,7 @@ class HistoryRecorder:
         self._last_replaced, self._replaced_s = numbers if is_small else PageSet(), time.monotonic()
 
     def _pages_to_save_whole(self, numbers: PageSet) -> PageSet:
-        """Choose those pages of a small change at which a chain of differences should end."""
+        """Choose the pages of a small change that are logged whole, instead of as differences."""
         if self.pages_since_image % WHOLE_INTERVAL_PAGES < len(numbers):
             return PageSet(numbers)
         now_s = time.monotonic()
@@ -167,13 +173,16 @@ class HistoryRecorder:
         self._save(numbers, self._records(numbers), numbers)
 
     def detach(self) -> None:
-        """Prepare for changes that this history will not see, because the file was taken away."""
+        """Save a full copy of the file, because it is about to be changed or removed without this history."""
         self._continue_image()
         if self._current_mark() is not None:
             self.save_image()
 
     def prepare_for_writes(self) -> None:
-        """Like `detach`, for a file that becomes the writer's. A large file is saved by the next calls of `step`."""
+        """Save a full copy of the file before it becomes the writer's, whose changes are not logged.
+
+        A large file is saved by the next calls of `step`.
+        """
         self._continue_image()
         if self._is_small or self._current_mark() is None:
             self.detach()
@@ -182,7 +191,7 @@ class HistoryRecorder:
             next(self._pending, None)
 
     def step(self) -> None:
-        """Save more of a pending image, and periodically prune this history and expire the others.
+        """Continue any pending full copy of the file, and periodically prune this history and expire the others.
 
         Pruning is needed even without changes, because states age and other programs fill the disk.
         """
@@ -260,16 +269,16 @@ class HistoryRecorder:
         return self._opened
 
     def _repeat_mark(self, segments: SegmentLog) -> None:
-        """Append the mark of the current state again.
+        """Log the file's current state again.
 
-        A state must be kept for the full age after it has ended, and the segment with its first mark may expire
+        A state must be kept for the full age after it has ended, and the segment that first recorded it may expire
         earlier.
         """
         if mark := self._current_mark():
             segments.append(mark)
 
     def _current_mark(self) -> Mark | None:
-        """Return the last mark, which an earlier process may have written, if the file still has that state."""
+        """Return the last logged state, even one from an earlier process, if the file still has that state."""
         with suppress(OSError):
             self._segments()
         return self._mark if self._mark and self._mark.total == self._file.checksums.total else None
@@ -310,7 +319,10 @@ class HistoryRecorder:
             pass
 
     def _saving(self, numbers: PageSet, records: Iterable[ReplacedPages], whole: PageSet) -> Iterator[None]:
-        """Append the records of the pages `numbers`, and yield after each. Those in `whole` are no differences."""
+        """Log `records`, which hold the pages `numbers`, and yield after each.
+
+        The pages in `whole` are saved in full.
+        """
         if not self._age_s:
             return
         with self._tolerating_failure():
@@ -353,7 +365,10 @@ class HistoryRecorder:
                 yield packed(differences, checksums)._replace(bases=[changed.get(it) or 0 for it in pages])
 
     def _batches(self, numbers: PageSet) -> Iterator[tuple[dict[int, bytes], list[int]]]:
-        """Yield the pages for each record with their checksums, without those that have lost their content."""
+        """Yield the pages `numbers` with their checksums, in batches of one record.
+
+        Pages that are gone are skipped.
+        """
         file = self._file
         remaining = with_progress(numbers, len(numbers), file.page_bytes, "reading", file.on_progress)
         while batch := list(islice(remaining, RECORD_BYTES // file.page_bytes)):

@@ -3,8 +3,8 @@
 A record is `MAGIC`, the length and the CRC of its body, and the body in MessagePack. The CRC also covers the name of
 the segment, so that a page's content cannot pass for a record when a reader searches for the next one after damage.
 
-The arrival time of a mark is a record of its own, just before the mark. It has `ARRIVAL_MAGIC`, so that
-version 0.5 skips it.
+A `Mark` describes a state of the database. Its arrival time is a record of its own, just before it. It has
+`ARRIVAL_MAGIC`, so that version 0.5 skips it.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ PREFIX = struct.Struct(">4sII")
 
 
 class Mark(NamedTuple):
-    """A published state that the copy has had. All fields but the last two are those of its head record.
+    """The undo log's record of a state that the copy has had. All fields but the last two are as in `FileHead`.
 
     `at_ms` is what the writer claims. `arrived_ms` is when the copy reached the state, by the clock of its own node.
     Version 0.5 did not record that, so its marks have `at_ms` there, and `has_arrival` is false.
@@ -40,7 +40,7 @@ class Mark(NamedTuple):
 
 
 class ReplacedPages(NamedTuple):
-    """Pages of equal size with their checksums. `content` is their compressed concatenation.
+    """The undo log's record of pages that an update has replaced. `content` is their compressed concatenation.
 
     With `bases`, each page is stored as its XOR with the page that replaced it, which has that checksum.
     """

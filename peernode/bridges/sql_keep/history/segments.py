@@ -31,7 +31,7 @@ SEGMENT_BYTES = 4 << 20
 SEGMENTS_MIN = 16
 """A segment covers at most 1/`SEGMENTS_MIN` of the history's age and size, because it is dropped as a whole."""
 TAIL_BYTES = 4096
-"""How much of a segment is searched for its last mark, which normally ends it."""
+"""How many bytes at the end of a log segment are searched for the last recorded state, which normally ends it."""
 
 
 def history_path(database: Path) -> Path:
@@ -50,7 +50,7 @@ def list_segments(directory: Path) -> dict[str, int]:
 
 
 def list_pinned(directory: Path) -> list[Path]:
-    """Return the directories of the pinned states, oldest first."""
+    """Return the directories that hold full copies of old states (pinned states), oldest first."""
     return sorted(directory.glob("*.pinned"))
 
 
@@ -85,13 +85,14 @@ class EvictionListener(Protocol):
     """Learns of the states that a `SegmentLog` is about to drop before they have expired."""
 
     def before_eviction(self, log: SegmentLog, surviving: list[str]) -> None:
-        """Prepare for the loss of all segments but `surviving`."""
+        """Save what is needed before all segments of the undo log but `surviving` are dropped."""
 
 
 class SegmentLog:
     """Appends to the history in `directory`, and drops what is older than `age_s`. Methods raise OSError.
 
-    Without a `listener`, nothing can pin a state, so the segments that reach back `PINNED_S` are dropped only by age.
+    Without a `listener`, nothing saves a full copy of an old state, so the segments that reach back `PINNED_S` are
+    dropped only by age.
     """
 
     def __init__(self, directory: Path, age_s: float, listener: EvictionListener | None) -> None:
@@ -127,7 +128,7 @@ class SegmentLog:
             os.close(self._file)
 
     def prune(self, leaving: int = 0) -> None:
-        """Enforce the limits, and leave `leaving` further bytes free on the disk."""
+        """Drop the states beyond the history's age and size, and leave `leaving` further bytes free on the disk."""
         self.sizes = list_segments(self.directory)
         if self._name not in self.sizes:
             self.close()
@@ -161,7 +162,7 @@ class SegmentLog:
         self._drop(names[:count])
 
     def reaches_back(self, names: list[str]) -> bool:
-        """Return whether the first of some consecutive segments was complete `PINNED_S` ago."""
+        """Return whether these consecutive segments hold a state that is at least `PINNED_S` old."""
         return len(names) > 1 and start_s(names[1]) <= self.now_s() - PINNED_S
 
     def now_s(self) -> float:
