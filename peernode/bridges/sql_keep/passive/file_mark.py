@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class FileMark(NamedTuple):
-    """Facts about a database file that transactions change only in one direction.
+    """A file's identity, counters and timestamps, which show whether it was later updated or replaced.
 
     `total` is the file checksum, and `counter` the change counter in the header. `next_counter` is the lowest value
     that it can have once the content has changed, because SQLite does not raise it with every kind of commit.

@@ -16,11 +16,11 @@ from .recent_pages import RecentPages
 BLOCK_BYTES = 1 << 16
 """A scan hashes blocks of this size, and looks at single pages only in the blocks that have changed."""
 VALIDATED_BLOCKS = 64
-"""After this many blocks, a scan asks whether it is still valid, so that a futile one ends early."""
+"""A scan of the file checks after this many blocks whether a write has invalidated it, so that it can end early."""
 CPU_SHARE = 0.05
 """The share of one core that scans may use on average."""
 CREDIT_S_MAX = 20.0
-"""The period over which that average is taken, so that a few changes in a row need not wait."""
+"""The period over which `CPU_SHARE` is averaged, so that a few changes in a row need not wait."""
 
 
 class FileScan:
@@ -47,7 +47,9 @@ class FileScan:
     def run(
         self, file: int, validate: Callable[[], object], recent: RecentPages, listener: ProgressListener
     ) -> bool:
-        """Read the file, and add its changed pages to `recent`. Return whether there were any.
+        """Read the file, update its page checksums, and add the changed pages to `recent`.
+
+        Return whether there were any.
 
         `validate` is called now and then, and after the last read. It raises NoSnapshot to abandon the scan.
         """

@@ -1,4 +1,4 @@
-"""Tells the connections that may not write the WAL index from those that have a WAL in another directory.
+"""Tells read-only connections to a database from those that keep its WAL in another directory.
 
 Both kinds lock the database without locking its index. Only the first kind has the database's own WAL open, which
 /proc shows to root and to the user of the connection. See proc(5).
@@ -18,7 +18,10 @@ from ...sqlite_locks import DESCRIPTORS_SEARCHED_MAX, SHARED_BYTES
 from .probes import Stamp
 
 RECHECK_S = 5.0
-"""How long a result holds while the database file is unchanged. Reading /proc/locks briefly delays all locking."""
+"""How long the list of a database's lock holders is cached while the database file is unchanged.
+
+Reading /proc/locks briefly delays all locking.
+"""
 LOCK_LINE = re.compile(r"^\d+: \w+ +\w+ +\w+ +(-?\d+) \w+:\w+:(\d+) (\d+) (\d+|EOF)$", re.MULTILINE)
 """A lock in /proc/locks, with its process, its inode, and its first and last byte."""
 
@@ -32,7 +35,7 @@ class LockHolders:
         self._share_wal, self._due_s = False, -math.inf
 
     def all_have_open(self, wal: int) -> bool:
-        """Return whether each of them is known to have this WAL open.
+        """Return whether every process with a shared lock on the database is known to have this WAL open.
 
         A connection with another WAL that arrives between two checks is found as soon as it writes the file.
         """
@@ -47,7 +50,10 @@ class LockHolders:
 
 
 def _holders_of(inode: int) -> set[str]:
-    """The device is ignored, because some file systems show another one here than in `stat`."""
+    """Return the ids of the processes that hold SQLite's shared lock on a file, according to /proc/locks.
+
+    The device is ignored, because some file systems show another one there than in `stat`.
+    """
     return {
         pid
         for pid, locked, first, last in LOCK_LINE.findall(Path("/proc/locks").read_text())

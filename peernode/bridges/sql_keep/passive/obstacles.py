@@ -6,7 +6,7 @@ from enum import Enum
 
 
 class Obstacle(Enum):
-    """What a reader waits for, and what an operator can do if it lasts. `FILE` stands for the database's name."""
+    """A reason why the database cannot be read now, and what an operator can do. `FILE` stands for its name."""
 
     BUSY = (
         "a pause in the writes to FILE",
@@ -48,7 +48,10 @@ class Obstacle(Enum):
 
 
 class NoSnapshot(Exception):
-    """A read of the database has been discarded, and can be tried again later."""
+    """Raised if no committed state of the database could be read.
+
+    `obstacle` says why, and a later try may succeed.
+    """
 
     def __init__(self, obstacle: Obstacle = Obstacle.BUSY) -> None:
         super().__init__(obstacle.name)

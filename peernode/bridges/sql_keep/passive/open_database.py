@@ -21,7 +21,7 @@ FORMER_FILES_MAX = 4
 
 
 class FormerFiles:
-    """The files that `path` has named earlier, for as long as another process has them locked.
+    """Database files that were moved or replaced at `path`, for as long as another process still has them locked.
 
     A connection in WAL mode keeps its lock, and goes on committing to a file that was moved or replaced. SQLite
     refuses such writes only with a rollback journal.
@@ -60,7 +60,7 @@ class OpenDatabase:
         self._tripwire = TruncationTripwire(descriptor)
         self.generation, self.wal_ends = generation_of(descriptor), WalEndFinder(path, descriptor)
         self._dot_file: tuple[int, int] | None = None
-        """When `FILE.lock` was last changed, and the change counter when it was first seen like that."""
+        """The ctime of `FILE.lock`, and the database's change counter when that ctime was first seen."""
 
     @classmethod
     def open(cls, path: Path) -> OpenDatabase | None:
@@ -104,7 +104,7 @@ class OpenDatabase:
     def find_last_commit(self, stamp: Stamp, wal: WalFile | None, *, is_known: bool = False) -> WalEnd | None:
         """Return the end of the WAL, or None if the file has the last commit. Raises NoSnapshot.
 
-        `is_known` means that the file has been found to be a committed state under this stamp before.
+        `is_known` means that the file was found to be a committed state before, and has not been written since.
         """
         with opened(self._path, "-journal") as journal:
             if not is_same_file(self._path, self.descriptor):  # the logs may be those of its successor
@@ -142,7 +142,10 @@ class OpenDatabase:
         return False
 
     def _check_journal(self, journal: int | None) -> None:
-        """A journal with a header is harmless only while its writer has the reserved lock, and no higher one."""
+        """Raise NoSnapshot if the rollback journal shows that the file may be half written.
+
+        A journal with a header is harmless only while its writer has the reserved lock, and no higher one.
+        """
         if journal is None or not any(os.pread(journal, 1, 0)):
             return
         is_reserved = lock_on(self.descriptor, RESERVED_BYTE) != fcntl.F_UNLCK
@@ -152,7 +155,11 @@ class OpenDatabase:
             raise NoSnapshot(Obstacle.HOT_JOURNAL)
 
     def _check_lock(self, log: int | None) -> None:
-        """With `locking_mode=EXCLUSIVE`, the lock stays. A log that was emptied after the last write then decides."""
+        """Raise NoSnapshot if a writer has the exclusive lock, and may be in the middle of a transaction.
+
+        With `locking_mode=EXCLUSIVE`, the lock stays after a commit. The file then counts as committed if its journal
+        or WAL, `log`, was emptied after the last write.
+        """
         is_locked = lock_on(self.descriptor, SHARED_BYTES) == fcntl.F_WRLCK or self._has_dot_file
         if is_locked and (log is None or os.fstat(log).st_mtime_ns < os.fstat(self.descriptor).st_mtime_ns):
             raise NoSnapshot(Obstacle.LOCKED)

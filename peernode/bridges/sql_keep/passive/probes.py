@@ -21,7 +21,10 @@ COARSE_SETTLE_NS = 2_000_000_000
 
 
 class Stamp(NamedTuple):
-    """What any write to a file changes, provided that the stamp had settled before that write."""
+    """A file's inode, size, timestamps and header, which are compared to detect writes.
+
+    Any write changes them, provided that `is_settled` was true before it.
+    """
 
     inode: int
     size: int

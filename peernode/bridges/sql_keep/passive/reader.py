@@ -1,8 +1,9 @@
 """Takes snapshots of a database: committed states, of which only the page checksums are kept.
 
 With a rollback journal, or an empty WAL, the file is a committed state whenever no writer is active in it. A scan
-counts if that was so at its start, and the file's stamp is unchanged at its end. It therefore needs a pause. Right
-after a write, the next one could leave the stamp as it is, so a scan then also has to agree with a second one.
+counts if that was so at its start, and the file's *stamp* (its size, timestamps and header) is unchanged at its end.
+It therefore needs a pause. Right after a write, the next one could leave the stamp as it is, so a scan then also has
+to agree with a second one.
 
 With a WAL, checkpoints may change the file during a scan, but only in pages that are in the WAL. A scan counts if all
 frames have been read meanwhile, and they take precedence. From then on, reading new frames suffices.
@@ -41,16 +42,24 @@ from .recent_pages import RecentPages
 from .wal_reader import WalBroken, WalEnd, WalFile, WalFollower
 
 LASTING_S = 1.0
-"""An obstacle is named, and a file counts as gone, after this long. Until then, its writer is merely busy."""
+"""How long reading must fail before the reason is reported, or the file counts as gone.
+
+Until then it is just busy.
+"""
 SCANNED_TWICE_BYTES_MAX = 16 << 20
-"""A larger file is not scanned twice, because waiting for its stamp to settle takes less time."""
+"""The largest file that is scanned twice right after a write, to detect another write with the same timestamp.
+
+For a larger one, waiting until the timestamp is old enough takes less time.
+"""
 RETRY_S = 0.01
 AUDIT_BYTES = 256 << 10
 """The size of the pages that one call of `PassiveFile.audit` verifies against their checksums."""
 
 
 class PassiveFile:
-    """The last snapshot of the database at `path`. A missing or empty file is a snapshot without pages.
+    """Reads committed states (snapshots) of the database at `path` without locks, and holds the last one.
+
+    A missing or empty file is a snapshot without pages.
 
     `changed` accumulates the numbers of the pages that differed between snapshots, until `forget_changes`.
     """
@@ -61,25 +70,34 @@ class PassiveFile:
         self.obstacle: Obstacle | None = None
         """Why the last `refresh` has failed. If it is None, the snapshot was current at that time."""
         self.mark: FileMark | None = None
-        """The mark of the last snapshot with pages. The caller may set it to one from an earlier process."""
+        """The file's identity and counters at the last nonempty snapshot.
+
+        The caller may set those of an earlier process.
+        """
         self.is_suspect = False
         """Whether something other than a transaction has changed the file. The caller resets it."""
         self.was_swapped = False
-        """Whether that was a rename amid transactions, some of which no snapshot has shown. The caller resets it."""
+        """Whether the file was replaced by a rename amid transactions that no snapshot has shown.
+
+        The caller resets it.
+        """
         self.on_progress: ProgressListener = ignore_progress
         self.former = FormerFiles(path)
         self._open: OpenDatabase | None = None
         self._scan, self._recent = FileScan(0), RecentPages()
         self._follower: WalFollower | None = None
         self._scanned: Stamp | None = None
-        """The stamp under which the file has the checksums in `_scan`."""
+        """The file's size, timestamps and header at which it had the checksums in `_scan`."""
         self._whole: Stamp | None = None
-        """The stamp under which the file is the last snapshot by itself."""
+        """The file's size, timestamps and header at which it equaled the last snapshot without its WAL."""
         self._doubted = 0
-        """A page that did not have its checksum on the disk. A later commit must explain that."""
+        """The number of a page that did not match its checksum on the disk, or 0.
+
+        A later commit must explain that.
+        """
         self._is_replaced, self._has_missed_writes, self._audited = False, False, 0
         self._is_renamed = False
-        """Whether the file is suspect because it was renamed into place."""
+        """Whether `is_suspect` was set because another file was renamed into place."""
         self._failure: Obstacle | None = None
         self._failure_since_s = self._absent_since_s = 0.0
         self._had_visible_wal = False
@@ -146,7 +164,7 @@ class PassiveFile:
         return self._recent.get(self.checksums.get(number) or 0) or self._read_from_disk(number)
 
     def wal_explains(self, mark: FileMark, differing: Iterable[int]) -> bool | None:
-        """Return whether the commits in the WAL have led from `mark` to the snapshot, which differs in these pages.
+        """Return whether the WAL's commits since the state `mark` have written all the `differing` pages.
 
         Returns None if the WAL is no longer the one of that time.
         """
@@ -232,7 +250,7 @@ class PassiveFile:
             self.checksums, self.first_page, self.is_suspect = PageChecksums(), b"", True
 
     def _follow(self, follower: WalFollower, wal: WalFile | None, end: WalEnd | None, stamp: Stamp) -> bool:
-        """Accept the commits since the last snapshot. Return False if the file has to be scanned instead."""
+        """Update the snapshot from the WAL's new commits. Return False if the file has to be scanned instead."""
         self._follower = None
         try:
             follower.advance(wal, end)
@@ -270,7 +288,7 @@ class PassiveFile:
         self._follower, follower.written = follower, PageMap()
 
     def _scan_alone(self, database: OpenDatabase, stamp: Stamp, *, is_settled: bool, has_wal: bool) -> None:
-        """Accept the file, which was a committed state by itself at some moment after `stamp` was taken."""
+        """Take a snapshot from the database file alone, which was a committed state at some moment after `stamp`."""
         header, count = stamp.header, stamp.size // self._scan.page_bytes
         if header_word(header, CHANGE_COUNTER_OFFSET) == header_word(header, VALID_FOR_OFFSET):
             if header_word(header, PAGE_COUNT_OFFSET) > count:
@@ -329,7 +347,7 @@ class PassiveFile:
         end: WalEnd | None,
         counts_commits: bool = False,
     ) -> None:
-        """Make a snapshot of the last one, with `count` pages of which those in `found` have new checksums."""
+        """Make the next snapshot from the last one: it has `count` pages, and those in `found` have new checksums."""
         assert self._open is not None
         if self._open.is_replaced:
             raise NoSnapshot

@@ -7,7 +7,7 @@ RECENT_BYTES_MAX = 4 << 20
 
 
 class RecentPages:
-    """Pages by their checksums, which cover the page number. The oldest ones give way."""
+    """A bounded cache of recently changed pages, by their checksums, which cover the page number too."""
 
     def __init__(self) -> None:
         self._pages: dict[int, bytes] = {}

@@ -1,4 +1,4 @@
-"""Holds the pages of a snapshot still while they are sent or checked, since no lock does that in the database."""
+"""Copies a snapshot's pages aside while they are sent or checked, since no lock protects the originals."""
 
 from __future__ import annotations
 

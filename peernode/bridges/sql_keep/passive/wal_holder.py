@@ -32,22 +32,25 @@ from ..wal import DatabaseBusy, WalFiles, prevent_checkpoint_on_close
 from .probes import HEADER_BYTES, opened
 
 WATCHED_AFTER_S, HELD_AFTER_S = 5.0, 20.0
-"""How long a reader must have starved before it counts the application's connections, and before it holds one."""
+"""How long reads must have failed before the sender counts the application's connections, and before it opens one."""
 CONNECTIONS_MIN = 5
-"""The number of closed connections which shows that they are short, and that their WAL is next to the file."""
+"""How many closed connections show that the application uses short ones, and has its WAL next to the file."""
 PAUSE_S = 0.5
-"""The time without a commit after which the connection is closed."""
+"""The time without a commit after which the sender closes the connection that keeps the WAL in existence."""
 PATIENCE_S = 30.0
-"""How long the connection is kept despite pauses, until the sender has its first snapshot."""
+"""How long the sender keeps its idle connection despite pauses in the writes, while it has no snapshot yet."""
 UNCHECKPOINTED_FRAMES_MAX = 2000
-"""Twice SQLite's default for a checkpoint. An application with more relies on closing to empty its WAL."""
+"""The sender closes its idle connection if more frames than this await a checkpoint.
+
+It is twice SQLite's default. An application with more relies on closing the database to empty its WAL.
+"""
 POLL_S, CREATED_NAMES_MAX = 0.02, 64
 WAL_ADOPTED = 3
 """The exit code of the child process if another file has been written with its WAL."""
 
 
 class WalHolder:
-    """Decides when a connection to the database at `path` is needed, and runs the process that has it."""
+    """Keeps an idle connection to the database in a child process, when that is needed to preserve its WAL."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -73,7 +76,7 @@ class WalHolder:
 
     @property
     def problems(self) -> list[str]:
-        """The harm that the connection may have done."""
+        """Warnings about damage that the idle connection may have caused, for the status report."""
         replaced = (
             f"{self._path.name} was replaced while this sender kept its WAL open, and may be damaged; "
             "run PRAGMA integrity_check, let the application keep a connection open, and restart this command"
@@ -91,11 +94,14 @@ class WalHolder:
 
     @property
     def awaits_snapshot(self) -> bool:
-        """Whether a connection is being kept, even through pauses, for a snapshot that has not been sent yet."""
+        """Whether the idle connection is kept open, even through pauses, until a snapshot has been sent."""
         return self.is_holding and not self._has_told
 
     def update(self, *, is_starved: bool) -> None:
-        """Call this after each attempt to read. `is_starved` means that it has failed for lack of a pause."""
+        """Open or release the idle connection as needed. Call this after each attempt to read the database.
+
+        `is_starved` means that the attempt has failed because the writes never paused.
+        """
         if self._process is not None and self._process.poll() is not None:
             self._stop_counting()
             self._release()
@@ -120,7 +126,10 @@ class WalHolder:
         self._process, self._has_told = subprocess.Popen(command, 0, stdin=subprocess.PIPE), False
 
     def _look_for_copies(self) -> None:
-        """Notice a `cp` of the file from the start of the connection until the end of a copy that it has spoiled."""
+        """Watch for a `cp` of the database while the idle connection is open, and until such a copy has ended.
+
+        The copy would lack the commits that the connection keeps in the WAL.
+        """
         if self._monitor.is_started:
             with opened(self._path, "-shm") as index:
                 self._monitor.update(lacks_commits=lacks_commits(index), is_shared=True)

@@ -27,9 +27,12 @@ from .recent_pages import RecentPages
 INDEX_READS_MAX = 3
 """Attempts to read the header of the WAL index between two of its updates."""
 CHECKPOINT = struct.Struct("=32x8s56xI28xI")
-"""In the WAL index: the salt, the frames that checkpoints have copied, and the goal of the last one."""
+"""The layout of these fields of the WAL index: the salt, the checkpointed frames, and the last checkpoint's goal."""
 OUTDATED_NS = 2_000_000_000
-"""An unused WAL is doubted if the database file was written this much later. Copying both takes a moment too."""
+"""A WAL without connections may belong to another file if the database was written this much later.
+
+The margin allows for the time that copying both files takes.
+"""
 
 
 class WalEnd(NamedTuple):
@@ -45,12 +48,12 @@ class WalEnd(NamedTuple):
 
     @property
     def seal(self) -> bytes:
-        """The end of the last frame's header, which depends on all frames up to it."""
+        """The salt and running checksum of the last frame, which identify the WAL's content up to it."""
         return self.salt + CHECKSUM.pack(*self.checksums)
 
 
 class WalBroken(NoSnapshot):
-    """Frames were overwritten or removed before they had been read, so the database file must be scanned."""
+    """Raised if WAL frames were overwritten or removed before they were read, so that the file must be scanned."""
 
 
 class WalFile(NamedTuple):
@@ -103,7 +106,7 @@ class WalEndFinder:
         self._verified: WalEnd | None = None
         """The last commit that the checksums of the frames have confirmed."""
         self._unindexed: tuple[tuple[Stamp, Stamp, bool], WalEnd | Obstacle | None] | None = None
-        """The stamps of the file and of a WAL without an index, whether the file was locked, and the result."""
+        """The cached result for a WAL without an index, with the file states and the lock that it holds for."""
         self.owns_index = False
         """Whether the WAL index is known to be that of this file, and not of one that it has replaced."""
 
@@ -146,9 +149,9 @@ class WalEndFinder:
         return result
 
     def _judge_outdated(self, wal: WalFile, end: WalEnd) -> WalEnd | Obstacle | None:
-        """Return what `find` does or raises if the file was written long after the WAL.
+        """Return the end of a WAL that is much older than its database, None if it is obsolete, or an `Obstacle`.
 
-        A checkpoint explains that if it is complete. It also does if the index shows it as begun, and the file has
+        A checkpoint explains its age if it is complete. It also does if the index shows it as begun, and the file has
         its first page, because it writes them in ascending order.
         """
         latest, pages = PageMap(), 0
@@ -228,10 +231,11 @@ class WalFollower:
         self.end = end
 
     def _cross_reset(self, wal: WalFile, known: WalEnd, end: WalEnd) -> None:
-        """Read the tail from before the reset, which usually survives.
+        """Read the last frames from before the WAL was reset, which usually survive, and then the new ones.
 
-        It is whole if new frames have not reached it, and the WAL was not truncated. The count of commits must agree
-        too, but cannot prove that alone, because it starts again whenever the first connection rebuilds the index.
+        The old frames are complete if new ones have not reached them, and the WAL was not truncated. The count of
+        commits must agree too, but cannot prove that alone, because it starts again whenever the first connection
+        rebuilds the index.
         """
         if (expected := _commits_between(known, end)) is None:
             raise WalBroken
@@ -269,7 +273,10 @@ class WalFollower:
 
 
 def _commits_between(before: WalEnd, after: WalEnd) -> int | None:
-    """Return the number of commits between two ends, if one reset separates them. It raises the salt by one."""
+    """Return the number of commits between two positions of a WAL, or None unless exactly one reset separates them.
+
+    A reset raises the salt by one.
+    """
     resets = (int.from_bytes(after.salt[:4]) - int.from_bytes(before.salt[:4])) % (1 << 32)
     if resets != 1 or before.commits is None or after.commits is None:
         return None

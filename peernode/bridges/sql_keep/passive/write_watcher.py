@@ -20,7 +20,7 @@ from ...inotify_listener import ENTRY_EVENTS, InotifyListener
 from ..tamper_detection import SUFFIXES
 
 PAUSE_RANGE_S = 0.05, 0.5
-"""The pause between two looks at a database that is being written or cannot be watched, and at an idle one."""
+"""The pause between two checks of a database: if it is being written or cannot be watched, and if it is idle."""
 FILE_EVENTS = flags.MODIFY | flags.ATTRIB | flags.DONT_FOLLOW
 DIRECTORY_EVENTS = ENTRY_EVENTS | flags.MOVE_SELF | flags.ONLYDIR
 
@@ -36,7 +36,10 @@ class WriteWatcher:
         self._wake = wake
         self._masks = {str(path.parent): DIRECTORY_EVENTS, str(path): FILE_EVENTS, f"{path}-wal": FILE_EVENTS}
         self._names = {"", *(path.name + suffix for suffix in SUFFIXES)}
-        """The names in the events that matter. An overflow, and an event of a watched file itself, have none."""
+        """The file names in the inotify events that matter.
+
+        An overflow, and an event of a watched file itself, have "".
+        """
         self._watches: set[int] = set()
         self._active_s = time.monotonic()
         self._is_watching = False
@@ -50,17 +53,17 @@ class WriteWatcher:
 
     @property
     def pause_s(self) -> float:
-        """How long the next look may wait, unless `wake` is called."""
+        """How long the sender may wait before it checks the database again, unless `wake` is called."""
         shortest_s, longest_s = PAUSE_RANGE_S
         quiet_s = time.monotonic() - self._active_s if self._is_watching else 0.0
         return min(max(shortest_s, quiet_s), longest_s)
 
     def note_activity(self) -> None:
-        """Begin again with the shortest pause."""
+        """Reset `pause_s` to its minimum, because the database is being written."""
         self._active_s = time.monotonic()
 
     def renew(self) -> None:
-        """Watch the files that have the database's names now. Call this before each look."""
+        """Point the inotify watches at the files that have the database's names now. Call this before each check."""
         if self._listener is None:
             return
         inotify, watches, self._is_watching = self._listener.inotify, set[int](), True
