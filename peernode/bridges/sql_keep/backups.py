@@ -60,7 +60,7 @@ class ConsistentCopy:
         self._spool.close()
 
     def capture(self) -> FileHead | None:
-        """Copy a version and return its head record, or None if the keys do not match for `stall_s` seconds.
+        """Copy one consistent version, and return its `FileHead`, or None if none is found for `stall_s` seconds.
 
         Raises PeernodeError if the base image cannot be read.
         """
@@ -74,7 +74,7 @@ class ConsistentCopy:
             return head
 
     def items(self, head: FileHead) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the keys and values of the captured version. The head record comes first."""
+        """Yield the keys and values of the captured version. The key `head`, which describes it, comes first."""
         yield HEAD_KEY, self._value(HEAD_KEY)
         yield from self._range(LOG_PREFIX, head.start, head.end)
         yield from self._range(page_prefix(head.generation), 1, max(head.pages, head.stored_pages) + 1)
@@ -82,7 +82,7 @@ class ConsistentCopy:
             yield BASE_KEY, self._value(BASE_KEY)
 
     def _catch_up(self, changes: Changes) -> bool:
-        """Apply the changes that the node has, and return whether there were any."""
+        """Apply the changes that the watch has reported so far to this copy, and return whether there were any."""
         has_changed = False
         while True:
             if change := changes.hear(POLL_S):
@@ -110,7 +110,7 @@ class ConsistentCopy:
         return None
 
     def _read_base(self, head: FileHead) -> array[int]:
-        """Return the page checksums of the base image of `head`, if the copy names that image."""
+        """Return the page checksums of the full image on which the version `head` builds, if this copy names it."""
         base = unpack_base(record := self._value(BASE_KEY))
         if base is None or base.generation != head.generation:
             return array("Q")
@@ -122,7 +122,7 @@ class ConsistentCopy:
         return self._base_checksums
 
     def _pages(self, head: FileHead) -> Iterator[tuple[int, bytes]]:
-        """Yield the compressed pages on top of the base image, the oldest first."""
+        """Yield the compressed pages that have changed since the version's base image, the oldest first."""
         prefix = page_prefix(head.generation)
         for key, compressed in self._range(prefix, 1, head.pages + 1):
             yield int(key.removeprefix(prefix)), compressed
@@ -141,7 +141,8 @@ class ConsistentCopy:
 def prepare_restore(node: Client, keyspace: str, saved: FileHead, *, overwrite: bool) -> str:
     """Prepare a keyspace for the keys of the version `saved`. Return why they must not be written, or "".
 
-    Overlay keys exist only for some pages, so those of two versions would combine into a file that matches neither.
+    Only the pages that have changed since the base image have keys, so those of two versions would combine into a
+    file that matches neither.
     """
     item = node.get(HEAD_KEY, keyspace=keyspace, level="quorum")
     current = unpack_head(item.value) if item else None

@@ -19,12 +19,18 @@ from ...client.blobs import BlobRef, chunk_of, split_value
 from .page_checksums import PageChecksums
 
 CHUNK_BYTES = 14 << 16
-"""The bytes of pages in each chunk but the last, a multiple of every page size. It is part of the stored format."""
+"""The bytes of pages in each chunk of a base image but the last.
+
+It is a multiple of every page size, and part of the stored format.
+"""
 CHECKSUM_BYTES = 8
 
 
 class BaseImage(NamedTuple):
-    """The record that names a base image. `generation` equals that of the head records which build on it."""
+    """The stored reference to a base image: a full copy of a database's pages, in a blob.
+
+    `totals` has the checksum of each chunk. `generation` equals that of each `FileHead` that builds on the image.
+    """
 
     ref: BlobRef
     generation: int

@@ -1,4 +1,4 @@
-"""Decides when the writer stores a new base image, and when it returns to storing every page as a key."""
+"""Decides when the writer stores its database as a new base image (one blob), and when as one key per page."""
 
 from __future__ import annotations
 
@@ -12,13 +12,16 @@ from .page_store import PageStore
 LOG_COST_RATIO = 16
 """About how many bytes of a blob can be replicated for the CPU time of one byte in the page log."""
 SHARED_COST_DIVISOR = 5
-"""A chunk that two images share costs a new one divided by this number, because the daemon verifies it again."""
+"""A chunk that a new base image shares with the old one costs 1/N of a new chunk, because it is only verified."""
 OVERLAY_DIVISOR = 8
-"""A base image is renewed after compaction has written its page count divided by this number on top of it."""
+"""The writer renews a base image when compaction has written more than 1/N of its page count on top of it."""
 
 
 class BasePolicy:
-    """Chooses the layout for the writer's file. Methods ask the daemon only if the sizes leave a choice."""
+    """Chooses between storing the writer's file as a base image (one blob) and as one key per page.
+
+    Methods ask the daemon only if the sizes leave a choice.
+    """
 
     def __init__(self, bridge: Bridge, file: SqliteFile, page_store: PageStore) -> None:
         self._bridge, self._file, self._page_store = bridge, file, page_store

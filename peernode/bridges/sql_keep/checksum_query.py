@@ -23,9 +23,12 @@ from .sent_store import SentStore, open_page_store
 from .transfer import Transfer
 
 COPIES_AFTER = b"copies after "
-"""A request that begins with this asks each collector for the copies whose keyspaces sort after the rest of it."""
+"""The prefix of a status request to a `sql keep` that receives many databases.
+
+It asks for the copies whose keyspaces sort after the rest of the request.
+"""
 PAGES_MAX = 256
-"""The replies that are read from one collector."""
+"""The most pages of status that are read from one `sql keep` that receives many databases."""
 REQUESTS_MAX = 64
 """The status requests that wait for a busy bridge. Older ones are dropped."""
 
@@ -59,9 +62,10 @@ def statuses(node: Client) -> list[Report]:
 
     `equal` is true if both that bridge's file and the writer's were just found to match the version held by a
     majority of voters, or by this node if the writer is a sender. `checked` is false if either bridge or the voters
-    did not respond, or if a report, which may be the writer's, cannot be read. A collector has a status for each
-    of its copies, in which `current` tells whether the file has the version that its own node stores. `report_fields`
-    describes the comparison of a copy with its sender's last report.
+    did not respond, or if a report, which may be the writer's, cannot be read. A `sql keep` that receives many
+    databases (a collector) has a status for each of its copies, in which `current` tells whether the file has the
+    version that its own node stores. `report_fields` describes the comparison of a copy with its sender's last
+    report.
     """
     stored, doubts = survey_reports(node, "keep")
     timeout_s, node.timeout_s = node.timeout_s, min(node.timeout_s, RESPONSE_TIMEOUT_S)
@@ -91,9 +95,10 @@ def statuses(node: Client) -> list[Report]:
 
 
 def locate(node: Client, copy: Report, last: SenderReport | None) -> None:
-    """Add the fields `has_sender` and `position`, which a collector supplies itself, to a single copy's report.
+    """Add the fields `has_sender` and `position` to the status report of a `--receive-only` copy of one database.
 
-    A busy copy is seldom at the end of the log. It gets that position if it has passed the reported version.
+    A command that receives many databases supplies them itself. A busy copy is seldom at the end of the log. It gets
+    that position if it has passed the version that the sender last reported.
     """
     with suppress(PeernodeError):
         store = open_page_store(node, copy["keyspace"])
@@ -130,7 +135,10 @@ def report_fields(copy: Report, status: Report, group: list[Report], last: Sende
 
 
 def note_leaf_senders(node: Client, orphans: list[Report]) -> None:
-    """Correct the statuses of copies without a known sender from the leaves' summaries, which 0.5 sends too."""
+    """Set `has_sender` for the copies whose `sql keep --send-only` is unknown, from the leaves' status reports.
+
+    Leaves of version 0.5 report their senders only in this way.
+    """
     keyspaces, after = set[str](), "" if orphans else None
     with suppress(PeernodeError):  # this node is a leaf, or the user may not list them
         while after is not None:
@@ -145,7 +153,9 @@ def note_leaf_senders(node: Client, orphans: list[Report]) -> None:
 
 
 def copies_of(node: Client, collector: Report) -> list[Report]:
-    """Return a report for each copy of a collector, from its first reply and the further ones that this requests.
+    """Return a status report for each database of a `sql keep` that receives many (a collector).
+
+    `collector` is its first reply, and this function requests the further pages.
 
     The collector's own report is included if it has no copies, or if some of them are missing.
     """

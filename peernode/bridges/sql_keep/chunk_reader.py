@@ -20,7 +20,7 @@ class ChunkReader:
     def __init__(self, file: int) -> None:
         self._file = file
         self._fingerprints: dict[range, bytes] = {}
-        """For the pages of each chunk, their `fingerprint` when the whole database was last read."""
+        """For each chunk, by its range of pages, the hash of its content when the whole database was last read."""
 
     def read(self, numbers: range, page_bytes: int) -> bytes:
         size = len(numbers) * page_bytes

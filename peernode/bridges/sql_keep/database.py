@@ -50,7 +50,10 @@ CHECKPOINT_TIMEOUT_MS = 20
 CHECKPOINT_SHARE = 0.1
 """The largest fraction of its time that a writer spends on checkpoints."""
 WAL_FRAMES_MAX = 1000
-"""A longer WAL is worth delaying new connections for. This is SQLite's default for `wal_autocheckpoint`."""
+"""With more frames in the WAL, a checkpoint may delay new connections.
+
+This is SQLite's default for `wal_autocheckpoint`.
+"""
 SAMPLE_PAGES = 128
 """After a checkpoint, this many recently changed pages and this many others are compared with their checksums."""
 AUDIT_PAGES = 256
@@ -71,7 +74,7 @@ class SqliteFile:
         self.path, self.checksums, self.changed = path, PageChecksums(), PageSet()
         self.on_progress: ProgressListener = ignore_progress
         self.on_switch: Callable[[], None] = lambda: None
-        """Called when the file has been switched to WAL mode."""
+        """A callback that runs when the file has been switched to WAL mode."""
         self.page_count = 0
         """The size of the database in pages. Unlike `checksums`, it is known while the pages are being read."""
         self.first_page = b""
@@ -87,7 +90,7 @@ class SqliteFile:
         self._checkpointed = 0
         """How many WAL frames had been checkpointed into the database file at the last snapshot."""
         self._committed_s = self._checkpoint_due_s = 0.0
-        """When a snapshot last found a commit, and the earliest time for the next `checkpoint`."""
+        """The earliest time for the next `checkpoint`. `_committed_s` is when a snapshot last found a commit."""
         self.reread_count = 0
         """How often all pages had to be read again, because the WAL was reset before its commits were read."""
         self._recent: dict[int, None] = {}
@@ -421,7 +424,7 @@ class SqliteFile:
 
     @property
     def _has_adopted_wal(self) -> bool:
-        """Whether another file has replaced the database when it needed no WAL, and the WAL was written since."""
+        """Whether the file was replaced after a full checkpoint, and the new file has used the old WAL since."""
         is_complete = self._wal is not None and self._checkpointed == self.frames
         return (
             is_complete and self.is_replaced and self.path.is_file() and is_wal_newer(self.path, self._file)

@@ -415,7 +415,7 @@ class SqliteFailover:
         self._file.set_read_only(False)
 
     def _step(self, lease: Lease, *, is_last: bool = False) -> bool:
-        """Publish what has changed. Return whether there was something to do.
+        """As the writer, replicate the file's new commits. Return whether there was something to do.
 
         A missing file is left for the command to create, because many programs set up their schema only then. It is
         opened when the command pauses, as the switch to WAL mode needs an exclusive lock.
@@ -485,7 +485,7 @@ class SqliteFailover:
                     return
 
     def _should_yield(self, head: FileHead) -> bool:
-        """Return whether this bridge has no command, and a standby that has one is ready to take over at `head`."""
+        """Return whether this writer has no command, and should yield to a standby that has one and is at `head`."""
         if self._command or boot_time_s() < self._preference_due_s:
             return False
         if not head.is_whole or head.total != self._file.checksums.total:

@@ -1,4 +1,4 @@
-"""Evidence on whether a sender's file has come from the cluster's version, or from an older one such as a backup."""
+"""Tests whether the file of `sql keep --send-only` descends from the cluster's version, or from an older backup."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ from .passive.spool import Spool
 INDEX_INTERIOR, TABLE_INTERIOR, INDEX_LEAF, TABLE_LEAF = 0x02, 0x05, 0x0A, 0x0D
 """The first byte of a b-tree page (sqlite.org/fileformat2.html, 1.6)."""
 TREE_DEPTH_MAX = 20
-"""SQLite's own limit, which ends a search in a damaged file."""
+"""The greatest depth of a b-tree. It is SQLite's own limit, and ends a search in a damaged file."""
 COMPARED_CHANGE_BYTES_MAX = 4 << 20
-"""A larger change is not used as evidence, because its rows are compared in memory."""
+"""The largest change that is searched for in a file to tell it from a backup, because rows are compared in memory."""
 
 Cell = tuple[int | None, bytes]
 """A row id and a record. Entries of indexes and of tables WITHOUT ROWID have no row id."""
 
 
 class Trace(Enum):
-    """What a file shows of a change that was sent. A backup from before the change would lack it."""
+    """Whether a file still contains a change that was sent earlier. A backup from before the change would lack it."""
 
     PRESENT = auto()
     OVERWRITTEN = auto()
@@ -47,7 +47,7 @@ class Trace(Enum):
 
 
 class Version(NamedTuple):
-    """A version in the cluster, with the pages in which it differs from the file."""
+    """A version of the database in the cluster, with the pages in which it differs from the local file."""
 
     head: FileHead
     patch: PagePatch
@@ -110,7 +110,7 @@ def lacks_last_rows(file: PassiveFile, patch: PagePatch, head: FileHead) -> bool
 
 
 def find_change(file: PassiveFile, spool: Spool, before: Version, after: Version) -> Trace:
-    """Look in the file for the change between two versions.
+    """Return whether the file still contains the change between two of the cluster's versions.
 
     The file has at least the pages of `after`. Raises NoSnapshot and OSError.
     """
@@ -143,7 +143,7 @@ def find_change(file: PassiveFile, spool: Spool, before: Version, after: Version
 
 
 def _find_cells(found: Iterator[Cell], written: set[Cell], removed: set[Cell], is_migrated: bool) -> Trace:
-    """Return what `found` shows of a change that has replaced the cells `removed` by `written`.
+    """Return whether the cells `found` in a file show a change that has replaced the cells `removed` by `written`.
 
     Every new row must be there, because the change may consist of many commits. An updated row may have been updated
     again, and a migration may have added columns.

@@ -38,17 +38,17 @@ from .tamper_detection import FileTampered
 from .transfer import Transfer, TransferCancelled
 
 POLL_S = 0.05
-"""The least interval at which a sender looks for new commits, and that at which a copy answers `sql status`."""
+"""The least interval at which `--send-only` looks for new commits, and at which a copy answers `sql status`."""
 BUSY_POLL_S = 0.01
-"""The interval at which a sender looks for a pause once a write has kept it from reading."""
+"""How often `--send-only` retries to read its file once the application's writes have kept it from that."""
 LAST_READ_S = 1.0
-"""How long a sender that is being stopped tries to read the last commit."""
+"""How long `--send-only` tries to read the last commit when it is being stopped."""
 CHECK_INTERVAL_S = 0.5
 """How often a copy, and a sender that waits for something, read the local node's keys."""
 FILE_AUDIT_INTERVAL_S = 5.0
 """How often a sender verifies the next few pages of its file."""
 BEHIND_LOGGED_S, BEHIND_WARNING_S = 2.0, 30.0
-"""How long a sender's changes wait before it logs why, and before it reports that as a problem."""
+"""How long changes may stay unsent before `--send-only` logs why, and before it reports that as a problem."""
 
 
 def send(bridge: Bridge, bar: ProgressBar, *, may_take_over: bool) -> int:
@@ -61,7 +61,7 @@ def send(bridge: Bridge, bar: ProgressBar, *, may_take_over: bool) -> int:
 
 @contextmanager
 def sole_sender(path: Path) -> Iterator[None]:
-    """Check that the file can be sent, and keep other bridges from it during the block. Raises PeernodeError."""
+    """Check that the file can be sent, and lock out other `sql keep` commands in the block. Raises PeernodeError."""
     if not os.access(path.parent, os.X_OK) or (os.path.lexists(path) and not os.access(path, os.R_OK)):
         raise invalid_error(
             f"cannot read {path}", "check that its directory exists, and that this user can read the file"
@@ -95,7 +95,10 @@ def receive(bridge: Bridge, bar: ProgressBar, *, may_discard: bool, history_s: f
 
 @contextmanager
 def opened_copy(path: Path, *, may_discard: bool) -> Iterator[SqliteFile]:
-    """Check that the file may become a copy, and keep other bridges from it in the block. Raises PeernodeError."""
+    """Open a file as a receive-only copy, and lock out other `sql keep` commands in the block.
+
+    Raises PeernodeError.
+    """
     if (files := SenderFiles(path)).load() is not None and path.exists() and not may_discard:
         hint = "pass --send-only, or pass --discard to save the file and replace it"
         raise invalid_error(f"{path} was last used with --send-only", hint)
@@ -133,7 +136,7 @@ def await_store(bridge: Bridge) -> PageStore | None:
 
 
 class SendingLoop:
-    """Runs a `Sender` until the bridge stops.
+    """The main loop of `sql keep --send-only`, which runs a `Sender` until the command is stopped.
 
     A `SendingRefused` at the start ends the command. A later one is only reported as a problem.
     """
@@ -151,9 +154,12 @@ class SendingLoop:
         self._due_s, self._audit_due_s, self._current_s = 0.0, 0.0, time.monotonic()
         self._report_due_s = 0.0
         self._stepped_total: int | None = None
-        """The checksum of the snapshot that the last step of the sender has dealt with."""
+        """The file checksum of the snapshot that `Sender.step` has last been called for."""
         self._awaited: str | Obstacle | None = ""
-        """What that snapshot waits for. It is "" if the cluster has it, and None after an error or a refusal."""
+        """What the sending of the last snapshot waits for.
+
+        It is "" if the cluster has it, and None after an error or a refusal.
+        """
         file.on_progress = self._report_progress
 
     def run(self) -> None:
@@ -184,7 +190,10 @@ class SendingLoop:
                     self._report_due_s = time.monotonic() + REPORT_REFRESH_S
 
     def _pause(self) -> None:
-        """Wait for the next look. However often the application writes, it is not due before `POLL_S`."""
+        """Wait until the file should be read again.
+
+        However often the application writes, that takes at least `POLL_S`.
+        """
         file, began_s = self._file, time.monotonic()
         if file.obstacle == Obstacle.BUSY or self._awaited == Obstacle.BUSY or self._holder.is_active:
             self._writes.note_activity()
@@ -196,7 +205,7 @@ class SendingLoop:
             time.sleep(rest_s)
 
     def _unsent(self) -> str:
-        """Return why the step that has just ended has not published the file's last commit, or ""."""
+        """Return why the file's last commit has not been sent to the cluster, or "" if it has."""
         awaited = self._file.obstacle or self._awaited
         if awaited is None or self._file.former.are_in_use:
             return "it cannot send; see: peernode health"
@@ -310,7 +319,7 @@ class SendingLoop:
 
 
 class ReceivingLoop:
-    """Follows the writer of a keyspace, whether that is a sender or the holder of the lease."""
+    """The main loop of `sql keep FILE --receive-only`. It follows a sender, or the current writer with failover."""
 
     def __init__(self, bridge: Bridge, local: LocalCopy, store: PageStore, bar: ProgressBar) -> None:
         self._bridge, self._local, self._store = bridge, local, store

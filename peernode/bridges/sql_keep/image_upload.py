@@ -1,4 +1,4 @@
-"""Stores the pages of a SQLite file as a base image, reading only the chunks that the previous image lacks."""
+"""Stores all pages of a SQLite file as a blob (a base image), reading only the chunks that the last one lacks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def uploaded_image(
     snapshot: Callable[[], AbstractContextManager[PageReader]],
     listener: ProgressListener,
 ) -> Iterator[BaseImage]:
-    """Upload an image of the file, and yield its record, without a generation, once a write may name it.
+    """Upload the file's pages as a blob, and yield its `BaseImage`, without a generation, once a key may refer to it.
 
     Each chunk is read within its own `snapshot()`, unless `old` has it. The record must be written within the block.
     """

@@ -25,7 +25,10 @@ def keyspace_of_file(node: Client, path: Path) -> str | None:
 
 
 def running_sender(node: Client, path: Path) -> Report | None:
-    """Return the report of the file's sender on this node. It also shows one that runs with another user's home."""
+    """Return the status report of the `sql keep --send-only` of this file on this node, or None.
+
+    It also finds one that runs with another user's home.
+    """
     with suppress(NotAllowed):
         wanted = own_name(node), str(path), SENDS
         return next(

@@ -1,6 +1,6 @@
-"""Keeps a copy out of the large units in which readahead caches a file.
+"""Keeps the kernel from caching a database copy in the large folios that readahead allocates.
 
-Such a unit has up to 2 MiB, and the kernel treats all of it as dirty when one page changes.
+Such a folio has up to 2 MiB, and the kernel treats all of it as dirty when one page changes.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 
 DROPPED_FILE_BYTES_MAX = 32 << 20
-"""A larger file stays in the cache, because its readers would take long to load it again."""
+"""The largest file that is dropped from the page cache. The readers of a larger one would take long to reload it."""
 
 
 class KernelCache:

@@ -1,4 +1,4 @@
-"""Tells a sender whether its keyspace may have changed, without a request to the daemon."""
+"""Tells `sql keep --send-only` whether its keyspace may have changed, without a request to the daemon."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from ...client import Changes, PeernodeError
 from ..main_loop import Bridge
 
 CHANGES_READ_MAX = 1000
-"""The changes that one call discards, so that another writer cannot keep the sender from its file."""
+"""The most changes that one call reads from the watch, so that another writer cannot keep the sender busy."""
 
 
 class KeyspaceWatcher:

@@ -23,7 +23,7 @@ from .sent_store import SentStore
 
 
 class CopyPositions:
-    """How far the histories on this machine, the running copies of a keyspace and its sender have come.
+    """Collects the latest versions of a database that its sender, its running copies and local histories have had.
 
     Create this before the node catches up, so that a copy which is merely faster does not count as evidence.
     """
@@ -54,7 +54,7 @@ class CopyPositions:
 
 
 def deleted_tail(node: Client, keyspace: str, store: SentStore) -> str:
-    """Describe a delete of the record that follows the current log, or return an empty string.
+    """Return a message if the record after the end of a sender's log was deleted, or else an empty string.
 
     Logs reuse their keys, so only a tombstone that is later than the log's last row counts.
     """

@@ -1,4 +1,4 @@
-"""Page checksums, and the head record that describes a replicated SQLite file. This module does no I/O.
+"""Page checksums, and the *head record*, which describes a replicated SQLite file. This module does no I/O.
 
 The file checksum, called `total`, is the XOR of all page checksums, so updating it costs time proportional to the
 change. A set of pages whose file checksum equals that of a head record is a consistent snapshot of the writer's
@@ -68,7 +68,10 @@ class FileHead(NamedTuple):
     at_ms: int = 0
     claims: int = 0
     first_total: int = 0
-    """The checksum of the initial file. Other machines may have been provisioned with an identical copy."""
+    """The checksum of the file that was first replicated.
+
+    Other machines may have been set up with an identical copy.
+    """
     reigns: tuple[FileSnapshot, ...] = ()
     """The last snapshot that each previous writer published."""
     generation: int = 0
@@ -88,7 +91,7 @@ class FileHead(NamedTuple):
         return FileSnapshot(self.fence, self.end, self.total)
 
     def claimed_by(self, fence: int, writer: str) -> FileHead:
-        """Return the head record with which `writer` starts or resumes writing under the token `fence`.
+        """Return this record as `writer` rewrites it to start or resume writing under the fencing token `fence`.
 
         It always differs from this record, so any pending commit that is conditional on this record will fail.
         """
@@ -98,7 +101,7 @@ class FileHead(NamedTuple):
         return self._replace(fence=fence, writer=writer, claims=self.claims + 1, reigns=final_snapshots)
 
     def descends_from(self, snapshot: FileSnapshot) -> bool:
-        """Return whether `snapshot` is this version, or an earlier one in the writer terms that it records."""
+        """Return whether `snapshot` is this version, or an earlier one of the current writer or a remembered one."""
         return any(
             it.fence == snapshot.fence and it.end >= snapshot.end for it in (*self.reigns, self.snapshot)
         )

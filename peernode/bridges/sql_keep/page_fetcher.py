@@ -1,7 +1,8 @@
 """Reads the cluster's version of a SQLite file from the local node, while the writer may be changing it.
 
-The layers are not read in one transaction. A result counts only if it has the file checksum of a head record, and
-each further attempt reads only the stored pages and base chunks that have changed.
+The base image, the stored pages and the log are not read in one transaction. A result counts only if it has the file
+checksum of a published version, and each further attempt reads only the stored pages and base chunks that have
+changed.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ STALL_S = 1.0
 
 
 class PageFetcher:
-    """Fills `patch` with the current version. The checksums of the local file must not change meanwhile."""
+    """Reads the cluster's version of a database into `patch`.
+
+    The local file's checksums must not change meanwhile.
+    """
 
     def __init__(
         self, page_store: PageStore, patch: PagePatch, listener: ProgressListener = ignore_progress
@@ -43,7 +47,7 @@ class PageFetcher:
             self._changes.close()
 
     def fetch(self, wanted: FileHead | None = None) -> FileHead | None:
-        """Make one attempt, and return the head record that the patch then matches, or None.
+        """Make one attempt to read a version into the patch, and return its `FileHead`, or None if the pages differ.
 
         The attempt aims at `wanted`, or else at the latest head record on this node. If the base image is replaced
         meanwhile, it keeps to the earlier record, so that a standby that is slower than the writer still advances.

@@ -29,7 +29,7 @@ from .wal import write_all
 
 IN_MEMORY_BYTES = 8 << 20
 SIZE_LIMIT = 1 << 24
-"""A position in the spool is stored as its offset times this number, plus the size of the compressed page."""
+"""The factor that packs a page's place in the temporary file into one integer: offset * this + compressed size."""
 
 PageChunk = dict[int, bytes]
 """Compressed pages by page number."""
@@ -103,7 +103,10 @@ class PagePatch:
         return page or self._image.read(self._page_bytes, (number - 1) * self._page_bytes)
 
     def start_generation(self, head: FileHead) -> None:
-        """Prepare for the layers of `head`. Chunks that its base image shares with the previous one stay loaded."""
+        """Prepare to load the version `head`, which has another base image.
+
+        Chunks that both images share stay loaded.
+        """
         self._stored.clear()
         self._logged.clear()
         self._page_bytes, self._differing = head.page_bytes, None
@@ -111,7 +114,7 @@ class PagePatch:
         self._base.frombytes(bytes(self._base.itemsize * (head.base_pages - len(self._base))))
 
     def reuse_chunk(self, numbers: range, total: int) -> bool:
-        """Return whether the base chunk with the checksum `total` is loaded, or can be taken from the local file."""
+        """Return whether the base image's chunk with the checksum `total` is loaded, or is in the local file."""
         span = slice(numbers.start - 1, numbers.stop - 1)
         if reduce(xor, self._base[span]) == total:
             return True
@@ -163,7 +166,7 @@ class PagePatch:
     def install(
         self, path: Path, first_page: bytes, count: int, prepare: Callable[[int], object]
     ) -> os.stat_result | None:
-        """Complete the spooled base image as a database of `count` pages, and rename it to `path`.
+        """Build a database of `count` pages from the fetched base image and changes, and rename it to `path`.
 
         `prepare` receives its descriptor. Returns the status of the new file, or None if there is no base image or
         if `path` exists.
@@ -196,7 +199,7 @@ class PagePatch:
 
 
 class SpooledPages:
-    """The checksums of one layer of a patch, and a spool in `directory` with those pages that differ locally."""
+    """The checksums of fetched pages, and a temporary file with those that differ from the local ones."""
 
     def __init__(self, directory: Path) -> None:
         self.checksums, self.positions = PageMap(), PageMap()
@@ -221,7 +224,7 @@ class SpooledPages:
 
 
 class ImageFile:
-    """A sparse temporary file with base chunks at their final offsets. The first write creates it."""
+    """A sparse temporary file with the chunks of a base image at their final offsets. The first write creates it."""
 
     def __init__(self, path: Path) -> None:
         self.path, self.descriptor, self.bytes_written = path, -1, 0

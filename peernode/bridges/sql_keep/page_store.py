@@ -67,7 +67,10 @@ class PageStore:
         return head
 
     def base(self, head: FileHead) -> BaseImage | None:
-        """Return the base image of `head`, or None if it has none or the local replica has another one."""
+        """Return the full copy of the pages on which the version `head` builds (its base image).
+
+        Returns None if it has none, or if the local replica has another one.
+        """
         item = self._node.get(BASE_KEY, keyspace=self._keyspace) if head.generation else None
         base = unpack_base(item.value) if item else None
         if base is None or base.generation != head.generation:
@@ -151,7 +154,7 @@ class PageStore:
         return after
 
     def obsolete_keys(self, head: FileHead) -> Iterator[bytes]:
-        """Yield the keys that changes of the base image up to `head` have left behind."""
+        """Yield the keys of pages and log chunks that `head` no longer needs, after a change of base image."""
         first_used = {
             LOG_PREFIX: key_of(LOG_PREFIX, head.start),
             OVERLAY_PREFIX: page_prefix(

@@ -64,7 +64,8 @@ def ordinary_header(first_page: bytes, state: Mark | FileHead) -> bytes:
     """Return page 1 for a writable database with the content of `state`.
 
     A sender's version keeps the schema cookie and the journal mode of its file, because an application may have
-    chosen WAL mode once and rely on it. Failover and copies impose that mode, so it says nothing in other states.
+    chosen WAL mode once and rely on it. Other states get a rollback journal, because `sql keep` itself has put their
+    files in WAL mode.
     """
     if isinstance(state, FileHead) and state.previous_ms is not None:
         flags = WAL_MODE if flags_of(first_page) == WAL_MODE else ROLLBACK_MODE
@@ -129,7 +130,7 @@ def await_image(store: SentStore, listener: ProgressListener) -> str:
 def write_current(
     page_store: PageStore, oldest: FileHead, target: Path, listener: ProgressListener
 ) -> FileHead:
-    """Write the cluster's version, which is `oldest` or a later one, and return its head record."""
+    """Write the cluster's version, which is `oldest` or a later one, to a new database, and return its `FileHead`."""
     with (
         tempfile.TemporaryDirectory(prefix=f"{target.name}-", dir=target.parent) as spool,
         PagePatch(PageChecksums(), Path(spool, target.name)) as patch,

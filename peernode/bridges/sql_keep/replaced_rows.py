@@ -1,4 +1,4 @@
-"""Keeps the rows that a sender's file has lost or changed while nothing watched it.
+"""Saves the rows that were changed or removed in a sender's database while `sql keep --send-only` was not running.
 
 Ordinary updates and a restored backup can leave the very same file. These rows are all that either can have
 destroyed, and they are few, so those of many starts can be kept.
@@ -15,7 +15,7 @@ from pathlib import Path
 from ...system.atomic_files import sync_directory
 
 KEPT_BYTES_MAX = 16 << 20
-"""The total size of the files before the latest one, beyond which the oldest are deleted."""
+"""The total size of the earlier files of saved rows. Beyond it, the oldest are deleted."""
 
 
 def keep_replaced_rows(database: Path, earlier: Path, temporary: Path) -> Path | None:

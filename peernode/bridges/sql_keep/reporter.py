@@ -1,4 +1,4 @@
-"""Stores the report of a `sql keep` bridge, shows the progress of its transfers, and answers `sql status`."""
+"""Stores the status report of a `sql keep` process, shows the progress of its transfers, and answers `sql status`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,9 @@ IN_TRANSFER = -1
 
 
 class Reporter:
-    """Reports on `file`. `describe` returns the fields `role`, `at_ms` and `problems`, and any others of the role.
+    """Publishes the replication status of `file`.
+
+    `describe` returns the fields `role`, `at_ms` and `problems`, and any others of the role.
 
     Each stored report is a replicated write. Unless `stores_version` is set, the stored report therefore omits all
     fields that a transaction changes, and the version is reported only on request.
@@ -51,7 +53,7 @@ class Reporter:
             self._responder.close()
 
     def publish(self) -> None:
-        """Publish the report of this bridge, and answer `sql status`."""
+        """Store the status report of this process in the cluster, and answer any `sql status`."""
         self._busy_since_s = None
         self._bar.finish()
         self._respond(lambda: self._report() | self._omitted, self._current_report)

@@ -60,20 +60,26 @@ from .succession import SendingRefused, Succession
 from .transfer import with_progress
 
 CONFIRMATION_DELAY_RANGE_S = 0.2, 300.0
-"""The first and the longest pause between checks of whether another node holds an image. Each costs a round trip."""
+"""The first and the longest pause between checks of whether another node has stored a new base image.
+
+Each costs a round trip.
+"""
 AUDIT_INTERVAL_S = 5.0
 """The shortest pause between two searches for damage in the stored log."""
 AUDIT_REST_RATIO = 10
-"""A sender reads its log again at a tenth of the rate of `SentStore.audit_rest_s`, to spare a small machine."""
+"""The pause after a sender has verified its stored log, in multiples of `SentStore.audit_rest_s`.
+
+It spares a small machine.
+"""
 SETTLED_REST_S, CUT_OFF_REST_S = 30.0, 2.0
-"""The pause between steps while nothing changes: if the cluster has confirmed all, and if it is out of reach."""
+"""How long an idle sender waits between checks of its keyspace: if all is confirmed, and if it reaches no member."""
 IMAGE_COST_RATIO = 4
-"""A large change becomes a new image if the chunks that it touches are at most this many times its size."""
+"""A large change is sent as a new full image instead of a log, if that costs at most this many times its size."""
 
 
 @dataclass
 class OpenLog:
-    """The log of the epoch that this process has begun, with the number of records in it."""
+    """The log of changed pages to which this sender process is appending, with the number of records in it."""
 
     id: bytes
     fence: int
@@ -82,7 +88,10 @@ class OpenLog:
 
 
 class Sender:
-    """Publishes the snapshots of one file. With `may_take_over`, it replaces the senders found at its start."""
+    """Replicates the committed states of one database to a keyspace, for `sql keep --send-only`.
+
+    With `may_take_over`, it replaces the senders found at its start.
+    """
 
     def __init__(
         self, bridge: Bridge, file: PassiveFile, store: SentStore, random: Random, *, may_take_over: bool
@@ -96,17 +105,23 @@ class Sender:
         self._log: OpenLog | None = None
         self._take_private_ids()
         self._series = self._files.series_of(self._state) or self._id_prefix.decode()
-        """Names the processes that have followed each other without a crash, or with one run of the daemon."""
+        """An id that successive sender processes share, if none has crashed or the daemon has kept running."""
         self._verified: Epoch | None = None
-        """The last epoch that was found whole although this process is not writing its log."""
+        """The last image and log of an earlier process that were found complete."""
         self._audit_due_s = -math.inf
         self._confirmed_fence = 0
         self._question_due_s, self._question_delay_s = -math.inf, 0.0
         self._published: Commit | FileHead | None = None
         self._step_s = self._matched_s = -math.inf
-        """When the current step began, and when the last step began that found the file equal to `_published`."""
+        """When the last `step` began that found the file equal to `_published`.
+
+        `_step_s` is when the current one began.
+        """
         self.due_s = -math.inf
-        """Until then, `rest` can take the place of `step`, unless the file or the keyspace changes."""
+        """When `step` must be called next, if neither the file nor the keyspace changes.
+
+        Until then, `rest` suffices.
+        """
 
     def close(self) -> None:
         self._spool.close()
@@ -114,18 +129,18 @@ class Sender:
 
     @property
     def problems(self) -> list[str]:
-        """What the operator should look at, although sending continues."""
+        """Warnings for the operator that do not stop the sending."""
         return self._succession.problems
 
     def rest(self, now_s: float) -> None:
-        """Note that the file has just been looked at, so that the next commit can tell whether states were missed."""
+        """Note that the file has just been read, so that the next version can tell if states were missed."""
         if self._file.obstacle is None:
             self._step_s = now_s
         if self._published and self._published.total == self._file.checksums.total:
             self._matched_s = self._step_s  # also while the daemon is down
 
     def step(self, now_s: float) -> str:
-        """Publish the file's last snapshot. Return what it waits for, or "" if the cluster has it.
+        """Send the file's last snapshot to the cluster. Return what that waits for, or "" if the cluster has it.
 
         Raises SendingRefused, NoSnapshot and the errors of the disk and the daemon. It is safe to call again after
         any of them.
@@ -172,16 +187,16 @@ class Sender:
         return self._publish(latest, epochs)
 
     def _has_seen_all(self, epochs: list[Epoch]) -> bool:
-        """Return whether no epoch of a predecessor waits to be saved."""
+        """Return whether this sender has written, recovered or saved every stored image and log."""
         return all(self._state.has_seen(it.fence, it.records) for it in epochs)
 
     def _open_log(self, epoch: Epoch | None) -> OpenLog | None:
-        """Return the log that this process writes, if `epoch` has all of it."""
+        """Return the log that this process is writing, if the stored `epoch` has all of its records."""
         log = self._log
         return log if epoch and log and (log.fence, log.records) == (epoch.fence, epoch.records) else None
 
     def _is_whole(self, epoch: Epoch) -> bool:
-        """Return whether the records of `epoch` yield its last version, and none is stranded after a gap."""
+        """Return whether a stored image and its log yield their last version, and no record follows a missing one."""
         if self._open_log(epoch) or epoch is self._verified:
             return True
         with self._succession.versions.fetched(epoch.head, self._file.checksums) as patch:
@@ -189,9 +204,10 @@ class Sender:
         return epoch is self._verified
 
     def _delete_obsolete(self, latest: Epoch, now_s: float) -> None:
-        """Once another node holds the image of `latest`, delete the epochs before it, also if they were refused.
+        """Delete the older images and their logs once another node holds the image of `latest`.
 
-        Those of earlier terms stay while a member is away that may hold later records of them.
+        That includes those that a member has refused from this leaf. Those from before a takeover stay while a member
+        is away that may hold later records of them.
         """
         if self._confirmed_fence == latest.fence or now_s < self._question_due_s:
             return
@@ -245,9 +261,12 @@ class Sender:
         self._id_prefix, self._may_adopt_ids = self._random.randbytes(5).hex().encode(), True
 
     def _adopt_lasting_ids(self, latest: Epoch) -> None:
-        """Use ids that outlive this process, if the own epoch `latest` is confirmed and the only one in its term.
+        """Switch from random keys to keys that later processes reuse, so that tombstones do not accumulate.
 
-        The cluster is asked after the confirmation, so of two clones at least one sees the epoch of the other.
+        That is safe once another node holds `latest`, this sender's image, and it is the only one since the last
+        takeover.
+
+        The cluster is asked after the confirmation, so of two clones at least one sees the image of the other.
         """
 
         def is_alone() -> bool:
@@ -258,11 +277,12 @@ class Sender:
             self._id_prefix, self._may_adopt_ids = prefix, False
 
     def _lasting_prefix(self, latest: Epoch) -> bytes | None:
-        """Return the prefix of ids under which no member holds unknown rows, or None if that cannot be told yet.
+        """Return a reusable key prefix under which no member holds unknown rows, or None if that cannot be told yet.
 
-        If this disk is an old copy, an absent member may hold a later version under the ids of the term. The ids are
-        then derived from the series and from a member that holds `latest`. No process uses them before that member
-        holds its epoch, so that member knows of any later one. An earlier one has ended with all its rows on record.
+        If this disk is an old copy, an absent member may hold a later version under the prefix that the last takeover
+        has established. The prefix is then derived from `_series` and from a member that holds `latest`. No process
+        uses it before that member holds its image, so that member knows of any later process. An earlier one has
+        ended with all its rows on record.
         """
         state, bridge = self._state, self._bridge
         # A leaf reports no lag, so asking its member would only delay the commit.
@@ -288,7 +308,7 @@ class Sender:
         )
 
     def _free_id(self, epochs: list[Epoch], image: ImageRecord) -> bytes:
-        """Return the first id under which the epoch of `image` overwrites no row that is needed.
+        """Return the first id for the keys of a new image record and its log that overwrites no row that is needed.
 
         An id that the same log has used earlier is free, because the indexes continue. That of the previous process
         is not, in case that process is still running on a clone.
@@ -299,10 +319,10 @@ class Sender:
         return next(it for number in count() if (it := b"%b%x" % (self._id_prefix, number)) not in taken)
 
     def _prepare_to_inherit(self, epoch: Epoch) -> PageCache | None:
-        """Prepare to continue the log of `epoch`, and return its page cache, or None if the log cannot be continued.
+        """Prepare to continue an earlier process's log, if that is safe, and return its cache of recent pages.
 
-        This finds the pages that have changed since `epoch`. The log cannot be continued if a record or an epoch
-        that was written later is missing on this node, because a copy may have applied it.
+        This finds the pages that have changed since `epoch`. The log cannot be continued if a record or an image that
+        was written later is missing on this node, because a copy may have applied it.
         """
         file, head = self._file, epoch.head
         is_last = max(self._state.sent.items()) == (epoch.fence, head.end)
@@ -371,10 +391,10 @@ class Sender:
     def _begin_epoch(
         self, epochs: list[Epoch], image: ImageRecord, base: BaseImage, cache: PageCache
     ) -> OpenLog:
-        """Store `image` under a new fence and an id of this process, and open its log.
+        """Store the record of a base image under a new fencing token, and open the log that follows it.
 
-        The fence may outrank rows of another sender that have arrived since `epochs` were checked. The step then ends
-        with a retryable PeernodeError, so that the next one judges them.
+        The token may outrank rows of another sender that have arrived since `epochs` were checked. The step then ends
+        with a retryable PeernodeError, so that the next one examines them.
         """
         current = self._store.epochs()
         if any(not self._state.may_replace(it.fence, it.records) for it in current[:1]):

@@ -1,4 +1,4 @@
-"""Lets a sender report the version that is all of its file, and lets other commands read the latest reports.
+"""Lets `sql keep --send-only` report that it has no unsent changes, and lets other commands read those reports.
 
 The daemons pass them on and measure their age: see features/leaves/sender_reports.py.
 """
@@ -19,7 +19,7 @@ REPORT_INTERVAL_S = 4.0
 
 
 class SenderReport(NamedTuple):
-    """The file of `sender` had nothing but `version` when it looked, `age_ms` ago."""
+    """A report that the database of `sender` was equal to the sent `version`, `age_ms` ago."""
 
     sender: str
     is_leaf: bool
@@ -27,16 +27,19 @@ class SenderReport(NamedTuple):
     age_ms: int
 
     def is_met_by(self, version: FileSnapshot) -> bool:
-        """Return whether a version has the reported content, or is a later one."""
+        """Return whether `version` has the content that the sender has reported, or is a later one."""
         return version.total == self.version.total or version[:2] > self.version[:2]
 
     def doubt_about(self, version: FileSnapshot) -> str:
-        """Say that the sender has more than `version`, or return ""."""
+        """Return a warning if the sender has reported a later version than `version`, or else ""."""
         return "" if self.is_met_by(version) else f"the sender {self.sender} has reported a later version"
 
 
 def latest_reports(node: Client) -> dict[str, SenderReport]:
-    """Return the latest report on each keyspace. There are none before version 0.6, or without the permission."""
+    """Return the latest report of each keyspace's `sql keep --send-only` that it had nothing unsent.
+
+    There are none before version 0.6, or without the permission to read them.
+    """
     with suppress(PeernodeError):
         return {
             it["keyspace"]: SenderReport(
@@ -48,7 +51,7 @@ def latest_reports(node: Client) -> dict[str, SenderReport]:
 
 
 class SentReporter:
-    """Makes the reports of one sender."""
+    """Periodically tells the daemon that this `sql keep --send-only` has no unsent changes."""
 
     def __init__(self, node: Client, keyspace: str, store: PageStore) -> None:
         self._node, self._keyspace, self._store = node, keyspace, store
@@ -56,7 +59,10 @@ class SentReporter:
         self._due_s = -math.inf
 
     def note_sent(self, total: int, looked_s: float) -> None:
-        """Report, if that is due, that the file had the stored checksum `total` at the boot time `looked_s`."""
+        """Tell the daemon, if that is due, that the file equaled the sent version with the checksum `total`.
+
+        `looked_s` is when the file was read, on the boot clock.
+        """
         if boot_time_s() < self._due_s:
             return
         self._due_s = boot_time_s() + REPORT_INTERVAL_S

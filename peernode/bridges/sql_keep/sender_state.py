@@ -3,8 +3,9 @@
 The state is synced before each write. A record that it does not list was therefore written by another sender, by a
 clone of this machine, or by this machine before its disk was restored from an old copy.
 
-A sender has a directory in the peernode home, and creates nothing next to its database. If a sidecar file is there
-already, from version 0.5 or from `sql recover --take-over`, the state stays in that file, in the format of 0.5.
+A sender has a directory in the peernode home, and creates nothing next to its database. If the *sidecar* file
+`FILE-peernode` is there already, from version 0.5 or from `sql recover --take-over`, the state stays in that file, in
+the format of 0.5.
 """
 
 from __future__ import annotations
@@ -31,58 +32,73 @@ SECTOR_BYTES = 512
 SAVED_NAME_CHARS_MAX = 50
 TEMPORARY_PREFIX = ".temporary-"
 LARGER_SUFFIX = "-larger"
-"""Ends the name of a saved version that was merely larger than the file which replaced it."""
+"""The suffix of a saved version whose only sign of being newer than the file that replaced it was its size."""
 NOTICE_S = 86_400
-"""How long such a version is reported, and one that could not be saved."""
+"""How long a warning lasts about a saved version with `LARGER_SUFFIX`, or about one that could not be saved."""
 TAKEOVERS_LEFT_MIN = 256
-"""A takeover skips to the next term, unless that leaves too few fences for this many more such steps."""
+"""How many further takeovers must remain possible. Near the highest fencing token, a takeover skips fewer tokens."""
 
 
 @dataclass
 class SenderState:
-    """The record of one sender. `of` names the cluster and the keyspace, as it does for a copy."""
+    """What `sql keep --send-only` remembers across restarts. `of` names its cluster and keyspace."""
 
     of: str
     term: int
-    """A number that each takeover raises. Epochs of earlier terms are obsolete, including those of other senders."""
+    """The high bits of this sender's fencing tokens, which each takeover raises.
+
+    Images with a lower term are obsolete.
+    """
     sent: dict[int, int]
-    """For the fence of each own epoch, the number of records that may have been written."""
+    """For the fencing token of each image of this sender, how many log records may have been written."""
     mark: FileMark | None = None
-    """The file as it was last sent. A sidecar file lacks this, and is itself restored along with its database."""
+    """The file's identity and counters when it was last sent.
+
+    A state in `FILE-peernode` lacks them, and is itself restored along with its database.
+    """
     was_missing: bool = False
-    """Whether the file has been missing since, as on a volume that is mounted late. A sidecar file lacks this too."""
+    """Whether the file has been missing since it was last sent, as on a volume that is mounted late.
+
+    A state in `FILE-peernode` lacks this.
+    """
     is_refused: bool = False
-    """Whether the file was found to be empty or old. Further writes to it must not hide that."""
+    """Whether the file was found to be empty, or older than the cluster's version.
+
+    Later writes must not hide that.
+    """
     saved_total: int | None = None
     """The checksum of the cluster's version that was last saved."""
     saved_names: list[str] = field(default_factory=list)
     term_start: int = 0
-    """The offset of the first own fence within `term`. It is 0 unless the terms are used up."""
+    """The offset of this sender's first fencing token within `term`. It is 0 unless the terms are used up."""
     seen: dict[int, int] = field(default_factory=dict)
-    """For the fence of each epoch that was taken over, the number of records that were recovered or saved."""
+    """For each image of a replaced sender, by its fencing token, how many log records were recovered or saved."""
 
     @property
     def floor(self) -> int:
-        """The fence below which all epochs have been taken over."""
+        """The fencing token below which all stored versions belong to senders that this one has replaced."""
         return (self.term << TERM_SHIFT) + self.term_start
 
     def begin_term(self, fence: int) -> None:
-        """Take over the epochs up to `fence`. The floor becomes `FENCE_LIMIT` if too few fences are left."""
+        """Record a takeover from all senders with fencing tokens up to `fence`, by raising `floor` above it.
+
+        `floor` becomes `FENCE_LIMIT` if too few tokens are left.
+        """
         floor = min(
             (fence >> TERM_SHIFT) + 1 << TERM_SHIFT, fence + (FENCE_LIMIT - fence) // TAKEOVERS_LEFT_MIN
         )
         self.term, self.term_start = divmod(floor if fence < FENCE_CEILING else FENCE_LIMIT, 1 << TERM_SHIFT)
 
     def has_seen(self, fence: int, records: int) -> bool:
-        """Return whether this sender has written, recovered or saved an epoch up to this many records."""
+        """Return whether this sender has written, recovered or saved this many records of the log with this token."""
         return records <= max(self.sent.get(fence, -1), self.seen.get(fence, -1))
 
     def may_replace(self, fence: int, records: int) -> bool:
-        """Return whether an epoch with this many records is this sender's own, or one that it has taken over."""
+        """Return whether a log with this fencing token and length is this sender's, or was taken over by it."""
         return fence < self.floor or records <= self.sent.get(fence, -1)
 
     def has_forgotten(self, fence: int) -> bool:
-        """Return whether an epoch is so old that this sender would not remember having written it."""
+        """Return whether a fencing token is so old that this sender would not remember having used it."""
         remembered = sorted(self.sent)[-WRITER_TERMS_KEPT:]
         return fence not in self.sent and len(remembered) == WRITER_TERMS_KEPT and fence < remembered[0]
 
@@ -90,7 +106,10 @@ class SenderState:
         return fence in self.sent and fence >= self.floor
 
     def add_epoch(self, random_bits: int, stored: set[int]) -> int:
-        """Return the fence of a new epoch. Old ones are forgotten unless they are still `stored`."""
+        """Return the fencing token for a new image and log.
+
+        Old tokens are forgotten unless they are still `stored`.
+        """
         fence = (max([self.floor, *self.sent]) >> RANDOM_BITS) + 1 << RANDOM_BITS | random_bits
         kept = stored.union(sorted(self.sent)[-WRITER_TERMS_KEPT:])
         self.sent = {it: records for it, records in self.sent.items() if it in kept} | {fence: 0}
@@ -108,7 +127,7 @@ class SenderFiles:
 
     @property
     def has_sidecar(self) -> bool:
-        """Whether the state is kept next to the database."""
+        """Whether the sender's state is kept next to the database, in `FILE-peernode`."""
         return os.access(self._sidecar, os.W_OK) and os.access(self._sidecar.parent, os.W_OK)
 
     def create_directory(self) -> None:
@@ -120,7 +139,7 @@ class SenderFiles:
             sync_directory(self.directory.parent)
 
     def remove_temporaries(self) -> None:
-        """Delete what a killed sender has left."""
+        """Delete the temporary files that a killed sender has left."""
         for path in self.directory.glob(f"{TEMPORARY_PREFIX}*"):
             path.unlink()
 
@@ -132,7 +151,7 @@ class SenderFiles:
         return _latest(_read_state(self._state_path), _read_state(self._sidecar))
 
     def load_for(self, owner: str) -> SenderState | None:
-        """Return the state for the keyspace `owner`, or that of a database which was moved to this path.
+        """Return the sender's state for `owner`, a cluster and keyspace, even if the database has been moved here.
 
         A recovered file that has not been sent yet fits any node, because each leaf has a cluster id of its own.
         """
@@ -151,7 +170,7 @@ class SenderFiles:
         return None
 
     def forget(self) -> None:
-        """Delete the state in the home, because the database now has another role or another history."""
+        """Delete the sender's state in the peernode home, because the database now has another role or history."""
         if os.access(self._state_path, os.F_OK):  # a copy's user may have no usable home
             self._state_path.unlink()
 
@@ -164,19 +183,25 @@ class SenderFiles:
             _write_state(self._state_path, _fields_of(state))
 
     def pass_on_series(self, state: SenderState, series: str) -> None:
-        """Record that a process has ended with `state`. Without this record, the next one merely uses new keys."""
+        """Record a clean exit with `state`, so that the next process may reuse the keys that `series` stands for.
+
+        Without this record, it merely uses new keys.
+        """
         with suppress(OSError):
             (self.directory / "series").write_text(f"{_last_write(state)}\n{series}")
 
     def series_of(self, state: SenderState) -> str | None:
-        """Return the series of the last process, unless it has crashed or this disk was copied while it ran."""
+        """Return the id under which the last process has chosen its keys, or None if they are not safe to reuse.
+
+        They are not if it has crashed, or if this disk was copied while it ran.
+        """
         with suppress(OSError, ValueError):
             last_write, series = (self.directory / "series").read_text().splitlines()
             return series if last_write == _last_write(state) else None
         return None
 
     def share_series(self, series: str, daemon_run: str) -> str:
-        """Return the series of an earlier process that has used the same run of the daemon, or else record `series`.
+        """Return the id for keys of an earlier process under the same run of the daemon, or else record `series`.
 
         That process may have crashed, but the daemon still has all of its rows, so this disk is no old copy.
         """
@@ -200,7 +225,7 @@ class SenderFiles:
 
     @property
     def has_unsaved(self) -> bool:
-        """Whether a version was replaced within `NOTICE_S` that should have been saved."""
+        """Whether the file has replaced a possibly newer version that could not be saved, within `NOTICE_S`."""
         return _is_recent(self.directory / "unsaved")
 
     def note_unsaved(self) -> None:
@@ -208,18 +233,21 @@ class SenderFiles:
 
     @property
     def previous_path(self) -> Path:
-        """The latest version that was replaced without a sign of trouble, but also without proof of succession."""
+        """Where the last replaced version is kept as a precaution, if the file may not descend from it."""
         return self.directory / "previous.db"
 
     def has_place(self, state: SenderState) -> bool:
-        """Return whether one more version can be saved at the cost of none, or of one that was merely larger."""
+        """Return whether one more replaced version can be saved without deleting an important one.
+
+        A version that was saved only because it was larger than its successor is not important.
+        """
         return (
             sum(not it.name.endswith(LARGER_SUFFIX) for it in self.saved_paths(state))
             < SENT_VERSIONS_SAVED_MAX
         )
 
     def add_saved(self, state: SenderState, version: Path, *, is_larger: bool) -> Path:
-        """Give a temporary version its lasting name, and return that.
+        """Rename the temporary copy of a replaced version to its permanent name, and return that.
 
         If `SENT_VERSIONS_SAVED_MAX` exist already, the least important one is deleted, to spare the disk: one that is
         no longer reported, or else one that was merely larger, or else the latest.
@@ -243,7 +271,7 @@ class SenderFiles:
 
 
 def write_sidecar(database: Path, state: SenderState) -> None:
-    """Store the state next to the database, without the fields that version 0.5 rejects. Raises OSError."""
+    """Store a sender's state in `FILE-peernode`, without the fields that version 0.5 rejects. Raises OSError."""
     fields = {name: it for name, it in _fields_of(state).items() if name not in ("mark", "was_missing")}
     _write_state(sidecar_path(database), fields)
 
@@ -251,7 +279,7 @@ def write_sidecar(database: Path, state: SenderState) -> None:
 def successor_state(cluster_id: str, keyspace: str, head: FileHead, fence: int = 0) -> SenderState:
     """Return the state of a file that was recovered from the version `head`, and takes over from its sender.
 
-    `fence` is the highest one in the keyspace, which may belong to a restart or to an unfinished upload.
+    `fence` is the highest fencing token in the keyspace, which may belong to a restart or to an unfinished upload.
     """
     state = SenderState(f"{cluster_id} {keyspace}", 0, {}, saved_total=head.total)
     state.begin_term(max(fence, head.fence))

@@ -5,6 +5,7 @@ has changed pages. A record is written once, and the last one of a transaction d
 image and any unbroken beginning of its log are therefore a committed version, in whatever order the rows arrive.
 
 After a restart, an epoch names the image of its predecessor again, and inherits that log as its first *segments*.
+Epochs are ordered by their *fence*, a fencing token that the sender chooses.
 
 A sender may lie, so the size of its image bounds everything that its records make a reader allocate or write.
 """
@@ -36,13 +37,13 @@ PAGE_SIZES = tuple(512 << it for it in range(8))
 ROW_OVERHEAD_BYTES = 256
 """About what a node stores for a record besides its value."""
 RANDOM_BITS, TERM_SHIFT, FENCE_LIMIT = 24, 52, 1 << 63
-"""The layout of a *fence*, the number that orders epochs without a clock.
+"""The bit layout of a sender's fencing token (fence), which orders its images and logs without a clock.
 
-From its highest bits down, a fence has a term that each takeover raises, a counter of epochs, and a random number
-that distinguishes the epochs of two clones.
+From its highest bits down, a token has a term that each takeover raises, a counter of images, and a random number
+that distinguishes those of two clones.
 """
 FENCE_CEILING = FENCE_LIMIT - (1 << 48)
-"""Too few fences are left above this one, so a successor deletes such epochs before it begins its own."""
+"""Too few fencing tokens are left above this one, so a new sender first deletes versions with such tokens."""
 
 TIME_LIMIT_MS, WORD_LIMIT, CHECKSUM_LIMIT, WRITER_CHARS_MAX = 1 << 45, 1 << 32, 1 << 64, 256
 
@@ -58,7 +59,7 @@ class Commit(NamedTuple):
 
 
 class Segment(NamedTuple):
-    """The part of a log that one epoch has written. `end` is the index of the first record after it."""
+    """The part of a sender's log under one key prefix and fencing token. `end` is the index of the next record."""
 
     id: bytes
     fence: int
@@ -66,7 +67,10 @@ class Segment(NamedTuple):
 
 
 class ImageRecord(NamedTuple):
-    """What follows the blob reference in `image/ID`. `totals` has the checksum of each chunk."""
+    """The description of a sender's base image, after the blob reference in `image/ID`.
+
+    `totals` has each chunk's checksum.
+    """
 
     fence: int
     writer: str
@@ -78,7 +82,10 @@ class ImageRecord(NamedTuple):
 
 
 class LogRecord(NamedTuple):
-    """Changed pages, as `PageCache.encode` returns them. Only the last record of a transaction has a `commit`."""
+    """One record of a sender's log: changed pages, as `PageCache.encode` returns them.
+
+    Only the last record of a transaction has a `commit`.
+    """
 
     fence: int
     numbers: list[int]
@@ -87,10 +94,11 @@ class LogRecord(NamedTuple):
 
 
 class Bookmark(NamedTuple):
-    """What a copy has learned from the first `records` of a log, so that it need not read them again.
+    """A copy's resume point in a sender's log, so that it need not read the first `records` again.
 
-    `fence` is that of the log's versions. The last record has a random fence and a file checksum, so its CRC
-    identifies the records before it too. `cached` has the page numbers of the `PageCache`, the oldest first.
+    `fence` is the fencing token of the log's versions. The last record has a partly random token and a file checksum,
+    so its CRC identifies the records before it too. `cached` has the page numbers of the `PageCache`, the oldest
+    first.
     """
 
     fence: int
@@ -106,7 +114,7 @@ class Bookmark(NamedTuple):
 
 
 def parse_bookmark(text: str) -> Bookmark | None:
-    """Return the bookmark that has this `text`, or None if the text is empty or damaged."""
+    """Decode a copy's resume point in the log from `Bookmark.text`. Return None if that is empty or damaged."""
     with suppress(ValueError, TypeError, OverflowError, zlib.error):
         fence, records, size, log_crc, last_crc, *cached = msgpack.unpackb(zlib.decompress(b64decode(text)))
         return Bookmark(fence, _integer(records, 1, WORD_LIMIT), size, log_crc, last_crc, array("I", cached))
@@ -163,9 +171,9 @@ def _integer(value: object, lowest: int, limit: int) -> int:
 
 
 def unpack_image(value: bytes) -> tuple[ImageRecord, FileHead, BaseImage] | None:
-    """Return the record of an epoch, its first version and its image, or None if `value` is no valid record.
+    """Decode the value of `image/ID` into its record, its first version and its base image, or return None.
 
-    A version has the fence of the epoch that began its log, so a copy does not notice a restart of the sender.
+    A version has the fencing token under which its log began, so a copy does not notice a restart of the sender.
     """
     ref, payload = split_value(value)
     if ref is None or (record := _unpack_image_record(payload)) is None:
@@ -197,7 +205,10 @@ def record_key(epoch_id: bytes, index: int) -> bytes:
 
 
 def position_of(key: bytes, value: bytes) -> tuple[int, int] | None:
-    """Return the fence of a stored record and the length of the log up to it, or None for any other key."""
+    """Return the fencing token of a stored image or log record, and the log's length up to it.
+
+    Other keys give None.
+    """
     if key.startswith(IMAGE_PREFIX) and (image := unpack_image(value)):
         return image[0].fence, 0
     index = key.rpartition(b"/")[2]
@@ -207,7 +218,7 @@ def position_of(key: bytes, value: bytes) -> tuple[int, int] | None:
 
 
 def log_budget(head: FileHead) -> int:
-    """Return the size in bytes that the log of an epoch may reach, and by which it may make the file grow."""
+    """Return the bytes that the log after a base image may reach, and by which it may make the file grow."""
     return max(SENT_LOG_BYTES_MIN, head.base_pages * head.page_bytes)
 
 
@@ -237,7 +248,7 @@ def cached_numbers(changed: array[int], page_bytes: int) -> array[int]:
 
 
 class PageCache:
-    """The pages that the log of an epoch has changed most recently. Its sender and each reader have equal caches.
+    """The pages that a sender's log has changed most recently. The sender and each reader have equal caches.
 
     A cached page is stored as its XOR with the earlier content, which is mostly zeros and compresses to a few bytes.
 

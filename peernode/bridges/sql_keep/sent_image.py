@@ -21,7 +21,7 @@ class ImageUploader:
     """Uploads the chunks that the daemon lacks, in as many attempts as it takes to have all those of one snapshot.
 
     The first attempt reads the file directly, and skips the chunks that have changed since its snapshot. Later ones
-    need only the changed chunks, and copy them to the spool first, which is much faster than storing them.
+    need only the changed chunks, and copy them to a temporary file first, which is much faster than storing them.
     """
 
     def __init__(self, file: PassiveFile, spool: Spool) -> None:
@@ -32,7 +32,7 @@ class ImageUploader:
 
     @contextmanager
     def uploaded(self, blobs: Blobs, old: BaseImage | None) -> Iterator[BaseImage]:
-        """Make one attempt, and yield the record of the image, which must be written within the block.
+        """Try to upload the snapshot as a blob, and yield its record, which must be written within the block.
 
         Raises NoSnapshot if the next snapshot needs another attempt.
         """

@@ -1,10 +1,12 @@
 """Stores and reads the versions of a file of `sql keep --send-only`, in a keyspace without voters.
 
-The current version is the last one of the epoch with the highest fence whose image this node holds. It is presented
-as a head record, a base image and a page log, so that copies are fetched and updated exactly as with failover.
+An *epoch* is a base image with its log. Of those whose image this node holds, the one with the highest fencing token
+has the current version. It is presented as a head record, a base image and a page log, so that copies are fetched and
+updated exactly as with failover.
 
-A copy reads each record once. It keeps a `Bookmark` instead of the pages that later records are relative to, because
-its file has those pages. If the result lacks the file checksum, the log is decoded from its start.
+A copy reads each record once. It keeps a resume point, `Bookmark`, instead of the pages that later records are
+relative to, because its file has those pages. If the result lacks the file checksum, the log is decoded from its
+start.
 """
 
 from __future__ import annotations
@@ -47,19 +49,23 @@ from .sent_format import (
 )
 
 READ_BATCH_MAX = 64
-"""Records that are requested at once."""
+"""The most log records that are requested from the daemon at once."""
 AUDITED_RECORDS_PER_S, AUDITED_BYTES_PER_S = 100, 100_000
 """The average rate at which a log is read again to find damage. It takes less than 1% of a core."""
 GAP_INTERVAL_S, GAP_LASTING_S = 60.0, 2.0
-"""How often a copy looks for a gap in the log, and how soon it looks again when it has found one."""
+"""How often a copy looks for missing records in the sender's log, and how soon it looks again after finding one."""
 LONG_LOG_RECORDS, LONG_LOG_REST_RATIO, LONG_LOG_REST_S_MAX = 32, 1000, 86400.0
-"""A copy only probes a longer log for a gap, and reads all of it after this multiple of `audit_rest_s`."""
+"""The limits for finding missing records in a long log.
+
+A log of more than `LONG_LOG_RECORDS` is only sampled. It is read whole after `LONG_LOG_REST_RATIO` times
+`audit_rest_s`, or at the latest after `LONG_LOG_REST_S_MAX`.
+"""
 PROBED_OFFSETS = (*range(16), *(16 << it for it in range(12)))
-"""Where a probe looks for records, counted from the end of the known log."""
+"""The offsets past the end of the known log at which a copy looks for records that follow a missing one."""
 CUT_BYTES_MAX = 64 << 10
-"""The cached pages that a copy keeps in memory because its file has shrunk, and may grow again."""
+"""The most bytes of cached pages that a copy keeps in memory after its file has shrunk, in case it grows again."""
 CHANGED_NUMBERS_MAX = 1 << 14
-"""An epoch reduces the numbers of the changed pages to those in the cache when it has collected this many."""
+"""When an `Epoch` lists this many changed pages, it trims the list to those that a `PageCache` would hold."""
 
 
 def open_page_store(node: Client, keyspace: str) -> PageStore:
@@ -69,7 +75,10 @@ def open_page_store(node: Client, keyspace: str) -> PageStore:
 
 
 class Epoch:
-    """A base image, and as much of its log as this node holds without a gap. `head` is the last version in it."""
+    """A full copy of a sender's database (a base image), and as much of its log as this node holds without a gap.
+
+    `head` is the last version in it.
+    """
 
     def __init__(
         self, epoch_id: bytes, value: bytes, image: ImageRecord, head: FileHead, base: BaseImage
@@ -77,13 +86,13 @@ class Epoch:
         self.id, self.value, self.image, self.head, self.base = epoch_id, value, image, head, base
         self.fence, self.records, self.log_bytes = image.fence, 0, 0
         self.fences = {image.fence, *(it.fence for it in image.inherited)}
-        """The fences of all epochs that have written a part of the log."""
+        """The fencing tokens under which the parts of this log were written."""
         self.last_crc: int | None = None
         self.log_crc = 0
         self._changed = array("I")
         """The numbers of the pages in the latest records, in their order."""
         self.totals = array("Q", [head.total])
-        """The file checksum of each version. The store of a copy does not keep them."""
+        """The file checksum of each version in the log. A receive-only copy does not keep them."""
         self.previous: FileHead | None = None
         """The version before `head`, unless that is the image."""
 
@@ -92,12 +101,12 @@ class Epoch:
         return record_key(self.segment_of(index).id, index)
 
     def segment_of(self, index: int) -> Segment:
-        """Return the epoch that writes the record with this index."""
+        """Return the part of the log that holds the record with this index, which gives its key and fencing token."""
         own = Segment(self.id, self.fence, SENT_LOG_RECORDS_MAX)
         return next((it for it in self.image.inherited if index < it.end), own)
 
     def parse(self, value: bytes) -> LogRecord | None:
-        """Decode a record, unless it is invalid, or was left under the same key by an earlier epoch."""
+        """Decode a log record, or return None if it is invalid, or was left under the same key by an earlier log."""
         record = unpack_record(value)
         if record is None or record.fence not in self.fences:
             return None
@@ -106,7 +115,7 @@ class Epoch:
         return record if is_bounded and highest <= pages_max(self.head) else None
 
     def append(self, value: bytes) -> bool:
-        """Take `value` as the next record. Return False if it is not one."""
+        """Add `value` to the log as its next record. Return False if it is not a valid next record."""
         is_full = self.records >= SENT_LOG_RECORDS_MAX or self.log_bytes > 2 * log_budget(self.head)
         if is_full or (record := self.parse(value)) is None:
             return False
@@ -124,7 +133,7 @@ class Epoch:
         return True
 
     def bookmark(self) -> Bookmark | None:
-        """Describe the log so far, unless it is empty."""
+        """Return a resume point at the end of the known log, or None if the log is empty."""
         if self.last_crc is None:
             return None
         cached = cached_numbers(self._changed, self.head.page_bytes)
@@ -132,7 +141,7 @@ class Epoch:
         return Bookmark(self.head.fence, self.records, self.log_bytes, self.log_crc, self.last_crc, cached)
 
     def skip_to(self, bookmark: Bookmark, last_value: bytes) -> None:
-        """Take the first records as read, if `last_value` is the one with which `bookmark` ends."""
+        """Resume reading the log after `bookmark`, if `last_value` is still the record at which that was made."""
         self.records = bookmark.records - 1
         if zlib.crc32(last_value) == bookmark.last_crc and self.append(last_value):
             self.log_bytes, self.log_crc = bookmark.log_bytes, bookmark.log_crc
@@ -142,7 +151,10 @@ class Epoch:
 
 
 class SentStore(PageStore):
-    """The keyspace of a sender, as this node holds it. There are no voters, so `quorum` has no effect."""
+    """Reads and writes the keyspace of `sql keep --send-only` on this node.
+
+    It has no voters, so `quorum` is ignored.
+    """
 
     has_sender = True
 
@@ -152,27 +164,30 @@ class SentStore(PageStore):
         self._decoded: tuple[Epoch, int, PageCache] | None = None
         """Where `read_log` has stopped, so that it can continue from there."""
         self._gaps, self._gap_due_s = ("", ""), -math.inf
-        """The last two results of `gap` in `lasting_gap`, and when it looks again."""
+        """When `lasting_gap` next looks for missing records. `_gaps` has its last two results."""
         self._gap_heads: list[FileHead] = []
-        """The versions at that last look. A new one may have closed the gap."""
+        """The versions when `lasting_gap` last looked. A new one may have supplied the missing records."""
         self.bookmark: Bookmark | None = None
-        """The part of the log that the copy has applied."""
+        """The position in the sender's log up to which the local copy has applied it."""
         self._is_for_copy = self._has_skipped = False
         self._scanned_s: float | None = None
         """When `lasting_gap` last read the whole log, or was first called."""
         self._cut_pages: dict[int, bytes] = {}
 
     def serve_copy(self, bookmark: Bookmark | None) -> None:
-        """Keep only what a copy needs from now on. An earlier process may have left it a `bookmark`."""
+        """Keep only what a receive-only copy needs from now on.
+
+        `bookmark` is where an earlier process stopped reading.
+        """
         self._is_for_copy, self.bookmark = True, bookmark
 
     def note_applied(self, head: FileHead) -> None:
-        """Move the bookmark to `head`, which the copy has reached, unless later records are known."""
+        """Move the copy's resume point in the log to `head`, which it has reached, unless later records are known."""
         if (epoch := self.epoch_of(head)) and epoch.records == head.end:
             self.bookmark = epoch.bookmark()
 
     def epochs(self) -> list[Epoch]:
-        """Read what has changed, and return the stored epochs, the one with the highest fence first."""
+        """Read what has changed, and return the stored base images with their logs, the newest first."""
         known = {(it.id, it.value): it for it in self._epochs if self._is_unchanged(it)}
         images = (
             (item.key.removeprefix(IMAGE_PREFIX), item.value, image)
@@ -198,7 +213,7 @@ class SentStore(PageStore):
         return epochs[0].head._replace(is_whole=False) if epochs else None
 
     def audit(self) -> bool:
-        """Read the known logs again, and forget the epochs in which a record has changed. Return False if any has."""
+        """Read the known logs again, and forget those in which a record has changed. Return False if any has."""
 
         def is_intact(epoch: Epoch) -> bool:
             values = self.values(epoch, 0, epoch.records)
@@ -239,7 +254,10 @@ class SentStore(PageStore):
         return ""
 
     def lasting_gap(self, now_s: float) -> str:
-        """Return a `gap` that was found twice in a row, and so is no mere reordering. This is rate-limited."""
+        """Return the result of `gap` if it was the same twice in a row, so that no record is merely late.
+
+        The searches are rate-limited.
+        """
         heads = [it.head for it in self._epochs]
         if now_s >= self._gap_due_s or (all(self._gaps) and heads != self._gap_heads):
             self._gaps, self._gap_heads = (self._gaps[1], self.look_for_gap(now_s)), heads
@@ -247,7 +265,10 @@ class SentStore(PageStore):
         return self._gaps[0] if self._gaps[0] == self._gaps[1] else ""
 
     def look_for_gap(self, now_s: float) -> str:
-        """Return `gap` if that is cheap, overdue or suggested by a probe. Skipped records are then audited too."""
+        """Return the result of `gap` if reading the whole log is cheap, overdue or suggested by a sample, or else "".
+
+        The records before the copy's resume point are then verified too.
+        """
         self._scanned_s = now_s if self._scanned_s is None else self._scanned_s
         is_due = now_s >= self._scanned_s + min(LONG_LOG_REST_RATIO * self.audit_rest_s, LONG_LOG_REST_S_MAX)
         is_short = sum(it.records for it in self._epochs) <= LONG_LOG_RECORDS
@@ -259,7 +280,7 @@ class SentStore(PageStore):
         return self.gap()
 
     def _has_unread_records(self) -> bool:
-        """Probe for rows after the end of the latest log, and for a log without an image."""
+        """Return whether a sample of keys shows records beyond the latest log's end, or a log without an image."""
         latest, fences = self._epochs[0], {fence for it in self._epochs for fence in it.fences}
         if any(self._get_intact([latest.key(latest.records + it) for it in PROBED_OFFSETS])):
             return True
@@ -284,7 +305,7 @@ class SentStore(PageStore):
         return True
 
     def orphans(self) -> set[tuple[int, int]]:
-        """Return the fence and the position of each record of a log whose epoch is not stored."""
+        """Return the fencing token and the position of each log record whose base image is not stored."""
         items = self._node.scan(RECORD_PREFIX, keyspace=self._keyspace, damaged=[])
         positions = {at for it in items if (at := position_of(it.key, it.value or b""))}
         stored = {fence for it in self.epochs() for fence in it.fences}
@@ -317,7 +338,7 @@ class SentStore(PageStore):
     def read_log(
         self, start: int, end: int, *, quorum: bool = False, on_chunk: Callable[[int], object] | None = None
     ) -> Iterator[PageChunk]:
-        """Yield at least the pages that the records from `start` up to `end` have changed in the current epoch.
+        """Yield at least the pages that the records from `start` up to `end` have changed in the current log.
 
         A page is yielded when it leaves the cache, so the output grows with the log and not with its expansion.
         """
@@ -332,7 +353,9 @@ class SentStore(PageStore):
     def read_changes(
         self, start: int, end: int, read_copy: PageReader, on_chunk: Callable[[int], object]
     ) -> Iterator[PageChunk]:
-        """Like `read_log`, but decode no record before `start`. `read_copy` returns the pages of that version.
+        """Yield the pages that the log records from `start` up to `end` have changed, without decoding earlier ones.
+
+        `read_copy` returns the pages of the version at `start`.
 
         In page 1, the header fields that differ between replicas are arbitrary.
         """
@@ -361,7 +384,7 @@ class SentStore(PageStore):
         wanted: range,
         on_chunk: Callable[[int], object] | None,
     ) -> Iterator[PageChunk]:
-        """Advance `cache` from the record at `position` to the end of `wanted`, and yield the changed pages."""
+        """Decode the log from `position` to the end of `wanted` into `cache`, and yield the changed pages."""
         start, end, changed = wanted.start, wanted.stop, set[int]()
         for value in self.values(epoch, position, end):
             if (record := epoch.parse(value)) is None or (pages := cache.decode(record)) is None:
@@ -377,7 +400,7 @@ class SentStore(PageStore):
         yield {it: zlib.compress(cache.pages[it], 1) for it in changed}
 
     def cache_after(self, epoch: Epoch) -> PageCache | None:
-        """Return the page cache at the end of the log of `epoch`, or None unless `read_log` has just read it all."""
+        """Return the cache of recent pages at the end of a log, or None unless `read_log` has just read all of it."""
         return self._decoded[2] if self._decoded and self._decoded[:2] == (epoch, epoch.records) else None
 
     def values(self, epoch: Epoch, start: int, end: int) -> Iterator[bytes]:
@@ -408,8 +431,9 @@ class SentStore(PageStore):
     def is_held_elsewhere(self, epoch: Epoch) -> bool:
         """Return whether another node has the record and the blob of an image, or there is no other node.
 
-        A daemon before version 0.5 tells only whether all members have them. A leaf answers from its receipts,
-        which count only once it has compared its keys with the member that it is connected to now.
+        A daemon before version 0.5 tells only whether all members have them. A leaf answers from the members'
+        confirmations of its uploads, which count only once it has compared its keys with the member that it is
+        connected to now.
         """
         return any(it.get("holders") or it["state"] == "synced" for it in self._copies(epoch))
 
@@ -428,7 +452,7 @@ class SentStore(PageStore):
         self._node.put(key, value, keyspace=self._keyspace)
 
     def delete(self, is_obsolete: Callable[[int, int], bool]) -> None:
-        """Delete each record for which `is_obsolete` holds, given its fence and the length of the log up to it."""
+        """Delete each image and log record for which `is_obsolete(fencing token, log position)` is true."""
         kept = [it for it in self.epochs() if not is_obsolete(it.fence, it.records)]
         images, logs = {it.fence for it in kept}, {fence for it in kept for fence in it.fences}
 

@@ -36,7 +36,7 @@ AUDIT_INTERVAL_S = 1.0
 RECEIVED_AUDIT_RATIO = 30
 """A receive-only copy compares its pages this many times less often, because no application will write it."""
 BOOKMARK_LAG_RECORDS = 32
-"""The sidecar file is written just for its bookmark if that saves the next start more records than this."""
+"""A copy saves its position in the log to `FILE-peernode` if that spares the next start more records than this."""
 MISMATCH_WARNING_S = 10.0
 """A problem is reported if the fetched pages still do not match the cluster's file checksum after this time."""
 
@@ -82,9 +82,12 @@ class LocalCopy:
         self._salt, self._frames = "", 0
         """The salt and frame count of the WAL when the sidecar file was last written."""
         self._is_checkpointed = False
-        """Whether those frames are all in the database file, so that the next commit resets the WAL."""
+        """Whether the WAL frames that `FILE-peernode` counts are checkpointed, so the next commit resets the WAL."""
         self.on_rejection: Callable[[Path, str], None] = lambda _saved, _problem: None
-        """Called with the new name of a file that had replaced the writer's, and a description."""
+        """A callback for a file that had replaced the writer's, and was moved aside.
+
+        It gets the new name and a message.
+        """
         self._saved_bookmark: Bookmark | None = None
         self._may_replace = self._read_sidecar() or may_discard
         self._sent_store = page_store if isinstance(page_store, SentStore) else None
@@ -219,7 +222,7 @@ class LocalCopy:
         return save(file.read_file_page)
 
     def record_snapshots(self, *snapshots: FileSnapshot) -> None:
-        """Record in the sidecar file which published snapshots the local file matches or is about to match."""
+        """Record in `FILE-peernode` which published snapshots the local file matches or is about to match."""
         if list(snapshots) != self._snapshots:
             if self.file.salt not in ("", self._salt):
                 self.file.sync()  # `_fetch` recognizes a WAL that a power cut has shortened, but not an emptied one
@@ -292,7 +295,7 @@ class LocalCopy:
     def _would_go_back(self, head: FileHead) -> bool:
         """Return whether a sender's version `head` is older than the local file, and report a problem if that lasts.
 
-        It can be older if the deletes of an old epoch have arrived before the new image.
+        It can be older if the deletes of an old base image and its log have arrived before the new image.
         """
         received = self._find_ancestor(head) if self._page_store.has_sender else None
         if (
@@ -378,7 +381,10 @@ class LocalCopy:
 
     @property
     def _has_same_wal(self) -> bool:
-        """Whether the WAL has every commit since the sidecar was written. A reset adds 1 to its first salt."""
+        """Whether the WAL has every commit since `FILE-peernode` was written.
+
+        A reset adds 1 to the WAL's first salt.
+        """
         if not self._salt or not (salt := self.file.salt):
             return False
         is_next = int(salt[:8], 16) == int(self._salt[:8], 16) + 1
@@ -415,9 +421,9 @@ class LocalCopy:
         return False
 
     def _fetch_differing(self, patch: PagePatch, min_head: FileHead) -> FileHead | None:
-        """Fetch all differing pages into `patch`, until they match a head record no older than `min_head`.
+        """Fetch all differing pages into `patch`, until they match a version no older than `min_head`.
 
-        Returns that head record, or None if the bridge was stopped.
+        Returns that version, or None if the command was stopped.
         """
         warn_at_s: float | None = None
         remaining = 0
@@ -509,7 +515,10 @@ class LocalCopy:
         self._schema, self.at_ms = (head.fence, head.schema), head.at_ms
 
     def _record_received(self, store: SentStore, head: FileHead) -> None:
-        """Record a sender's version. The record from before the update suffices, unless its bookmark is old."""
+        """Record in `FILE-peernode` that the copy has a sender's version.
+
+        What was written before the update suffices, unless its position in the log is far behind.
+        """
         store.note_applied(head)
         saved, current = self._saved_bookmark, store.bookmark
         saved_records = saved.records if saved and saved.fence == head.fence else 0

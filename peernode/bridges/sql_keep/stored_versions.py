@@ -30,7 +30,7 @@ from .sent_store import Epoch, SentStore
 
 
 class EpochStore(SentStore):
-    """Presents one epoch as the current one, so that its version can be read after another has superseded it."""
+    """A view of a sender's keyspace with only one image and its log, to read a version that is no longer current."""
 
     def __init__(self, bridge: Bridge, epoch: Epoch) -> None:
         super().__init__(bridge.node, bridge.keyspace)
@@ -41,7 +41,10 @@ class EpochStore(SentStore):
 
 
 class StoredVersions:
-    """The versions in `store`, as the sender of `file` reads them. Temporary files go to its directory."""
+    """Reads the cluster's versions of a sender's `file`, to compare or save them.
+
+    Temporary files go to its directory.
+    """
 
     def __init__(self, file: PassiveFile, store: SentStore, spool: Spool) -> None:
         self._file, self._store, self._spool, self._files = file, store, spool, SenderFiles(file.path)
@@ -73,7 +76,9 @@ class StoredVersions:
         return None
 
     def find_last_change(self, epoch: Epoch, mark: FileMark | None) -> Trace:
-        """Look in the file for the last change that was sent, and for earlier ones while those are overwritten.
+        """Return whether the file still contains the last change that was sent, and so is not an older backup.
+
+        Earlier changes are tried while the later ones are overwritten.
 
         The file has changed while no sender watched it. A restore in place leaves no trace in its inode.
         """
@@ -97,7 +102,7 @@ class StoredVersions:
         return Trace.OVERWRITTEN
 
     def _earlier_versions(self, epoch: Epoch) -> Iterator[FileHead]:
-        """Yield versions of an epoch at growing distances from its last one, and finally its image."""
+        """Yield the versions in a log at doubling distances from its last one, and finally that of its base image."""
         if epoch.previous is None:
             return
         yield epoch.previous

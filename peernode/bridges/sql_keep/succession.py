@@ -55,26 +55,29 @@ from .stored_versions import EpochStore, StoredVersions
 DAMAGE_CHECK_REST = 20
 """The least interval between two checks of a damaged file that is being written, as a multiple of their duration."""
 PRECAUTION_ROOM = 4
-"""A version is kept as a mere precaution only if the disk has this many times its size free."""
+"""A replaced version is kept as a mere precaution only if the disk has this many times its size free."""
 
 
 class Sign(Enum):
-    """What suggests that a file is older than the cluster's version."""
+    """A kind of evidence that a sender's file is older than the cluster's version."""
 
     SMALLER = auto()
-    """It has fewer pages or rows, as it also has after an ordinary delete."""
+    """The file has fewer pages or rows, as it also has after an ordinary delete."""
     GONE_BACK = auto()
-    """It equals an earlier version, has another page size, or has other rows in place of the last ones."""
+    """The file equals an earlier version, has another page size, or has other rows in place of the last ones."""
 
 
 class SendingRefused(PeernodeError):
-    """The file must not replace the cluster's version until the operator has decided."""
+    """Raised if a sender's file must not replace the cluster's version until the operator has decided."""
 
     code = "conflict"
 
 
 class Succession:
-    """The safeguards of one sender. With `may_take_over`, it replaces the senders that it finds at its start."""
+    """Keeps `sql keep --send-only` from overwriting a newer version with an old file, or another sender's data.
+
+    With `may_take_over`, it replaces the senders that it finds at its start.
+    """
 
     def __init__(
         self, bridge: Bridge, file: PassiveFile, store: SentStore, spool: Spool, *, may_take_over: bool
@@ -89,16 +92,16 @@ class Succession:
         self._rival = self._unsaved = ""
         self._was_current = False
         self._saved: dict[int, Path] = {}
-        """By the fence of an epoch that was taken over, the version of it that this process has saved."""
+        """Where this process has saved the last version of each replaced sender's log, by fencing token."""
         self._outdated: FileMark | None = None
-        """The file that was last found to lack rows of the cluster's version."""
+        """The identity of the file that was last found to lack rows of the cluster's version."""
         self._intact_total: int | None = None
         self._damaged_total: int | None = None
         self._check_due_s = 0.0
 
     @property
     def problems(self) -> list[str]:
-        """What the operator should look at, although sending continues."""
+        """Warnings for the operator that do not stop the sending, such as about saved versions."""
         saved = [
             f"{self._file.path.name} may be older than the cluster's version, which it has replaced; "
             f"that version is saved in {it}: delete that file if you do not need it"
@@ -136,9 +139,10 @@ class Succession:
         return True
 
     def prepare_deletion(self) -> bool:
-        """Save the versions that were taken over unseen. Return False if this node may lack some, so none may go.
+        """Save the versions of replaced senders that the file may lack, before their keys are deleted.
 
-        Afterwards, `SenderState.has_seen` tells which epochs may be deleted. Those of this process need no new view.
+        Returns False if this node may not have received them all, so that nothing may be deleted. Afterwards,
+        `SenderState.has_seen` tells which may be. This process's own versions need no further sync.
         """
         if not self._was_current or any(not self.state.owns(it.fence) for it in self._store.epochs()):
             if not self.has_current_view():
@@ -148,9 +152,10 @@ class Succession:
         return True
 
     def report_orphans(self, latest: Epoch) -> None:
-        """Report and delete the unseen records that are left of epochs before the own epoch `latest`.
+        """Report and delete the log records of another sender that precede `latest`, and have lost their image.
 
-        Another sender has written them while this one, or its predecessor, was deleting the rest of their epoch.
+        That sender has written them while this one, or its predecessor, was deleting the image and the rest of the
+        log.
         """
 
         def unseen_fences() -> set[int]:
@@ -186,9 +191,9 @@ class Succession:
         return [it for it in epochs if it.fence < state.floor and not state.has_seen(it.fence, it.records)]
 
     def _save_unseen(self, epochs: list[Epoch]) -> None:
-        """Save the last version of each epoch that was taken over, unless the file has come from that version.
+        """Save the last version in each log of a replaced sender, unless the file descends from that version.
 
-        An epoch that cannot be saved stays unseen, and therefore in the cluster.
+        A version that cannot be saved is not marked as seen, and therefore stays in the cluster.
         """
         state = self.state
         for epoch in self._unseen(epochs):
@@ -200,7 +205,10 @@ class Succession:
                 self.save_state()
 
     def _save_epoch(self, epoch: Epoch) -> bool:
-        """Save the last version of an epoch in place of an earlier one. Return whether that was possible."""
+        """Save the last version in a log as a file, replacing any earlier save of that log.
+
+        Return whether it could.
+        """
         store, earlier = EpochStore(self._bridge, epoch), self._saved.get(epoch.fence)
         if not self._store.has_image(epoch):
             return False
@@ -223,10 +231,10 @@ class Succession:
         return True
 
     def _reclaim_fences(self, epochs: list[Epoch]) -> None:
-        """Save and delete the epochs that leave no fence for a successor, and then begin a term above the others.
+        """Save and delete the versions whose fencing tokens are too high to be exceeded, and take over.
 
-        Only a forged state leads here. Such an epoch goes even if it cannot be saved, or it would block for ever.
-        Raises a retryable PeernodeError, because the epochs must be read again.
+        Only a forged state leads here. Such a version is deleted even if it cannot be saved, or it would block for
+        ever. Raises a retryable PeernodeError, because the keyspace must be read again.
         """
         state = self.state
         if self.has_current_view():
@@ -245,9 +253,9 @@ class Succession:
         raise PeernodeError("removing the versions of a sender that has used up all terms", retryable=True)
 
     def _check_rivals(self, epochs: list[Epoch]) -> None:
-        """Handle the epochs that another sender has written: take over, raise `SendingRefused` or report a problem.
+        """Handle the versions that another sender has written: take over, raise `SendingRefused` or report a problem.
 
-        Of two senders, only the one with the highest fence continues.
+        Of two senders, only the one with the highest fencing token continues.
         """
         state = self.state
         if epochs and not (state.sent or state.floor):
@@ -274,11 +282,11 @@ class Succession:
             self._rival = f"{text}; stop the wrong sender, and restart the right one with --take-over"
 
     def _may_be_from_backup(self, state: SenderState, epoch: Epoch) -> bool:
-        """Return whether `epoch` seems to be an own one that `state` has forgotten, and that was restored."""
+        """Return whether a stored log seems to be an old one of this sender, from a restored backup."""
         return epoch.head.writer == self._bridge.name and state.has_forgotten(epoch.fence)
 
     def _adopt_state_of_old_cluster(self, epoch: Epoch) -> None:
-        """Continue with the state that has sent `epoch` to the cluster from whose backup this one was restored."""
+        """Reuse this sender's state for another cluster, if `epoch` shows that this is its restored backup."""
         file, old = self._file, self._files.load()
         if old and (epoch.records <= old.sent.get(epoch.fence, -1) or self._may_be_from_backup(old, epoch)):
             vars(self.state).update(vars(old), of=self.state.of)
@@ -286,7 +294,7 @@ class Succession:
             self.save_state()
 
     def _continues_own(self, epoch: Epoch) -> bool:
-        """Return whether this node has sent `epoch` with a state that is lost, and the file lacks no row of it."""
+        """Return whether this sender wrote the stored log before losing its state, and the file lacks no row."""
         file, head = self._file, epoch.head
         if not self._may_have_lost_state or self.is_admitted or head.writer != self._bridge.name:
             return False
@@ -386,7 +394,7 @@ class Succession:
         return is_complete
 
     def _has_all_rows_of(self, head: FileHead) -> bool:
-        """Return whether a file that seems old lacks no row of a version, which is then kept as a precaution.
+        """Return whether a file that seems old lacks no row of a version, and if so save that version.
 
         A file that was recovered from a history has a new schema cookie. Each file is compared once.
         """
@@ -430,7 +438,7 @@ class Succession:
     def _keep_as_precaution(
         self, head: FileHead, store: SentStore | None = None, *, is_doubtful: bool, is_smaller: bool = False
     ) -> bool:
-        """Keep the version before changes that no sender has watched. Return False if there is no room for it.
+        """Save the version that precedes changes made while no sender ran. Return False if there is no room for it.
 
         If the file `is_doubtful` and lacks a row of that version, this is reported as a problem. If the file
         `is_smaller`, as after an ordinary delete, the report ends by itself.
@@ -530,7 +538,7 @@ class Succession:
             self._report_saved(saved)
 
     def _disown(self, *fences: int) -> None:
-        """Treat own epochs as those of a predecessor, so that they stay in the cluster until they are saved."""
+        """Treat the own logs with these fencing tokens as another sender's, so that they stay until saved."""
         state = self.state
         state.begin_term(max([state.floor, *state.sent]))
         state.sent = {it: records for it, records in state.sent.items() if it not in fences}
@@ -551,7 +559,7 @@ class Succession:
 
 
 def highest_fence(epochs: list[Epoch]) -> int:
-    """Return the fence that a successor must exceed, so that both senders and copies prefer its epochs."""
+    """Return the highest stored fencing token, which a new sender must exceed so that its versions are preferred."""
     return max((max(it.fences) for it in epochs), default=0)
 
 

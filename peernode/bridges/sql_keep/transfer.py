@@ -1,4 +1,4 @@
-"""The progress of an operation on many pages, during which the bridge must still report and answer."""
+"""The progress of an operation on many pages, during which `sql keep` must still report its status."""
 
 from __future__ import annotations
 
@@ -9,8 +9,11 @@ from ...text.progress import ProgressBar
 from .page_checksums import PageReader
 
 Activity = Literal["reading", "storing", "sending", "receiving", "writing"]
-"""Reading the local file, storing it in the local node, sending it to other voters, receiving the cluster's
-version, or writing a local file."""
+"""What a transfer is doing.
+
+That is reading the local file, storing it in the local node, sending it to other voters, receiving the cluster's
+version, or writing a local file.
+"""
 
 REPORTED_PAGES = 256
 """Progress is reported each time this many pages are done."""

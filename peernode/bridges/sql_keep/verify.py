@@ -1,4 +1,4 @@
-"""Compares the actual pages of a replicated SQLite file with the cluster's, independently of its bridge."""
+"""`sql verify`: compares the pages of a replicated SQLite file with the cluster's, independently of `sql keep`."""
 
 from __future__ import annotations
 

@@ -55,7 +55,7 @@ class PageShipper:
         self._owner: tuple[int, int, int] | None = None
         self._policy = BasePolicy(bridge, self._file, page_store)
         self._swept_claims = 0
-        """The value of `head.claims` when the last search for obsolete keys began, or 0 if another one is needed."""
+        """The value of `head.claims` when the last search for obsolete keys began, or 0 if another is needed."""
         self._obsolete: Iterator[bytes] = iter(())
         self._maintenance_due_s = time.monotonic() + MAINTENANCE_INTERVAL_S
         if not self.head.is_whole:
@@ -155,7 +155,10 @@ class PageShipper:
         return after
 
     def _publish_base(self, read: PageReader, after: FileHead) -> FileHead:
-        """Commit the snapshot as a base image with an empty log. It skips a log position, to prevent a replay."""
+        """Commit the snapshot as a full copy (base image) with an empty log.
+
+        One log position is skipped, so that no standby tries to reach this version by replaying the log.
+        """
         with self._uploaded(lambda: nullcontext(read), self._report) as base:
             after = with_base(after, base)._replace(start=after.end + 1, end=after.end + 1, log_bytes=0)
             self._commit(after, {BASE_KEY: base.packed})
@@ -191,7 +194,7 @@ class PageShipper:
             self._change_layout(with_base(self.head, base), base.packed)
 
     def _drop_base(self, may_continue: Callable[[], bool]) -> None:
-        """Store every page as a key, and then commit a head record that version 0.2 can read."""
+        """Replace the base image by one key for each page, and commit a `FileHead` that version 0.2 can read."""
         # A new claim keeps a delayed deletion of obsolete keys from removing the pages that are stored next.
         self.head = self._claim(self.head, self.head.claimed_by(self.head.fence, self.head.writer))
         first, count = 1, self.head.pages
@@ -245,7 +248,10 @@ class PageShipper:
 
 
 def with_base(head: FileHead, base: BaseImage) -> FileHead:
-    """Return `head` on a new base image. Generations are drawn from `claims`, which never decreases."""
+    """Return `head` changed to build on a new base image.
+
+    Its generation comes from `claims`, which never decreases.
+    """
     return head._replace(
         claims=base.generation,
         generation=base.generation,
