@@ -33,7 +33,10 @@ REPORT_KEY = re.compile(rb"(files|keep|sync)/.+/[0-9a-f]{16}")
 OUT_OF_SYNC_FIELDS = ("pending", "scanning", "paused", "left_out_count", "local_change_count", "problems")
 """The fields of a report that show that its directory may differ from the versions that its bridge has recorded."""
 SUBTOTALS_MAX, SUBTOTAL_NAMES_BYTES_MAX = 4096, 128 << 10
-"""The subdirectories in one status request, so that the reply fits in an event. The shortest names go first."""
+"""The most subdirectories, and bytes of their names, in one status request to `peernode files`.
+
+The reply must fit in an event. The shortest names go first.
+"""
 NO_RESPONSE_MESSAGE = (
     "`peernode files` does not respond: check whether the process is suspended, or its disk hangs"
 )
@@ -170,16 +173,16 @@ def refreshed(kind: str, report: Report, replies: list[Report]) -> Report | None
 
 
 def keeps(report: Report, keyspace: str) -> bool:
-    """Whether the `sql keep` of a report uses a keyspace. That of a collector has a pattern, which ends in `*`."""
+    """Return whether the `sql keep` of a status report uses a keyspace, by name or by a pattern such as `till/*`."""
     own: str = report["keyspace"]
     return keyspace.startswith(own[:-1]) if report.get("collects") else keyspace == own
 
 
 def copy_problem(report: Report, keyspace: str) -> str:
-    """Return what is wrong with the copy of a keyspace that the `sql keep` of a stored report `keeps`, or "".
+    """Return what is wrong with a keyspace's copy according to the stored status report of its `sql keep`, or "".
 
-    A copy that stays behind has a problem too. If a collector could not name all its troubled copies, each of the
-    others may be one of them.
+    A copy that stays behind has a problem too. If a command with many copies could not name all that have problems,
+    each of the others may be one of them.
     """
     if not report.get("collects"):
         return str(next(iter(report.get("problems", ())), ""))

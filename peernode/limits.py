@@ -380,7 +380,10 @@ FILE_HISTORY_BYTES_MAX = 1 << 30
 """The disk space of the history of one directory or database. Large files are dropped before small
 ones, oldest first."""
 FILE_HISTORY_FREE_BYTES = 1 << 30
-"""A history shrinks so that an eighth of its disk stays free, up to this much, and more than chunks leave free."""
+"""The most free space that a bridge's history leaves on its disk, if an eighth of the disk is more.
+
+It always leaves more than the level at which the daemon stops storing blobs.
+"""
 CHUNK_RESERVE_BYTES = 256 << 20
 """Free disk space that chunks leave for the database, at most a quarter of the disk."""
 FILE_HISTORY_BYTES_MIN = 1 << 20
@@ -457,15 +460,18 @@ SENT_LOG_BYTES_MIN = 64 << 10
 A full log is replaced by a new image.
 """
 SENT_LOG_RECORDS_MAX = 100_000
-"""Records in a sender's log, all of which a new copy reads."""
+"""The most records in the log of a `sql keep --send-only`, all of which a new copy reads."""
 SENT_RECORD_BYTES_MAX = 192 << 10
 """The pages in one record of a sender's log. They fit into a value even if they do not compress."""
 SENT_PAGE_CACHE_BYTES = 4 << 20
 """Recently changed pages of which a sender stores only the differences. This is part of the stored format."""
 SENT_SEGMENTS_MAX = 64
-"""Epochs that continue one log, up to two for each start of a sender. Each adds about 30 bytes to its image."""
+"""How often `sql keep --send-only` may continue one log under new keys, which it does up to twice per start.
+
+Each time adds about 30 bytes to the record of its base image.
+"""
 SENT_VERSIONS_SAVED_MAX = 3
-"""Versions that a sender keeps because its file may have been older. Each has the file's size."""
+"""How many replaced versions `sql keep --send-only` saves because its file may have been older. Each has its size."""
 SENT_EPOCHS_READ_MAX = 16
 """Base images of one keyspace that are considered, the latest first. A sender keeps at most two."""
 WRITER_TERMS_KEPT = 32

@@ -184,7 +184,7 @@ class Health(TypedDict):
 
 
 NO_MEMBER = "(none)"
-"""The name in the `SyncPeer` of a leaf that is cut off."""
+"""The name that `sync.status` shows for the member of a leaf that is not connected."""
 
 
 class SyncPeer(TypedDict):

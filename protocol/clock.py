@@ -92,9 +92,9 @@ class Rank(IntEnum):
     """The clock continues from the time of a synchronized clock that is no longer available."""
     PLAUSIBLE = 2
     BEHIND = 3
-    """The clock is more than `AHEAD_MAX_MS` behind a time that it had shown before its node started."""
+    """The rank of a clock that is more than `AHEAD_MAX_MS` behind a time that it showed before a restart."""
     LOST = 4
-    """The clock is more than `LOST_MS` behind such a time, or was never set."""
+    """The rank of a clock that is more than `LOST_MS` behind a time that it had shown earlier, or was never set."""
 
 
 RANK_CODES = {Rank.PLAUSIBLE: 0, Rank.SYNCHRONIZED: 1, Rank.HOLDOVER: 2, Rank.BEHIND: 4, Rank.LOST: 8}
@@ -117,7 +117,7 @@ def split_rank(advertised_ms: int) -> tuple[int, Rank]:
 
 
 class Rules(IntEnum):
-    """How cluster time is computed. All members use the latest rules that each of them can."""
+    """The versions of the algorithm for cluster time. All members use the latest one that each of them supports."""
 
     MEAN = 0
     RANKS = 1
@@ -197,7 +197,7 @@ class ClusterTime:
         The next run judges the clock by it. A clock that was ahead of the cluster is not behind when it is corrected.
         """
         self.purge_limit_ms = purge_limit_ms
-        """The offset from steady time beyond which clocks that are away now would have allowed no purge."""
+        """The limit that clocks which are now away have set on purges, as an offset from the steady clock."""
 
     def steady_ms(self, now: Instant) -> int:
         """Return steady time: the wall clock at process start, advanced by a monotonic clock."""
@@ -212,7 +212,7 @@ class ClusterTime:
         return int(self._base_ms + self.correction_ms + now.mono_s * 1000)
 
     def held(self, now: Instant) -> HeldTime | None:
-        """Return the time that this node holds in the absence of a synchronized clock, to send to peers."""
+        """Return the time that a majority of the clocks last agreed on, for use if none is synchronized."""
         held = self._majority.held(now.mono_s)
         return held and held._replace(member_count=self._member_count)
 
@@ -277,7 +277,9 @@ class ClusterTime:
     def review(
         self, now: Instant, is_absent: Callable[[NodeId], bool], rules: Rules, member_count: int
     ) -> bool:
-        """Update the ranks and the members, after `check_for_jump`. `member_count` includes those that are away.
+        """Update which clocks are connected and how trustworthy they are, after `check_for_jump`.
+
+        `member_count` includes the members that are away.
 
         Returns True if this has changed the clock that we advertise, or the rank of a peer.
         """
@@ -356,7 +358,7 @@ class ClusterTime:
         return {peer: sample.offset_ms for peer, sample in self._best.items()}
 
     def _rank_by_earlier_runs(self) -> Rank:
-        """Return the rank of our own clock, by how far it was behind its earlier readings at process start.
+        """Return how trustworthy our own clock is, by how far it was behind its earlier readings at process start.
 
         The time at the start is used because waiting does not make a stale clock right.
         """
@@ -393,7 +395,7 @@ class ClusterTime:
         self._update_correction(now, has_lost_peer=has_lost_peer)
 
     def _update_correction(self, now: Instant, *, has_lost_peer: bool = False) -> None:
-        """Cast our own vote, and compute the correction from all votes."""
+        """Recompute the offset of cluster time from our clock, as a median of the best clocks or by a majority."""
         del self._votes[bisect_left(self._votes, self._own_vote)]
         self._own_vote = self._cast_vote(has_lost_peer=has_lost_peer)
         insort(self._votes, self._own_vote)
@@ -471,7 +473,10 @@ class HybridClock:
         self.time = time
         self.last = high_water
         self.member_last_ms = 0
-        """On a leaf, a time just after its member's highest timestamp. Timestamps up to it are not ahead."""
+        """On a leaf, a time just after its member's highest timestamp.
+
+        Timestamps up to it do not count as future ones.
+        """
 
     def tick(self, now: Instant) -> int:
         """Return a new timestamp for a local write."""

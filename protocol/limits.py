@@ -40,7 +40,7 @@ SCAN_ITEMS_MAX = 1000
 SCAN_BYTES_MAX = 512 * 1024
 """The size of one page of a listing. A page must fit into one frame of the local socket."""
 TTLS_CHECKED_MAX = 1000
-"""The expiring keys of a store that one health check reads, if timestamps are ahead of the time."""
+"""The most expiring keys that one health check reads to find TTLs that a fast clock has made too long."""
 SCAN_ROWS_MAX = 20_000
 """Entries that are read for one page of a listing, including those that are skipped. Reading this many blocks other
 work for about 40 ms."""
@@ -85,7 +85,10 @@ CONTENDED_KEYS_MAX = 10_000
 COUNTER_CHECKS_MAX = 10_000
 """Counters that wait to be checked for increments that a set or a delete had not seen."""
 FORMER_COUNTERS_MAX = 1024
-"""Keys of replaced counters that a node remembers, to repeat their reset rows. The oldest is forgotten."""
+"""How many replaced counters a node remembers, to resend the rows that cancel their increments.
+
+The oldest goes first.
+"""
 REPAIR_QUEUE_MAX = 50_000
 """Collections that wait for a repair, a sweep or the end of their TTL, in each queue. A scan finds the others."""
 REPAIR_STEP_ROWS_MAX = 250
@@ -402,7 +405,10 @@ those of its last runs."""
 RANGES_MAX = 64
 """Gaps that are tracked in the sequence numbers of one origin. Anti-entropy fills any others."""
 RETRACTIONS_MAX = 16
-"""The newest lineages of a member whose retractions its record announces. All retractions are stored as rows too."""
+"""For how many of its writer ids a member's record announces withdrawn future timestamps.
+
+All are stored as rows too.
+"""
 RESERVED_SEQS = 4096
 """Sequence numbers that are reserved for writes that are acknowledged before they are durable. A restart skips the
 unused ones."""
@@ -413,7 +419,7 @@ BATCH_BYTES_MAX = 512 * 1024
 """The payload of one batch of replicated writes. It is half a frame, which leaves space for a last value that exceeds
 it."""
 EARLY_BATCHES_BYTES_MAX = 1 << 20
-"""Pushed batches that wait in one store for earlier writes. Beyond this, they are left to anti-entropy."""
+"""The most bytes of pushed batches that wait in one store for earlier writes. The rest is left to anti-entropy."""
 STAGED_BYTES_MAX = 32 << 20
 """Rows that wait to be written to disk. Beyond this, clients get `overloaded`, and batches from peers are left to
 anti-entropy."""
@@ -491,15 +497,20 @@ DEFERRED_HASHES_MAX = 1000
 TOMBSTONES_KEPT = 200_000
 """The newest tombstones that are kept in each keyspace, about 65 MB."""
 COUNTER_TOMBSTONES_WAITING_MAX = 10_000
-"""The older tombstones of counters, per kind and keyspace, that wait for a member. Each GC pass reads them all."""
+"""How many old tombstones of deleted counters, and of expired ones, a keyspace keeps for an absent member.
+
+Each GC pass reads them all.
+"""
 TOMBSTONE_AGE_S = 600.0
 """Tombstones younger than this are kept, however many there are. No write is in flight for this long."""
 DELETED_KEYS_KEPT_MAX = 10_000
 """The newest deleted keys that are kept in each `fww` or `manual` keyspace, about 6 MB. Purging more brings back no
 value, but watchers and members that were away have to compare all keys."""
 DELETED_VERSION_ROWS_KEPT = 128
-"""The newest tombstones of version rows that one key keeps. Each start of a writer leaves one, and each read of
-the key has to pass them."""
+"""How many tombstones of its concurrent versions one key keeps.
+
+Each start of a writer leaves one, and each read of the key has to skip them.
+"""
 OVERWRITTEN_KEYS_MAX = 10_000
 """Keys with siblings whose overwritten values are waiting to be erased. A periodic scan finds any others."""
 HIDDEN_KEYS_MAX = 10_000
@@ -601,7 +612,7 @@ more room or restarts."""
 SHARD_PURGE_ROWS_MAX = 500
 """Entries of a dropped shard replica that one commit erases."""
 SHARD_RETRACTIONS_MAX = 64
-"""The newest writers whose retractions a shard replica's status announces."""
+"""For how many writers a shard replica's status announces the withdrawal of future timestamps."""
 
 CHUNK_BYTES_MAX = 960 * 1024
 """One chunk of a blob. It fits into one client request, and is a multiple of every SQLite page size."""
@@ -610,9 +621,12 @@ BLOB_BATCH_MAX = 256
 DELTA_BASES_MAX = 3
 """Old chunks against which one new chunk is encoded. Each costs about 1 kB of checksums."""
 DELTA_INDEXED_CHUNKS_MAX = 64
-"""Old chunks, evenly spaced, in which a transfer searches for shifted content. Each costs about 10 ms and 40 kB."""
+"""In how many evenly spaced chunks of an old blob a transfer looks for shifted content.
+
+Each costs 10 ms and 40 kB.
+"""
 DELTA_SHIFT_PIECES = 16
-"""The last recognized pieces of a new chunk, which decide where the next chunk is expected in the old blob."""
+"""How many of the last recognized pieces of a new chunk decide where the next chunk is expected in the old blob."""
 DELTA_MISSES_MAX = 2
 """Chunks in a row that share nothing with their old ones, after which a transfer stops sending checksums."""
 DELTA_PROBE_INTERVAL = 16

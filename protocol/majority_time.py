@@ -26,13 +26,13 @@ CONFIRMED_WIDTH_MS = 90_000
 """How far clocks may differ and still confirm a time. Clocks that were set by hand differ by up to a minute."""
 
 UNCONFIRMED_AGE_MS = 1 << 50
-"""The age at which a time starts that no majority has confirmed. No confirmed time ever becomes that old."""
+"""The initial age of a time that no majority of clocks has confirmed, so that it loses against any confirmed one."""
 
 UNSUPPORTED_MS = 10_000
-"""How far a held time may be ahead of the clocks of all members before it is given up."""
+"""How far the remembered majority time may be ahead of the clocks of all members before it is given up."""
 
 STEP_MS = 1000
-"""A change of a held time by more than this is a step, and not a correction of drift."""
+"""A change of the remembered majority time by more than this is a step, and not a correction of drift."""
 
 RESUME_S = 15.0
 """For how long after a pause no clock counts, because samples and unread heartbeats may be from before it."""
@@ -42,14 +42,14 @@ DRIFT_MAX = 0.001
 
 
 class HeldTime(NamedTuple):
-    """The time that a node holds, as an offset from its steady time, and the age of the evidence for it."""
+    """The majority's time as a node remembers it: an offset from its steady clock, and the age of the evidence."""
 
     offset_ms: float
     age_ms: float
     stepped_ms: int = 0
-    """The cluster time of its first confirmation or its last step. Times that share it differ only by clocks."""
+    """When this time was first confirmed, or last stepped. Times that share this value differ only by drift."""
     member_count: int = 0
-    """In a heartbeat, the number of members on the sender's roster."""
+    """In a heartbeat, the number of members that the sender knows of, including absent ones."""
 
     @property
     def is_confirmed(self) -> bool:
@@ -102,7 +102,7 @@ class ConnectedClocks(NamedTuple):
         return max(credible_ms[index], first_ms) if index < len(credible_ms) else inf
 
     def purge_limit_ms(self, earlier_limit_ms: float) -> float:
-        """Return the time up to which a node may erase expired values if it loses these clocks.
+        """Return the time up to which a node may erase expired values if it loses contact with these clocks.
 
         Any clocks can lower the `earlier_limit_ms`, but only a majority of all members raises it. A clock that is
         known to be behind lowers it no further than a plausible one, or its loss could stop all purges.
@@ -117,7 +117,7 @@ class ConnectedClocks(NamedTuple):
 
 
 class MajorityTime:
-    """The time that one node holds, and the rules by which clocks and peers change it."""
+    """Remembers the time that a majority of the members' clocks agreed on, and updates it from clocks and peers."""
 
     def __init__(self) -> None:
         self._held: HeldTime | None = None
@@ -125,17 +125,19 @@ class MajorityTime:
         self._resumed_s = -inf
         """When a heartbeat last showed that this machine or its sender had been paused."""
         self._age_max_ms = inf
-        """The age that the connected clocks give the held time for as long as they stay as they are."""
+        """The upper limit of the remembered time's age, for as long as the connected clocks keep confirming it."""
 
     def held(self, now_s: float) -> HeldTime | None:
-        """Return the held time with its present age, or None if there is none."""
+        """Return the remembered majority time with its present age, or None if there is none."""
         if self._held is None:
             return None
         age_ms = self._held.age_ms + (now_s - self._held_at_s) * 1000
         return self._held._replace(age_ms=min(age_ms, self._age_max_ms))
 
     def offer(self, offered: HeldTime, error_ms: float, now_s: float) -> bool:
-        """Take a peer's time if it is younger than ours, or as old and earlier. Return whether it was taken.
+        """Adopt a peer's majority time if its evidence is newer, or as old and it is earlier.
+
+        Return whether it was taken.
 
         `error_ms` bounds the error in the offset and the age of `offered`.
         """
@@ -155,7 +157,7 @@ class MajorityTime:
         return is_better
 
     def update(self, clocks: ConnectedClocks, steady_ms: int, now_s: float) -> float:
-        """Confirm, bound or replace the held time, given the connected clocks. Return cluster time."""
+        """Confirm, bound or replace the remembered majority time, given the connected clocks. Return cluster time."""
         held, is_alone = self.held(now_s), len(clocks.offsets_ms) == 1
         self._age_max_ms = inf
         if held and now_s < self._resumed_s + RESUME_S:
@@ -183,12 +185,15 @@ class MajorityTime:
         return held.offset_ms if held else clocks.median_ms
 
     def on_clock_set(self, jump_ms: int, member_count: int) -> None:
-        """Account for a jump of this node's steady time. Only the time of two other members outlasts it."""
+        """Account for a jump of this node's clock.
+
+        The remembered majority time is kept only if it is confirmed, and there are at least two other members.
+        """
         if self._held and self._held.is_confirmed and member_count > 2:
             self._held = self._held._replace(offset_ms=self._held.offset_ms - jump_ms)
         else:
             self.release()
 
     def release(self) -> None:
-        """Give up the held time."""
+        """Forget the remembered majority time."""
         self._held = None

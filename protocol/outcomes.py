@@ -96,7 +96,7 @@ class Verdict(Enum):
     NO_RESPONDER = "no_responder"
     TOO_OLD = "too_old"
     NOT_SELECTED = "not_selected"
-    """The member turned out to lack a tag of the selection, and has got no permit."""
+    """The member turned out to lack a tag that the request selects, and has not run it."""
     NOT_DELIVERED = "not_delivered"
     """The member has got no permit, so the request has not run there and never will."""
     NO_ANSWER = "no_answer"
@@ -116,7 +116,7 @@ class MemberResult(msgspec.Struct, frozen=True):
     is_skipped: bool = False
     """Whether the member has not run the request for a reason that lets the next batch start."""
     is_unchecked: bool = False
-    """Whether the member got its permit without confirming the tags of the selection, as one of 0.5 does."""
+    """Whether the member was allowed to start without confirming the selected tags, as one of version 0.5 is."""
     busy_ms: int = 0
     """For how long a responder that has not taken the request has been busy."""
 

@@ -335,7 +335,7 @@ class NodeQueries:
         return may_read_referrer(self._components.store, ranges, keyspace, referrer)
 
     def leaf_summary(self, link: LinkId) -> bytes:
-        """Return the latest summary of a connected leaf, which may be from an earlier link, or b""."""
+        """Return the latest status report of a connected leaf, which may be from an earlier link, or b""."""
         session = self._components.gateway.sessions.get(link)
         return (
             b""

@@ -193,7 +193,7 @@ class StoreQueries:
         return self._store.replica.versions.own_head
 
     def checkpointed_heads(self, heads: list[Head]) -> list[int]:
-        """Return for each of `heads` the head of its origin in the vector checkpoints among them, or -1."""
+        """Return for each item of a version vector the sequence number that the checkpoints in it imply, or -1."""
         listed = self._store.replica.versions.checkpoints.contents_of(as_vector(heads))
         return [listed.get((NodeId(node), lineage), -1) for node, lineage, _ in heads]
 

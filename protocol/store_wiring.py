@@ -142,7 +142,7 @@ class StoreComponents(CollectionParts, SiblingRules, ABC):
             self.superseded_headers,
             self.sibling_repair,
         )
-        """The repairs of all data types, for the rows of peers and for adopted rows alike."""
+        """The hooks that restore each data type's invariants after rows of a peer or a leaf were merged."""
         self.replica.observers.add(*self._merge_observers())
 
     def _build_replica(self, memory: NodeMemory, digest_history_max: int, custody: Custody) -> None:

@@ -121,8 +121,8 @@ LEAVES_SINCE = 8
 """Members serve leaves."""
 
 COUNTER_COMPANIONS_SINCE = 9
-"""A node passes on the delete of a counter only together with its reset rows."""
+"""The protocol version from which a counter's delete travels with the rows that cancel its increments."""
 LEASE_GRACE_SINCE = 9
-"""A node allows for slewed clocks before it takes a lock over."""
+"""The protocol version from which a node allows for slewed clocks before it takes a lock over."""
 HELD_TIME_SINCE = 9
-"""Without a synchronized clock, nodes hold the time that a majority has confirmed, and pass it on in heartbeats."""
+"""The protocol version from which nodes remember the time that a majority of clocks has confirmed, and pass it on."""

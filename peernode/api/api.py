@@ -65,7 +65,7 @@ class DaemonState:
         A frontend replaces the hook in order to cache encoded responses.
         """
         self.prune_token: Callable[[Sequence[ScopedHead]], Sequence[ScopedHead]] = lambda heads: heads
-        """Hook that drops a session token's redundant heads of shards: see features/sharding/token_pruning.py."""
+        """A hook that drops redundant version vector items of shards from a session token (token_pruning.py)."""
         self.metrics: NodeMetrics | None = None
         self.certificate: ServerCertificate | None = None
         """The certificate of the Redis and HTTP ports, or None if they do not use TLS."""

@@ -8,7 +8,7 @@ from ..system.memory import release_free_memory, resident_bytes
 
 CHECK_INTERVAL_S = 10.0
 GROWTH_BYTES_MIN = 1 << 20
-"""How much the process must have grown since the last release. Each release visits all free blocks."""
+"""How much the process must have grown before free memory is returned to the system again, which is costly."""
 
 
 def start(api: Api) -> None:

@@ -121,7 +121,7 @@ def run_daemon(options: RunOptions) -> int:
 
 
 def may_be_late(options: RunOptions, blamed: tuple[str, ...]) -> bool:
-    """Return whether one of the blamed options names a file or a group, which may appear after the boot."""
+    """Return whether an option that has caused an error names a file or group, which may appear after the boot."""
     return any(name == "socket_group" or isinstance(getattr(options, name), Path) for name in blamed)
 
 

@@ -15,7 +15,7 @@ from ..system.service_manager import Stage, notify
 STATUS_S = 1.0
 """The interval between checks of whether the status line for systemd has changed."""
 BOOT_DELAY_S = 5.0
-"""How long a wait for other machines or for disk space may hold back the units that start after the daemon."""
+"""How long the daemon's wait for other machines or for disk space may delay the systemd units that start after it."""
 
 
 def watchdog_us() -> int:

@@ -1,4 +1,4 @@
-"""Runs the surveys in which members report on their stores (protocol/features/claims/survey.py)."""
+"""Asks all members for the state and version vector of their stores (protocol/features/claims/survey.py)."""
 
 from __future__ import annotations
 

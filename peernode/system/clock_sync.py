@@ -20,9 +20,12 @@ UNSYNCHRONIZED_ERROR_US = 16_000_000
 `timedatectl` uses the same test. The flag STA_UNSYNC would not do, because chrony may leave it set.
 """
 ERROR_GROWTH_US = 500
-"""What the kernel adds to the maximum error each second."""
+"""The microseconds that the kernel adds to the clock's maximum error each second."""
 NTPD_START_ERROR_US = 16
-"""Both errors as NTPsec before 1.2.5 and older versions of ntp set them at their start. They mean 16 seconds."""
+"""The value of `maxerror` and `esterror` at the start of NTPsec before 1.2.5, and of older ntp.
+
+It means 16 seconds.
+"""
 STA_PLL, STA_UNSYNC, STA_NANO = 0x1, 0x40, 0x2000
 
 PROBE = """

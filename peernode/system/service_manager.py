@@ -19,7 +19,7 @@ OWN_SOCKET_VARIABLE = "PEERNODE_OWNS_NOTIFY_SOCKET"
 
 
 class Stage(StrEnum):
-    """How far a service has come."""
+    """The state that a service reports to systemd, as the first word of its status line."""
 
     WAITING = "waiting"
     RUNNING = "running"

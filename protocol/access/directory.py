@@ -72,7 +72,7 @@ class UserDirectory:
         self.added_repeatedly: set[str] = set()
         """The names for which `creators_of` may list several nodes."""
         self.shortened: dict[Validity, int] = {}
-        """The expiries that replace later ones, which a fast clock has caused (see lifecycle/lifetimes.py)."""
+        """Corrected expiry times of the credentials that a fast clock has issued (see lifecycle/lifetimes.py)."""
         self.change_count = 0
         self._issue_times: dict[Validity, int] = {}
         self._creators: defaultdict[tuple[str, RowIds], list[str]] = defaultdict(list)
@@ -123,7 +123,7 @@ class UserDirectory:
         return {it: issued_ms for it, issued_ms in self._issue_times.items() if it.id not in self.revoked}
 
     def shorten(self, expiries: dict[Validity, int]) -> None:
-        """Replace `shortened`."""
+        """Set the corrected expiry times of the credentials that were issued under a fast clock."""
         if expiries != self.shortened:
             self.shortened = expiries
             self._cache.clear()

@@ -102,7 +102,7 @@ class CompletenessTracker(Component):
 
     @property
     def awaits_peer(self) -> bool:
-        """Whether the store has other holders, and has synced from none since the start or the last suspend."""
+        """Whether other nodes hold this store, and it has synced from none since the start or the last suspend."""
         return (self._has_started_alone or self._has_slept) and not self._cluster.is_only_holder()
 
     @property

@@ -63,7 +63,7 @@ class Withholding(Protocol):
         """Hide a staged version if it conflicts with one that the sender has had. Return whether it is hidden."""
 
     def has_rival(self, row: Entry) -> bool:
-        """Return whether `row` is a version that conflicts with a local one that its writer may have purged."""
+        """Return whether a version conflicts with a local one whose delete its writer may have purged."""
 
     def rows_of_key(self, row: Entry) -> list[Entry]:
         """Return the intact version rows, stored or staged, of the key that `row` belongs to."""
@@ -73,14 +73,14 @@ class SupplyReadiness(Protocol):
     """Tells whether the rest of an unfinished session may still arrive. See write_readiness.py."""
 
     def may_be_supplied(self, sender: NodeId, heads: Mapping[Origin, int]) -> bool:
-        """Return whether a member may yet supply the `heads` that a session from `sender` has promised."""
+        """Return whether a member may still send the writes up to `heads` that a sync from `sender` has left out."""
 
     def is_away(self, node: NodeId) -> bool:
         """Return whether a node is a member with a copy of this store, but is not linked."""
 
 
 class HalfSyncs(Component):
-    """Tracks the unfinished sync sessions of one store, with one `Mark` for each peer that was sending.
+    """Tracks a store's unfinished sync sessions, with a stored record (`Mark`) for each peer that was sending.
 
     `withholding` and `readiness` return components that depend on this one, and so are constructed after it.
     """

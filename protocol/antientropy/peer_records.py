@@ -12,14 +12,15 @@ class LinkRecord(msgspec.Struct):
     """The history of the sync sessions on one link. It is discarded when the link goes down."""
 
     has_compared: bool = False
-    """Whether a session from a complete store has finished."""
+    """Whether a sync session has finished on this link, from a peer whose store was complete."""
     unfinished_since_s: float | None = None
     """Since when sessions have been running without one finishing. An abort does not reset it."""
     held: tuple[ManifestPart, ...] = ()
-    """The `Pull.held` that last made this node pull in return."""
+    """The peer's list of entries beyond its version vector (`Pull.held`) that last made this node pull in return."""
     received_from_stale: dict[Origin, int] = {}
-    """If the peer is behind our GC horizon, the version vector of all entries that the last session brought from it,
-    whether or not this node covers them.
+    """The version vector of all entries that the last session brought, even beyond gaps.
+
+    It is set only if the peer has missed tombstones that this node has purged.
     """
 
 
@@ -32,7 +33,7 @@ class NodeRecord(msgspec.Struct):
     synced_run: int = 0
     """The peer's run id at the time when this node last fetched all its entries."""
     is_refetched: bool = False
-    """Whether a re-fetch session has completed since the last call of `SyncReceiver.refetch`.
+    """Whether this node has fetched the peer's recent entries again since the last `SyncReceiver.refetch`.
 
-    It matters only if sequence numbers were reused. For retractions, see refetches.py.
+    It matters only if sequence numbers were reused. For entries withdrawn after a clock error, see refetches.py.
     """

@@ -177,7 +177,7 @@ class PullSession(msgspec.Struct):
     last_logged_s: float
     refetch_above: int = 0
     retractions: Fingerprint | None = None
-    """In a re-fetch, the retractions that this node knew when the session began."""
+    """In a repeated fetch after a clock error, the withdrawals of writes that were known at its start."""
     next_index: int = 0
     requested_index: int = 0
     """The index of the last chunk that the sender is allowed to send."""

@@ -38,7 +38,10 @@ if TYPE_CHECKING:
 
 
 class EarlyBatch(NamedTuple):
-    """A batch that waits for earlier writes of its author. After `until_s`, its numbers may be in use again."""
+    """A pushed batch that waits for its author's earlier writes.
+
+    After `until_s`, its sequence numbers may be reused.
+    """
 
     link: PeerLink
     batch: Batch
@@ -149,7 +152,10 @@ class EntryPusher(Component):
             turn.is_urgent, turn.expects_commit = False, True
 
     def _merge(self, turn: Turn, link: PeerLink, author: NodeId, batch: Batch, until_s: float) -> bool:
-        """Merge a batch, or keep an early one until `until_s`. Return False if a pull is needed."""
+        """Merge a pushed batch, or keep it until `until_s` if it needs earlier writes.
+
+        Return False if a pull is needed.
+        """
         origin = author, batch.lineage
         has_gap = batch.first > self._replica.versions.staged_head(origin) + 1
         if has_gap and self._companions.involves_counter(entries := batch.entries(author)):

@@ -134,9 +134,12 @@ class SyncReceiver(Component):
         self._refetches = CompletedRefetches(store)
         self._retraction_changes = replica.retractions.change_count
         self._uninformed_commit = AwaitedCommit()
-        """The last commit whose entries may have been merged in ignorance of a retraction that is known now."""
+        """The last commit whose merges may have preferred an entry that its author is now known to have withdrawn."""
         self._last_listing_id = 0
-        """The id of the latest re-fetch that listed held entries. Such a session cannot repair reused numbers."""
+        """The id of the latest repeated fetch that skipped the entries held here.
+
+        It cannot repair reused sequence numbers.
+        """
 
     @property
     def deadline_s(self) -> float:
@@ -180,7 +183,7 @@ class SyncReceiver(Component):
             self.refetch_from(turn, link)
 
     def refetch_from(self, turn: Turn, link: PeerLink) -> None:
-        """Queue the re-fetch from one peer, if one is due."""
+        """Queue a repeated fetch of a peer's recent entries, if a clock repair or a rollback requires one."""
         if self._refetch_above(link.peer):
             self._enqueue(turn, QueuedPull(link.id, is_refetch=True))
 
@@ -377,11 +380,11 @@ class SyncReceiver(Component):
 
     @property
     def compared(self) -> dict[NodeId, int]:
-        """The `NodeRecord.compared_session` of each peer that has one."""
+        """The id of the last finished sync with each peer, if that still shows this store to be up to date."""
         return {node: it.compared_session for node, it in self._by_node.items() if it.compared_session}
 
     def received_from_stale(self, link: LinkId) -> dict[Origin, int]:
-        """Return the `LinkRecord.received_from_stale` of a link."""
+        """Return the version vector of what a link's last session brought, if its peer has missed purged deletes."""
         return self._by_link[link].received_from_stale if link in self._by_link else {}
 
     def is_linked(self, node: NodeId) -> bool:
@@ -800,12 +803,12 @@ class SyncReceiver(Component):
 
     @property
     def _may_lose_to_retracted(self) -> bool:
-        """Whether a retracted entry that is not durable yet may have replaced a valid one that is still stored."""
+        """Whether an entry that its author has withdrawn may have replaced a valid one in a pending commit."""
         return self._has_new_retractions or self._uninformed_commit.is_pending
 
     @property
     def _may_list_in_refetch(self) -> bool:
-        """Whether each stored sequence number stands for an entry that this store need not receive again."""
+        """Whether a repeated fetch may skip the entries that this store holds, because all are trustworthy."""
         is_doubtful = self._store.corrupt_keys or self._write_gate.seq_reuse.refetch_above
         return not (is_doubtful or self._config.is_witness or self._may_lose_to_retracted)
 

@@ -327,7 +327,7 @@ class Reconciler(Component, MergeObserver):
                 yield entry
 
     def _stranded_seen(self, manifest: Manifest, cut: Vector, received: Vector) -> dict[Origin, int]:
-        """Return the highest sequence number of each origin whose stranded entries the sender has all pulled.
+        """Return, for each writer, the sequence number up to which the sender has pulled our entries beyond a gap.
 
         `received` is this node's version vector at that pull.
         """
@@ -341,14 +341,17 @@ class Reconciler(Component, MergeObserver):
         }
 
     def _announce(self, turn: Turn, unseen: Entry) -> None:
-        """Announce an entry beyond a gap that holds up a manifest. No peer can close that gap before the manifest."""
+        """Make peers pull an entry beyond a gap in its writer's sequence numbers, which holds up a manifest.
+
+        No peer can close that gap before the manifest is applied.
+        """
         if unseen.seq > self._replica.versions.staged_head(unseen.origin):
             self._replica.stand_ins.announce(turn, [unseen.origin])
 
     def _first_unseen(
         self, manifest: Manifest, seen: Vector, horizons: Mapping[int, Horizon], floors: Mapping[int, int]
     ) -> Entry | None:
-        """Return a local entry from before the sender's GC horizon or floor that the sender has not seen, if any.
+        """Return a local entry that the sender has not seen, and that is older than its purged deletes, if any.
 
         `seen` is the sender's version vector. If there are too many entries to check, return the first unchecked one.
         """

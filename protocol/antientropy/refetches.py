@@ -1,4 +1,6 @@
-"""Remembers across restarts from which peers a store has re-fetched after a retraction.
+"""Remembers from which peers a store has fetched entries again, after a node withdrew writes with future timestamps.
+
+Such a withdrawal is a *retraction*, and the repeated fetch a *re-fetch*.
 
 Retractions stay in force for ever, and a re-fetch reads everything that was written since the cutoff. It must
 therefore run only once for each peer and retraction (see recovery/clock_repair.py).
@@ -27,7 +29,7 @@ REFETCHED_META_KEY = "refetched"
 
 
 class CompletedRefetches:
-    """For each peer, the retractions that this node knew when it began its last complete re-fetch from that peer."""
+    """Records for which withdrawn writes (retractions) this node has fetched each peer's entries again."""
 
     def __init__(self, store: Store) -> None:
         stored = store.get_meta(REFETCHED_META_KEY)
@@ -37,14 +39,14 @@ class CompletedRefetches:
         return self._by_peer.get(peer)
 
     def record(self, turn: Turn, peer: NodeId, retractions: Fingerprint) -> None:
-        """Record a complete re-fetch, in the same commit as its last rows."""
+        """Record that a peer's entries were fetched again for these `retractions`, with the last rows' commit."""
         others = [item for item in self._by_peer.items() if item[0] != peer]
         self._by_peer = dict([*others, (peer, retractions)][-MEMBERS_MAX:])
         turn.stage(MetaRow(REFETCHED_META_KEY, msgspec.msgpack.encode(self._by_peer)))
 
 
 def list_held_above(store: Store, origins: Iterable[Origin], hlc: int) -> tuple[ManifestPart, ...]:
-    """Return `Pull.held` for a re-fetch of the entries later than `hlc`. Earlier ones do not use up its limits."""
+    """List the stored entries later than `hlc`, which a peer can skip in a repeated fetch (`Pull.held`)."""
     starts = {origin: _seq_before(store, origin, hlc) for origin in origins}
     return list_held(store, {origin: seq for origin, seq in starts.items() if seq is not None})
 

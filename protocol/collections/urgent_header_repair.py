@@ -49,7 +49,7 @@ class SupersededHeaders(DataTypeRepair):
         The header is None if the tombstone was the incoming entry.
         """
         self._adopted: dict[FullKey, None] = {}
-        """The keys of the present batch whose adopted rows may lack a header."""
+        """The keys in the current batch of a leaf's uploads whose collection rows may lack a header."""
 
     def repair_pending(self, turn: Turn) -> None:
         """Rewrite the collection headers that old tombstones superseded in this turn.

@@ -51,7 +51,10 @@ class ExpiredValuePurger(Component):
         self._next_expiry_ms = 0
         """No value expires before this time, so the store need not be queried until then."""
         self.is_member_unconfirmed = False
-        """Whether this leaf follows a time by which its member purges nothing yet. Its own clock must then agree."""
+        """Whether this leaf's member does not yet trust its time enough to purge.
+
+        The leaf's own clock must then agree.
+        """
 
     def tick(self, turn: Turn) -> None:
         """Purge a batch of expired values, unless the previous batch is not durable yet."""

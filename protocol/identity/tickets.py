@@ -236,12 +236,12 @@ def grant_key_of(secret: bytes) -> bytes:
 
 
 def ticket_signature(secret: bytes, request: JoinRequest, nonce: bytes, certificate: bytes) -> bytes:
-    """Return the `ticket_signature` for a request to the member that has sent `nonce` and presented `certificate`."""
+    """Sign a join request with a ticket's secret, for the member with this `nonce` and `certificate`."""
     return signing_key_of(secret).sign(_transcript(nonce, request.nonce, certificate, request.node_id))
 
 
 def grant_proof(grant_key: bytes, request: JoinRequest, nonce: bytes, certificate: bytes) -> bytes:
-    """Return the `proof` for a grant by the member that has sent `nonce` and presented `certificate`."""
+    """Return the proof that the admitting member knows the ticket, bound to its `nonce` and `certificate`."""
     return _proof(grant_key, _transcript(nonce, request.nonce, certificate, request.node_id))
 
 

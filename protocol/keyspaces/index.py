@@ -48,7 +48,7 @@ from .shard_directory import NAME_PREFIX, PLACEMENT_PREFIX, PURGED_PREFIX, Shard
 from .voter_identity import VoterId
 
 LEAF_ROW_PREFIX = b"\0leaf-"
-"""The rows about leaves in the system keyspace. One is written for each upload, and the index needs none."""
+"""The prefix of the system keyspace's rows about leaves. One is written for each upload, and the index needs none."""
 CONFLICT_IDS_SHOWN = 4
 """The maximum number of ids listed in the error about conflicting definitions of a keyspace.
 
@@ -102,8 +102,8 @@ class Keyspaces:
     def apply_corrupt_entry(self, key: bytes) -> bool:
         """Record that a row of the system keyspace is corrupt, and return whether the node can run without it.
 
-        It can run without a row that defines a user: logins are then suspended, but the node keeps its data. A
-        leaf's receipt or presence row is written again when the leaf connects.
+        It can run without a row that defines a user: logins are then suspended, but the node keeps its data. The
+        record of a leaf's uploads or connection is written again when the leaf connects.
         """
         if type(key) is not bytes:  # damage can change a column's type
             return False

@@ -61,7 +61,7 @@ class ClientTickets:
         return _decode(entry)
 
     def write_times(self) -> dict[Validity, int]:
-        """Return the time in the timestamp of each ticket's entry."""
+        """Return when each ticket's entry was written, according to its timestamp."""
         return {
             Validity(row.ticket_id, row.expires_ms): timestamp_ms(entry.hlc)
             for suffix, entry in self._entries(b"").items()

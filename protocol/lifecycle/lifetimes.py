@@ -33,13 +33,16 @@ from .client_tickets import ID_BYTES
 
 KEY_PREFIX = INTERNAL_KEY_PREFIX + b"lifetime"
 COUNTDOWN = Struct(">8sQQ")
-"""A credential's id and expiry, then the remaining milliseconds in a row, or the final uptime in a record."""
+"""The stored form of a credential's remaining lifetime: its id, its expiry, and a number of milliseconds.
+
+In a replicated row, that is the remaining time. In a local record, it is the uptime at which it ends.
+"""
 COUNTDOWN_RECORD, UPTIME_META_KEY = "countdown", "uptime"
 
 SCAN_INTERVAL_S = 1.0
 """The least time between two searches for new credentials, because the system keyspace may change all the time."""
 SAVE_INTERVAL_S_MIN, SAVE_INTERVAL_S_MAX = 10.0, 3600.0
-"""Within these bounds, the uptime is stored when a quarter of the shortest countdown has passed.
+"""The bounds of the interval at which the uptime is stored. It is a quarter of the shortest remaining lifetime.
 
 A restart loses the uptime since then.
 """
@@ -77,7 +80,7 @@ class CredentialLifetimes(Component):
         self._schedule_save(now)
 
     def begin(self, turn: Turn, validity: Validity, ttl_ms: int) -> None:
-        """Start the countdown of a ticket that this turn creates."""
+        """Start counting down the lifetime of a ticket that is being created."""
         self._ends[validity] = self._uptime_ms(turn.now) + ttl_ms
         self._shorten(turn.now)
         self._save(turn)
@@ -102,7 +105,7 @@ class CredentialLifetimes(Component):
                 self._save(turn)
 
     def end_turn(self, turn: Turn) -> None:
-        """Follow a step of cluster time at once, because a shortened expiry is right only for the earlier time."""
+        """Recompute the corrected expiry times at once if cluster time has jumped, because they depend on it."""
         now = turn.now
         if self._ends and abs(self._time.time_ms(now) - self._uptime_ms(now) - self._offset_ms) > SUSPECT_MS:
             self._shorten(now)

@@ -91,7 +91,7 @@ class NodeTickets:
         return [terms.ticket_id for terms in self._all_terms()]
 
     def write_times(self) -> dict[Validity, int]:
-        """Return the time in the timestamp of each ticket's entry."""
+        """Return when each ticket's entry was written, according to its timestamp."""
         return {
             Validity(signed.terms.ticket_id, signed.terms.expires_ms): timestamp_ms(entry.hlc)
             for entry in self._entries(TICKET_PREFIX)

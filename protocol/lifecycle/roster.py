@@ -175,7 +175,7 @@ class Roster(Component):
         return {node: it for node, it in entries if it.removed_s is None and node not in self._table.members}
 
     def peer_count(self) -> int:
-        """Return how many other members are on the roster, or will be after the next scan."""
+        """Return how many other members are expected to run or to return, including those that have just joined."""
         new = self._table.members.keys() - self._entries.keys() - self._membership.dialer.banned.keys()
         return len(new) + sum(entry.removed_s is None for entry in self._entries.values())
 

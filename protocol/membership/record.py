@@ -163,7 +163,7 @@ class Pace(IntEnum):
 
 
 HeldFields = tuple[int, Counter, int, Counter]
-"""The fields of a `HeldTime` (see majority_time.py), in whole numbers."""
+"""The wire form of a `HeldTime`, the time that a majority of clocks has agreed on, in whole numbers."""
 
 
 class Heartbeat(Payload, frozen=True, dict=True):

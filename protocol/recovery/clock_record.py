@@ -29,11 +29,14 @@ from ..types import Instant
 
 CLOCK_META_KEY = "clock"
 SAVE_GAP_S = 1.0
-"""The shortest interval between two stored readings."""
+"""The shortest interval between two stored readings of the clock."""
 
 
 class ClockRecord(msgspec.Struct, frozen=True, array_like=True):
-    """`ClusterTime.shown_ms`, and the time up to which purges were allowed, which is infinite if none was known."""
+    """What a node stores about its clock, to detect at the next start that it has gone back.
+
+    `shown_ms` is as in `ClusterTime`. `purge_limit_ms` is the time up to which purges were allowed, or infinite.
+    """
 
     shown_ms: int
     purge_limit_ms: float
@@ -55,7 +58,7 @@ class ClockRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ClockRecorder(Component):
-    """Adds the `ClockRecord` to a commit once a second, and makes a commit for it if the limit for purges falls."""
+    """Stores the `ClockRecord` with other commits once a second, and at once if the time limit for purges falls."""
 
     def __init__(self, time: ClusterTime) -> None:
         self._time, self._stored_limit_ms = time, time.purge_limit_ms

@@ -51,7 +51,7 @@ RetractionCutoffs = list[tuple[int, int]]
 
 
 def stored_retractions(store: Store) -> RetractionCutoffs:
-    """Return the retractions that this node announces, which are those of its newest lineages."""
+    """Return the cutoffs after which this node has withdrawn its writes, for its newest writer ids (lineages)."""
     stored = store.get_meta(RETRACTIONS_META_KEY)
     return msgspec.msgpack.decode(stored, type=RetractionCutoffs) if stored else []
 
@@ -85,7 +85,7 @@ class ClockRepair(Component):
         self._on_rewritten = on_rewritten
         """`SiblingWrites.duplicate_if_reused` of this store."""
         self._without_timestamp_after = without_timestamp_after
-        """The function of that name in kv/conflicts/siblings.py."""
+        """Removes a future timestamp from the value of a version row; see kv/conflicts/siblings.py."""
         self._node = replica.origin[0]
         self.cutoffs: RetractionCutoffs = []
         self._awaited_commit = AwaitedCommit()
@@ -165,7 +165,7 @@ class ClockRepair(Component):
         )
 
     def _retract(self, turn: Turn, cutoff: int) -> None:
-        """Set the clock back, begin a new lineage, and retract what all earlier ones have written after `cutoff`."""
+        """Set the clock back, switch to a new writer id, and withdraw all earlier ids' writes after `cutoff`."""
         replica, me = self._replica, self._node
         cutoffs = replica.retractions.of(me)
         for lineage in self._lineages():

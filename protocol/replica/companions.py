@@ -23,4 +23,4 @@ class Companions(Protocol):
         """Return whether any of the entries is a part of a counter, or would hide stored increments."""
 
     def is_partial(self, author: NodeId, batch: Batch) -> bool:
-        """Return whether a batch has a reset row, but not the entry of its counter."""
+        """Return whether a batch has a row that cancels a counter's increments, but not the counter's entry."""

@@ -9,7 +9,7 @@ from ..types import FullKey
 
 
 class Custody(Protocol):
-    """The limits on a store's background work. `MemberCustody` and features/leaves/mirror.py implement it."""
+    """Says which keys a store may repair or purge in the background. Members and leaves implement it differently."""
 
     def is_mirrored(self, full_key: FullKey) -> bool:
         """Return whether this node leaves all repairs of a user key to the members."""

@@ -41,7 +41,7 @@ class MergeObserver:
 
 
 class AdoptedKey(NamedTuple):
-    """The rows of one user key that were written elsewhere, and that this node has merged as its own writes."""
+    """The rows of one user key that a leaf has uploaded, and that this member has merged as its own writes."""
 
     full_key: FullKey
     sibling_tag: int | None
@@ -65,10 +65,10 @@ class DataTypeRepair(MergeObserver, ABC):
 
     @abstractmethod
     def on_adopted(self, turn: Turn, key: AdoptedKey) -> None:
-        """Called after the rows of a key were adopted, whichever data type they have. This hook may write."""
+        """Called after a leaf's rows of a key were merged, whichever data type they have. This hook may write."""
 
     def finish_adoption(self, turn: Turn) -> None:
-        """Called in the same turn, after the last key of a batch was adopted. This hook may write."""
+        """Called after the last key of a leaf's batch was merged, in the same commit. This hook may write."""
 
 
 class MergeObservers:

@@ -1,8 +1,8 @@
-"""Tracks entries that their authors have retracted.
+"""Tracks the entries that their authors have withdrawn (retracted), because their timestamps were in the future.
 
 A node that wrote with a clock in the future retracts those entries once its clock is corrected (see
-recovery/clock_repair.py). A retraction names a lineage and a cutoff: every entry of that lineage with a later
-timestamp is retracted, and loses against any entry that is not.
+recovery/clock_repair.py). A retraction names a writer id (lineage) and a cutoff: every entry of that lineage with a
+later timestamp is retracted, and loses against any entry that is not.
 
 Each retraction is a row of the system keyspace that is never changed or deleted. The author also *announces* those of
 its newest lineages, which is faster, and is all that versions before 0.6 read.
@@ -24,14 +24,14 @@ from .store import Origin
 
 KEY_PREFIX = INTERNAL_KEY_PREFIX + b"retracted"
 KEY_SUFFIX = Struct(">32sQQ")
-"""The node, the lineage and the cutoff. The row's value means nothing."""
+"""The end of the key that withdraws a writer's future entries: node, writer id and cutoff. The value is unused."""
 
 Fingerprint = tuple[int, bytes]
-"""Identifies a set of retractions by its latest cutoff and a hash."""
+"""Identifies a set of withdrawals of future writes (retractions) by its latest cutoff and a hash."""
 
 
 def retraction_key(origin: Origin, cutoff: int) -> bytes:
-    """Return the key of the system keyspace that retracts the entries of `origin` after `cutoff`."""
+    """Return the key in the system keyspace that withdraws the entries of the writer `origin` after `cutoff`."""
     return KEY_PREFIX + KEY_SUFFIX.pack(*origin, cutoff)
 
 
@@ -47,12 +47,15 @@ class Retractions:
         self._stored: dict[Origin, int] = {}
         self._staged: dict[Origin, int] = {}
         self._cutoffs: dict[Origin, int] = {}
-        """For each origin with a retraction from any of the three sources, the latest timestamp that is valid."""
+        """For each writer that has withdrawn entries, its latest valid timestamp, from any source."""
         self.has_any = False
         self.change_count = 0
 
     def add(self, node: NodeId, cutoffs: Iterable[tuple[int, int]]) -> bool:
-        """Record a node's announced retractions, given as (lineage, cutoff). Return whether anything changed."""
+        """Record that a node has withdrawn its writes after these (writer id, cutoff) pairs.
+
+        Return whether that is new.
+        """
         news = [(it, cutoff) for it, cutoff in cutoffs if cutoff < self._cutoffs.get((node, it), inf)]
         if not news:
             return False
@@ -64,23 +67,23 @@ class Retractions:
         return self.change_count != before
 
     def on_system_entry(self, key: bytes) -> None:
-        """Apply a durable row of the system keyspace if it is a retraction."""
+        """Apply a durable row of the system keyspace, if it withdraws a writer's entries after a cutoff."""
         if key.startswith(KEY_PREFIX) and len(key) == len(KEY_PREFIX) + KEY_SUFFIX.size:
             node, lineage, cutoff = KEY_SUFFIX.unpack_from(key, len(KEY_PREFIX))
             self._stored[node, lineage] = min(cutoff, self._stored.get((node, lineage), cutoff))
             self._update((node, lineage))
 
     def set_staged(self, cutoffs: dict[Origin, int]) -> None:
-        """Replace the retractions of this node that are in force before their rows are durable."""
+        """Set the cutoffs after which this node withdraws its writes. They apply before they are durable."""
         earlier, self._staged = self._staged, cutoffs
         self._update(*earlier, *cutoffs)
 
     def of(self, node: NodeId) -> dict[Origin, int]:
-        """Return the cutoff of each origin of `node` that has a retraction."""
+        """Return, for each writer id of `node` that has withdrawn entries, the timestamp after which it has."""
         return {origin: cutoff for origin, cutoff in self._cutoffs.items() if origin[0] == node}
 
     def newest(self) -> list[tuple[NodeId, int, int]]:
-        """Return (node, lineage, cutoff timestamp) for as many of each node's lineages as it may announce."""
+        """Return (node, writer id, cutoff) for each node's newest withdrawals, as many as it may announce."""
         by_node = groupby(sorted(self._cutoffs), key=lambda origin: origin[0])
         return [(*it, self._cutoffs[it]) for _, origins in by_node for it in list(origins)[-RETRACTIONS_MAX:]]
 
@@ -95,7 +98,7 @@ class Retractions:
         return latest, self._hash_up_to(latest)
 
     def earliest_cutoff_since(self, fingerprint: Fingerprint | None) -> int:
-        """Return a timestamp at or below each cutoff that is new since `fingerprint` was taken, or 0 if none is."""
+        """Return a lower bound of the cutoffs of all withdrawals since `fingerprint`, or 0 if there is none."""
         if fingerprint is None or fingerprint[1] != self._hash_up_to(fingerprint[0]):
             return self.earliest_cutoff
         return min((cutoff for cutoff in self._cutoffs.values() if cutoff > fingerprint[0]), default=0)

@@ -67,7 +67,10 @@ class SnapshotScan:
         self._after_seq = 0
         self._keys_to_reread: dict[FullKey, None] = dict.fromkeys(staged)
         self._sent_early: set[tuple[int, NodeId, int, int]] = set()
-        """The versions of the entries that were sent as companions. If they are forgotten, they are sent again."""
+        """The entries that were sent ahead of the scan, together with their counter.
+
+        A forgotten one is sent again.
+        """
         self.is_aborted = False
         """Whether the sync session must restart, because too many keys were replaced to track or an unsent entry
         was dropped.
@@ -174,9 +177,9 @@ class SnapshotScan:
         return is_included and not self.held.includes(entry)
 
     def _add(self, chunk: ChunkBuilder, entry: Entry, *, has_same_seq: bool = False) -> bool:
-        """Add an entry and its unsent companions to the chunk. Return False if the next chunk must try again.
+        """Add an entry to the chunk, with the unsent rows of its counter, if any. Return False if there is no room.
 
-        Companions that exceed even an empty chunk take several, and the counter's entry comes last.
+        Rows that exceed even an empty chunk take several, and the counter's entry comes last.
         """
         if not (entry.expires_ms or entry.keyspace == COUNTERS_KEYSPACE) or has_same_seq:
             return chunk.try_add(entry, may_exceed=has_same_seq)
@@ -202,7 +205,10 @@ class SnapshotScan:
         return [*filter(self._is_unsent, islice(companions.rows(owner), SYNC_SCANNED_MAX)), owner]
 
     def _is_unsent(self, entry: Entry) -> bool:
-        """Return whether the receiver may lack a stored entry. One beyond the cut may be behind the scan."""
+        """Return whether the receiver may lack a stored entry.
+
+        One that is newer than the snapshot may have been passed.
+        """
         head = self.cut.get(entry.origin, 0)
         return (
             entry.seq > self.receiver_heads.get(entry.origin, head)

@@ -62,7 +62,10 @@ class StandIns:
             self.promised.add(origin)
 
     def announce(self, turn: Turn, origins: list[Origin]) -> None:
-        """Stage the heads that stand for the unannounced entries of `origins`, while the version vector has room."""
+        """Make peers pull the entries of `origins` that lie beyond a gap, by advancing their stand-in origins.
+
+        That happens only while the version vector has room.
+        """
         room = max(0, ORIGINS_MAX // 2 - len(self._versions.checkpoints.heads))
         for origin in [it for it in origins if it in self.unannounced][:room]:
             head = self._announced_heads[origin] = self.head_for(origin)

@@ -90,8 +90,8 @@ class Store(Protocol):
     ) -> Iterable[Entry]:
         """Return entries like `scan`, but pass over most of those for which `is_plain_tombstone` holds.
 
-        Such a tombstone is returned if its origin is in `heads` and it lies above that head. So is about one in
-        `SPARSE_SAMPLE` of the others, at which the caller can stop.
+        Such a tombstone is returned if its writer is in the version vector `heads`, and it is newer. So is about one
+        in `SPARSE_SAMPLE` of the others, at which the caller can stop.
         """
         ...
 
@@ -236,11 +236,11 @@ class Store(Protocol):
 
 
 SPARSE_SAMPLE = 256
-"""Passing over this many tombstones takes about as long as reading ten rows."""
+"""`scan_sparse` returns about one in this many old tombstones. Skipping them takes as long as reading ten rows."""
 
 
 def is_plain_tombstone(entry: Entry) -> bool:
-    """Return whether an entry has no value, and stands for no siblings that could have one."""
+    """Return whether an entry has no value, and stands for no concurrent versions that could have one."""
     return entry.value is None and not entry.is_versioned
 
 

@@ -74,9 +74,10 @@ def join_heads(*vectors: Iterable[Head]) -> list[Head]:
 
 
 def shards_to_prune(token: Sequence[ScopedHead]) -> dict[ShardId, list[ScopedHead]]:
-    """Return the heads of each shard for which a token has several checkpoints, or several runs of one issuer.
+    """Return the version vector items of each shard for which a session token may have redundant ones.
 
-    A token cannot keep growing without one of the two.
+    That is so if it has several checkpoints, or several starts of one node that issued the token. A token cannot keep
+    growing without one of the two.
     """
     marks = sorted(
         writer[:SCOPE_BYTES] if lineage == CHECKPOINT_LINEAGE else writer
@@ -93,7 +94,9 @@ def shards_to_prune(token: Sequence[ScopedHead]) -> dict[ShardId, list[ScopedHea
 
 
 def prune_heads(heads: list[ScopedHead], checkpointed: Mapping[tuple[bytes, int], int]) -> list[ScopedHead]:
-    """Return one shard's heads without those that `checkpointed` covers, and without outdated issuers.
+    """Return one shard's part of a session token, without the items that `checkpointed` covers, or that are outdated.
+
+    An *issuer* item names a replica that has issued the token.
 
     A replica looks only at the latest run of each issuer. Beyond as many issuers as a shard can have replicas, the
     earliest are dropped, which can only make a request wait for more (see kv/reads.py).

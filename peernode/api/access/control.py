@@ -82,7 +82,7 @@ class AccessControl:
         self.logins: dict[Login, Callable[[], None]] = {}
         """The open logins, each with the function that closes its connection."""
         self._expiring: dict[Login, None] = {}
-        """Those of the `logins` whose credential has an expiry."""
+        """The logins whose credential has an expiry time."""
         self._checked_change_count: int | None = None
 
     def authenticate(

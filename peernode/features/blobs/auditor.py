@@ -71,7 +71,10 @@ class Auditor:
             await trio.sleep(BLOB_SCRUB_S)
 
     async def audit(self) -> None:
-        """Check all files. Keyspaces share the jobs, because handing one to a thread costs more than a small blob."""
+        """Check that every chunk has a file of the right size.
+
+        Several keyspaces share each job, because handing one to a thread costs more than checking a small blob.
+        """
         for spaces in batches(list(self._context.catalog.values()), BLOB_AUDIT_KEYSPACES):
             listed = [blob for space in spaces for blob in space.blobs.values()]
             blobs = (blob for blob in listed if blob.is_complete)

@@ -1,4 +1,6 @@
-"""Records on disk which base each incomplete blob has, so that a transfer continues as differences after a restart.
+"""Records on disk against which earlier blob (its *base*) each incomplete blob is being fetched as differences.
+
+The transfer can then continue in that way after a restart.
 
 No entry names a base any more, so the database cannot tell. Each record is an empty file in `chunks/bases/`, named
 `KEYSPACE-HASH-SIZE-HASH-SIZE` after the blob and its base. A missing or stale record only costs traffic.
@@ -21,7 +23,7 @@ from .types import BlobError
 
 
 class BaseRecords:
-    """Keeps the files in step with `Blob.base`, in the background."""
+    """Keeps a file on disk for each `Blob.base`, the earlier blob against which one is fetched as differences."""
 
     def __init__(self, context: BlobContext) -> None:
         self._context, self._directory = context, context.disk.files.root / "bases"
@@ -30,7 +32,7 @@ class BaseRecords:
         self._wakeup = trio.Event()
 
     def load(self) -> None:
-        """Give the blobs in the catalog their recorded bases, and remove all other records."""
+        """Restore from disk against which earlier blob each blob is fetched, and remove all other records."""
         with suppress(OSError):
             for name in sorted(names_in(self._directory, "[0-9]+(-[0-9a-f]{64}-[0-9a-f]{16}){2}")):
                 keyspace, *parts = name.split("-")
@@ -42,7 +44,10 @@ class BaseRecords:
                     self.update(blob)
 
     def update(self, blob: Blob) -> None:
-        """Write or remove the record of a blob soon. Call this when it may have gained or lost its base."""
+        """Update soon the file that records against which blob this one is fetched.
+
+        Call it when `blob.base` may have changed.
+        """
         if blob in self._names or (blob.base and self._context.has_remote_members):
             self._changed.add(blob)
             self._wakeup.set()
@@ -71,7 +76,7 @@ class BaseRecords:
 
 
 def _name_of(blob: Blob) -> str:
-    """Return the name of the record that a blob needs, or "" if it needs none."""
+    """Return the name of the file that must record `blob.base`, or "" if none is needed."""
     if blob.base is None or not blob.is_wanted:
         return ""
     return "-".join(

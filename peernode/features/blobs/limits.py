@@ -9,7 +9,7 @@ LEAF_BLOB_RETRY_MAX_S = 300.0
 BLOB_THREADS_MAX = 4
 """Threads that hash, read, write and sync chunks at the same time."""
 BLOB_PACED_COMMITS_PER_S = 8
-"""From this rate of small writes on, a node slows its transfers."""
+"""From this rate of small writes on, a node slows its blob transfers."""
 BLOB_PACED_REST = 3
 """The pause after each chunk of a slowed transfer, as a multiple of the time that the disk took for it."""
 BLOB_PACED_REST_MAX_S = 0.05
@@ -61,7 +61,7 @@ BLOB_AUDIT_REST = 500
 BLOB_AUDIT_CHUNKS = 4096
 """Files that such a check examines in one step."""
 BLOB_AUDIT_KEYSPACES = 64
-"""Keyspaces that share the steps of such a check."""
+"""How many keyspaces share the thread jobs of one check of the chunk files."""
 BLOB_SCRUB_S = 86_400.0
 """How often a node reads all chunks to verify their hashes."""
 BLOB_SCRUB_REST = 20

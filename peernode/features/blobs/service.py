@@ -44,8 +44,10 @@ def blob_service(runtime: Runtime) -> BlobService:
 
 
 UNPACED_KEYSPACES = (SYSTEM_KEYSPACE, define(REPORTS_KEYSPACE).id)
-"""A commit with a row of these keyspaces slows no transfer, because no user waits for it. That includes every upload
-of a leaf, which is committed with its receipt."""
+"""The keyspaces whose commits do not slow blob transfers down, because no user waits for them.
+
+That includes every upload of a leaf, which is committed with a row of the system keyspace.
+"""
 
 
 class BlobService:

@@ -135,7 +135,7 @@ def acquire(api: Api, params: LockAcquire, respond: Responder[LockResponse], sin
 def choose_ttl(
     api: Api, params: LockAcquire, respond: Responder[LockResponse]
 ) -> tuple[int, Responder[LockResponse]]:
-    """Return the lease to store for a request, and a responder that reports a default that a profile has extended.
+    """Return the TTL to store for a lock, and a responder that reports it if a slow network raised the default.
 
     While an older member could take the lock over too early, the stored lease is longer than the holder's.
     """

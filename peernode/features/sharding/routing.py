@@ -270,7 +270,7 @@ def token_heads_of(api: Api, shard: ShardId, heads: list[Head]) -> list[ScopedHe
 
 
 def replica_heads_of(view: Api, heads: list[ScopedHead]) -> list[Head]:
-    """Convert a shard's part of a session token to a version vector of the local replica."""
+    """Convert the part of a session token that concerns one shard to a version vector of the local replica."""
     return unscope_heads(heads, (view.node.node_id, *view.node.members, *view.store.queries.writers))
 
 

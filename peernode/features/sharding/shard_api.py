@@ -20,7 +20,7 @@ def shard_api(api: Api, replica: ShardReplica) -> Api:
 
 
 def replica_of(view: Api) -> ShardReplica:
-    """Return the replica of a view that `shard_api` has made, such as the one on which a service runs."""
+    """Return the shard replica behind an `Api` that `shard_api` has made."""
     assert isinstance(view.store, ShardStore), "the root store is not a shard replica"
     return view.store.replica
 

@@ -22,7 +22,10 @@ NODE_INPUTS = frozenset((Barrier, WaitUntilDurable))
 
 
 class ShardStore(LocalStore):
-    """The store of `replica`. It has its own part of the node's turn, which needs an open input batch."""
+    """The local store of the shard replica `replica`.
+
+    It may be used only while the runtime has an `InputBatch` open.
+    """
 
     is_shard = True
     _outcome_if_absent = NOT_HERE

@@ -1,8 +1,9 @@
-"""Removes the redundant heads of shards from the session tokens in responses.
+"""Removes redundant version vector items (heads) of shards from the session tokens in responses.
 
-A replica writes under a new lineage after each restart. Its version vector stays short, because vector checkpoints
-replace the closed lineages. But errors, `kv.token` and clients with concurrent requests join that vector with the
-session's earlier heads, which would keep the closed lineages in the token forever.
+A replica writes under a new writer id (lineage) after each restart. Its version vector stays short, because *vector
+checkpoints*, which are stored lists of heads, replace the ids that are no longer used. But errors, `kv.token` and
+clients with concurrent requests join that vector with the session's earlier heads, which would keep those ids in the
+token forever.
 
 A head is removed only if a checkpoint in the same token stands for it, so the token waits for the same writes as
 before. Only replicas know what a checkpoint lists. A node without one asks in the background and prunes a later
@@ -30,17 +31,20 @@ from .routing import replica_heads_of, route, shards_of
 from .shard_api import shard_api
 
 CheckpointedHeads = dict[tuple[bytes, int], int]
-"""For each writer and lineage in a shard's part of a token, its head in the checkpoints of that part."""
+"""For each writer in one shard's part of a session token, the sequence number that its checkpoints already imply."""
 
 
 class ShardPart(msgspec.Struct, frozen=True):
-    """The parameters of the service `token.checkpointed`: the heads of one shard in a token."""
+    """The parameters of the service `token.checkpointed`: one shard's version vector from a session token."""
 
     heads: TokenHeads
 
 
 class TokenPruner:
-    """Prunes tokens, and caches what it has learned about their checkpoints, up to `TOKEN_HEADS_MAX` heads."""
+    """Shortens session tokens, by dropping the version vector items that a checkpoint in the same token implies.
+
+    It caches the contents of checkpoints, up to `TOKEN_HEADS_MAX` items.
+    """
 
     def __init__(self, api: Api) -> None:
         self._api = api
@@ -48,7 +52,7 @@ class TokenPruner:
         self._cached_heads = 0
 
     def prune(self, heads: Sequence[ScopedHead]) -> Sequence[ScopedHead]:
-        """Return an equivalent of a token's heads of shards, without those that are known to be redundant."""
+        """Return a session token's version vector items of shards, without those known to be redundant."""
         pruned: list[ScopedHead] = []
         for shard, part in shards_to_prune(heads).items():
             if checkpointed := self._look_up(shard, part):
@@ -56,7 +60,10 @@ class TokenPruner:
         return advance_heads(heads, pruned) if pruned else heads
 
     def _look_up(self, shard: ShardId, part: list[ScopedHead]) -> CheckpointedHeads:
-        """Return a replica's answer, which is empty until it arrives. Only other writers cause another request."""
+        """Return what the checkpoints in a shard's part of a token imply, or nothing until a replica answers.
+
+        The replica is asked again only for a different set of writers.
+        """
         origins = frozenset(head[:2] for head in part)
         if origins not in self._cache:
             if self._cached_heads > TOKEN_HEADS_MAX:
@@ -82,10 +89,10 @@ class TokenPruner:
 
 
 def start(api: Api) -> None:
-    """Have the tokens of all responses pruned."""
+    """Install the hook that removes redundant items from the session tokens of all responses."""
     api.shared.prune_token = TokenPruner(api).prune
 
 
 def checkpointed_heads(view: Api, part: ShardPart, respond: Callable[[list[int]], None]) -> None:
-    """Respond with a number for each head of `part`: the head of its writer in the checkpoints of `part`, or -1."""
+    """Respond with the sequence number that the checkpoints in `part` imply for each of its writers, or -1."""
     respond(view.store.queries.checkpointed_heads(replica_heads_of(view, part.heads)))

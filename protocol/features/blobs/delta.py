@@ -138,7 +138,10 @@ class SimilarChunks:
         self._misses = 0 if decoded.has_old_pieces else self._misses + 1
 
     def should_locate(self, chunk_hash: bytes, encoded_bytes: int) -> bool:
-        """Return whether a chunk has cost more than a small edit does, and others follow that could cost less."""
+        """Return whether to search the old blob for a fetched chunk's content, to find out how far it has shifted.
+
+        That pays if the chunk has cost more than a small edit does, and others follow that could cost less.
+        """
         return encoded_bytes > LARGEST_PIECE_BYTES and chunk_hash in self._followed
 
     def take_unindexed(self) -> list[tuple[bytes, int]]:
@@ -151,7 +154,10 @@ class SimilarChunks:
             self._offsets[checksum] = None if checksum in self._offsets else at
 
     def locate(self, chunk_hash: bytes, data: bytes) -> None:
-        """Adopt the shift on which the last known pieces of a new chunk agree. A single piece may just have moved."""
+        """Set how far the new blob's content is shifted against the old one, from the last known pieces of a chunk.
+
+        Several pieces must agree, because a single one may just have moved.
+        """
         shifts = [
             old_at - at
             for checksum, at in checksums_with_offsets(data, self._spans[chunk_hash][0])

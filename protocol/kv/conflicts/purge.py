@@ -171,7 +171,9 @@ class DeadKeyPurger:
 
 
 class PlaceholderScan:
-    """Makes each placeholder show whether its key is live, and finds the values and tombstones that it can lose.
+    """A GC task that corrects the entry that stands for a key with concurrent versions (its placeholder).
+
+    It makes the placeholder show whether the key is live, and finds the values and tombstones that can be removed.
 
     Until all members support purging, a delete leaves a placeholder that is no ordinary tombstone. A placeholder can
     also be wrong after concurrent writes, or after a crash before `SiblingRepair` was allowed to write.

@@ -1,4 +1,4 @@
-"""Reads and deletes the rows that hold the versions of a key with siblings."""
+"""Reads and deletes the internal rows that hold the concurrent versions of an `fww` or `manual` key."""
 
 from __future__ import annotations
 

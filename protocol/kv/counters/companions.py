@@ -22,7 +22,7 @@ from .layout import counter_of, counter_prefix, increment_key, shares_in
 
 
 class CounterCompanions:
-    """Implements `Companions` for the counters of one store."""
+    """Tells replication which rows belong to a counter, so that they reach a peer together with its entry."""
 
     def __init__(self, store: Store) -> None:
         self._store = store

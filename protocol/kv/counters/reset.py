@@ -87,8 +87,9 @@ class CounterReset(Component, DataTypeRepair):
         before that.
         """
         self.former_counters: dict[FullKey, None] = {}
-        """The keys most recently scheduled for a check. Under an ordinary value, they may have reset rows of other
-        nodes. Only a write of such a key looks for rows, so other writes cost no lookup.
+        """The keys that have recently stopped being counters, and may still have rows that cancel old increments.
+
+        Only a write of such a key looks for those rows, so other writes cost no lookup.
         """
         self._quota = replica.memory.quota(
             "counter checks", COUNTER_CHECKS_MAX, lambda: len(self._pending_checks)
@@ -160,7 +161,7 @@ class CounterReset(Component, DataTypeRepair):
         )
 
     def before_ordinary_write(self, turn: Turn, current: Entry) -> None:
-        """Repeat the reset rows of other nodes, if `current` is an ordinary entry over a former counter."""
+        """Before an ordinary write to a former counter, rewrite other nodes' rows that cancel its old increments."""
         if (current.keyspace, current.key) in self.former_counters and not current.is_counter:
             self._repeat_resets(turn, self.rows(current, corrupt=[]), for_ordinary=True)
 
@@ -356,7 +357,7 @@ class CounterReset(Component, DataTypeRepair):
             self._replica.put(turn, (COUNTERS_KEYSPACE, row.key + RESET_SUFFIX), value, 0, row.value_hlc)
 
     def _repeat_resets(self, turn: Turn, rows: list[Entry], *, for_ordinary: bool = False) -> None:
-        """Copy the reset rows of other origins that a peer may lack, so that they are pushed with the counter.
+        """Rewrite other writers' reset rows, which cancel increments, so that peers get them with the counter.
 
         A sync session does not look for the rows of an ordinary entry, so `for_ordinary` also counts peers that are
         not linked now.
@@ -403,7 +404,7 @@ class CounterReset(Component, DataTypeRepair):
         return 0 < expiry_of(entry) <= time_ms and (not entry.is_deleted_counter or _has_increments(rows))
 
     def _end_generation(self, turn: Turn, expired: Entry, rows: list[Entry]) -> int:
-        """Delete the increment rows of an expired counter, and return the next generation.
+        """Delete the increment rows of an expired counter, and return the id (generation) of its next lifetime.
 
         Reset rows stay as long as later versions of their increment rows may arrive. A leaf uploads no such deletes.
         It resets the rows of the first generation instead, which any later entry that is no counter would restore.

@@ -1,4 +1,4 @@
-"""Keeps the tombstones of counters that a manifest cannot replace.
+"""Keeps the tombstones of deleted counters while purging them could make a node read a wrong sum.
 
 A member that lacks the tombstone would get the reset rows and deleted rows long before the manifest, and would add up
 what remains. If the sender then died, that wrong sum would stay. The tombstone therefore waits for that member.
@@ -46,7 +46,7 @@ class StrandedCounters:
         self._cluster, self._peer_heads = cluster, peer_heads
         self._waiting_max = waiting_max
         self._waiting: dict[bool, set[bytes]] = {}
-        """The keys that wait for a member in this pass over a keyspace, by whether they are deleted counters."""
+        """The counters whose tombstones this GC pass keeps for an absent member, by whether they were deleted."""
 
     def without_needed(self, tombstones: list[Entry], are_oldest: bool) -> list[Entry]:
         """Return those of a keyspace's `tombstones` that can be purged without letting a deleted counter return.

@@ -61,7 +61,7 @@ class SharedClocks(Component):
         self._is_mesh = True
         self._table_size = 0
         self._told_ms = 0.0
-        """The offset of the held time when the peers were last alerted."""
+        """The offset of the remembered majority time when heartbeats were last sent to announce a change of it."""
 
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
         return {DistantClocks: by_peer(self._on_distant_clocks)}
@@ -109,12 +109,12 @@ class SharedClocks(Component):
         self._announce_held_time(turn)
 
     def held_time(self, turn: Turn) -> HeldFields | None:
-        """Return the field `held` of this node's heartbeats."""
+        """Return the time that a majority of clocks has agreed on, for the field `held` of this node's heartbeats."""
         held = self._time.held(turn.now)
         return held and (round(held.offset_ms), round(held.age_ms), held.stepped_ms, held.member_count)
 
     def _announce_held_time(self, turn: Turn) -> None:
-        """Send heartbeats if the held time has moved, because those of an idle link are rare."""
+        """Send heartbeats if the remembered majority time has moved, because those of an idle link are rare."""
         if (held := self._time.held(turn.now)) and abs(held.offset_ms - self._told_ms) > SUSPECT_MS:
             self._told_ms = held.offset_ms
             self._membership.heartbeats.alert(turn.now.mono_s)

@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 
 FIRST_RUN_META_KEY = "first_run"
 CHECKPOINT_ORIGINS_MIN = 3
-"""A shard compacts its version vector at this many closed writers, because statuses and session tokens carry it."""
+"""A shard compacts its version vector once it has this many finished writers, because every token carries it."""
 SESSION_ID_BITS = 32
 AWAKE_S = 12.0
 """How long a replica runs its timers every `shard_tick_s` after it was used. This outlasts their short delays."""
@@ -84,10 +84,10 @@ class ShardHost(NamedTuple):
 
 
 class ShardReplica:
-    """This node's replica of one shard. Its methods take the replica's own turn (`LocalReplicas.turn_of`).
+    """This node's replica of one shard. Its methods take the `Turn` from `LocalReplicas.turn_of`.
 
-    `last_lineage` is the lineage of this node's previous replica of the shard in this process, or 0. `sharers`
-    is for its `TombstonePurger`, and `lost_successors` for its `ShardPeers`.
+    `last_lineage` is the writer id of this node's previous replica of the shard in this process, or 0. `sharers` is
+    for its `TombstonePurger`, and `lost_successors` for its `ShardPeers`.
     """
 
     def __init__(
