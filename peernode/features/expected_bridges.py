@@ -23,9 +23,12 @@ from ..limits import BRIDGE_PROBLEM_CHARS_MAX
 from ..runtime.data_dir import DataDir
 
 EXPECTED_BRIDGES_MAX = 2048
-"""The bridges that a node remembers across restarts. Beyond that it forgets the oldest, and senders last."""
+"""The most bridges that a node remembers across restarts. It forgets the oldest first, and those that send last."""
 CRASH_LOOP_FAILURES, CRASH_LOOP_APART_S, CRASH_LOOP_QUIET_S = 3, 300.0, 10.0
-"""So many failures, at most so far apart, are a crash loop. It ends after twice their longest distance, or later."""
+"""A bridge is in a crash loop after so many failures, at most so far apart.
+
+The loop ends after twice the longest interval between them, and no sooner than `CRASH_LOOP_QUIET_S`.
+"""
 KILLED, NOT_BACK = "it was killed, or has crashed", "it has not started since the node did"
 BoundedText = Annotated[str, msgspec.Meta(max_length=BRIDGE_PROBLEM_CHARS_MAX)]
 
@@ -54,7 +57,7 @@ class BridgeIdentity(msgspec.Struct, frozen=True):
 
 @dataclass
 class BridgeConnection:
-    """A running bridge, with its last answer: what it had not sent when it looked after the question `answered`."""
+    """A running bridge, with what it had not sent when it answered the daemon's request number `answered`."""
 
     identity: BridgeIdentity
     has_started: bool
@@ -68,7 +71,7 @@ class Expectation(msgspec.Struct, frozen=True, array_like=True):
     why: str = ""
     has_ever_started: bool = False
     is_excused: bool = False
-    """Whether its absence is no problem for `health`, because a person has ended it."""
+    """Whether `health` accepts that the bridge is not running, because a person has ended it."""
 
 
 class ExpectedBridges:
@@ -78,7 +81,7 @@ class ExpectedBridges:
         self._data_dir, self._now_s = data_dir, now_s
         self.running: dict[NotificationSink, BridgeConnection] = {}
         self._expected: dict[BridgeIdentity, Expectation] = {}
-        """The oldest bridge comes first."""
+        """What is remembered about each bridge, the oldest first."""
         self._failures: dict[BridgeIdentity, deque[tuple[float, str]]] = {}
         """When and why each bridge has last failed, in this run of the daemon."""
         self._is_saved = True
@@ -124,7 +127,11 @@ class ExpectedBridges:
         return self._expected.get(bridge, Expectation()).has_ever_started
 
     def note_running(self, sink: NotificationSink, connection: BridgeConnection) -> None:
-        """Expect a connected bridge. A new one replaces the stopped ones in its place, any other the failed."""
+        """Record that a bridge is connected, and expect it from now on.
+
+        A new bridge replaces the stopped ones on its directory or database. A known one replaces only those that
+        failed.
+        """
         bridge, has_started, before = connection.identity, connection.has_started, self.running.get(sink)
         self.running[sink] = connection
         self._not_back.discard(bridge)

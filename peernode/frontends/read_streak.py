@@ -20,7 +20,7 @@ from ..limits import READ_STREAK_PAUSE_S, READ_STREAK_S
 FD_SETSIZE = 1024
 """`select` accepts only lower file descriptors. Unlike `poll`, it has timeouts of less than a millisecond."""
 CROWD_DESCRIPTORS, CROWD_PAUSE_S = 256, 10.0
-"""Asking trio whether it is idle costs time for each descriptor that it waits for, so with many there is a pause."""
+"""With this many open descriptors, the check whether trio is idle pauses for this long, because it visits each."""
 
 
 class NodeActivity(Protocol):

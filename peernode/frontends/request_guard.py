@@ -1,4 +1,4 @@
-"""Decides whether a client's request is served: first by the grants of its login, then by the ranges of a leaf."""
+"""Decides whether a client's request is served: first by the grants of its login, then by those of a leaf."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class RequestGuard:
         return self._leaf.check_call(name, params, needs)
 
     def allows(self, login: Login | None, name: str, needs: Iterable[Permission] | None) -> bool:
-        """Return whether the login's rights and the leaf's ranges cover a request, without auditing a refusal."""
+        """Return whether the grants of the login, and of the leaf, allow a request. A refusal is not audited."""
         needs = self._repeatable(needs)
         if login is not None and (needs is None or not all(map(login.rights.allows, needs))):
             return False

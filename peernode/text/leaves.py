@@ -9,7 +9,7 @@ CLONED = "two machines use this identity"
 OVER_SHARE = "over its share of the disk"
 AWAY, BEHIND, NEVER_CONNECTED = "away", "behind", "no leaf has connected"
 PUBLIC_PROBLEMS = (AWAY, BEHIND, NEVER_CONNECTED, CLONED, OVER_SHARE)
-"""The problems of a site whose text cannot name a key."""
+"""The problems of a site that any user may see, because their text cannot name a key."""
 CALM_MAX_S = 150.0
 """A site that has been fine for this long has recovered, however long its problems have lasted."""
 EQUALITY = {True: "equal", False: "differs"}
@@ -34,7 +34,7 @@ class Leaf(TypedDict):
 
     user: str
     id: str
-    """Empty for a site that should send a database to a member's copy, and has no leaf."""
+    """The leaf's id. It is empty for a site that should send a database to a member's copy, and has no leaf."""
     member: str
     """The member that the leaf has contacted last."""
     connected: bool

@@ -90,9 +90,9 @@ def hold_kind(reason: str) -> str:
 
 
 MEMBER_TROUBLE = "this leaf may miss changes, because its member"
-"""How a leaf begins to repeat a problem of its member. A summary has only texts, as in 0.5, so this one is fixed."""
+"""How a leaf's report of a problem of its member begins. Status reports have only texts, so this must not change."""
 
 
 def is_member_trouble(problem: str) -> bool:
-    """Return whether a problem in a leaf's summary is one of its member, and not of its site."""
+    """Return whether a problem in a leaf's status report is one of its member, and not of its site."""
     return problem.startswith(MEMBER_TROUBLE)

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from .leaves import Leaf
 
 LASTING_MINUTES = 10
-"""How long a site must have had a problem. A reboot takes less."""
+"""How many minutes a site must have had a problem before `health` warns. A reboot takes less."""
 
 
 def site_warning(leaves: Iterable[Leaf]) -> str:

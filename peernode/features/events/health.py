@@ -21,5 +21,5 @@ def check_health(api: Api) -> Iterator[NodeFinding]:
 
 
 def minute_text(api: Api, ago_ms: int) -> str:
-    """Format a past cluster time as one word, which a leaf's summary keeps although it hides other numbers."""
+    """Format a past cluster time as one word, so that it survives in a leaf's status report, which masks numbers."""
     return f"{utc_time(max(0, api.node.time_ms(api.now()) - ago_ms)):%Y-%m-%dT%H:%MZ}"

@@ -1,4 +1,4 @@
-"""The batches and results of a request, and the permits and answers of its responders.
+"""Runs `event.request` in batches of members, and serves the responders' calls to start and answer it.
 
 admin/requests.py selects the recipients. The core runs one batch of members at a time, and `StagedRequest` decides
 whether the next one follows. protocol/features/events/permits.py explains permits.

@@ -31,7 +31,7 @@ RESPONSE_START = b"HTTP/1.1 "
 HANG_UP_POLL_S = 0.05
 """How often a connection whose client has stopped sending is checked for a reset."""
 RESET_POLLS = 20
-"""How many of those checks allow for the round trip of a reset."""
+"""How many times a half-closed connection is checked for a hang-up, which allows for the round trip of a reset."""
 
 
 def too_large(bytes_max: int) -> HttpError:

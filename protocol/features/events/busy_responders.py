@@ -1,7 +1,7 @@
 """Tells since when a local responder has been busy, and whether a request has ended while it waited for it.
 
-A responder asks for a permit as soon as it is free and has a request. It is therefore busy from the moment at which
-it gets a permit or a request until its next message.
+A responder asks for a permit to start as soon as it is free and has a request. It is therefore busy from the moment
+at which it gets a permit or a request until its next message.
 """
 
 from __future__ import annotations
@@ -14,11 +14,14 @@ import msgspec
 from .messages import Claim
 
 WAITING_KEPT_MAX = 16
-"""The waiting requests that are tracked for a responder. The first one that ends is enough for a report."""
+"""The most waiting requests that are tracked for a responder. The first one that ends is enough for a report."""
 
 
 class Activity(msgspec.Struct):
-    """One responder. `waiting` has the time at which each request ends that it has not yet asked for."""
+    """Since when one responder has been busy.
+
+    `waiting` has the deadline of each request that it has not yet taken.
+    """
 
     busy_since_s: float = inf
     is_asking: bool = False
@@ -26,7 +29,7 @@ class Activity(msgspec.Struct):
 
 
 class BusyResponders:
-    """The activity of each local responder that takes permits and has had a request."""
+    """Tracks how long each local responder has been busy, and which requests it has missed meanwhile."""
 
     def __init__(self) -> None:
         self._activities: dict[object, Activity] = {}
@@ -52,7 +55,7 @@ class BusyResponders:
             activity.busy_since_s = min(activity.busy_since_s, now_s)
 
     def on_message(self, responder: object, claim: Claim, now_s: float, *, is_asking: bool) -> None:
-        """Record that a responder has asked for a permit, or has answered."""
+        """Record that a responder has asked for the permit to start a request, or has answered one."""
         earlier = self._activities.get(responder, Activity()).waiting
         waiting = {it: ends_s for it, ends_s in earlier.items() if it != claim and ends_s > now_s}
         self._activities[responder] = Activity(inf, is_asking, waiting)

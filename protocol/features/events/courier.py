@@ -43,7 +43,7 @@ RESEND_BYTES_PER_S = 4096
 REDIAL_S = 0.5
 """How often a link to a member is requested again while there is none."""
 STALL_HOLD_S = 0.5
-"""How long requests for permits wait after a stall of this node, which first has to notice the clients that left."""
+"""How long a node lets no responder start a request after a stall, so that it first notices the clients that left."""
 
 
 def resend_delay_s(size_bytes: int, sent_count: int) -> float:

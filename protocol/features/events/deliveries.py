@@ -275,7 +275,7 @@ class Deliveries(Component):
         self._release(requester, claim)
 
     def _holders(self, requester: NodeId, claim: Claim) -> list[object]:
-        """Return the responder that has an unanswered claim, if there is one."""
+        """Return the local responder that has been handed this delivery of a request and has not answered, if any."""
         claims = self._claims.get((requester, claim.run, claim.seq, claim.is_selected), {})
         return [responder for responder, held in claims.items() if held == claim]
 

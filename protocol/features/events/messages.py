@@ -27,7 +27,7 @@ TagText = Annotated[str, msgspec.Meta(max_length=TAG_CHARS_MAX)]
 
 
 class Carrier(Payload, frozen=True):
-    """A message that contains others, whose empty later fields are not sent either."""
+    """A message that contains other messages, whose empty trailing fields are omitted like its own."""
 
     def as_sent(self) -> object:
         sent = super().as_sent()
@@ -185,8 +185,8 @@ class Claim(Payload, frozen=True):
 class PermitRequest(Payload, frozen=True):
     """Asks whether a responder may start a request now.
 
-    `attempt` lets the responder match a permit to the `PermitRequest` that it answers. `node_tags` comes with each
-    claim to a request with a selection, so that a node that has lost a selecting tag gets no permit.
+    `attempt` lets the responder match a permit to the `PermitRequest` that it answers. `node_tags` is sent for each
+    request that selects nodes, so that a node that has lost a selecting tag gets no permit.
     """
 
     later_fields = 1

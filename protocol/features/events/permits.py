@@ -35,7 +35,7 @@ class OpenRequest(msgspec.Struct):
     on_answer: Callable[[Turn, NodeId, Answer], None]
     """Called once for each claim that is answered."""
     may_start: Callable[[Turn, NodeId, PermitRequest], bool]
-    """Asked before each permit."""
+    """A check whether a member may still start the request, which runs before each permit is given."""
     admitted: set[NodeId] | None = None
     """The members that may get a permit, or None for all."""
     holders: dict[NodeId, Claim] = {}

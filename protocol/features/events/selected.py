@@ -242,7 +242,10 @@ class SelectedRequests(Component):
         return self._check_tags(turn, batch, node, asked.node_tags)
 
     def _check_tags(self, turn: Turn, batch: Batch, node: NodeId, own: OwnTags | None) -> bool:
-        """Return whether a member belongs to the selection. If not, that is its result, unless it has a permit."""
+        """Return whether a member has the tags that a request selects.
+
+        If not, that is reported as its result, unless it was already permitted to start.
+        """
         if own is None and node in batch.request.unsure:
             result = MemberResult(node, Verdict.NOT_DELIVERED, error=UNKNOWN_TAGS)
         elif own is not None and not batch.request.tags.items() <= own.tags.items():

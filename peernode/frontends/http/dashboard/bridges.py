@@ -174,8 +174,9 @@ async def request_reports(
 async def _compare_files(api: Api, request: HttpRequest, groups: list[list[Report]]) -> None:
     """Set `version` in the reports of the `sql keep` bridges, which are grouped by keyspace.
 
-    The current version is that of the only writer. Bridges with a fixed role do not store their version, so they are
-    asked for it, unless that request would reach a metered member. One request reaches those of all keyspaces.
+    The current version is that of the only writer. Those with `--send-only` or `--receive-only` do not store their
+    version, so they are asked for it, unless that request would reach a metered member. One request reaches those of
+    all keyspaces.
     """
     asked = [it for group in groups if any(it["role"] in (SENDS, RECEIVES) for it in group) for it in group]
     if asked and not metered_names(api):
@@ -219,7 +220,7 @@ async def _compare_tables(api: Api, request: HttpRequest, group: list[Report]) -
 
 
 COMPARISONS = {"files": _compare_directories, "sql sync": _compare_tables}
-"""The comparisons that are made for each keyspace by itself."""
+"""For each kind of bridge whose copies are compared keyspace by keyspace, the function that does that."""
 
 
 def _reaches_majority(api: Api) -> bool:

@@ -36,7 +36,7 @@ from .bridges import bridge_rows, stored_row
 from .grants import is_allowed, keyspace_names, may_read, readable_prefixes
 
 LEAF_LOGINS_MAX = 10
-"""The leaves whose logins have a row each."""
+"""The most leaves whose logins the dashboard lists in separate rows."""
 
 Row = dict[str, object]
 

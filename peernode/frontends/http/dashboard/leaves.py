@@ -62,7 +62,10 @@ async def leaves(api: Api, request: HttpRequest) -> HttpResponse:
 
 
 def _counted_views(api: Api) -> list[Leaf]:
-    """Return the rows of the sites. In a cluster without leaves, a copy without a sender needs a user to be one."""
+    """Return the dashboard's rows for the sites, without replaced machines.
+
+    In a cluster without leaves, a copy without a sender counts as a site only if a user has its name.
+    """
     if api.node.config.is_leaf or api.store.queries.filling_error:
         return []
     known = api.node.known_leaves(api.now())

@@ -15,7 +15,7 @@ from ....limits import DASHBOARD_BRIDGES_MAX
 from ....text.leaves import Leaf, LeafBridge
 
 NAMED_COPIES_MAX = 3
-"""The copies of one directory or database that are named as not up to date. The list of leaves has the others."""
+"""How many outdated copies of one directory or database the dashboard names. The list of leaves has the others."""
 
 
 class OtherCopy(TypedDict):
@@ -44,7 +44,7 @@ class SiteCopies(TypedDict):
 
 
 class Subject(NamedTuple):
-    """What the bridges of one directory or database have in common."""
+    """The command and keyspace that identify one replicated directory or database across nodes."""
 
     command: str
     keyspace: str
@@ -97,7 +97,7 @@ class MemberPlaces:
             places.setdefault(Subject(COMMANDS[kind], report["keyspace"]), place)
 
     def place_of(self, subject: Subject, *, is_one_of_many: bool = False) -> str | None:
-        """Return the path of the copy, or that of its directory if it is one of many or a collector keeps it."""
+        """Return where a member keeps its copy, or None. For one of many copies, that is their directory."""
         if place := self._places.get(subject):
             return str(PurePath(place).parent) if is_one_of_many else place
         for (command, pattern), directory in self._collections.items():
