@@ -226,7 +226,7 @@ def leave(api: Api, params: ClusterLeave, respond: Responder[EmptyResponse]) -> 
 
 
 async def _bridge_refusal(api: Api) -> RequestError | None:
-    """Return the refusal of `leave` if a bridge holds changes back, or if a leaf has not uploaded its last ones."""
+    """Return why `leave` is refused if a `files` or `sql` command has unsent changes, or a leaf has unsent writes."""
     uplink = api.node.uplink
     if reasons := (await ask_bridges(api, counts_stopped=uplink is not None))[0]:
         return RequestError(NOT_UPLOADED.code, reasons[0], "see `peernode ok-to-stop`, or pass --force")

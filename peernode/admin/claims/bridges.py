@@ -1,4 +1,6 @@
-"""Asks this node's bridges whether they hold changes back, and serves `bridge.state` and `bridge.dismiss`.
+"""Asks this node's `files` and `sql` commands (its bridges) whether they have unsent changes.
+
+This module serves `bridge.state` and `bridge.dismiss`.
 
 The store cannot show a change that is still in a bridge's directory or database. While someone asks, the response to
 `bridge.state` has the number of the latest question. The bridge then looks for changes, and answers with that number.
@@ -31,20 +33,20 @@ SILENT = "it has not confirmed that all its changes are sent"
 HAS_STOPPED = "it has stopped ({why}){loss}; start it, or dismiss it with: peernode health --seen"
 MAY_HOLD_CHANGES = ", and may have changes that the keyspace {keyspace!r} lacks"
 RETURN_S = 15.0
-"""How long after its own start a member stays healthy without its bridges, so that a restart raises no alarm."""
+"""How long after its start a member stays healthy without its `files` and `sql` commands, which may be restarting."""
 TOO_OLD = "it is older than 0.6, and cannot tell whether all its changes are sent; restart it"
 
 
 @dataclass
 class Questions:
-    """The number of the latest question, and how many callers wait for answers."""
+    """The number of the daemon's latest request for its bridges' unsent changes, and how many callers wait."""
 
     latest: int
     askers: int = 0
 
 
 QUESTIONS = FeatureState(lambda api: Questions(1000 * max(0, api.now().wall_ms)))
-"""The numbers start from the time, so that an answer to an earlier run of the daemon does not count."""
+"""The node's `Questions`. Their numbers start from the time, so an answer from before a restart does not count."""
 
 
 class BridgeState(Params, frozen=True):
@@ -65,7 +67,11 @@ class BridgeState(Params, frozen=True):
 
 
 class BridgeQuestion(TypedDict):
-    """`is_known` is false in the first response on a connection, which then lacks its heartbeat and its report."""
+    """The response to `bridge.state`. `question` numbers the request for unsent changes, if a caller is waiting.
+
+    `is_known` is false in the first response on a connection, when the daemon lacks the bridge's heartbeat and
+    report.
+    """
 
     question: int | None
     is_known: bool
@@ -119,7 +125,9 @@ def stopped_bridge_problems(api: Api) -> Iterator[NodeFinding]:
 async def ask_bridges(
     api: Api, *, counts_stopped: bool = True, stopper: NotificationSink | None = None
 ) -> tuple[list[str], list[str]]:
-    """Wait until the bridges have stored all earlier changes. Return the reasons to doubt that, and warnings.
+    """Wait until this node's `files` and `sql` commands (bridges) have stored all earlier changes.
+
+    Returns the reasons to doubt that, and warnings.
 
     A bridge that has vanished is waited for too, because it may be reconnecting after a restart of the daemon. The
     `stopper` is a caller of `ok-to-stop`, which learns why a bridge has exited, and on a leaf misses any bridge.

@@ -1,4 +1,4 @@
-"""The questions on which `status`, `health`, `/readyz`, `sync` and `ok-to-stop` base their claims."""
+"""The interface through which `status`, `health`, `/readyz`, `sync` and `ok-to-stop` query a member or a leaf."""
 
 from __future__ import annotations
 
@@ -19,9 +19,12 @@ class Comparison(NamedTuple):
     """How this node's writes compare with those of the nodes that it exchanges them with."""
 
     reasons: list[str]
-    """Why they are not known to be the same."""
+    """Why this node and the others are not known to have the same writes."""
     peers: dict[NodeId | None, SyncPeer]
-    """A row for each of those nodes. The key None stands for a leaf's member, which is not in its member list."""
+    """The sync state of each compared node.
+
+    The key None stands for a leaf's member, which is not in its member list.
+    """
     unasked: Collection[NodeId] = ()
     """The peers that must not be asked about their blobs."""
 
@@ -50,7 +53,9 @@ class KeyCopies(TypedDict):
 
 
 class NodeClaims(ABC):
-    """The evidence for a node's claims. No method has a default, so a new claim needs an answer from both kinds.
+    """What a node can say about its connection, its data and its safety to stop.
+
+    Members and leaves implement it. No method has a default, so a new one needs an answer from both.
 
     The core of a leaf is a cluster of one, which would find itself connected, in sync and safe to stop at all times.
     """
@@ -67,25 +72,28 @@ class NodeClaims(ABC):
 
     @abstractmethod
     def own_attendance(self, recorded: Attendance) -> tuple[Attendance, str]:
-        """Return this node's own row of the roster and its `why`, given what the core has recorded for it."""
+        """Return whether and since when this node counts as away, and why, given what the core has recorded."""
 
     @abstractmethod
     def uplink_status(self) -> LeafStatus | None:
-        """Describe the link to the one member through which this node reaches the cluster, if it needs one."""
+        """Describe a leaf's link to its member. A member returns None."""
 
     @abstractmethod
     def uplink_silent_ms(self) -> int | None:
-        """Return how long ago that member was last heard, if it is connected. A silent link still counts as up."""
+        """Return how long ago a leaf last heard its member, or None without a link.
+
+        A silent link still counts as up.
+        """
 
     @abstractmethod
     def findings(self) -> Iterator[NodeFinding]:
-        """Yield the problems for `health` that only this kind of node can have."""
+        """Yield the problems for `health` that only a member, or only a leaf, can have."""
 
     # Whether it has everything
 
     @abstractmethod
     def completeness(self) -> tuple[str, str]:
-        """Return the `completeness` of `status`, and what the first sync waits for, or ""."""
+        """Return how complete the store is, as `status` shows it, and what its first sync waits for, or ""."""
 
     @abstractmethod
     def unready_reasons(self) -> list[str]:
@@ -103,7 +111,7 @@ class NodeClaims(ABC):
 
     @abstractmethod
     async def stop_verdict(self, own: OwnReports) -> StopVerdict:
-        """Judge whether everything stays available without this node, with all the writes in `own`."""
+        """Judge whether all data stays available without this node, including the writes that `own` describes."""
 
     @abstractmethod
     def copies_of(

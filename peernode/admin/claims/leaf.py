@@ -1,6 +1,7 @@
-"""The claims of a leaf, which rest on its link to one member, and on that member's answers.
+"""The answers of a leaf to `health`, `sync` and `ok-to-stop`, which rest on its link and on what its member says.
 
-The core of a leaf knows only its own store. Its reasons against a claim count too, but never suffice for one.
+The core of a leaf knows only its own store. It can show that the leaf is unhealthy or not in sync, but never that it
+is fine.
 """
 
 from __future__ import annotations
@@ -36,13 +37,13 @@ ANY_MEMBER = "any member"
 NOT_SERVED = "no member serves this leaf yet"
 NOT_COMPARED = "this leaf has not yet compared all its ranges with a member"
 UPLOAD_STALL_S = 600.0
-"""How long the rows that wait for upload on a connected leaf may fail to get fewer."""
+"""How long a connected leaf's backlog of uploads may fail to shrink before that is a problem."""
 UNASKED = Standing("", is_behind=False, unreachable=[])
-"""A member's answer that raises no objection. It is used in a report that must cause no traffic."""
+"""A stand-in for the member's answer that it is up to date, for a report that must cause no traffic."""
 
 
 class LeafClaims(NodeClaims):
-    """The answers of a leaf."""
+    """Says whether a leaf is connected, in sync and safe to stop."""
 
     def __init__(self, api: Api, uplink: Uplink) -> None:
         self._api, self._node, self._uplink, self._notes = api, api.node, uplink, UPLINK_NOTES.get(api)
@@ -138,7 +139,10 @@ class LeafClaims(NodeClaims):
             survey_stores(self._api, lambda survey: on_compared(self._comparison(survey, UNASKED)))
 
     async def catch_up(self, deadline_s: float) -> CatchUp:
-        """A missing connection counts as an unreachable member, so the leaf can still back up all that it has."""
+        """Wait until this leaf has its member's data, at most until `deadline_s`, and return what it still lacks.
+
+        A missing connection counts as an unreachable member, so the leaf can still back up all that it has.
+        """
         standing = await self._ask_member()
         survey: Survey = await result_of(partial(survey_stores, self._api))
         while self._is_comparing() and trio.current_time() < deadline_s:  # noqa: ASYNC110
@@ -151,7 +155,10 @@ class LeafClaims(NodeClaims):
         return CatchUp(survey, [*standing.unreachable], reasons, self._is_comparing())
 
     async def stop_verdict(self, own: OwnReports) -> StopVerdict:
-        """Earlier receipts are not enough, because the member may have lost its disk since."""
+        """Judge whether this leaf may stop, which requires its member to confirm now that it has all writes.
+
+        Earlier confirmations are not enough, because the member may have lost its disk since.
+        """
         verdict, unconfirmed = await surveyed_stop_verdict(self._api, own), []
         was_drained = await self._await_empty_outbox()
         if await self._ask_member() is None:
@@ -164,7 +171,10 @@ class LeafClaims(NodeClaims):
     def copies_of(
         self, keyspace: str, entry: Entry, blob_holders: Collection[NodeId] | None, rows_max: int
     ) -> KeyCopies:
-        """A key is synced once a member holds it. A key that is never uploaded is therefore never synced."""
+        """Return who has this version of a key. On a leaf, it counts as synced once a member holds it.
+
+        A key that is never uploaded is therefore never synced.
+        """
         keyspace, member = self._node.canonical_keyspace_name(keyspace), self._member_name
         is_local = stays_at_site(keyspace, entry.key)
         missing = (
@@ -206,7 +216,7 @@ class LeafClaims(NodeClaims):
         return False
 
     async def _ask_member(self) -> Standing | None:
-        """Ask the member for its `Standing`. Return None if the leaf is cut off, or gets no answer in time.
+        """Ask the member whether it is up to date. Return None if the leaf is cut off, or gets no answer in time.
 
         This returns only when the changes that the member sent before its answer can be read on this leaf.
         """
@@ -221,7 +231,10 @@ class LeafClaims(NodeClaims):
         return None
 
     def _comparison(self, survey: Survey, standing: Standing | None) -> Comparison:
-        """List the member as a peer. Bridges rely on that row to learn whether they may lack changes."""
+        """Build the result of `sync status`, with the leaf's member as its only peer.
+
+        The `files` and `sql` commands rely on that row to learn whether they may lack changes.
+        """
         lacks = self._download_reasons(standing)
         member: SyncPeer = {
             "name": NO_MEMBER if self.is_cut_off() else self._member_name,
@@ -237,7 +250,7 @@ class LeafClaims(NodeClaims):
         )
 
     def _is_comparing(self) -> bool:
-        """Return whether the leaf is connected, and has yet to compare its ranges."""
+        """Return whether the leaf is connected, and has yet to compare its keys with the member's."""
         return not self.is_cut_off() and not self._uplink.status().is_compared
 
     def _unfilled_reasons(self) -> list[str]:

@@ -1,4 +1,4 @@
-"""The claims of a member, which rest on its view of the other members and on surveys of their stores.
+"""The answers of a member to `health`, `sync` and `ok-to-stop`, from what the other members report.
 
 The decisions are made in protocol/features/claims/. This module waits for them.
 """
@@ -42,7 +42,7 @@ ISOLATED = (
 
 
 class MemberClaims(NodeClaims):
-    """The answers of a member."""
+    """Says whether a member is connected, in sync and safe to stop."""
 
     def __init__(self, api: Api) -> None:
         self._api, self._node = api, api.node

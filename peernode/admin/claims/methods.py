@@ -1,4 +1,4 @@
-"""Chooses the `NodeClaims` of this node, and serves the methods `node.ok_to_stop` and `sync.wait`."""
+"""The methods `node.ok_to_stop` and `sync.wait`, and the choice between a member's and a leaf's `NodeClaims`."""
 
 from __future__ import annotations
 

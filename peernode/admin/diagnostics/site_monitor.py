@@ -35,7 +35,7 @@ ROUND_RANGE_S, LEAVES_PER_S = (2.0, 30.0), 33
 MEMBER_ROUND_S = 10.0
 """The interval between two observations of the members, and between two checks for a first leaf."""
 WATCHED_S = 600.0
-"""How long the findings that `members.problems` has gathered from the other members count."""
+"""How long the other members' problems, as `members.problems` has gathered them, stay valid."""
 
 
 class Figures(msgspec.Struct):
@@ -50,7 +50,10 @@ class HealthReport(msgspec.Struct):
 
 
 class MemberMonitor:
-    """The problems of the members. A finding that several report, or that is about one of them, counts for one."""
+    """Tracks each member's problems.
+
+    One that several members report, or that is about a member, counts for only one.
+    """
 
     def __init__(self, api: Api) -> None:
         self._api, self.clock = api, open_clock(api, "members")
@@ -58,7 +61,7 @@ class MemberMonitor:
         self._gathered_s = self.asked_s = -inf
 
     async def gather(self) -> None:
-        """Renew the findings of the other members, unless they are recent."""
+        """Ask the other members for their health problems, unless the last answers are recent."""
         api = self._api
         if api.node.members and api.now().mono_s >= self._gathered_s + MEMBER_ROUND_S / 2:
             self._gathered_s = api.now().mono_s
@@ -109,7 +112,7 @@ class MemberMonitor:
         ]
 
     def _quotes_of_copies(self) -> Iterator[tuple[str, str]]:
-        """Yield a command and a part of its findings for each problem of a copy, which counts for the copy's site."""
+        """Yield (command, text) for the problems of a member's copy of a site's database, which are the site's."""
         for keyspace, _, report in expected_copies(self._api, list(bridge_reports(self._api))):
             if problem := copy_problem(report, keyspace):
                 yield f"{COMMANDS['keep']} {report['place']}", keyspace if report.get("collects") else problem
@@ -119,7 +122,7 @@ MEMBER_MONITOR = FeatureState(MemberMonitor)
 
 
 def problems(api: Api, _: NoParams, respond: Responder[list[MemberProblems]]) -> None:
-    """Respond with the problems of each member of the roster, and with how long they have lasted."""
+    """Respond with the problems of each member that is expected to run, and with how long they have lasted."""
 
     async def observe() -> None:
         monitor = MEMBER_MONITOR.get(api)
@@ -134,7 +137,10 @@ def problems(api: Api, _: NoParams, respond: Responder[list[MemberProblems]]) ->
 
 
 def start(api: Api) -> None:
-    """Start observing. A member without leaves checks no health until `members.problems` is called."""
+    """Start the task that tracks how long leaves and members have had problems.
+
+    A member without leaves checks no health until `members.problems` is called.
+    """
 
     async def run() -> None:
         sites, members, members_due_s = SITES.get(api), MEMBER_MONITOR.get(api), 0.0
