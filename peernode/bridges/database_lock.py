@@ -1,8 +1,9 @@
 """The lock files that keep two bridges from one SQLite database.
 
-`sql keep` and `sql sync` lock a file next to a database that they write. A sender creates nothing there, and locks a
-file in its directory in the peernode home. Both stay when the bridge stops, and tell `peernode files` to skip the
-database. For bridges with another home, a running sender also holds a name in the abstract namespace of unix(7).
+`sql keep` and `sql sync` lock a file next to a database that they write. `sql keep --send-only` (a sender) creates
+nothing there, and locks a file in its directory in the peernode home. Both stay when the bridge stops, and tell
+`peernode files` to skip the database. For bridges with another home, a running sender also holds a name in the
+abstract namespace of unix(7).
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ def name_in_home(database: Path | bytes) -> str:
 
 
 def sender_directory(database: Path) -> Path:
-    """Return the directory in which the sender of the resolved path `database` keeps its files."""
+    """Return the directory in which `sql keep --send-only` keeps its state for the resolved path `database`."""
     return home_directory() / f"{name_in_home(database)}{SENDER_SUFFIX}"
 
 
@@ -53,7 +54,10 @@ def locked_for_writing(database: Path) -> Iterator[None]:
 
 @contextmanager
 def locked_for_sending(database: Path) -> Iterator[None]:
-    """Do what `locked_for_writing` does, without writing next to the database. The sender's directory must exist."""
+    """Lock other bridges out of a database during the block, without creating a file next to it.
+
+    The directory that `sender_directory` returns must exist.
+    """
     with exclusive_lock(sender_directory(database) / "lock", str(database)), ExitStack() as stack:
         named = stack.enter_context(socket.socket(socket.AF_UNIX))
         has_lock_file = os.access(lock_path(database), os.R_OK)
@@ -73,13 +77,16 @@ def is_replicating(database: Path) -> bool:
 
 
 def socket_name(database: Path) -> str:
-    """Return the name that the sender of a database holds, by whichever path it has reached it. Raises OSError."""
+    """Return the abstract Unix socket name that `sql keep --send-only` holds for a database. Raises OSError.
+
+    It is the same by whichever path the database is reached.
+    """
     directory = database.parent.stat()
     return f"{SOCKET_PREFIX}{directory.st_dev}-{directory.st_ino}-{name_in_home(os.fsencode(database.name))}"
 
 
 def running_senders() -> set[str]:
-    """Return the `socket_name` of each sender in this network namespace."""
+    """Return the `socket_name` of each running `sql keep --send-only` in this network namespace."""
     with suppress(OSError):
         return set(re.findall(rf"{SOCKET_PREFIX}\S+", Path("/proc/net/unix").read_text(errors="replace")))
     return set()

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 STARTING_S = 5.0
-"""Every search reads the mounts of a process that is younger, because a container makes them while it starts."""
+"""The mounts of a process are read in every search until it is this old, because a starting container adds some."""
 COMPLETE_SEARCH_S = 30.0
 """The interval at which the mounts of all processes are read."""
 ESCAPE = re.compile(r"\\([0-7]{3})")

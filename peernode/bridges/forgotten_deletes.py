@@ -33,9 +33,9 @@ from .version_store import VersionStore, VersionWrite
 from .versions import ID_BYTES, ItemVersion, StoredVersions, WonConflict
 
 HORIZON_KEY = b"/forgotten"
-"""The key of a directory's horizon, and the prefix of a table's. It is no relative path, and no row's key.
+"""The key that stores the time of a directory's newest forgotten delete (its horizon), and the prefix of a table's.
 
-The horizon of the subdirectory `a` is under `a//forgotten`.
+It is no relative path, and no row's key. The horizon of the subdirectory `a` is under `a//forgotten`.
 """
 FORGOTTEN_CHANGE = bytes(ID_BYTES)
 SWEEPS_PER_AGE = 10
@@ -88,7 +88,10 @@ def new_horizon(at_ms: int) -> ItemVersion:
 
 
 def horizon_ms_of(stored: StoredVersions) -> int:
-    """Return a stored horizon, or 0. It is capped at the time of its own write, because no valid one can be later."""
+    """Return the stored time of the newest forgotten delete, or 0.
+
+    It is capped at the time of its own write, because no valid one can be later.
+    """
     contexts = ((it.at_ms, stored.sibling_contexts.get(it.change, stored.context)) for it in stored.versions)
     return max((min(at_ms, stored_ms_of(it, at_ms)) for at_ms, it in contexts), default=0)
 
@@ -144,7 +147,10 @@ class ForgottenDeletes:
         return roots - {root for at_ms, root in times_ms if at_ms < first_ms + self._age_ms}
 
     def refresh(self) -> str:
-        """Read the horizon from the keyspace, and return the context with which to raise it."""
+        """Read the time of the newest forgotten delete from the keyspace.
+
+        Return the causal context for updating it.
+        """
         stored = self._horizons.read([self._key])[self._key]
         if stored.doubt:
             raise NotAllowed(stored.doubt)

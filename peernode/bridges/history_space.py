@@ -17,7 +17,7 @@ GAP_MS_MIN = 2000
 A copy of a busy file always skips some of the published states.
 """
 HEADROOM_SHARE = 1 / 4
-"""How far a history stays above the free space at which the daemon stops receiving chunks, as a share of that."""
+"""The extra free space that a history leaves, as a fraction of the level at which the daemon stops storing blobs."""
 
 EVICTED_WARNING = "later states were dropped for lack of space; try another copy"
 WRONG_CLOCK_WARNING = "a later state had arrived by that time, so the writer's clock was wrong"

@@ -49,7 +49,10 @@ REPORT_INTERVAL_S = 0.25
 REPORT_REFRESH_S = 2.0
 """The interval between heartbeats, and between checks that restore a report lost with its connection."""
 LEAF_REFRESH_S = 10.0
-"""That interval on a leaf. Only a new connection loses them there, and the response to `bridge.state` shows that."""
+"""How often a bridge on a leaf renews its stored status, which only a new connection loses there.
+
+The response to `bridge.state` shows when that has happened.
+"""
 RESPONSE_TIMEOUT_S = 3.0
 """How long a status command waits for the bridges, and for the voters of each keyspace."""
 RETRY_DELAY_S = 0.2
@@ -77,7 +80,10 @@ class ErrorStreak(NamedTuple):
 
 
 class CopyHost(Protocol):
-    """What the copy of one SQLite file needs from its `Bridge`. A collector has a stand-in for each of its copies."""
+    """What the copy of one SQLite file needs from its `Bridge`.
+
+    A process with many copies has a stand-in for each.
+    """
 
     name: str
     cluster_id: str

@@ -20,20 +20,23 @@ from .version_store import VersionStore
 
 REFUSED_KEYSPACE = "local/refused"
 SIBLING_SUFFIX = re.compile(rb"(?<=.)/\d+$")
-"""Follows the key of each refused sibling but the latest."""
+"""The suffix of the key under which `local/refused` shows each concurrent version of a key but the latest."""
 SWEEP_INTERVAL_S, SWEEP_REST = 2.0, 30
-"""The least pause after a search for superseded versions, in seconds and as a multiple of its duration."""
+"""The least pause after a search for obsolete refused writes, in seconds and as a multiple of its duration."""
 
 
 class RefusedWrites:
-    """The refused writes to a bridge's keyspace. A member has none."""
+    """A bridge's writes that the members have refused from this leaf, in `local/refused`. A member has none."""
 
     def __init__(self, bridge: Bridge) -> None:
         self._bridge, self._prefix = bridge, bridge.keyspace.encode() + b"/"
         self._due_s = 0.0
 
     def give_up(self, select: Callable[[list[Item]], Iterable[Item]]) -> None:
-        """Delete the writes that `select` picks from each batch. Their keys lack the name of the keyspace."""
+        """Delete the refused writes that `select` picks from each batch.
+
+        It sees their keys without the keyspace's name.
+        """
         if not self._bridge.is_on_leaf:
             return
         node, prefix = self._bridge.node, self._prefix
@@ -46,14 +49,14 @@ class RefusedWrites:
                         node.delete(prefix + item.key, keyspace=REFUSED_KEYSPACE, if_version=item.version)
 
     def give_up_superseded(self, store: VersionStore) -> None:
-        """Delete the versions of files or rows that `store` includes. This is rate-limited."""
+        """Delete the refused versions of files or rows that `store` has, or has replaced. This is rate-limited."""
         if (began_s := time.monotonic()) >= self._due_s:
             self.give_up(lambda batch: _superseded(store, batch))
             self._due_s = began_s + max(SWEEP_INTERVAL_S, SWEEP_REST * (time.monotonic() - began_s))
 
 
 def _superseded(store: VersionStore, batch: list[Item]) -> Iterable[Item]:
-    """Yield the versions that the store has or has replaced, and the horizon of an earlier cluster's deletes."""
+    """Yield the refused versions that the store has or has replaced, and any refused record of forgotten deletes."""
     owners = {item: {item.key, SIBLING_SUFFIX.sub(b"", item.key)} for item in batch}
     stored = store.read({key for keys in owners.values() for key in keys})
     for item, keys in owners.items():

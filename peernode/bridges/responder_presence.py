@@ -16,12 +16,12 @@ from .main_loop import exit_reason, shortened
 from .state_reporter import EXIT_TIMEOUT_S, StateReporter
 
 INTERVAL_S = 5.0
-"""The pause between two signs of life. A restarted daemon misses the responder for that long at most."""
+"""How often a `reply` command tells the daemon that it is running. A restarted daemon misses it that long at most."""
 
 
 @contextmanager
 def expected_responder(node: Client, connect: Callable[[], Client], topic: str) -> Iterator[None]:
-    """Report a responder during the block, and why it ends, if it is a service or runs on a leaf.
+    """Tell the daemon that a `reply` command runs during the block, and why it ends, if it is a service or on a leaf.
 
     A thread does that on a connection of its own, because the responder's command may run for any time.
     """
@@ -57,7 +57,7 @@ def expected_responder(node: Client, connect: Callable[[], Client], topic: str) 
 
 
 class ResponderPresence:
-    """Sends the signs of life of one responder, across restarts of the daemon."""
+    """Tells the daemon periodically that one `reply` command is running, also across restarts of the daemon."""
 
     def __init__(self, connect: Callable[[], Client], topic: str) -> None:
         self._connect, self._topic = connect, topic

@@ -24,15 +24,15 @@ CLOSE_READER, CLOSE_WRITER = int(flags.CLOSE_NOWRITE), int(flags.CLOSE_WRITE)
 USES = OPEN | CLOSE_READER | CLOSE_WRITER
 REPLACEMENT = int(flags.MOVED_TO | flags.DELETE)
 TRUNCATION = int(flags.ATTRIB)
-"""Stands for a write that has emptied the WAL, which inotify reports like any other."""
+"""The event mask that stands for a write that has emptied the WAL, which inotify reports like any other write."""
 STATEMENT_READS_MIN = 2
-"""SQLite reads the header when it opens a database, and reads more only for a statement."""
+"""The reads of a database that show that a statement has run. Opening it takes only one, for the header."""
 SETTLED_S = 10.0
 """Reads are ascribed to a new program only if the connections that share the WAL have been open for this long."""
 REPORTED_S = 86400.0
-"""How long a bridge reports an event whose consequences it cannot see."""
+"""How long a bridge warns of an unsafe access to its database, since it cannot see whether harm was done."""
 FLOOD_EVENTS, FLOOD_REST_S = 2000, 5.0
-"""After this many events at once, reads are not counted for this long."""
+"""After this many inotify events at once, reads of the database are not counted for this long."""
 MOUNT_REMEDY = "mount the file's directory instead, and open the file only by this name"
 
 
@@ -47,12 +47,15 @@ class AccessMonitor:
         self._wal_uses = CLOSE_WRITER if reads_wal else USES
         self._inotify: INotify | None = None
         self._stale_copy_s = self._second_wal_s = self._replaced_s = -math.inf
-        """When the file was last copied while it lacked commits, used with a second WAL, and replaced."""
+        """When the file was last replaced.
+
+        The other two are when it was copied without its WAL, and used with another.
+        """
         self._lacks_commits = self._is_closing = False
         self._is_read_stale: bool | None = None
         """Whether the file has lacked commits since it was last opened, or None if no copy can be in progress."""
         self._reads: int | None = None
-        """The reads since it was last opened, or None if a connection has used the WAL since."""
+        """The reads of the database since it was last opened, or None if a connection has used the WAL since."""
         self._wal_used_s, self._counting_due_s = time.monotonic() - SETTLED_S, 0.0
 
     def start(self) -> None:
@@ -75,7 +78,7 @@ class AccessMonitor:
 
     @property
     def problems(self) -> list[str]:
-        """What has endangered data within `REPORTED_S`, with the remedy."""
+        """Warnings, with remedies, about the unsafe accesses to the database within `REPORTED_S`."""
         name = self._path.name
         stale_copy = (
             f"within the last day, a program has read {name} without its WAL, which had further commits; "
@@ -90,7 +93,7 @@ class AccessMonitor:
 
     @property
     def is_being_read(self) -> bool:
-        """Whether a program may still be making a stale copy."""
+        """Whether a program may still be copying the database file without the commits in its WAL."""
         return bool(self._is_read_stale)
 
     @contextmanager
@@ -108,7 +111,7 @@ class AccessMonitor:
                 self._watch(0)
 
     def update(self, *, lacks_commits: bool, is_shared: bool) -> None:
-        """Handle the events since the last call.
+        """Examine the inotify events since the last call for unsafe accesses to the database.
 
         The arguments tell whether the WAL has frames that the file lacks, and another process has it open.
         """

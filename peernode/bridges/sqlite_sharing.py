@@ -32,9 +32,15 @@ from .sqlite_access import MOUNT_REMEDY, REPORTED_S, AccessMonitor, lacks_commit
 from .sqlite_locks import ATTACHED_BYTE, SHARED_BYTES, is_read_locked, packed_lock, written_along
 
 SAMPLE_S, UNSHARED_SAMPLES_MIN = 0.1, 20
-"""A connection lacks its lock on the -shm file while it opens or closes, so only a series of samples counts."""
+"""How often the locks are sampled, and how many samples must show a connection that does not share the WAL.
+
+A connection also lacks its lock on the -shm file while it opens or closes, so only a series of samples counts.
+"""
 SEARCH_S = 0.25
-"""The interval between two searches for mounts. A container that ends sooner is only reported."""
+"""The interval between two searches for containers that mount only the file.
+
+One that ends sooner is only reported.
+"""
 ATTACHED_SEARCH_SHARE = 0.01
 """The share of its time in which a bridge may look for transactions over attached databases."""
 
@@ -57,7 +63,7 @@ class SharingGuard:
         self._finder = MountFinder(self._path)
         self.mounts: list[FileMount] = []
         self._second_wal: int | None = None
-        """Keeps the commits of a second WAL readable after its container has been removed."""
+        """A descriptor of another program's separate WAL, which keeps it readable after its container is gone."""
         self._saved: dict[Path, str] = {}
         self._unshared_samples, self._released_ns = 0, 0
         self._sample_due_s = self._search_due_s = self._attached_due_s = 0.0
@@ -104,7 +110,9 @@ class SharingGuard:
         return self._monitor.counting_reads() if self._is_wal_mode else nullcontext()
 
     def check(self) -> None:
-        """Call `watch`, and raise SecondWal if there is one. Call it before each use of the connection."""
+        """Update the problems, and raise SecondWal if a program has its own WAL. Call this before each use of the
+        file.
+        """
         self.watch()
         self._hold_second_wal()
         if self._has_second_wal:
@@ -114,7 +122,10 @@ class SharingGuard:
 
     @contextmanager
     def giving_way(self) -> Iterator[None]:
-        """End the block on SecondWal, and wait until that is gone. The block must close its connection."""
+        """Catch SecondWal from the block, and wait until the other program's WAL is gone.
+
+        The block must close its connection.
+        """
         try:
             yield
         except SecondWal:
@@ -134,7 +145,7 @@ class SharingGuard:
         self._released_ns = self._released_ns or os.fstat(self._files[""]).st_mtime_ns
 
     def rescue(self) -> None:
-        """Save the commits of the second WAL, unless its program has copied them into the database."""
+        """Save the commits in another program's separate WAL, unless it has copied them into the database."""
         if self._second_wal is not None:
             wal, written_ns = os.fstat(self._second_wal), os.fstat(self._files[""]).st_mtime_ns
             if wal.st_size and (

@@ -22,7 +22,7 @@ class Unchanged:
         self._since_s = 0.0
 
     def duration_s(self, value: object, now_s: float) -> float:
-        """Take note of the current value. A false one means that nothing is waiting, and lasts 0 s."""
+        """Record the current value, and return for how long it has been the same. A false value always lasts 0 s."""
         if not value or value != self._value:
             self._value, self._since_s = value, now_s
         return now_s - self._since_s
@@ -54,7 +54,9 @@ class StallMonitor:
 
 
 class PathStallMonitor:
-    """Follows one pending path of a directory at a time, so that changes of other paths do not hide its stall.
+    """Detects a path whose sync is stuck.
+
+    It follows one pending path at a time, so that other changes do not hide it.
 
     `version_of` returns a value that changes whenever a path is merged.
     """

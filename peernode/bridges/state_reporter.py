@@ -14,23 +14,29 @@ from ..client import Client, PeernodeError
 from ..system.service_manager import is_service
 
 STATE_INTERVAL_S = 1.0
-"""The least time between two calls that only look for a question."""
+"""The least time between two calls of `bridge.state` that only check whether the daemon asks for unsent changes."""
 EXIT_TIMEOUT_S = 2.0
 """How long a bridge that exits waits for its daemon."""
 
 
 class StateReporter:
-    """The caller of `bridge.state` in one bridge. `wake` interrupts the bridge's sleep when a question arrives."""
+    """Reports one bridge's state to the daemon.
+
+    `wake` interrupts its sleep when the daemon asks for unsent changes.
+    """
 
     def __init__(self, node: Client, identity: dict[str, str], wake: Callable[[], None]) -> None:
         self._node, self._identity, self._wake = node, identity, wake
         self.has_started = False
         self.is_drained = False
-        """Set by a bridge that is stopping, if its last look has found nothing unsent."""
+        """Set by a bridge that is stopping, if its last check has found nothing unsent."""
         self.asked_s = -math.inf
-        """When the latest question arrived."""
+        """When the daemon last asked for this bridge's unsent changes."""
         self.connections = 0
-        """Rises whenever the daemon may have forgotten this bridge. Before version 0.6, that is at each call."""
+        """A counter that rises whenever the daemon may have forgotten this bridge.
+
+        Before version 0.6, that is at each call.
+        """
         self._question: int | None = None
         self._answered, self._unsent = 0, ""
         self._sent: dict[str, object] = {}
@@ -43,7 +49,9 @@ class StateReporter:
 
     @contextmanager
     def answering(self, find_unsent: Callable[[], str]) -> Iterator[None]:
-        """Answer a question that has arrived before the block, in which the bridge looks for changes and sends them.
+        """Tell the daemon after the block what is still unsent, if it has asked before the block.
+
+        In the block, the bridge looks for changes and sends them.
 
         `find_unsent` says what is left, or returns "". Its text must not name a file or a row, which are keys.
         """

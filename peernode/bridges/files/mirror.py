@@ -152,7 +152,7 @@ class DirectoryMirror:
         self._due: dict[bytes, float] = {}
         """For each path that must be examined, the monotonic time at which it is due: infinity during a transfer."""
         self._owed = -math.inf, set[bytes]()
-        """When `_unsent` was asked, and the paths that have been due ever since. Later changes do not count."""
+        """When `_unsent` was last called, and the paths that have waited to be sent ever since."""
         self._debouncing: dict[bytes, tuple[StatSignature, float]] = {}
         """For each locally changed path, its latest stat signature and when that was first seen."""
         self._scan_began_s = self._last_scan_s = self._earliest_scan_s = -math.inf
@@ -418,7 +418,10 @@ class DirectoryMirror:
         return True
 
     def _has_paused_or_resumed(self, ready: dict[bytes, StatSignature], now_s: float) -> bool:
-        """Return whether the pause of a granted subdirectory has begun or ended, and if so request a full scan."""
+        """Return whether syncing has paused or resumed in a subdirectory that a user is granted, and if so rescan.
+
+        It pauses if all files of such a subdirectory vanish at once.
+        """
         if refilled := self._granted.refilled():
             self._restores.distrust(refilled, Distrust.INTERRUPTED, now_s)
         if changed := self._granted.check((path for path, it in ready.items() if not it), refilled):
@@ -641,7 +644,7 @@ class DirectoryMirror:
         }
 
     def _subtotals(self, asked: set[bytes]) -> dict[bytes, int]:
-        """Return the checksums of the subdirectories in which, and above which, nothing is pending or skipped."""
+        """Return the checksums of the `asked` subdirectories, except those with pending or skipped paths."""
         watcher, state_db = self._watcher, self._state_db
         if self._subdirectory or self._root.pause_reason or watcher.needs_full_scan:
             return {}

@@ -65,7 +65,10 @@ class SqliteBackend(Backend):
             )
         self._path = path
         self.guard: SharingGuard | None = None
-        """Set by the bridge, whose connection lasts."""
+        """Watches other programs' use of the file.
+
+        It is set only for `sql sync` itself, which keeps its connection open.
+        """
         self._changed_rows = 0
         self._synced: set[str] = set()
         self._idle_signature: tuple[int, int] | None = None

@@ -84,7 +84,9 @@ def directory_statuses(node: Client, keyspace: str | None) -> list[Report]:
 def current_reports(
     node: Client, keyspace: str, stored: list[Report], subdirectories: Iterable[str] = ()
 ) -> tuple[list[Report], list[str]]:
-    """Update a keyspace's stored reports by asking its bridges. Return them, and a doubt for each unlisted one.
+    """Ask a keyspace's `peernode files` processes for their current status reports.
+
+    Returns the updated `stored` reports, and a warning for each process that is not listed in them.
 
     The report of a whole directory gets `subtotals` for `subdirectories`, and for those that the reports name.
     """
@@ -129,7 +131,7 @@ class FilesStatusResponder:
     def responding(
         self, report: Callable[[], Report], subtotals: Callable[[set[bytes]], dict[bytes, int]]
     ) -> Iterator[bool]:
-        """After the block, respond to the requests that had arrived before it. Yield whether there are any."""
+        """After the block, answer the status requests that had arrived before it. Yield whether there are any."""
         requests = [self._requests.popleft() for _ in range(len(self._requests))]
         yield bool(requests)
         if requests:

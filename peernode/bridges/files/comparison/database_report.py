@@ -51,7 +51,7 @@ class DatabaseReport:
         return self._state_db.checksum - recorded + sum(starmap(path_checksum, changes.items()))
 
     def subtotals(self, stored_keys: set[bytes], subdirectories: Iterable[bytes]) -> dict[bytes, int]:
-        """Return the `checksum` that a copy of each subdirectory must have, in one pass over the records."""
+        """Return the checksum that a complete copy of each subdirectory must have, in one pass over the paths."""
         totals, skipped = dict.fromkeys(subdirectories, 0), self._skipped_changes(stored_keys)
         recorded = {path: record.present_change for path, record in self._state_db.records.items()}
         for path, change in (recorded | skipped).items():

@@ -138,8 +138,8 @@ class Archive:
     """Adds versions to the archive at `path`, and drops those that are older than `age_s` or do not fit.
 
     Large files are dropped before small ones, so that one of them cannot displace thousands. `problem` describes an
-    error other than a lack of space, until a later version has been kept. `loss` describes the loss of a pinned
-    version, for a day.
+    error other than a lack of space, until a later version has been kept. `loss` describes the loss of a version that
+    was needed to go back a day, and lasts for a day.
     """
 
     def __init__(self, path: Path, age_s: float, log: Callable[[str], None]) -> None:
@@ -235,7 +235,10 @@ class Archive:
         self._prune()
 
     def _pin(self, name: str) -> set[str]:
-        """Pin the versions that qualify, if `name` is the next segment. Return the files that are pinned for it."""
+        """Protect from eviction the versions in the segment `name` that are needed to go back a day (pinning.py).
+
+        This applies only if `name` is the next segment. Returns the files that are protected for it.
+        """
         match, needed = SEGMENT_NAME.fullmatch(name), set[str]()
         if match and self.age_s >= PINNED_S and (added_s := int(match[1]) / 1e9) >= self._pins.start_s:
             for kept in read_segment(self.path, match, (), []):
@@ -307,7 +310,7 @@ class Archive:
             self._clock.save()
 
     def _limit_pins(self, bytes_max: int) -> None:
-        """Treat the pinned files that do not fit like any others, youngest version first, since a flood is young.
+        """Unprotect the files that exceed the space for day-old states, youngest first, since a flood is young.
 
         An eighth of the space is freed beyond the need, so that not every new version causes a sort.
         """
@@ -347,7 +350,7 @@ class Archive:
                 self._bytes[usage] -= file.disk_bytes
 
     def _bytes_max(self, leaving: int) -> int:
-        """Return the size limit of the files that are not pinned."""
+        """Return the size limit of the archive's files that are not protected as part of a day-old state."""
         left = max(self._available_bytes(leaving) - self._bytes[Usage.PINNED], 0)
         return min(left, FILE_HISTORY_BYTES_MAX)
 
@@ -358,7 +361,7 @@ class Archive:
 
 
 def marked_s(archive: Path, suffix: str) -> float:
-    """Return the time of the file `.loss` or `.evicted` of an archive."""
+    """Return when an archive last lost or evicted a version: the mtime of its `.loss` or `.evicted` file."""
     with suppress(OSError):
         return archive.with_suffix(suffix).stat().st_mtime
     return -math.inf

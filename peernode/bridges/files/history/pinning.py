@@ -11,7 +11,10 @@ from ...history_space import PINNED_S
 
 
 class Pins:
-    """The pinned files on the day of `now_s`. `since_s` tells for each from when its oldest version was current."""
+    """The archive's files that are needed to restore the directory as of the start of today or yesterday.
+
+    `now_s` gives the day. `since_s` tells for each file from when its oldest version was current.
+    """
 
     def __init__(self, now_s: float) -> None:
         self.start_s = (now_s // PINNED_S - 1) * PINNED_S
@@ -23,7 +26,7 @@ class Pins:
         return now_s >= self.start_s + 2 * PINNED_S
 
     def add(self, path: bytes, since_s: float, replaced_s: float, names: set[str]) -> None:
-        """Consider the next version of `path`, which needs the files `names`."""
+        """Protect the files `names` if they hold the first version of `path` that was replaced on its day."""
         if self._days.get(path) != (day := replaced_s // PINNED_S):
             self._days[path] = day
             since_s = max(since_s, self._created_s.get(path, since_s))

@@ -107,7 +107,7 @@ def by_arrival(entries: list[ArchivedVersion]) -> list[ArchivedVersion]:
 def clock_warnings(
     history: History, scope: bytes, choice: Choice, before_ms: int
 ) -> Iterator[tuple[bytes, str]]:
-    """Yield each path in `scope` for which `choice` is right only if a writer's clock was, with the reason."""
+    """Yield each path whose version in `choice` is right only if its writer's clock was, with the reason."""
     for path in sorted(it for it in history if is_within(it, [scope])):
         entries = history[path] if path in choice.versions else without_gaps(history[path])
         if late := [

@@ -1,6 +1,7 @@
 """Pauses a subdirectory that is suddenly missing or empty, if a user is granted that subdirectory by itself.
 
-It is then the whole directory of that user's leaves, so it gets the protection that root_monitor.py gives the root.
+Such a subdirectory is the whole directory of that user's leaves, so it gets the protection that root_monitor.py gives
+the root.
 """
 
 from __future__ import annotations
@@ -20,12 +21,15 @@ from ..state_db import StateDb
 from .missing_files import has_files, pause_message, recorded_files
 
 PAUSED = "paused "
-"""The beginning of the name under which the state records a pause. The path follows in hexadecimal."""
+"""The prefix of the name under which the state database records a paused subdirectory. Its path follows in hex."""
 USERS_PER_PAGE = 1000
 
 
 class GrantedSubdirectories:
-    """The subdirectories that are the prefix of a grant. `paused` maps each emptied one to a message."""
+    """Pauses syncing in a subdirectory that a user is granted, if it is suddenly empty.
+
+    `paused` maps each to a message.
+    """
 
     def __init__(
         self, bridge: Bridge, directory: SyncedDirectory, state_db: StateDb, ignore_rules: IgnoreRules
@@ -38,7 +42,10 @@ class GrantedSubdirectories:
         self.paused = {it: self._message(it) for it in paths}
 
     def read(self) -> set[bytes]:
-        """Return their paths, or none if the daemon does not tell this bridge the grants. Raises PeernodeError."""
+        """Return the subdirectories that are granted to users, or none if the grants are hidden.
+
+        Raises PeernodeError.
+        """
         prefixes, after = set[bytes](), ""
         try:
             while self._may_ask and (
@@ -58,7 +65,10 @@ class GrantedSubdirectories:
         return {it for it in self.paused if self._has_files(it)}
 
     def check(self, missing: Iterable[bytes], refilled: set[bytes]) -> set[bytes]:
-        """Update `paused` before the `missing` paths are merged. Return the subdirectories that it gains or loses."""
+        """Pause the granted subdirectories that the `missing` paths leave empty, and resume the `refilled` ones.
+
+        Call it before the deletes are merged. Returns the subdirectories whose state has changed.
+        """
         deleted = (it for it in missing if self._state_db.get(it).local.kind != ABSENT)
         parents = {it for path in deleted for it in parents_of(path) if it} if self._may_ask else set()
         empty = (self.paused.keys() - refilled) | {it for it in parents if not self._has_files(it)}
@@ -77,7 +87,10 @@ class GrantedSubdirectories:
         return self._exists(path) and has_files(self._root, self._ignore_rules, start=path + b"/")
 
     def _had_files(self, path: bytes) -> bool:
-        """Whether enough files would be deleted. A missing file with a distrusted record is restored instead."""
+        """Return whether an emptied subdirectory had enough files to be worth a pause.
+
+        A file that would be restored, instead of being deleted elsewhere, does not count.
+        """
         files = recorded_files(self._state_db, self._ignore_rules, path + b"/")
         at_least = 2 if self._exists(path) else 1
         trusted = (it for it in files if not self._state_db.get(it).distrust)

@@ -1,7 +1,7 @@
 """Bounds what `peernode files` remembers about deleted paths (see bridges/forgotten_deletes.py).
 
-Each existing or granted subdirectory also gets a horizon of the deletes below it. A leaf that receives only that one
-therefore needs no key outside it, and does not learn when other files were deleted.
+Each existing or granted subdirectory also gets a *horizon*: the time of the newest forgotten delete below it. A leaf
+that receives only that one therefore needs no key outside it, and does not learn when other files were deleted.
 """
 
 from __future__ import annotations
@@ -109,7 +109,10 @@ class DirectoryStore(VersionStore):
         return paths
 
     def _update_subdirectory_horizons(self, deletes: dict[bytes, KnownVersion]) -> None:
-        """Raise the horizons above the paths that are about to be forgotten, and remove those of the paths."""
+        """Advance the time of the newest forgotten delete (the horizon) in each subdirectory above these deletes.
+
+        The horizons of the deleted paths themselves are removed.
+        """
         times_ms: dict[bytes, int] = {}
         granted = self._granted_subdirectories()
         removed = deletes.keys() - granted
