@@ -36,7 +36,7 @@ class LocalStore:
 
     is_shard = False
     _outcome_if_absent: Outcome | None = None
-    """The response to a request that the store has not taken. The root store takes every request."""
+    """The response to a request that this store cannot serve. The root store serves every request."""
 
     def __init__(self, owner: StoreOwner, core: Node, reader: TableReader) -> None:
         self._owner, self._core, self.reader = owner, core, reader

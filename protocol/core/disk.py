@@ -45,7 +45,7 @@ class DiskState(msgspec.Struct, frozen=True, dict=True):
     total_bytes: int = 0
     """The size of the file system, or 0 if it was not measured."""
     free_bytes: int = 0
-    """Roughly its free space. If that is low, it includes the unused part of the database."""
+    """The approximate free space of the file system. If that is low, it includes the unused part of the database."""
 
     @cached_property
     def unwritable_reason(self) -> str:

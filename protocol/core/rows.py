@@ -14,7 +14,7 @@ from ..expiry_encoding import Lifetime
 from ..types import NodeId
 
 LAST_REPLICA_META_KEY = "last_replica"
-"""The `MetaRow` that holds the highest number that this store has given to a shard replica."""
+"""The key of the `MetaRow` that holds the highest number that this store has given to a shard replica."""
 
 
 class Entry(msgspec.Struct, Lifetime, frozen=True, gc=False):
