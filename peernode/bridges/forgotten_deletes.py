@@ -16,6 +16,8 @@ the horizon, because every bridge writes it before it forgets a delete, even if 
 
 `sync skip` ends a half sync, but supplies no delete. Until the daemon has the writes of all members, a bridge
 assumes the latest possible horizon for a send that was interrupted, and for a version whose key was created again.
+
+A bridge whose daemon lacks one of its files or rows waits until that daemon has caught up.
 """
 
 from __future__ import annotations

@@ -7,6 +7,11 @@ container.
 
 Closing any descriptor of a file releases all of this process's POSIX locks on it, including those of SQLite. The
 descriptors here therefore stay open until their file is replaced or the bridge ends.
+
+Detection has limits. Only root and the application's user can read a second WAL. For other users, and from another
+container, only the locks of a connection that stays open for 2 s show it, and nothing can be saved. A shorter
+connection is seen only while the bridge is idle and no other program opens or closes the file. Transactions over
+attached databases are sampled, also only as root or as that user, and only if the other file has a rollback journal.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 Every commit needs space for SQLite's write-ahead log (WAL), even one that only deletes. The reserve is a file that
 is never read. A commit that fails for lack of space, and adds none of the users' data, shrinks the file and is
 repeated. The file then grows back before other commits can take the space.
+
+The reserve is created only once the file system reports little free space. There is therefore none under a quota, or
+on a file system that reports no size, such as ramfs. Such a disk counts as full only when a write fails.
 """
 
 from __future__ import annotations

@@ -16,6 +16,10 @@ collection that it creates would be lost.
 
 Removing the last member does not raise the floor. So the next addition deletes the TTL row, with a tombstone that
 ranks at the time when the collection became empty.
+
+A stale command does reach a later collection in two cases. If its node has also added a member since the old
+collection ended, it applies to both. A collection's first TTL can also displace that of a newer collection which its
+node has not seen for ten minutes.
 """
 
 from __future__ import annotations

@@ -9,6 +9,10 @@ A process begins under a random id, because it may have started from an old copy
 another node holds that epoch and the cluster has no other, any other sender will be refused. The process then moves
 on to a few lasting ids, whose keys are written again and again, so that tombstones do not accumulate. An epoch
 can inherit the image and the log of its predecessor, so neither a restart nor that move stores any page again.
+
+A new epoch begins when the log reaches the size of its image or `SENT_LOG_RECORDS_MAX`, or after a large transaction.
+A restarted sender stores a new image only if the inherited logs have become too many, or if it was killed during a
+write.
 """
 
 from __future__ import annotations

@@ -7,9 +7,18 @@ docs/guide/sqlite-copies.md lists the refusals. In these doubtful cases, the fil
 - VACUUM has compacted it. That causes no alarm unless it lacks rows.
 - The cluster was restored from an older backup. A version that is too old for the sender to remember is saved.
 
-A file that has changed without a sender may have been overwritten with a backup. Unless it has the last change that
-was sent, it counts as restored. If a file is replaced while an application has it open in WAL mode, the new one is
+A file that has changed without a sender may have been overwritten with a backup. Except in the cases listed below,
+it counts as restored. If a file is replaced while an application has it open in WAL mode, the new one is
 judged in the same way, and `health` has a problem until the application closes the old one.
+
+A file that has changed while no sender watched it causes no alarm in these cases:
+
+- It still has the WAL that was last sent, and only that WAL has changed it.
+- It has the rows that the last sent change inserted, or else one that it updated, and none that it replaced or
+  deleted. If all that this change wrote has changed again, earlier changes decide. A large change, or one that began
+  a new base image, is not examined. A file on a new disk passes if a change is found.
+- It has every row of the cluster's version.
+- Only one version was ever sent, and the file does not seem to lack its last rows.
 """
 
 from __future__ import annotations

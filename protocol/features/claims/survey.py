@@ -8,6 +8,8 @@ members, each of them first asks its peers for a heartbeat, and counts only the 
 
 A member of an earlier version cannot be asked, so its reports are inferred (see inferred_reports.py). In a cluster
 that is too large for a full mesh, only this node's neighbors and the holders of shards are asked.
+
+A voter that is not asked counts as able to vote if it is alive and has published no problem.
 """
 
 from __future__ import annotations

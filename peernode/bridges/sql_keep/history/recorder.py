@@ -4,6 +4,10 @@ A replaced page is normally saved as its difference from its successor. If a pow
 earlier state would lack the page. As in a rollback journal, the log is therefore synced before a page is replaced.
 A page that changes in quick succession is instead saved whole once in an *epoch*, which here is a period of
 `EPOCH_S`. Its further changes need no sync, so a power cut can cost the states of the last epoch, and no others.
+
+The whole file is saved, if it fits, when it is removed, when the node becomes the writer, and for a small file
+whenever many pages have been replaced. Earlier states then no longer depend on the current file. A large file is
+saved slowly while the application runs. Until that has finished, the WAL grows and earlier states may show as lost.
 """
 
 from __future__ import annotations
