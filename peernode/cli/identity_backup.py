@@ -193,7 +193,7 @@ def add_chunks(
 
 
 def is_base_image(reader: StoreReader, keyspace: int, key: bytes) -> bool:
-    """Return whether a key is the record of an epoch of `sql keep --send-only`."""
+    """Return whether a key refers to a full copy of a database (a base image) of `sql keep --send-only`."""
     entry = reader.get(keyspace, key) if key.startswith(IMAGE_PREFIX) else None
     return entry is not None and unpack_image(entry.value or b"") is not None
 

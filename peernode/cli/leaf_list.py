@@ -10,7 +10,7 @@ from ..text.terminal import truncate
 from .output import format_age
 
 PROBLEM_COLUMNS_MAX = 900
-"""The length of the text of a site's problems. With the site's name, it fits into a line of a mail's header."""
+"""The most characters of a site's problems. With the site's name, they fit into a line of a mail's header."""
 
 
 def all_leaves(node: Client, *, with_expected: bool = False) -> Iterator[Leaf]:

@@ -18,10 +18,10 @@ from .global_options import Context
 from .leaf_list import all_leaves, member_problems
 
 POLL_SHARE = 0.02
-"""The share of the time for which the watch keeps the daemon busy with listing a large number of leaves."""
+"""The largest fraction of the time for which `members watch` keeps the daemon busy with listing leaves."""
 POLL_PAUSE_MAX_S = 30.0
 CAUSES_REMEMBERED = 64
-"""The causes of one alert that are not reported a second time."""
+"""How many causes one site's alert remembers, so that they are not reported a second time."""
 COMMAND_MAX_S = 120.0
 """How long the user's command may run. The other sites' messages wait for it."""
 RETRY_MAX_S = 900.0
@@ -30,16 +30,16 @@ RETRY_MAX_S = 900.0
 
 @dataclass
 class Alert:
-    """A site that has been reported, and when its problems were last seen to be older than the threshold."""
+    """A site whose problems have been reported, and when they were last seen to have outlasted the threshold."""
 
     name: str
     failing_s: float
     reported: deque[str] = field(default_factory=lambda: deque(maxlen=CAUSES_REMEMBERED))
     unreported_s: dict[str, float] = field(default_factory=dict)
-    """Since when each further cause has been present."""
+    """Since when each of the site's problems that has not been reported yet has been present."""
 
     def take_news(self, problems: list[str], now_s: float, lasting_s: float) -> list[str]:
-        """Return the problems that have lasted for `lasting_s`, and differ in more than numbers from the reported."""
+        """Return the problems that have lasted for `lasting_s`, and are new in more than their numbers."""
         causes = {re.sub(r"\d+", "#", it): it for it in problems}
         self.unreported_s = {it: self.unreported_s.get(it, now_s) for it in causes if it not in self.reported}
         if all(now_s < since_s + lasting_s for since_s in self.unreported_s.values()):
@@ -49,7 +49,7 @@ class Alert:
 
 
 class SiteAlerts:
-    """The sites that have been reported, among those with problems for longer than `problem_ms`."""
+    """Decides when to report that a site has had problems for longer than `problem_ms`, and when it has recovered."""
 
     def __init__(self, problem_ms: int) -> None:
         self._problem_ms, self._calm_s = problem_ms, min(problem_ms / 1000, CALM_MAX_S)
@@ -93,7 +93,7 @@ class SiteAlerts:
 
 @dataclass
 class Message:
-    """A change that has not been delivered, with the pause after its next failure."""
+    """An alert that the user's command has not delivered yet, with the pause after its next failure."""
 
     change: dict[str, Any]
     pause_s: float
@@ -101,14 +101,17 @@ class Message:
 
 
 class Outbox:
-    """Keeps each message until `deliver` has returned True for it. Those of one site keep their order."""
+    """A retry queue that keeps each alert until `deliver` has returned True for it.
+
+    Those of one site keep their order.
+    """
 
     def __init__(self, deliver: Callable[[dict[str, Any]], bool], first_pause_s: float) -> None:
         self._deliver, self._first_pause_s = deliver, first_pause_s
         self._waiting: dict[str, list[Message]] = {}
 
     def add(self, change: dict[str, Any]) -> None:
-        """Add a message. A problem supersedes the waiting ones about the same machine, and a waiting recovery."""
+        """Queue an alert. A problem supersedes the waiting ones about the same machine, and a waiting recovery."""
         waiting = self._waiting.setdefault(change["name"], [])
         if change["state"] == "problem":
             waiting[:] = (
@@ -117,7 +120,7 @@ class Outbox:
         waiting.append(Message(change, self._first_pause_s))
 
     def flush(self, clock: Callable[[], float] = time.monotonic) -> None:
-        """Try the messages that are due, new ones first. Return early if the command is slow to fail."""
+        """Try to deliver the alerts that are due, new ones first. Return early if the command is slow to fail."""
         began_s = clock()
         for name, waiting in sorted(self._waiting.items(), key=lambda it: it[1][0].due_s):
             while waiting and (message := waiting[0]).due_s <= began_s:
@@ -135,7 +138,7 @@ class Outbox:
 
 
 def poll_sites(context: Context, interval_s: float, start_wait_s: float) -> Iterator[list[MemberProblems]]:
-    """Yield the members and the leaves repeatedly. While the daemon does not answer, that is its own problem.
+    """Yield the problems of all members and leaves repeatedly. A daemon that does not answer is listed as a problem.
 
     The other sites then keep a problem of no duration, so that they neither fail nor recover. A daemon that has not
     answered within `start_wait_s` of the start is listed under the name of its host. Raises PeernodeError if an

@@ -1,7 +1,7 @@
-"""Keeps a long-running command alive under systemd, through the errors that can pass.
+"""Makes systemd restart a long-running command after a temporary error.
 
-At a terminal, a missing directory or program is a mistake, and ends the command with 2. In a unit it may be late.
-The units of all releases stay down after that code, so there the command exits with another one.
+At a terminal, a missing directory or program is a mistake, and ends the command with the exit code 2. In a unit, it
+may only be late. The units of all releases stay down after that code, so there the command exits with another one.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from ..system.service_manager import EXIT_RETRY, is_service
 
 EXIT_USAGE = 2
 RETRY_PAUSE_S = 8.0
-"""The pause before such an exit. Restarts at the unit's own pace would keep a small machine busy."""
+"""The pause before a service exits with a temporary error. Faster restarts would keep a small machine busy."""
 ENDLESS_COMMANDS = ("run", "watch", "register", "lock", "subscribe", "reply", "tunnel")
 ENDLESS_SUBCOMMANDS = (["sql", "keep"], ["sql", "sync"], ["members", "watch"])
 FINITE_FILES_COMMANDS = {"status", "verify", "history", "recover"}
 
 
 def exit_code_for_unit(arguments: list[str], code: int) -> int:
-    """Return the exit code for an error that can pass. If systemd is to restart the command, pause first."""
+    """Return the exit code for an error that may be temporary. If systemd is to restart the command, pause first."""
     if code != EXIT_USAGE or not is_service() or not is_long_running(arguments):
         return code
     if arguments[0] != "run":  # the boot waits for the daemon's start

@@ -200,7 +200,7 @@ def recover(
 
 
 def doubts(selection: Selection, choice: Choice, before_ms: int, clock: ClusterClock) -> list[str]:
-    """Return the reasons why `choice` may not be the state that the directory had before `before_ms`."""
+    """Return the reasons why the versions in `choice` may not be what the directory had before `before_ms`."""
     found = clock_warnings(selection.history, selection.scope, choice, before_ms)
     warnings = [f"{printable(path)}: {why}" for path, why in found]
     if clock.from_local(int(max(marked_s(selection.archive, ".evicted"), 0) * 1000)) > before_ms:

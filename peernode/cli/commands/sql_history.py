@@ -178,7 +178,7 @@ def recover_earlier(
 
 
 def clock_warning(chosen: State, arrived: State | None, before_ms: int) -> str:
-    """Return why `chosen` is right only if the writer's clock was, or an empty string.
+    """Return a warning if the state `chosen` is the requested one only if the writer's clock was right, or else "".
 
     `arrived` was the copy's state at `before_ms`. A writer's clock may be `GAP_MS_MIN` ahead without a warning.
     """

@@ -34,7 +34,7 @@ from ..output import EXIT_DEGRADED, format_age, one_line
 LEASE_MS_MIN = 1000
 BEHIND_NAMED_MAX = 10
 FRESH_REPORT_MS_MAX = 150_000
-"""A leaf's report is recent until its next one is overdue. On a metered link, they are up to 100 s apart."""
+"""How old a leaf's report that it has nothing unsent may be. On a metered link, they are up to 100 s apart."""
 FOLLOWING_LAG_MS_MAX = 2000
 """A standby's copy that differs from the writer's file but lags by less than this is shown as "follows".
 
@@ -231,7 +231,10 @@ def show_keep_status(context: Context, reports: list[dict[str, Any]]) -> None:
 
 
 def collection_doubts(node: Client, reports: list[dict[str, Any]]) -> list[str]:
-    """Name the absent members if there are collected copies, because sites may have uploaded only to them."""
+    """Return a warning that names the absent members, which may have newer versions of the sites' databases.
+
+    There is none unless a received copy is shown as current.
+    """
     absent = []
     if any(it["current"] for it in reports):
         with suppress(NotAllowed):
@@ -267,7 +270,7 @@ def keep_status_row(report: dict[str, Any]) -> tuple[object, ...]:
 
 
 def reported_text(report: dict[str, Any]) -> str:
-    """Say how a copy compares with the last report of its sender, and how old that report is."""
+    """Say whether a copy has the version that its sender last reported, and how old that report is."""
     if report["report_age_ms"] is None:
         return {True: "no report", False: "no sender", None: "-"}[report["has_sender"]]
     comparison = {True: "equal", False: "differs", None: "not compared"}[report["report_equal"]]

@@ -48,7 +48,7 @@ Other parameters do not change the name of the unit, so a unit with new options 
 """
 LONG_RUNNING_SUBCOMMANDS = ("keep", "sync", "watch")
 EXPECTED_COMMANDS = ("files", "sql", "reply")
-"""The commands whose absence is a problem for the node, until they are dismissed."""
+"""The commands that `health` reports when they have stopped, until the operator dismisses them."""
 LOCATION_PARAMETERS = ("path", "folder", "file", "database", "data_dir")
 MOUNT_TABLE = Path("/proc/self/mounts")
 LABEL_CHARS_MAX = 32

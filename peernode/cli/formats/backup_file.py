@@ -53,7 +53,7 @@ from .text_decoding import TextInput
 FORMATS = PLAIN, WITH_COLLECTIONS, WITH_BLOBS = 1, 2, 3
 GZIP_MAGIC = b"\x1f\x8b"
 GZIP_LEVEL = 1
-"""The fastest level. The default takes several times as long for database pages, and saves little."""
+"""The gzip level of backups. The default takes several times as long for database pages, and saves little."""
 GZIP_ERRORS = (EOFError, zlib.error, gzip.BadGzipFile)
 READ_ERRORS = (*GZIP_ERRORS, UnicodeError)
 INCOMPLETE_BACKUP = "the backup is incomplete: some data was unavailable or damaged when it was made"
