@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import gc
 import os
 import signal
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from .e2e.harness.clusters import Cluster
 from .e2e.harness.daemons import IS_MEASURING_COVERAGE, Daemons, daemons_in
@@ -22,6 +24,7 @@ pytest_plugins = ["tests.sampling", "tests.tiers"]
 settings.register_profile(
     "seeded", derandomize=True, deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow]
 )
+settings.register_profile("brief", settings.get_profile("seeded"), max_examples=20)
 settings.load_profile("seeded")
 
 # Commands print local time. A test of other zones sets its own.
@@ -48,10 +51,35 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--fresh-interpreters", action="store_true", help="start no process from a fork server")
 
 
-def pytest_collection_finish() -> None:
+def pytest_configure(config: pytest.Config) -> None:
+    """Make the fast tier cheaper. The long run repeats the property tests in full."""
+    if config.getoption("--tier") == "fast":
+        FORK_SERVERS.count = 1
+        settings.load_profile("brief")
+        # Otherwise each worker parses every imported module of the project, to use its constants as examples.
+        providers.is_local_module_file = lambda _path: False
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
     """Reduce Python's garbage collection work: collected tests and most simulator objects are long-lived."""
-    gc.freeze()
-    gc.set_threshold(50_000)
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.set_threshold(50_000)
+        gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """Let one worker at a time import a test module, so that the others find it compiled."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open() as module:
+        fcntl.flock(module, fcntl.LOCK_EX)
+        return (yield)
 
 
 @pytest.hookimpl(wrapper=True)

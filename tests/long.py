@@ -38,6 +38,11 @@ PARTS = {
         ("-n", "3", "--dist", "loadfile", "--timeout", "900"),
         mark="rotating and not sampled",
     ),
+    "inputs": Part(
+        "all examples of the property tests, and all seeds of tests outside the simulators",
+        ("-n", "2", "tests/unit", "tests/integration", "tests/e2e/leaves"),
+        mark="hypothesis or sampled",
+    ),
     "seeds": Part("all seeds", ("-n", "2", "tests/sim", *(f"--ignore={it}" for it in SCALE)), True),
     "scale": Part("large clusters and many writers", ("-n", "2", *SCALE), True),
 }

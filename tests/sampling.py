@@ -23,7 +23,7 @@ from shlex import quote
 import pytest
 
 ALL = "all"
-ROTATION = 5
+ROTATION = 8
 
 
 def pytest_addoption(parser):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 CLOCK = re.compile(r"time\.(monotonic|perf_counter|time)(_ns)?|boot_time_s|now_m?s")
 """Functions that read a real clock."""
@@ -17,11 +17,11 @@ DURATION = re.compile(r".*\b(took|elapsed)(_m?s)?\W*")
 """Names and keys that hold a duration which was measured elsewhere."""
 
 
-def speed_assertions(tree: ast.AST) -> Iterator[ast.Compare]:
+def speed_assertions(nodes: Sequence[ast.AST]) -> Iterator[ast.Compare]:
     """Find the comparisons in `assert` and `check(...)` that put a constant upper bound on measured real time."""
     assigned = [
         (ast.unparse(target), node.value)
-        for node in ast.walk(tree)
+        for node in nodes
         if isinstance(node, ast.Assign)
         for target in node.targets
     ]
@@ -51,8 +51,8 @@ def speed_assertions(tree: ast.AST) -> Iterator[ast.Compare]:
         is_constant = all(it.id.isupper() for it in ast.walk(larger) if isinstance(it, ast.Name))
         return is_constant and (is_duration(smaller) or ast.unparse(unscaled(smaller)) in durations)
 
-    claims = [node.test for node in ast.walk(tree) if isinstance(node, ast.Assert)]
-    claims += [it for it in ast.walk(tree) if isinstance(it, ast.Call) and ast.unparse(it.func) == "check"]
+    claims = [node.test for node in nodes if isinstance(node, ast.Assert)]
+    claims += [it for it in nodes if isinstance(it, ast.Call) and ast.unparse(it.func) == "check"]
     for node in (it for claim in claims for it in ast.walk(claim) if isinstance(it, ast.Compare)):
         for left, op, right in zip([node.left, *node.comparators], node.ops, node.comparators, strict=False):
             sides = (right, left) if isinstance(op, ast.Gt | ast.GtE) else (left, right)

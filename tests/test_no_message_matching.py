@@ -10,7 +10,7 @@ from functools import cache
 
 import pytest
 
-from .test_style import ROOT, assert_none, python_files, tree_of, violation
+from .test_style import ROOT, assert_none, nodes_of, python_files, tree_of, violation
 
 LEGACY_PARSER = "peernode/text/legacy.py"
 EXCEPTIONS = {
@@ -72,7 +72,7 @@ def matches_wording(node, constants):
         part for it in operands(node) for part in (it.elts if isinstance(it, ast.Tuple | ast.Set) else [it])
     ]
     is_search_of_literal = isinstance(node, ast.Call) and parts and literals(parts[0])
-    if is_search_of_literal:
+    if not parts or is_search_of_literal:
         return False
     texts = [text for it in parts for text in literals(it) if not REDIS_ERROR_CODE.fullmatch(text)]
     names = [ast.unparse(it) for it in parts]
@@ -92,7 +92,7 @@ def matches():
         tree = tree_of(path)
         imported = {it.name for node in tree.body if isinstance(node, ast.ImportFrom) for it in node.names}
         constants = phrase_constants(tree) | (imported & shared)
-        for node in ast.walk(tree):
+        for node in nodes_of(path):
             if matches_wording(node, constants):
                 yield path, node.lineno, ast.unparse(node)
 

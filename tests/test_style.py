@@ -98,24 +98,31 @@ def tree_of(path: Path) -> ast.Module:
     return ast.parse(text_of(path))
 
 
+@cache
+def nodes_of(path: Path) -> tuple[ast.AST, ...]:
+    """Return the nodes of a file's syntax tree, without the many that only say whether a name is read or written."""
+    return tuple(node for node in ast.walk(tree_of(path)) if not isinstance(node, ast.expr_context))
+
+
 def python_files(*directories: str) -> list[Path]:
     """Return the Python files in `directories`, or in the whole project if none are given."""
-    below = [ROOT / directory for directory in directories or ("",)]
-    return [f for f in files() if f.suffix == ".py" and any(directory in f.parents for directory in below)]
+    below = tuple(f"{ROOT / directory}/" for directory in directories or ("",))
+    return [path for path in files() if path.suffix == ".py" and str(path).startswith(below)]
 
 
 def lines_with(pattern: str, paths: list[Path]) -> Iterator[str]:
     """`file:line: text` for every line in which the pattern is found."""
+    search = re.compile(pattern).search
     for path in paths:
         for number, line in enumerate(text_of(path).splitlines(), 1):
-            if re.search(pattern, line):
+            if search(line):
                 yield violation(path, number, line.strip())
 
 
 def matching_nodes(is_bad: Callable[[ast.AST], bool], paths: list[Path]) -> Iterator[str]:
     """Yield `file:line: code` for every AST node for which `is_bad` is true."""
     for path in paths:
-        for node in ast.walk(tree_of(path)):
+        for node in nodes_of(path):
             if is_bad(node):
                 assert isinstance(node, ast.expr | ast.stmt | ast.excepthandler), node
                 yield violation(path, node.lineno, ast.unparse(node).splitlines()[0])
@@ -182,7 +189,7 @@ def test_every_module_has_a_docstring() -> None:
 def test_classes_named_in_docstrings_exist() -> None:
     """A class that a docstring quotes, and the member after its dot, are names that the source defines or uses."""
     paths = python_files("protocol", "peernode")
-    nodes = [node for path in paths for node in ast.walk(tree_of(path))]
+    nodes = [node for path in paths for node in nodes_of(path)]
     known = {getattr(node, field, None) for node in nodes for field in ("name", "id", "attr")}
     known |= {"", "MiB", *dir(builtins)}
 
@@ -207,7 +214,7 @@ def test_every_test_has_a_docstring() -> None:
 
 def code_lines(path: Path) -> int:
     """Count the lines of a file that are not part of a docstring or a comment. Blank lines count."""
-    statements = (node for node in ast.walk(tree_of(path)) if isinstance(node, ast.Expr))
+    statements = (node for node in nodes_of(path) if isinstance(node, ast.Expr))
     docstrings = [node for node in statements if isinstance(getattr(node.value, "value", None), str)]
     prose = {number for node in docstrings for number in range(node.lineno, node.end_lineno + 1)}
     lines = enumerate(text_of(path).splitlines(), 1)
@@ -219,7 +226,7 @@ def test_no_file_is_too_long() -> None:
 
     def long() -> Iterator[str]:
         for path in python_files():
-            count = code_lines(path)
+            count = code_lines(path) if text_of(path).count("\n") >= LINES_MAX else 0
             if count > LINES_MAX and str(path.relative_to(ROOT)) not in LENGTH_EXCEPTIONS:
                 yield violation(path, count, f"{count} lines; the limit is {LINES_MAX}")
 
@@ -272,7 +279,7 @@ def test_no_test_asserts_a_speed() -> None:
     assert_none(
         violation(path, it.lineno, ast.unparse(it))
         for path in paths
-        for it in speed_assertions(tree_of(path))
+        for it in speed_assertions(nodes_of(path))
     )
 
 
@@ -290,7 +297,7 @@ def test_no_test_asserts_a_speed() -> None:
 )
 def test_an_assertion_of_speed_is_found(code: str, is_rejected: bool) -> None:
     """`speed_assertions` flags upper bounds on real time, but not bounds that hold on a slow machine."""
-    assert any(speed_assertions(ast.parse(code))) == is_rejected
+    assert any(speed_assertions([*ast.walk(ast.parse(code))])) == is_rejected
 
 
 LIMITS = [path for path in python_files("protocol", "peernode") if path.name == "limits.py"]
@@ -351,7 +358,7 @@ def imported(path: Path, *, with_types: bool = True) -> Iterator[tuple[str, int]
     """Yield the dotted name and the line number of every module or module member that a file imports."""
     package = module_parts(path)[:-1]
     skipped = set[ast.AST]()
-    for node in ast.walk(tree_of(path)):
+    for node in nodes_of(path):
         if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING" and not with_types:
             skipped.update(below for statement in node.body for below in ast.walk(statement))
         if node in skipped:
@@ -471,7 +478,7 @@ def test_page_with_a_path_is_short_and_names_real_code(page: str, places_min: in
     assert len(text_of(path).split()) <= 2000
     assert len(places) >= places_min
     for name, file in places:
-        defined = {getattr(it, "name", None) for it in ast.walk(tree_of(path.parent / file))}
+        defined = {getattr(it, "name", None) for it in nodes_of((path.parent / file).resolve())}
         assert defined.issuperset(name.split(".")), f"{name} is not in {file}"
 
 

@@ -46,6 +46,7 @@ def keyspace_ids(node: Client) -> dict[str, str]:
 # Data directories
 
 
+@pytest.mark.slow
 def test_released_data_dir_is_opened_without_loss(daemons: Daemons, then: str) -> None:
     """An upgrade keeps values, versions, deletes, TTLs, keyspaces, fencing tokens, request ids and tickets."""
     a = daemons("a")
@@ -86,7 +87,7 @@ def test_released_data_dir_is_opened_without_loss(daemons: Daemons, then: str) -
 
 
 @pytest.mark.parametrize("commit", [SCHEMA_3])
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_released_exports_and_unnamed_keyspaces_still_work(
     daemons: Daemons, then: str, tmp_path: Path
 ) -> None:
@@ -240,7 +241,7 @@ serve.config_of = lambda setup: msgspec.structs.replace(config_of(setup), checkp
 
 
 @pytest.mark.parametrize("commit", [SCHEMA_3, SCHEMA_4])
-@pytest.mark.slow
+@pytest.mark.rotating
 def test_old_node_joins_a_cluster_with_vector_checkpoints(daemons: Daemons, then: str) -> None:
     """An old node stores and forwards version vector checkpoints without understanding them."""
     a, gone, old, b = (daemons(name) for name in ("a", "gone", "old", "b"))

@@ -140,6 +140,7 @@ def test_a_joiner_can_be_ready_before_its_seed_serves(
         assert has_just_started(node)
 
 
+@pytest.mark.rotating
 def test_old_and_new_nodes_share_shards_users_and_blobs(
     daemons: Daemons, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

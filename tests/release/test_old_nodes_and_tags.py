@@ -12,6 +12,7 @@ from .released import released, released_code
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.rotating
 def test_a_leaf_of_an_old_member_is_reported_as_unchecked(daemons, tmp_path_factory):
     """The member drops the new fields in both directions. The request still runs, and a failure still arrives."""
     with released(released_code(PROTOCOL_8, tmp_path_factory)):

@@ -452,7 +452,7 @@ class AnyInput(RuleBasedStateMachine):
 
 
 TestAnyInput = AnyInput.TestCase
-TestAnyInput.settings = settings(max_examples=60, stateful_step_count=40)
+TestAnyInput.settings = settings(max_examples=min(60, settings().max_examples), stateful_step_count=40)
 
 
 def test_every_input_type_is_generated() -> None:

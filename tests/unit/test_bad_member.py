@@ -143,7 +143,7 @@ def fuzz_node(rng: Random) -> Iterator[list[Effect]]:
         yield effects
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.seeds(12, sample=3, fast=3)
 def test_fuzzed_messages_never_crash_the_node(seed: int) -> None:
     """No generated peer message makes the node raise. Replay a failure with `-k` and its seed."""
     for effects in islice(fuzz_node(Random(seed)), 200):

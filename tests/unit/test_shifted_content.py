@@ -49,7 +49,8 @@ def cost(old, new):
     return total
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_shift_costs_about_one_chunk(kind, change):

@@ -204,6 +204,7 @@ KINDS = {
 }
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(("way", "kind"), [(way, kind) for way, kinds in KINDS.items() for kind in kinds])
 def test_stalled_connections_keep_no_user_out(nodes, way, kind):
     """While a crowd of connections from the same host stalls, another user and the owner are served."""

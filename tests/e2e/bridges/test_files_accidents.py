@@ -94,6 +94,7 @@ def test_lost_chunks_block_no_path(bridges):
     pair.wait_for(lost | {"a": C, "a.conflict-n1": lost["a"]})
 
 
+@pytest.mark.rotating
 def test_new_directories_arrive_under_an_allow_list(bridges):
     """With `*`, `!*/` and `!*.conf`, a directory that does not exist yet is not taken for an ignored file."""
     files = {".peernodeignore": "*\n!*/\n!*.conf\n", "a.conf": "a", "c.conf": "c"}

@@ -66,6 +66,7 @@ def test_recover_refills_a_directory_that_has_paused(bridges):
     pair.wait_for_files(FILES | {"a": "newer"})
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("node", ["n1", "n2"])
 def test_recover_sees_a_pause_before_its_report_is_stored(bridges, node):
     """It asks the bridges, like `files status`, both in the emptied directory and on another machine."""

@@ -65,6 +65,7 @@ def test_no_keyspace_is_created_until_a_node_has_the_file(bridges):
     assert bridges.keyspace in bridges.command("keyspace", "ls").stdout
 
 
+@pytest.mark.rotating
 def test_standby_is_read_only_until_failover(bridges):
     """A standby is read-only until failover, which also starts the supervised command on its node.
 
@@ -89,6 +90,7 @@ def test_standby_is_read_only_until_failover(bridges):
     assert (saved(bridges.directory), two.stat().st_mode & 0o777) == ([], 0o600)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("mutant", ["", "no_check_of_the_head", "no_saved_file"])
 def test_stalled_writer_is_fenced_and_saves_unpublished_data(bridges, mutant):
     """A writer that stalls beyond its lease publishes nothing and saves its unpublished transactions.
@@ -185,7 +187,7 @@ def test_machines_that_were_set_up_with_the_same_file_need_no_discard(bridges):
     assert saved(bridges.directory) == []
 
 
-@pytest.mark.fast
+@pytest.mark.rotating
 def test_offline_restore_wins_only_on_the_last_writer(bridges):
     """A backup restored on the stopped last writer wins, and the newer database is saved.
 

@@ -84,6 +84,7 @@ def writer_of(*both):
     return Path(wait_until(find, TIMEOUT_S, "a writer").words[2])
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("role", ["writer", "standby"])
 def test_backup_copied_over_a_live_database_is_saved_and_not_used(bridges, role):
     """A backup put over a live database with cp, mv, tar or dd is saved unchanged and not used.

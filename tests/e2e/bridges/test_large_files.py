@@ -192,6 +192,7 @@ def test_full_disk_fails_only_the_file_that_does_not_fit(bridges):
         pair.wait_for({"a": A, "b": B[:300_000]})
 
 
+@pytest.mark.rotating
 def test_large_file_is_sent_again_after_a_restore_of_the_daemon(nodes, bridges):
     """The bridge uploads a file again if the only daemon that had its version and chunks has lost them."""
     pair = LargePair(bridges)

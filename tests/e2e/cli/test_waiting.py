@@ -9,6 +9,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+import pytest
+
 from ...waiting import DEADLINE_S, wait_until
 from ..blob_api.content import store
 from ..harness.daemons import Daemons, environment
@@ -97,6 +99,7 @@ def test_a_paused_member(daemons: Daemons) -> None:
     )
 
 
+@pytest.mark.rotating
 def test_a_stuck_disk(daemons: Daemons) -> None:
     """A transfer to a member with a stuck disk says what it waits for, and so does that member when it stops."""
     a, large = daemons("a").start(), daemons.home / "large.jsonl"

@@ -94,7 +94,7 @@ def test_expired_entries_are_evicted_without_access(on: Clients) -> None:
 # Cluster-wide invalidation
 
 
-@pytest.mark.fast
+@pytest.mark.rotating
 def test_an_invalidated_key_leaves_every_node(on: Clients) -> None:
     """Invalidating a key removes only that key on all nodes, and subscribers learn the originating node."""
     put_everywhere(on, "user/1", "user/2")

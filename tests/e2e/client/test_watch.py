@@ -108,6 +108,7 @@ def test_watch_resumes_on_any_node(daemons: Daemons) -> None:
             other.watch("x", resume=change.token)
 
 
+@pytest.mark.rotating
 def test_lost_history_causes_a_resync(daemons: Daemons) -> None:
     """Resuming from a write that only a dead node has yields `resync`, followed by all current keys.
 

@@ -96,7 +96,6 @@ def test_quick_start(tmp_path: Path) -> None:
         run_blocks(examples, shell, {})
 
 
-@pytest.mark.fast
 def test_getting_started(tmp_path: Path) -> None:
     """The getting-started page produces its documented output, and leaves nothing behind."""
     with shell_in(tmp_path) as shell:
@@ -134,7 +133,7 @@ def test_other_clients(tmp_path: Path, page: str, client: str, package: str) -> 
             shell.run("bin/peernode cluster down --purge")
 
 
-@pytest.mark.fast
+@pytest.mark.rotating
 @pytest.mark.parametrize("page", [MONITORING, NETWORKS])
 def test_operations_page(tmp_path: Path, page: str) -> None:
     """The examples on the page work. The first block starts their cluster."""
@@ -158,7 +157,7 @@ def test_example_config_file(tmp_path: Path) -> None:
     )
 
 
-@pytest.mark.fast
+@pytest.mark.rotating
 def test_adding_a_machine(tmp_path: Path) -> None:
     """The example of adding a machine works: the new node needs a ticket, and joins with it."""
     with shell_in(tmp_path) as shell:

@@ -60,7 +60,8 @@ def player(tmp_path: Path) -> Iterator[RecipeRunner]:
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(it, marks=[pytest.mark.fast] * (it == "balance")) for it in NAMES]
+    "name",
+    [pytest.param(it, marks=pytest.mark.fast if it == "balance" else pytest.mark.rotating) for it in NAMES],
 )
 def test_recipe(name: str, player: RecipeRunner) -> None:
     """Each recipe passes its own checks, prints its documented output, and leaves no process or file."""

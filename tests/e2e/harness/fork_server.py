@@ -21,18 +21,22 @@ from functools import partial
 REQUEST_BYTES_MAX = 1 << 20
 PRELOADED = (
     "peernode.cli.commands.run_and_init",
+    "peernode.cli.commands.sql",
     "peernode.daemon.main",
     "peernode.frontends.dns.server",
     "peernode.frontends.http.server",
     "peernode.frontends.redis.server",
 )
-"""The modules of a daemon. The bridges are not among them, because their modules draw an id for each process."""
+"""The modules of a daemon, and of the commands that take longest to import."""
+DRAWING_IDS = {"peernode.bridges.files.disk.staged_file", "peernode.bridges.sql_sync.postgres_session"}
+"""The modules that draw an id for each process, so that only the forks may import them."""
 
 
 def main() -> None:
     gc.disable()
     for module in PRELOADED:
         importlib.import_module(module)
+    assert not DRAWING_IDS & sys.modules.keys()
     # msgspec keeps what it learns about the message types, which is a quarter of the rest of a daemon's start.
     importlib.import_module("peernode.protocol.wiring").build_registry()
     generators = [it for it in gc.get_objects() if type(it) is random.Random]

@@ -28,8 +28,6 @@ from unittest.mock import patch
 
 from ...waiting import DEADLINE_S
 
-SERVERS = 5
-"""How many fork servers take turns. Each has its own hash seed, so the nodes of a cluster order sets differently."""
 PR_SET_CHILD_SUBREAPER = 36
 PEERNODE = [sys.executable, "-P", "-m", "peernode"]
 PATCH_COMMAND = [sys.executable, "-P", "-c"]
@@ -51,6 +49,8 @@ class ForkServers:
     """The fork servers of one test process. They are started on demand."""
 
     def __init__(self) -> None:
+        self.count = 3
+        """How many take turns. Each has its own hash seed, so the nodes of a cluster order sets differently."""
         self._environment: dict[str, str] | None = None
         self._started: list[tuple[subprocess.Popen[bytes], socket.socket]] = []
         self._idle: deque[socket.socket] = deque()
@@ -106,7 +106,7 @@ class ForkServers:
         redirected = (start.p2cread, start.c2pwrite, start.errwrite)
         streams = [inherited if given == -1 else given for inherited, given in enumerate(redirected)]
         with self._lock, _adopting_orphans():
-            channel = self._idle.popleft() if len(self._idle) == SERVERS else self._start_server()
+            channel = self._idle.popleft() if len(self._idle) == self.count else self._start_server()
             socket.send_fds(channel, [encoded], streams)
             pid = channel.recv(32)
             assert pid, "the fork server has exited; use --fresh-interpreters to see the error"

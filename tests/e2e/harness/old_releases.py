@@ -6,6 +6,7 @@ its locked dependencies are the same. Otherwise its own launcher creates one, wh
 
 from __future__ import annotations
 
+import fcntl
 import os
 import subprocess
 import sys
@@ -15,6 +16,8 @@ from typing import NoReturn
 import pytest
 
 ROOT = Path(__file__).parents[3]
+COMPILED = ROOT / ".pytest_cache" / "releases" / sys.implementation.cache_tag
+"""Keeps the code of each commit with its bytecode, because compiling takes longer than most tests."""
 LOCK = Path("bin", "requirements.txt")
 VERSION_2_BEGAN = "protocol_max: int = 2"
 
@@ -50,10 +53,16 @@ def code_of(commit: str, directory: Path) -> str:
 
     Raise `NoHistory` if the commit is not available.
     """
-    extract_commit(commit, directory, ".", ":!tests")
-    subprocess.run(
-        [sys.executable, "-m", "compileall", "-q", directory], check=True
-    )  # once, not in each daemon
+    compiled = COMPILED / git("rev-parse", f"{commit}^{{commit}}").decode().strip()
+    compiled.mkdir(parents=True, exist_ok=True)
+    with (compiled / "state").open("a") as state:
+        fcntl.flock(state, fcntl.LOCK_EX)
+        if state.seek(0, os.SEEK_END) == 0:
+            extract_commit(commit, compiled / "code", ".", ":!tests")
+            subprocess.run([sys.executable, "-m", "compileall", "-q", compiled / "code"], check=True)
+            state.write("complete\n")
+    directory.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["cp", "-a", f"{compiled}/code/.", directory], check=True)
     return str(directory)
 
 

@@ -111,6 +111,7 @@ def test_a_body_without_a_length_is_bounded_too(web: HttpClient) -> None:
     assert web.ask("PUT", "/v1/kv/large", iter([bytes(VALUE_BYTES_MAX)])).status == 200
 
 
+@pytest.mark.rotating
 def test_no_parameter_causes_a_server_error(web: HttpClient) -> None:
     """No odd value in a key, header or documented query parameter causes status 500."""
     random = Random(1)
@@ -180,6 +181,7 @@ def test_public_address_requires_a_token(daemons: Daemons, options: tuple[str, .
     assert (ended.returncode, said in ended.stderr) == (2, True)
 
 
+@pytest.mark.rotating
 def test_a_node_that_waits_for_its_seed_is_alive_and_not_ready(daemons: Daemons) -> None:
     """A node that is waiting for its seed passes `/livez` and fails `/readyz`.
 

@@ -41,6 +41,7 @@ CASES = [
 ]
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("policy", ["lww", "coordinated", "primary", "manual"])
 def test_every_method_evaluates_every_precondition(web, policy):
     """A write whose precondition is false changes nothing."""

@@ -45,6 +45,7 @@ def test_flag_is_changed_by_keyboard_alone(browser: Browser, node: Client) -> No
     assert browser("page.inputValue('#value')") == "on"
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("keyspace", ["default", "voted", "sharded", "manual"])
 def test_stale_writes_are_refused(browser: Browser, node: Client, keyspace: str) -> None:
     """A change or deletion of an older version writes nothing and keeps the draft. A deleted key stays deleted."""

@@ -32,7 +32,7 @@ def copies(web: HttpClient) -> dict[str, tuple[str | None, bool]]:
     return {it["place"].rpartition("/")[2]: (it["version"], it["gone_ms"] is not None) for it in rows}
 
 
-@pytest.mark.fast
+@pytest.mark.rotating
 def test_watching_sends_nothing_to_a_metered_member(daemons: Daemons, tmp_path) -> None:
     """After one broadcast for all watchers, its report only grows older, until the user asks for that member."""
     hub = HttpClient(daemons("hub")).start()

@@ -67,6 +67,7 @@ def test_json_errors_agree_with_the_browser(browser: Browser) -> None:
     assert browser(f"page.evaluate({compare})") == []
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("keyspace", ["default", "voted", "primary", "sharded", "manual"])
 def test_undo_goes_back_through_delete_save_and_create(browser: Browser, node: Client, keyspace: str) -> None:
     """Each undo restores the exact bytes, and the last one removes the new key."""

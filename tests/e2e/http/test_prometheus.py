@@ -147,6 +147,7 @@ def test_disk_alert_fires_a_day_ahead(tmp_path: Path) -> None:
     subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("away_s", "at", "firing"),
     [

@@ -74,6 +74,7 @@ def test_a_long_problem_ends_with_a_whole_word_and_an_ellipsis(daemons: Daemons)
         assert " troublesome…" in daemons.command("leaf", "list", "--node", "hub").stdout
 
 
+@pytest.mark.rotating
 def test_equal_needs_a_confirmation_from_the_members_directory(daemons: Daemons, tmp_path: Path) -> None:
     """The stored report of the hub's bridge lacks a new price, as it does for a moment after each change."""
 

@@ -48,6 +48,7 @@ def failed_dials(daemon: Daemon) -> int:
     return daemon.log.read_text().count("dial.failed")
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("number", [2, 3])
 def test_member_behind_rejecting_firewall_is_not_declared_dead(number: int, daemons: Daemons) -> None:
     """A firewall's rejection resembles a closed port, but the isolated node declares no member dead."""

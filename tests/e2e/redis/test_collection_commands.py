@@ -65,7 +65,7 @@ def test_a_scan_returns_each_lasting_member_once(pair):
     assert sorted(name for page in pages for name in page) == sorted(lasting)
 
 
-@pytest.mark.fast
+@pytest.mark.rotating
 def test_a_stopped_script_leaves_a_collection_unchanged(redis):
     """Stopping a script rolls back its changes to both the rows and the index of a collection."""
     redis.ask(("ZADD", "z", 1, "a", 2, "b"), ("ZCARD", "z"))

@@ -33,6 +33,7 @@ RUNAWAY_SCRIPTS = {
 }
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("how", RUNAWAY_SCRIPTS)
 def test_runaway_script_fails_without_affecting_the_next(how: str, redis: RespClient) -> None:
     """A script that exhausts a resource gets an error, and the next script runs normally.
@@ -105,6 +106,7 @@ def test_without_lupa_the_scripts_of_lock_packages_run(daemons: Daemons) -> None
             assert redis("EXISTS", key) == b":0\r\n"
 
 
+@pytest.mark.rotating
 def test_missing_lupa_is_reported_with_install_instructions(daemons: Daemons) -> None:
     """A node without lupa logs this at startup and replies to scripts with install instructions.
 

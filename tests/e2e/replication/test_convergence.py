@@ -29,6 +29,7 @@ def test_five_nodes_read_what_each_wrote(cluster: Cluster) -> None:
     wait_until(lambda: all(set(states(node).items()) == all_alive for node in nodes))
 
 
+@pytest.mark.rotating
 def test_gossip_routes_around_a_broken_link(cluster: Cluster) -> None:
     """If two nodes cannot reach each other, the third relays their writes, and none is declared dead."""
     cluster.up(3)

@@ -170,6 +170,7 @@ def test_subscriber_resumes_on_another_node(cluster: LocalCluster) -> None:
             assert events.hear(0) is None
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(("count", "is_too_much"), [(16, False), (50, True)])
 def test_slow_subscriber_loses_only_evicted_events(
     cluster: LocalCluster, count: int, is_too_much: bool
@@ -256,6 +257,7 @@ async def test_async_subscribe(cluster: LocalCluster) -> None:
                         _ = 1 / 0
 
 
+@pytest.mark.rotating
 @pytest.mark.trio
 async def test_all_arrive_in_order_though_a_publisher_is_killed(cluster: LocalCluster) -> None:
     """Hundreds of events arrive once and in order, including all that the killed node acknowledged.

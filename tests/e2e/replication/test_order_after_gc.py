@@ -82,6 +82,7 @@ def test_later_writes_win_when_their_node_returns_last(daemons: Daemons) -> None
         assert (converged("setting", a, b, c), converged("session", a, b, c)) == ({b"v2"}, {b"new login"})
 
 
+@pytest.mark.rotating
 def test_a_deleted_count_does_not_return(daemons: Daemons) -> None:
     """Increments that a delete had seen stay deleted after its tombstone is purged. Later ones remain."""
     c = start(daemons, "c")

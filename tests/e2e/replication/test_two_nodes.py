@@ -77,7 +77,7 @@ def test_cluster_survives_permanent_loss_of_founder(daemons: Daemons) -> None:
         assert on_c.get("k").value == b"v"
 
 
-@pytest.mark.fast
+@pytest.mark.rotating
 def test_terminated_node_leaves_and_rejoins(daemons: Daemons) -> None:
     """SIGTERM makes a member `left`, not `dead`, and its next `run` rejoins without options."""
     a = daemons("a").start()

@@ -129,6 +129,7 @@ def test_keys_hidden_by_index_are_not_reported_lost(daemons: Daemons) -> None:
         assert ("store.altered" in a.log.read_text(), "are gone" in str(node.health())) == (True, False)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("command", [("backup",), ("kv", "export")], ids=" ".join)
 def test_possibly_incomplete_backup_is_not_written(daemons: Daemons, command: tuple[str, ...]) -> None:
     """A backup or export of a corrupt database writes no file. After the rebuild, a retry has all keys."""
@@ -228,6 +229,7 @@ def test_set_members_on_lost_page_are_not_treated_as_absent(daemons: Daemons) ->
         wait_until(lambda: node.health()["reasons"] == [], what="the damaged rows to be swept")
 
 
+@pytest.mark.rotating
 def test_set_members_on_lost_page_are_repaired_from_peer(daemons: Daemons) -> None:
     """Reads of a corrupt set fail until a peer has repaired it, so a partial set is never returned."""
     a = daemons("a").start()
@@ -249,6 +251,7 @@ def test_missing_set_members_are_reported(daemons: Daemons) -> None:
         wait_until(lambda: "sorted sets may be lost" in str(node.health()))
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("suffix", [".journal-1", "-wal"])
 def test_single_node_reports_lost_commits(daemons: Daemons, suffix: str) -> None:
     """Lost commits are logged once, and `health` reports them across restarts until `health --seen`."""

@@ -54,6 +54,7 @@ def write_until_refused(daemon: Daemon) -> list[str]:
     return stored
 
 
+@pytest.mark.rotating
 def test_running_node(daemons: Daemons, ballast: Ballast) -> None:
     """A node whose disk fills up refuses writes, serves reads, and resumes writes when there is space."""
     web = HttpClient(a := daemons("a")).start()
@@ -66,6 +67,7 @@ def test_running_node(daemons: Daemons, ballast: Ballast) -> None:
         wait_until(lambda: try_put(node, "after", "v"))
 
 
+@pytest.mark.rotating
 def test_start(daemons: Daemons, ballast: Ballast) -> None:
     """A killed and a stopped node start on a full disk, and serve reads. With space, they accept writes again."""
     nodes = killed, stopped = daemons("a").start(), daemons("b").start()

@@ -56,6 +56,7 @@ def test_tombstones_stay_bounded_under_churn(daemons: Daemons, kind: str) -> Non
     assert stats["rolls"] >= 1
 
 
+@pytest.mark.rotating
 def test_active_site_reconciles_after_partition_beyond_gc_horizon(daemons: Daemons) -> None:
     """After a long partition, new keys survive, deleted keys stay deleted, and resurrections are listed."""
     a, b = daemons("a"), daemons("b")
@@ -101,6 +102,7 @@ def test_active_site_reconciles_after_partition_beyond_gc_horizon(daemons: Daemo
         assert "came back" in daemons.command("kv", "conflicts", "--node", "a").stdout
 
 
+@pytest.mark.rotating
 def test_key_removed_without_a_tombstone_leaves_the_response_cache(daemons: Daemons) -> None:
     """A node that missed a delete whose tombstone was purged stops serving its cached response for the key."""
     a, b = daemons("a"), daemons("b")

@@ -113,6 +113,7 @@ def replicas_on(daemon: Daemon) -> tuple[int, int]:
     return status["shard_replicas"], status["shard_keys"]
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(("size", "policy"), [(1900, "lww"), (100_000, "lww"), (100_000, "manual")])
 def test_deleting_makes_a_full_disk_writable_again(start, size: int, policy: str) -> None:
     """Deletes succeed on a disk that the node has filled, and their space takes new values without a restart."""
@@ -188,6 +189,7 @@ def test_deletes_on_another_member_free_a_full_one(start) -> None:
         assert on_b.status()["digest"] == digest
 
 
+@pytest.mark.rotating
 def test_a_full_member_that_is_behind_serves_after_a_restart(start) -> None:
     """It needs only the keyspaces and users of the others. Deletes of keys that it never held take no reserve."""
     a, b = start("a"), start("b", is_small=True)

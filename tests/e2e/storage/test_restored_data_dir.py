@@ -106,6 +106,7 @@ def item_version(client: Client) -> str:
     return item.version
 
 
+@pytest.mark.rotating
 def test_vouch_reinstates_voters_whose_data_dirs_were_moved(cluster: Daemons) -> None:
     """If all data directories move at once, no voter can vote until the operator runs `keyspace vouch`."""
     for daemon in cluster.all:

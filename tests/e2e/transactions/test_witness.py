@@ -141,6 +141,7 @@ VoterSets.version = property(lambda self, version=VoterSets.version.fget: (versi
 """Makes a daemon unable to vote, for the reason that the flag file contains."""
 
 
+@pytest.mark.rotating
 def test_unavailable_voter_reduces_fault_tolerance(daemons):
     """Another member's health and metrics report a voter that cannot vote, until it recovers.
 

@@ -20,10 +20,6 @@ from ...e2e.harness.clusters import Cluster, states
 from ...e2e.harness.patched_daemon import patched
 from ...waiting import DEADLINE_S, wait_until
 
-NODES = 6
-LEAVING = ("n3", "n4", "n5", "n6")
-"""The nodes that the `leave` command removes, one for each output format."""
-
 PATIENT = patched("""
 from functools import partial
 from peernode import limits
@@ -197,18 +193,19 @@ CASES: dict[str, CommandCase] = {
 class Placeholders(Mapping[str, str]):
     """Resolves the placeholders in command arguments by creating the keys, files and other objects they name."""
 
-    def __init__(self, cluster: Cluster, directory: Path) -> None:
+    def __init__(self, cluster: Cluster, directory: Path, formats: int) -> None:
+        leaving = [f"n{3 + number}" for number in range(formats)]  # `leave` removes one node for each format
         self._cluster, self._directory = cluster, directory
         with patch(
             "peernode.sandbox.launch.spawn", lambda command, *rest: spawn([*PATIENT, *command], *rest)
         ):
-            cluster.up(NODES)
+            cluster.up(2 + formats)
         self.node = cluster.connect("n1")
         self.node.create_keyspace("bank", "coordinated", voters=["n1"])
         self.node.create_keyspace("stock", "primary", voters=["n1"])
         self.node.create_keyspace("notes", "manual")
         self._number = count()
-        self._staying, self._left, self._forgotten = (cycle(LEAVING) for _ in range(3))
+        self._staying, self._left, self._forgotten = (cycle(leaving) for _ in range(3))
         self._ids = {member["name"]: member["id"] for member in self.node.members()}
 
     def __getitem__(self, name: str) -> str:

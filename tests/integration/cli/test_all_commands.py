@@ -35,18 +35,25 @@ class CommandResult(NamedTuple):
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    "formats", [FORMATS[:1], pytest.param(FORMATS[1:], marks=pytest.mark.slow)], ids="-".join
+)
 def test_every_command_exits_as_documented(
-    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+    formats: tuple[str, ...],
+    cluster: Cluster,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
 ) -> None:
     """Every command prints valid output or one error, with the documented exit code and no traceback."""
-    placeholders = Placeholders(cluster, tmp_path)
+    placeholders = Placeholders(cluster, tmp_path, len(formats))
     problems = []
     for command, case in CASES.items():
         for outcome, line in case.lines(command).items():
             if outcome == "ok" and command in ("cluster cut", "cluster partition") and not can_drop_packets():
                 continue
             named = ChainMap(DUMMY_PLACEHOLDERS, placeholders) if outcome == "no daemon" else placeholders
-            for form in FORMATS:
+            for form in formats:
                 words = f"-o {form} {line}".format_map(named).split()
                 monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(case.stdin.encode())))
                 capfd.readouterr()

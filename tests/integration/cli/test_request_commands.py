@@ -40,6 +40,7 @@ def run(script: bytes, kill_after_s: float = 600, shell: str = "sh") -> Captured
     return run_capturing(command, {}, stdin, 1000, kill_after_s)
 
 
+@pytest.mark.rotating
 def test_an_overdue_command_ends_with_all_its_children(pids: Path) -> None:
     """The children ignore SIGTERM, and some leave the session, the environment, the output or their parent."""
     forms = ("{} &", "(setsid {} >/dev/null &)", "env -i {} >/dev/null &", "(env -i {} &)")
@@ -57,6 +58,7 @@ def test_no_output_or_exit_code_hides_the_deadline(script: bytes) -> None:
     assert run(script, 0.2).is_overdue
 
 
+@pytest.mark.rotating
 def test_a_finished_command_keeps_only_its_daemons(pids: Path, tmp_path: Path) -> None:
     """A process that merely holds the output ends at the deadline. One that was detached in any way stays."""
     (holder := tmp_path / "holder").touch()

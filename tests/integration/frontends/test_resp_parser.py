@@ -45,6 +45,7 @@ def test_oversized_value_is_discarded_without_buffering() -> None:
     assert [OversizedRequest(b"SET"), [b"PING"]] == parsed
 
 
+@pytest.mark.rotating
 def test_many_small_arguments_are_too_large_together() -> None:
     """The request size limit also applies to the total of many small arguments."""
     request = [b"MSET", *[b"x"] * 200_000]

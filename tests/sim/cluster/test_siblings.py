@@ -323,7 +323,7 @@ def context_is_not_transitive(patch):
     patch.setattr(KeyVersions, "next_write", next_row)
 
 
-@pytest.mark.fast
+@pytest.mark.rotating
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """The checks catch each mutant that loses a sibling or resurrects a replaced one."""

@@ -123,8 +123,7 @@ def test_cluster_lifecycle_in_virtual_time(seed: int, tmp_path: Path) -> None:
     assert simulate(seed, tmp_path, life_of_a_cluster)
 
 
-@pytest.mark.fast
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.fast), 1])
 def test_partition_heals_in_virtual_time(seed: int, tmp_path: Path) -> None:
     """Only the majority declares the other side dead, and does so in time. Neither side loses a write."""
     assert simulate(seed, tmp_path, partition_scenario)

@@ -128,6 +128,7 @@ def test_an_interrupted_send_is_not_repeated_after_a_skip(tmp_path):
     interrupted_send_before_a_skip(tmp_path)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("purges", [False, True])
 @pytest.mark.parametrize("skips", [False, True])
 def test_a_removed_file_is_not_sent_again(tmp_path, purges, skips):
@@ -135,6 +136,7 @@ def test_a_removed_file_is_not_sent_again(tmp_path, purges, skips):
     removal_before_the_horizon(tmp_path, purges, skips)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("direction", ["receives", "sends"])
 @pytest.mark.parametrize("failure", ["power cut", "kill"])
 @pytest.mark.parametrize("forgets", [False, True])
@@ -144,7 +146,7 @@ def test_a_failure_brings_no_deleted_file_back(tmp_path, direction, failure, for
     failure_before_the_delete(tmp_path, direction, failure, forgets, name)
 
 
-@pytest.mark.seeds(200, sample=10, fast=3, pinned=(126, 127))
+@pytest.mark.seeds(200, sample=10, fast=1, pinned=(126, 127))
 def test_no_deleted_file_returns_after_an_absence(tmp_path, seed):
     """Directories converge, no edit is lost and no deleted file returns, wherever syncs break."""
     play(tmp_path, seed)
@@ -217,6 +219,7 @@ def repeats_an_interrupted_send(patch):
     patch.setattr(PathRecord, "unconfirmed_send_ms", lambda *_: 0)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""

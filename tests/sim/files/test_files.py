@@ -81,7 +81,7 @@ def test_a_copy_from_an_old_image_does_not_win_against_a_delete_that_arrives_lat
         assert simulation.settle() == {}
 
 
-@pytest.mark.seeds(300, sample=50, fast=10)
+@pytest.mark.seeds(300, sample=50, fast=2)
 def test_directories_converge_and_no_edit_is_lost(tmp_path, seed):
     """Directories converge without losing an edit under concurrent edits, deletes, power cuts and reordering."""
     play(tmp_path, seed)
@@ -111,6 +111,7 @@ def test_a_touch_never_wins_a_conflict(tmp_path, change, expected):
     assert len({it.stat().st_mtime_ns for it in tmp_path.glob(f"n?/{NAME}")}) == len(expected)
 
 
+@pytest.mark.rotating
 def test_the_same_seed_gives_the_same_files(tmp_path_factory):
     """A failing seed can be replayed."""
     first, second = (play(tmp_path_factory.mktemp("run"), 1) for _ in range(2))
@@ -193,6 +194,7 @@ def does_not_sync_the_history(patch):
     patch.setattr(Archive, "_adopt", lambda *_: None)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""

@@ -123,6 +123,7 @@ def test_a_backup_on_a_new_disk_is_reported(simulation, work):
     assert till.is_reported()
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("is_new_cluster", [False, True])
 @pytest.mark.parametrize("starts", [1, WRITER_TERMS_KEPT + 2], ids=["recent backup", "forgotten backup"])
 def test_a_sender_continues_after_its_cluster_was_restored(place, simulation, starts, is_new_cluster):

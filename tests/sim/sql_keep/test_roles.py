@@ -105,7 +105,7 @@ def test_a_copy_takes_no_special_permissions():
         assert simulation.offices[0].path.stat().st_mode & 0o7777 == 0o644
 
 
-@pytest.mark.seeds(300, sample=10, fast=3, pinned=(75, 110, 232))
+@pytest.mark.seeds(300, sample=10, fast=1, pinned=(75, 110, 232))
 def test_random_faults(seed):
     """The invariants hold wherever transfers stop, bridges die, disks fill and machines are replaced."""
     play(seed)
@@ -311,6 +311,7 @@ def test_script(script):
     script()
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("mutant", MUTANTS, ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from peernode.protocol.commit.transaction import TxnId
 from peernode.protocol.core.effects import Dial, DialOutcome, Effect
 from peernode.protocol.errors import RequestError
@@ -172,6 +174,7 @@ def test_clock_step_does_not_forget_members_early() -> None:
     assert names(rig) == ["b", "c"]
 
 
+@pytest.mark.rotating
 def test_dials_to_departed_members_are_rate_limited() -> None:
     """Without a rate limit, a node in a cluster with high churn would do little but dial departed members."""
     rig = Rig().start()

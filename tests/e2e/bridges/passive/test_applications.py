@@ -241,8 +241,6 @@ def compare(bridges, program, user=None, sender_prefix=lambda shop: ()):
 
 
 def marks_of(name):
-    if name == "DELETE vacuum into":
-        return [pytest.mark.fast]
     return [pytest.mark.rotating, *[needs_root] * ("container" in name)]
 
 

@@ -492,12 +492,14 @@ OTHERS = (
 )
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("script", [*scripts_of(MUTANTS), *OTHERS], ids=lambda it: it.__name__)
 def test_script(script):
     """The reader takes the last commit, or says what it waits for."""
     script()
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("mutant", MUTANTS, ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""
