@@ -211,7 +211,7 @@ def reports_agree(group: list[Report]) -> bool:
 
 
 def equals_subtotal(bridge: Mapping[str, Any], current: list[Report]) -> bool | None:
-    """Return whether a leaf's copy of a subdirectory equals the members', or None if they have no common checksum."""
+    """Return whether a leaf's copy of a subdirectory equals the members', or None if that is unknown."""
     totals = {it.get("subtotals", {}).get(bridge["subdirectory"]) for it in current}
     return bridge["subtotal"] == str(totals.pop()) if len(totals) == 1 and None not in totals else None
 

@@ -427,7 +427,7 @@ BRIDGE_PROBLEMS_SHOWN_MAX = 20
 BRIDGE_RETRY_S = 10.0
 """How long a bridge may retry after errors before `health` reports that."""
 BRIDGE_ANSWER_S = 6.0
-"""How long `ok-to-stop` waits for the bridges to send their changes. An idle one notices the question within 3 s."""
+"""How long `ok-to-stop` waits for `files` and `sql` to send their changes. An idle one notices that within 3 s."""
 BRIDGE_SILENT_S = 30.0
 """How long a bridge may send no request before `health` reports it as stuck. An idle one sends one every 2 s."""
 KEPT_FILE_BYTES_MAX = 4 << 30

@@ -144,7 +144,10 @@ class Sample(NamedTuple):
     """How many members the peer knows of, if it has said so. One that has just joined misses those that are away."""
 
     def disconnected(self) -> Sample:
-        """Return this sample for a clock that is out of reach. A node that restarts would not know its rank."""
+        """Return this sample for a clock that is out of reach, which no longer counts as synchronized.
+
+        A node that restarts would not know that it was.
+        """
         return self._replace(rank=max(self.rank, Rank.PLAUSIBLE), is_connected=False)
 
     def after(self, earlier: Sample) -> Sample:

@@ -23,7 +23,7 @@ from math import inf
 from typing import NamedTuple
 
 CONFIRMED_WIDTH_MS = 90_000
-"""How far clocks may differ and still confirm a time. Clocks that were set by hand differ by up to a minute."""
+"""How far clocks may differ and still count as agreeing. Clocks that were set by hand differ by up to a minute."""
 
 UNCONFIRMED_AGE_MS = 1 << 50
 """The initial age of a time that no majority of clocks has confirmed, so that it loses against any confirmed one."""
@@ -35,10 +35,10 @@ STEP_MS = 1000
 """A change of the remembered majority time by more than this is a step, and not a correction of drift."""
 
 RESUME_S = 15.0
-"""For how long after a pause no clock counts, because samples and unread heartbeats may be from before it."""
+"""How long after a pause of the machine no clock sample counts, because it may be from before the pause."""
 
 DRIFT_MAX = 0.001
-"""The fraction by which two oscillators may differ."""
+"""The fraction by which the rates of two machines' clocks may differ."""
 
 
 class HeldTime(NamedTuple):
@@ -68,7 +68,7 @@ class ConnectedClocks(NamedTuple):
     offsets_ms: list[float]
     """The offsets of these clocks, in ascending order."""
     plausible_ms: list[float]
-    """The offsets of those that are not known to be behind, in ascending order."""
+    """The offsets of the clocks that are not known to be behind, in ascending order."""
     member_count: int
 
     @property
@@ -77,7 +77,7 @@ class ConnectedClocks(NamedTuple):
 
     @property
     def median_ms(self) -> float:
-        """The middle clock, or the later of two. It is never before the earliest plausible one."""
+        """The median of the clocks' offsets, or the later of two. It is never before the earliest plausible one."""
         return max([self.offsets_ms[len(self.offsets_ms) // 2], *self.plausible_ms[:1]])
 
     @property

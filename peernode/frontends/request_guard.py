@@ -45,7 +45,7 @@ class RequestGuard:
         return self._leaf is None or self._leaf.check(name, needs or ()) is None
 
     def _repeatable(self, needs: Iterable[Permission] | None) -> Iterable[Permission] | None:
-        """Return `needs` in a form that a leaf can read again after the check of the login."""
+        """Return `needs` as a list on a leaf, where it is checked twice: for the login, and for the leaf."""
         return needs if self._leaf is None or needs is None else list(needs)
 
 

@@ -13,9 +13,12 @@ from enum import StrEnum
 from ..text.terminal import one_line
 
 EXIT_RETRY = 75
-"""EX_TEMPFAIL of sysexits(3). A service exits with it instead of 2, after which its unit would not restart it."""
+"""EX_TEMPFAIL, the exit code of a service after a temporary error. After 2, systemd would not restart it."""
 OWN_SOCKET_VARIABLE = "PEERNODE_OWNS_NOTIFY_SOCKET"
-"""Set in the units of client commands. In a unit that a user has written, NOTIFY_SOCKET may be meant for a child."""
+"""The environment variable that marks the units which `peernode service` writes for client commands.
+
+In a unit that a user has written, NOTIFY_SOCKET may be meant for a child process.
+"""
 
 
 class Stage(StrEnum):

@@ -14,7 +14,7 @@ class LinkRecord(msgspec.Struct):
     has_compared: bool = False
     """Whether a sync session has finished on this link, from a peer whose store was complete."""
     unfinished_since_s: float | None = None
-    """Since when sessions have been running without one finishing. An abort does not reset it."""
+    """Since when sync sessions have been running on this link without one finishing. An abort does not reset it."""
     held: tuple[ManifestPart, ...] = ()
     """The peer's list of entries beyond its version vector (`Pull.held`) that last made this node pull in return."""
     received_from_stale: dict[Origin, int] = {}
@@ -29,7 +29,7 @@ class NodeRecord(msgspec.Struct):
 
     last_sync_ms: int | None = None
     compared_session: int | None = None
-    """The id of the latest finished session, unless a commit has failed or the machine has slept since."""
+    """The id of the last finished sync with this node, or None after a failed commit or a suspend."""
     synced_run: int = 0
     """The peer's run id at the time when this node last fetched all its entries."""
     is_refetched: bool = False

@@ -104,7 +104,7 @@ class SyncReceiver(Component):
         )
         self.half_syncs = half_syncs
         self._links: dict[LinkId, PeerLink] = {}
-        """The links on which this node pulls, oldest first."""
+        """The links over which this node fetches entries from peers, oldest first."""
         self._by_link: defaultdict[LinkId, LinkRecord] = defaultdict(LinkRecord)
         self._by_node: defaultdict[NodeId, NodeRecord] = defaultdict(NodeRecord)
         self._staged_from_stale: dict[LinkId, dict[Origin, int]] = {}

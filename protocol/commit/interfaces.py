@@ -24,7 +24,7 @@ StorageCheck = Callable[[int, bytes | None], bool]
 """Returns whether this node cannot store a value of a keyspace, because it lacks the space or the value's blob."""
 
 HandoverCheck = Callable[[VoterGroup, float], list[str]]
-"""Returns the voters that must be upgraded before a group's voters can be changed (see reconfig/handover.py)."""
+"""A function that returns the voters that must be upgraded before any can be replaced (reconfig/handover.py)."""
 
 
 class UnreadableEntry(Exception):

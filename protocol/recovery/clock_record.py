@@ -43,7 +43,10 @@ class ClockRecord(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def load(cls, store: Store, previous_run: int, timestamp_ms: int) -> ClockRecord:
-        """Return the stored record, or else one from the start of the previous run and the highest timestamp."""
+        """Load the stored record.
+
+        Without one, build it from the previous run's start and the highest stored timestamp.
+        """
         if stored := store.get_meta(CLOCK_META_KEY):
             return msgspec.msgpack.decode(stored, type=cls)
         return cls(min(previous_run, timestamp_ms), timestamp_ms or inf)
@@ -53,7 +56,7 @@ class ClockRecord(msgspec.Struct, frozen=True, array_like=True):
         return cls(clock.shown_ms, clock.steady_ms(now) + clock.purge_limit_ms)
 
     def resume(self, now: Instant) -> ClusterTime:
-        """Return the cluster time of a node that starts."""
+        """Return the `ClusterTime` with which a node starts, given what it has stored about its clock."""
         return ClusterTime(now, self.shown_ms, self.purge_limit_ms - now.wall_ms)
 
 

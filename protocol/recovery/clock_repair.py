@@ -98,7 +98,7 @@ class ClockRepair(Component):
         """
 
     def tick(self, turn: Turn) -> None:
-        """Run the repair if most clocks, or the synchronized one of a lone node, show that our timestamps are ahead.
+        """Withdraw and rewrite our entries if most clocks, or a lone node's synchronized one, show them ahead.
 
         After a power cut, the first clocks to be measured may all be stale, so the others get time to connect.
         """

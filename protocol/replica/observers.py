@@ -45,7 +45,7 @@ class AdoptedKey(NamedTuple):
 
     full_key: FullKey
     sibling_tag: int | None
-    """The policy tag of the key's keyspace, or None if the last writer wins."""
+    """The number that marks a keyspace with concurrent versions (`fww` or `manual`), or None for last-write-wins."""
     entries: list[Entry]
 
     @property

@@ -96,7 +96,7 @@ class Store(Protocol):
         ...
 
     def dot_of(self, keyspace: int, key: bytes) -> tuple[Origin, int] | None:
-        """Return the origin and the sequence number that a corrupt row is stored under, if they are known."""
+        """Return the writer and the sequence number that a corrupt row is stored under, if they are known."""
         ...
 
     def member_rows(

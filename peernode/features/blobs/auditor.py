@@ -102,7 +102,10 @@ class Auditor:
             stored[keyspace] = size if stored[keyspace] == before[keyspace] else max(size, stored[keyspace])
 
     def _sizes(self, keyspaces: list[int]) -> dict[int, int]:
-        """Return the size of the files of each keyspace that can be read, in a thread."""
+        """Return the total size of each keyspace's chunk files, leaving out unreadable ones.
+
+        This runs in a thread.
+        """
         files, sizes = self._disk.files, dict[int, int]()
         for keyspace in keyspaces:
             with suppress(OSError):

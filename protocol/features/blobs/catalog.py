@@ -196,7 +196,7 @@ class BlobCatalog(dict[int, KeyspaceBlobs]):
         """The size of each keyspace's chunk files, which the I/O layer keeps up to date."""
 
     def repeated_bytes(self, keyspace: int) -> int:
-        """Return by how much the declared sizes of a keyspace's blobs exceed its chunks, which are stored once."""
+        """Return the bytes that deduplication saves in a keyspace: the blobs' sizes minus the stored chunks."""
         return max(0, self[keyspace].declared_bytes - self.bytes_stored[keyspace]) if keyspace in self else 0
 
     def __missing__(self, keyspace: int) -> KeyspaceBlobs:

@@ -284,7 +284,10 @@ def decode(row: Entry) -> KeyVersion | None:
 
 
 def without_timestamp_after(row: Entry, cutoff: int) -> Entry:
-    """Return a row whose version is ordered by the row's own timestamp, if it names one that is after `cutoff`."""
+    """Return a version's row without the timestamp in its value, if that is after `cutoff`.
+
+    The row's own then counts.
+    """
     body = _decode_body(row) if row.keyspace == SIBLINGS_KEYSPACE else None
     if body is None or body.timestamp <= cutoff:
         return row

@@ -152,7 +152,7 @@ class CounterReset(Component, DataTypeRepair):
         )
 
     def refresh(self, turn: Turn, entry: Entry, expires_ms: int) -> Entry:
-        """Stage a change of only the expiry time of any entry. An `expires_ms` of 0 removes the TTL."""
+        """Change only the expiry time of an entry, which may be a counter. An `expires_ms` of 0 removes the TTL."""
         if entry.is_counter and self._is_lacked(entry):
             self._repeat_resets(turn, self.rows(entry, corrupt=[]))
         self.before_ordinary_write(turn, entry)

@@ -77,7 +77,7 @@ class SharedClocks(Component):
             self._forget(link.peer)
 
     def review(self, turn: Turn) -> None:
-        """Check for a jump of this node's clock, for changed ranks and for absent clocks, and tell the peers."""
+        """Check whether our clock has jumped, or any clock has changed its rank or is gone, and tell the peers."""
         if has_jumped := self._time.check_for_jump(turn.now):
             note = "write timestamps follow cluster time, the median of the members' best clocks"
             turn.log("clock.jumped", by_ms=str(self._time.jump_ms), note=note)
