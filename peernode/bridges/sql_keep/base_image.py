@@ -42,7 +42,7 @@ class BaseImage(NamedTuple):
 
 
 def unpack_base(value: bytes) -> BaseImage | None:
-    """Decode the record of a base image, or return None if `value` is something else."""
+    """Decode the stored reference to a full copy of a database, or return None if `value` is something else."""
     ref, payload = split_value(value)
     try:
         generation, totals = msgpack.unpackb(payload)
@@ -74,7 +74,7 @@ def chunk_ranges(count: int, page_bytes: int) -> list[range]:
 
 
 def unshared_bytes(base: BaseImage | None, checksums: PageChecksums, page_bytes: int) -> int:
-    """Return the size of the chunks that a new image of a file would not share with `base`."""
+    """Return the size of the chunks that a new full copy of a file would not share with the earlier one, `base`."""
     shared = set(base.totals if base else ())
     ranges = chunk_ranges(len(checksums), page_bytes)
     return page_bytes * sum(len(it) for it in ranges if checksums.total_of(it) not in shared)

@@ -27,7 +27,7 @@ class BasePolicy:
         self._bridge, self._file, self._page_store = bridge, file, page_store
 
     def suits_changes(self, head: FileHead) -> bool:
-        """Return whether the file's unpublished changes should be published as a new base image."""
+        """Return whether the file's new changes are cheaper to publish as a full copy than through the log."""
         checksums, page_bytes = self._file.checksums, self._file.page_bytes
         changed_bytes = len(self._file.changed) * page_bytes
         if (
@@ -40,7 +40,7 @@ class BasePolicy:
         return cost <= LOG_COST_RATIO * changed_bytes and self._is_possible()
 
     def should_renew(self, head: FileHead) -> bool:
-        """Return whether a large file has no base image, or one that is outdated or much larger than the file."""
+        """Return whether a large file needs a new full copy, because it has none, or an outdated or oversized one."""
         if head.generation:
             is_due = (
                 head.overlay_writes * OVERLAY_DIVISOR > head.base_pages or head.base_pages > 2 * head.pages
@@ -50,7 +50,7 @@ class BasePolicy:
         return is_due and self._is_possible()
 
     def should_drop(self, head: FileHead) -> bool:
-        """Return whether the base image has to go, because the file is small now or a member cannot store blobs."""
+        """Return whether to stop storing the file as a blob: it is small now, or a member cannot store blobs."""
         is_small = 2 * head.pages * head.page_bytes < BASE_IMAGE_FILE_BYTES_MIN
         return bool(head.generation and (is_small or self._page_store.blobs().unsupported_reason()))
 

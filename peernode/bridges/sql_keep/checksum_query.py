@@ -30,7 +30,7 @@ It asks for the copies whose keyspaces sort after the rest of the request.
 PAGES_MAX = 256
 """The most pages of status that are read from one `sql keep` that receives many databases."""
 REQUESTS_MAX = 64
-"""The status requests that wait for a busy bridge. Older ones are dropped."""
+"""The most `sql status` requests that wait for a busy `sql keep`. Older ones are dropped."""
 
 
 class SqlStatusResponder:
@@ -111,7 +111,9 @@ def locate(node: Client, copy: Report, last: SenderReport | None) -> None:
 
 
 def report_fields(copy: Report, status: Report, group: list[Report], last: SenderReport | None) -> Report:
-    """Compare a copy with the last report of its sender. A sender on a member has just answered, if it could.
+    """Return the fields of `sql status` that compare a copy with the version that its sender last reported.
+
+    A sender on a member has just answered, if it could.
 
     `report_equal` is true if the copy has the reported version or a later one, and None if either is unknown.
     `has_sender` is None for anything but the copy of a keyspace without failover.

@@ -66,7 +66,7 @@ file.
 PREFERENCE_CHECK_S = 2.0
 """How often a writer without a command looks for a standby that has one."""
 UNANSWERED_PAUSE_S = 60.0
-"""How long the writer stops looking after a standby did not answer, because each wait delays publishing."""
+"""How long the writer stops looking for a standby with a command, after waiting for one that did not answer."""
 EXPIRED = "the writer's lease has expired, because the writer lock was not renewed in time"
 LEASE_LOSS_WINDOW_S = 600.0
 """A lease that expires twice within this time is probably too short."""
@@ -392,7 +392,7 @@ class SqliteFailover:
                 self._file.set_read_only()
 
     def _check_sharing(self) -> None:
-        """Close the file and raise SecondWal if there is one, so that its program can checkpoint when it closes.
+        """Close the file and raise SecondWal if another program uses a separate WAL, so that it can checkpoint.
 
         A program that only holds a lock may be a reader, which is no reason to stop the command.
         """

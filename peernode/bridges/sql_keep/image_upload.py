@@ -45,7 +45,7 @@ def uploaded_image(
 
 
 def chunks_by_total(blobs: Blobs, base: BaseImage | None) -> dict[int, Chunk]:
-    """Return the chunks of `base` by their checksums, if the local node has that image."""
+    """Return the chunks of the stored full copy `base` by their checksums, if the local node has all of it."""
     if base is None or not blobs.state(base.ref).is_complete:
         return {}
     return dict(zip(base.totals, blobs.chunks(base.ref), strict=False))

@@ -60,7 +60,7 @@ class FileHead(NamedTuple):
     total: int = 0
     schema: int = 0
     is_whole: bool = False
-    """False until the first writer has sent all pages."""
+    """Whether the cluster has the whole file. It is False until the first writer has sent all pages."""
     start: int = 0
     end: int = 0
     log_bytes: int = 0
@@ -107,7 +107,7 @@ class FileHead(NamedTuple):
         )
 
     def find_ancestor(self, total: int, snapshots: list[FileSnapshot]) -> FileSnapshot | None:
-        """Return the snapshot in this head's history that has the file checksum `total`, or None.
+        """Return the earlier or current version that has the file checksum `total`, or None.
 
         The candidates are the locally recorded `snapshots`, the final snapshots of previous writers and, if nothing
         is recorded, the initial file.

@@ -124,7 +124,7 @@ class PagePatch:
         return True
 
     def check_space(self, size: int) -> None:
-        """Raise OSError if `size` more bytes of the base image would nearly fill a disk that the daemon may share."""
+        """Raise OSError if downloading `size` more bytes would nearly fill a disk that the daemon may share."""
         if self._local and self._is_for_copy:  # the pages also go to the WAL, and from there to the file
             size += min(size + self._image.bytes_written, len(self._base) * self._page_bytes)
             size += max(0, len(self._base) - len(self._local)) * self._page_bytes

@@ -34,7 +34,7 @@ BASE_KEY, OVERLAY_PREFIX = b"base", b"overlay/"
 OWNER_KEY = b"owner"
 """The key that stores the owner of the writer's file.
 
-It is separate from the head record, in which version 0.2 rejects unknown fields.
+It is separate from the `FileHead`, in which version 0.2 rejects unknown fields.
 """
 COMPACTION_CHUNKS_MAX = 25
 """The maximum number of log chunks compacted in one step. New changes are not published during a step."""
@@ -125,7 +125,7 @@ class PageStore:
     def commit(
         self, head: FileHead | None, after: FileHead | None, writes: dict[bytes, bytes | None]
     ) -> None:
-        """Atomically apply `writes` if the stored head record equals `head`. A value of None deletes its key.
+        """Atomically apply `writes` if the stored version is still `head`. A value of None deletes its key.
 
         Unless `after` is None, it becomes the new head record.
         """
@@ -139,7 +139,7 @@ class PageStore:
         )
 
     def compact(self, head: FileHead) -> FileHead:
-        """Do one step of compaction, and return the resulting head record.
+        """Do one step of compaction, and return the resulting `FileHead`.
 
         A step merges the oldest log chunks into the page keys, or deletes pages beyond the end of a file that has
         shrunk.
@@ -243,7 +243,7 @@ def packed_head(head: FileHead) -> bytes:
 
 
 def unpack_head(value: bytes) -> FileHead | None:
-    """Decode a head record, or return None if `value` is something else."""
+    """Decode the stored description of a file's current version, or return None if `value` is something else."""
     try:
         head = FileHead(**msgpack.unpackb(value))
         reigns = tuple(FileSnapshot(*it) for it in head.reigns)

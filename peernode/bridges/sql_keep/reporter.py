@@ -20,9 +20,9 @@ from .tamper_detection import FileTampered
 from .transfer import Transfer, show_progress
 
 TRANSFER_REPORTED_AFTER_S = 0.25
-"""An operation that ends sooner is not reported as a transfer, and `sql status` waits for its result."""
+"""How long an operation must run to be reported as a transfer. Until then, `sql status` waits for its result."""
 IN_TRANSFER = -1
-"""The checksum in the reports on a file that is being transferred or written. It equals that of no version."""
+"""The placeholder for the checksum of a file that is being transferred or written. It equals that of no version."""
 
 
 class Reporter:

@@ -416,7 +416,7 @@ class Sender:
         return self._log
 
     def _commit(self) -> Commit:
-        """Describe the current snapshot, after making sure that a power cut cannot take it from the file."""
+        """Sync the database, so that a power cut cannot undo its current snapshot, and describe that snapshot."""
         file = self._file
         file.sync()
         self._state.mark = file.mark

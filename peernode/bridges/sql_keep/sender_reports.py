@@ -15,7 +15,7 @@ from .page_checksums import FileSnapshot
 from .page_store import PageStore
 
 REPORT_INTERVAL_S = 4.0
-"""How often a sender with nothing unsent tells its daemon so."""
+"""How often `sql keep --send-only` tells its daemon that it has nothing unsent."""
 
 
 class SenderReport(NamedTuple):

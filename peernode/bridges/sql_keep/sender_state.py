@@ -67,7 +67,7 @@ class SenderState:
     Later writes must not hide that.
     """
     saved_total: int | None = None
-    """The checksum of the cluster's version that was last saved."""
+    """The checksum of the last version from the cluster that was saved as a local file."""
     saved_names: list[str] = field(default_factory=list)
     term_start: int = 0
     """The offset of this sender's first fencing token within `term`. It is 0 unless the terms are used up."""
@@ -147,7 +147,7 @@ class SenderFiles:
         return self.directory / f"{TEMPORARY_PREFIX}{name}"
 
     def load(self) -> SenderState | None:
-        """Return the state of a database that has been sent, or None for any other."""
+        """Return what the sender of this database has stored about itself, or None if the database was never sent."""
         return _latest(_read_state(self._state_path), _read_state(self._sidecar))
 
     def load_for(self, owner: str) -> SenderState | None:
@@ -220,7 +220,7 @@ class SenderFiles:
         return [path for name in state.saved_names for it in places if os.access(path := it / name, os.F_OK)]
 
     def reported_paths(self, state: SenderState) -> list[Path]:
-        """Return the saved versions that the operator should still look at."""
+        """Return the saved copies of replaced versions about which the operator is still warned."""
         return [it for it in self.saved_paths(state) if not it.name.endswith(LARGER_SUFFIX) or _is_recent(it)]
 
     @property
@@ -302,7 +302,10 @@ def _is_recent(path: Path) -> bool:
 
 
 def _fields_of(state: SenderState) -> dict[str, object]:
-    """Return the stored form. Version 0.5 rejects new fields, so two are kept in `sent` under keys below 1."""
+    """Return a sender's state in its stored form.
+
+    Version 0.5 rejects new fields, so two of them are kept in `sent`, under keys below 1.
+    """
     extras = {-fence: records for fence, records in state.seen.items()}
     extras |= {0: state.term_start} if state.term_start else {}
     fields = {name: it for name, it in vars(state).items() if name not in ("seen", "term_start")}

@@ -35,7 +35,7 @@ from .page_checksums import MAGIC, FileHead, PageReader, header_word, page_bytes
 IMAGE_PREFIX, RECORD_PREFIX = b"image/", b"log/"
 PAGE_SIZES = tuple(512 << it for it in range(8))
 ROW_OVERHEAD_BYTES = 256
-"""About what a node stores for a record besides its value."""
+"""About how many bytes a node stores for a log record besides its value."""
 RANDOM_BITS, TERM_SHIFT, FENCE_LIMIT = 24, 52, 1 << 63
 """The bit layout of a sender's fencing token (fence), which orders its images and logs without a clock.
 

@@ -27,7 +27,7 @@ class ImageUploader:
     def __init__(self, file: PassiveFile, spool: Spool) -> None:
         self._file, self._spool = file, spool
         self._stored: dict[int, Chunk] = {}
-        """The chunks from earlier attempts by their checksums. The daemon keeps them for a while."""
+        """The chunks that earlier attempts have uploaded, by their checksums. The daemon keeps them for a while."""
         self._has_failed = False
 
     @contextmanager

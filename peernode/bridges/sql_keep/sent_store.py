@@ -94,7 +94,7 @@ class Epoch:
         self.totals = array("Q", [head.total])
         """The file checksum of each version in the log. A receive-only copy does not keep them."""
         self.previous: FileHead | None = None
-        """The version before `head`, unless that is the image."""
+        """The version before `head`, or None if `head` is that of the base image."""
 
     def key(self, index: int) -> bytes:
         """Return the key of a record of the log."""
@@ -206,7 +206,7 @@ class SentStore(PageStore):
         return self._epochs
 
     def head(self, *, quorum: bool = False) -> FileHead | None:
-        """Return the current version. It `is_whole` unless this node lacks a part of every image."""
+        """Return the current version. It `is_whole` unless this node has no complete base image."""
         epochs = self.epochs()
         if whole := next(filter(self.has_image, epochs), None):
             return whole.head
@@ -227,13 +227,13 @@ class SentStore(PageStore):
 
     @property
     def audit_rest_s(self) -> float:
-        """The pause that should follow `audit` or `gap`, which both read every record."""
+        """How long to pause after `audit` or `gap`, which both read every log record, to limit their CPU time."""
         return sum(
             it.records / AUDITED_RECORDS_PER_S + it.log_bytes / AUDITED_BYTES_PER_S for it in self._epochs
         )
 
     def gap(self) -> str:
-        """Describe the records that are later than the current version but cannot be applied, or return "".
+        """Return a message if later versions cannot be applied because a log record or image is missing, or else "".
 
         A row before them is missing or damaged. The scan comes first, so that rows which arrive in order are no gap.
         """

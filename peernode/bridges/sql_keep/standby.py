@@ -80,7 +80,7 @@ class LocalCopy:
         self._snapshots: list[FileSnapshot] = []
         """The published snapshot that the file last matched, and the next one if an update was in progress."""
         self._salt, self._frames = "", 0
-        """The salt and frame count of the WAL when the sidecar file was last written."""
+        """The salt and frame count of the WAL when `FILE-peernode` was last written."""
         self._is_checkpointed = False
         """Whether the WAL frames that `FILE-peernode` counts are checkpointed, so the next commit resets the WAL."""
         self.on_rejection: Callable[[Path, str], None] = lambda _saved, _problem: None
@@ -101,7 +101,7 @@ class LocalCopy:
         self.at_ms = 0
         """When the writer published the version that the local file contains."""
         self.published_head: FileHead | None = None
-        """The last head record that this node published as the writer."""
+        """The last version that this node published as the writer."""
         self._followed_head: FileHead | None = None
         self.superseded_path: Path | None = None
         """Where the cluster's version was saved, until the local changes that replace it are published."""
@@ -530,7 +530,10 @@ class LocalCopy:
             self._write_sidecar([head.snapshot], is_checkpointed=False)
 
     def _read_sidecar(self) -> bool:
-        """Load the sidecar file. Return whether the database was previously replicated in this keyspace."""
+        """Load the copy's state from `FILE-peernode`.
+
+        Return whether the database was replicated in this keyspace before.
+        """
         with suppress(ValueError, TypeError, KeyError):  # a power failure may leave the sidecar empty
             try:
                 sidecar = json.loads(self._sidecar.read_bytes())

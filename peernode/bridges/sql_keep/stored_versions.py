@@ -53,7 +53,7 @@ class StoredVersions:
     def fetched(
         self, head: FileHead, local: PageChecksums, store: SentStore | None = None
     ) -> Iterator[PagePatch | None]:
-        """Yield the pages in which a version differs from `local`, or None if they are missing or have no room."""
+        """Yield the pages in which a version differs from `local`, or None if they are missing or do not fit."""
         with (
             SparingPatch(local, self._files.temporary("version")) as patch,
             PageFetcher(store or self._store, patch, self._file.on_progress) as fetcher,

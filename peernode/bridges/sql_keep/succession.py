@@ -345,7 +345,10 @@ class Succession:
         return True
 
     def _check_succession(self, epoch: Epoch) -> None:
-        """Refuse a file that cannot have come from the cluster's version, and save that version if in doubt."""
+        """Refuse a file that cannot descend from the cluster's version.
+
+        If that is uncertain, save that version first.
+        """
         file, state, head = self._file, self.state, epoch.head
         if self._is_starting and not state.is_refused and self._is_last_sent_file(epoch):
             self._keep_as_precaution(head, is_doubtful=False)
@@ -509,7 +512,7 @@ class Succession:
             return None
 
     def _sign_of_age(self, epoch: Epoch, store: SentStore | None = None) -> Sign | None:
-        """Return what suggests that the file is older than the last version of `epoch`."""
+        """Return any evidence that the file is older than the last stored version in `epoch`, or else None."""
         file, head = self._file, epoch.head
         if file.page_bytes != head.page_bytes or file.checksums.total in epoch.totals:
             return Sign.GONE_BACK

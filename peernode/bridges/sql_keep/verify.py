@@ -128,10 +128,10 @@ def compare_open(page_store: PageStore, file: PassiveFile) -> list[str]:
 
 
 def fetch(page_store: PageStore, file: PassiveFile, oldest: FileSnapshot) -> tuple[FileHead, PageSet] | None:
-    """Read all pages from the keyspace. Return their head record and the page numbers that differ locally.
+    """Read all pages from the keyspace. Return their version and the page numbers that differ locally.
 
-    Returns None if the pages are incomplete or do not match the head record. The same holds if this node's replica,
-    from which they are read, is older than `oldest`, a version that the voters have confirmed.
+    Returns None if the pages are incomplete or do not match that version. The same holds if this node's replica, from
+    which they are read, is older than `oldest`, a version that the voters have confirmed.
     """
     until_s = None
     with (

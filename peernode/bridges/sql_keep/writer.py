@@ -25,9 +25,9 @@ from .standby import LocalCopy
 from .transfer import ProgressListener, Transfer, TransferCancelled, with_progress
 
 MAINTENANCE_INTERVAL_S = 5.0
-"""How often the writer looks for obsolete keys, and checks whether the base image should be renewed or dropped."""
+"""How often the writer looks for obsolete keys, and checks whether to renew or drop its full copy (base image)."""
 MAINTENANCE_RETRY_S = 60.0
-"""The delay after a failed attempt to renew or drop the base image."""
+"""The delay after a failed attempt to renew or drop the stored full copy of the file (its base image)."""
 LOG_SIZE_RATIO_MAX = 16
 """When the page log reaches this multiple of its target size, publishing waits for compaction.
 
@@ -134,7 +134,7 @@ class PageShipper:
             self._local.superseded_path = None
 
     def _publish_pages(self, read: PageReader, after: FileHead) -> FileHead:
-        """Append the changed pages to the page log, and commit the new head record with the last chunk.
+        """Append the changed pages to the page log, and commit the new `FileHead` with the last chunk.
 
         The initial upload writes directly to the page keys, because there is no earlier version to corrupt.
         """

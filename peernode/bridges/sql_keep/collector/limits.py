@@ -3,7 +3,7 @@
 NAME_BYTES_MAX = 200
 """The most bytes of a keyspace's name after the prefix. With the longest suffix, it must fit into a file name."""
 FILES_PER_COPY, FILES_SPARE = 12, 128
-"""The descriptors that an idle copy holds, and those for the connections and the running transfers."""
+"""The file descriptors that an idle copy holds, and those reserved for connections and running transfers."""
 TICK_S = 0.5
 """How often the main thread looks for copies that are due for an update.
 
@@ -30,7 +30,7 @@ RETRY_RANGE_S = 0.2, 30.0
 STALL_S = 30.0
 """How long an update waits for the next page of a keyspace with failover, where pages may follow their version."""
 UNCHECKED_BYTES = 64 << 20
-"""A larger copy or WAL grows only if it leaves as much free space as it takes, so one sender cannot fill the disk."""
+"""A copy or WAL above this size grows only if it leaves as much space free, so no sender can fill the disk."""
 PROBLEMS_DETAILED_MAX = 3
 """For how many copies `health` quotes the problems. It names the other copies in one further problem."""
 TROUBLED_BYTES_MAX, TROUBLED_CHARS_MAX = 48_000, 160

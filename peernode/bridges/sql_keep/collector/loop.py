@@ -154,7 +154,7 @@ class Collector:
         return ""
 
     def _release(self, sources: dict[str, Source]) -> None:
-        """Close the copies whose keyspace has gone or changed, and forget their watches and the lost ones."""
+        """Close the copies whose keyspace was dropped or replaced, and forget the watches that have ended."""
         for name, copy in [*self._copies.items()]:
             if copy.source not in (None, sources.get(name)):
                 if name in self._watches:

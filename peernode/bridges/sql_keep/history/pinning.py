@@ -74,7 +74,7 @@ class StatePinner:
                 self._record_loss(log)
 
     def has_recent_loss(self, log: SegmentLog) -> bool:
-        """Return whether the oldest state had to be given up within `LOSS_REPORTED_S`."""
+        """Return whether the history has lost its day-old state for lack of space, within `LOSS_REPORTED_S`."""
         recorded = (start_s(it.name) for it in log.directory.glob("*.loss"))
         return self._is_enabled and max([self._lost_s, *recorded]) > log.now_s() - LOSS_REPORTED_S
 

@@ -41,7 +41,7 @@ QUICK_SUCCESSION_S = 0.5
 PRUNE_INTERVAL_S = 10.0
 EXPIRE_OTHERS_INTERVAL_S = 600.0
 RECORD_BYTES = 256 << 10
-"""The size of the pages in one record, before compression."""
+"""The uncompressed size of the pages in one record of the undo log."""
 IMAGE_STEP_RECORDS = 32
 """How many records of a file's full copy a new writer saves in one `step`, while it publishes nothing."""
 IMAGE_FILE_BYTES_MAX = 32 << 20
@@ -82,7 +82,7 @@ class HistoryRecorder:
         self._synced = PageSet()
         """The pages that were saved whole and synced in the current period of `EPOCH_S`."""
         self._last_replaced = PageSet()
-        """The pages of the last change if it was small. It was saved at `_replaced_s`."""
+        """The pages of the last change, if it was small. It was logged at `_replaced_s`."""
         self.pages_since_image = 0
         """How many pages were replaced since the last full copy of the file.
 
@@ -99,7 +99,7 @@ class HistoryRecorder:
                 self._opened.close()
 
     def mark(self, head: FileHead) -> None:
-        """Record that the file has the published state `head`."""
+        """Record in the undo log that the file now has the published version `head`."""
         if not (self._age_s and head.is_whole):
             return
         last = self._current_mark()

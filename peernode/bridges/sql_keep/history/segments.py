@@ -27,7 +27,7 @@ from .records import Mark, Record, decode, encode
 
 SEGMENT_NAME = re.compile(r"(\d{20})-(\d+)\.undo")
 SEGMENT_BYTES = 4 << 20
-"""The size at which a segment is closed. A reader holds one segment in memory."""
+"""The size at which a file of the undo log is closed, and the next begun. A reader holds one in memory."""
 SEGMENTS_MIN = 16
 """A segment covers at most 1/`SEGMENTS_MIN` of the history's age and size, because it is dropped as a whole."""
 TAIL_BYTES = 4096
@@ -40,7 +40,7 @@ def history_path(database: Path) -> Path:
 
 
 def list_segments(directory: Path) -> dict[str, int]:
-    """Return the size of each segment by its name, oldest first. Raises OSError."""
+    """Return the size of each file of an undo log by its name, oldest first. Raises OSError."""
     sizes = {}
     with suppress(FileNotFoundError):
         for name in sorted(filter(SEGMENT_NAME.fullmatch, os.listdir(directory))):  # noqa: PTH208
@@ -55,7 +55,7 @@ def list_pinned(directory: Path) -> list[Path]:
 
 
 def read_segment(directory: Path, name: str) -> list[tuple[int, Record]]:
-    """Return the intact records with their offsets. A segment that has expired or is unreadable has none."""
+    """Return the intact records of one file of an undo log, with their offsets. An unreadable file has none."""
     try:
         return list(decode((directory / name).read_bytes(), name))
     except OSError:
@@ -166,7 +166,7 @@ class SegmentLog:
         return len(names) > 1 and start_s(names[1]) <= self.now_s() - PINNED_S
 
     def now_s(self) -> float:
-        """Return the time of the history's `AgeClock`."""
+        """Return the time in seconds on the clock by which the history's states age (an `AgeClock`)."""
         return self._clock.now_s()
 
     def _drop(self, names: list[str]) -> None:

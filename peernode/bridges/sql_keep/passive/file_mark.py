@@ -27,7 +27,7 @@ class FileMark(NamedTuple):
         return (self.inode, self.generation) == (other.inode, other.generation)
 
     def may_follow(self, earlier: FileMark) -> bool:
-        """Return whether transactions can have changed the file from the time of `earlier` to that of this mark."""
+        """Return whether SQLite's transactions can have changed the file from its `earlier` state to this one."""
         is_backdated = self.mtime_ns < earlier.mtime_ns <= earlier.ctime_ns < self.ctime_ns  # as by `cp -a`
         is_later = self.is_same_file(earlier) and self.counter >= earlier.next_counter and not is_backdated
         return is_later or self.total == earlier.total

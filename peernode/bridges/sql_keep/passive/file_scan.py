@@ -18,7 +18,7 @@ BLOCK_BYTES = 1 << 16
 VALIDATED_BLOCKS = 64
 """A scan of the file checks after this many blocks whether a write has invalidated it, so that it can end early."""
 CPU_SHARE = 0.05
-"""The share of one core that scans may use on average."""
+"""The fraction of one core that scans of the database file may use on average."""
 CREDIT_S_MAX = 20.0
 """The period over which `CPU_SHARE` is averaged, so that a few changes in a row need not wait."""
 

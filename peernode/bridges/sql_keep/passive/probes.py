@@ -15,9 +15,9 @@ from typing import NamedTuple
 HEADER_BYTES = 100
 FS_IOC_GETVERSION = 0x80007601 | struct.calcsize("l") << 16
 SETTLE_NS = 20_000_000
-"""Two ticks of the kernel's slowest clock. Until a timestamp is this old, another write can get the same one."""
+"""How old a file's timestamp must be before another write gets a different one: two ticks of the kernel's clock."""
 COARSE_SETTLE_NS = 2_000_000_000
-"""The additional wait on a file system that stores whole seconds, or pairs of them like FAT."""
+"""What is added to `SETTLE_NS` on a file system that stores whole seconds, or pairs of them like FAT."""
 
 
 class Stamp(NamedTuple):
@@ -40,7 +40,7 @@ class Stamp(NamedTuple):
 
     @property
     def is_settled(self) -> bool:
-        """Whether a write from now on would get another timestamp."""
+        """Whether the file's timestamp is old enough that any further write would change it."""
         is_coarse = not self.mtime_ns % 1_000_000_000 and not self.ctime_ns % 10_000_000
         return not is_recent(self.ctime_ns, is_coarse=is_coarse)
 

@@ -98,7 +98,7 @@ def check_room(directory: Path, size: int, task: str) -> None:
 
 
 class SparingPatch(PagePatch):
-    """The pages in which a version differs from a sender's file. Its temporary files obey `check_room`."""
+    """A `PagePatch` that compares a sender's file with a stored version, and leaves the application disk space."""
 
     def __init__(self, local: PageChecksums, path: Path) -> None:
         super().__init__(local, path, is_for_copy=False)

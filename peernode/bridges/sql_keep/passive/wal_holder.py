@@ -46,7 +46,7 @@ It is twice SQLite's default. An application with more relies on closing the dat
 """
 POLL_S, CREATED_NAMES_MAX = 0.02, 64
 WAL_ADOPTED = 3
-"""The exit code of the child process if another file has been written with its WAL."""
+"""The exit code of the process that holds the idle connection, if a replacement file has used its WAL."""
 
 
 class WalHolder:
@@ -63,7 +63,7 @@ class WalHolder:
         self._monitor = AccessMonitor(path, reads_wal=True)
 
     def close(self) -> None:
-        """Close the connection, if there is one, and wait until that is done."""
+        """Close the idle connection that preserves the WAL, if there is one, and wait until that is done."""
         self._stop_counting()
         self._monitor.close()
         self._release()
@@ -89,7 +89,7 @@ class WalHolder:
 
     @property
     def is_active(self) -> bool:
-        """Whether `update` must be called often, although the database may be idle."""
+        """Whether a connection is held or a copy is being watched, so that `update` must be called often."""
         return self.is_holding or self._monitor.is_started
 
     @property

@@ -25,7 +25,7 @@ from .probes import Stamp, opened
 from .recent_pages import RecentPages
 
 INDEX_READS_MAX = 3
-"""Attempts to read the header of the WAL index between two of its updates."""
+"""How often the header of the WAL index is read before giving up, if writers keep changing it."""
 CHECKPOINT = struct.Struct("=32x8s56xI28xI")
 """The layout of these fields of the WAL index: the salt, the checkpointed frames, and the last checkpoint's goal."""
 OUTDATED_NS = 2_000_000_000
