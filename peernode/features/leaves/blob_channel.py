@@ -38,7 +38,7 @@ NOT_NAMED = "no key in the leaf's ranges names a blob with this chunk"
 
 
 class Ask(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Asks for a chunk of the blob `ref`, or for its chunk list."""
+    """A request on a leaf link for a chunk of the blob `ref`, or for its chunk list."""
 
     id: int
     ref: PackedRef

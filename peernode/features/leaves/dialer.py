@@ -51,7 +51,7 @@ class LeafDialer:
         self._shared, self._log, self._board = api.shared, api.runtime.log, SWITCHBOARD.get(api)
         self._random = api.runtime.environment.random()
         self._refusals: dict[str, tuple[float, float]] = {}
-        """For each address that has refused the leaf: the length of its pause, and the time at which that ends."""
+        """For each address that has refused the leaf: the backoff in seconds, and the time at which it ends."""
         self._failures: dict[str, LinkEnd] = {}
         """The latest failure at each address since a link was last up."""
         self._last_address = ""

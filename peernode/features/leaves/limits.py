@@ -1,7 +1,7 @@
 """The limits of the links between leaves and members, each with its reason."""
 
 LEAF_LINKS_MAX = 4
-"""Simultaneous links with one leaf's identity. Beyond this number, the oldest is closed.
+"""The most simultaneous links with one leaf's identity. Beyond this number, the oldest is closed.
 
 There can be several because of clones, and because of links that the leaf has abandoned.
 """
@@ -10,7 +10,7 @@ LEAF_HANDSHAKES_MAX = 1024
 LEAF_HANDSHAKES_PER_S = 100
 """The rate at which a member begins the handshakes of leaves. Each takes a few milliseconds of CPU time."""
 LEAF_HANDSHAKE_S = 30.0
-"""The time for a leaf's handshake, which includes the wait behind all others."""
+"""The timeout of a leaf's handshake, which includes its wait in the queue."""
 LEAF_HANDSHAKE_WAIT_S = 15.0
 """How long a leaf may wait in the queue for its handshake before it is turned away.
 
@@ -46,7 +46,7 @@ LEAF_ANSWER_BYTES_PER_S, LEAF_ANSWER_BURST_BYTES = 64 << 10, 1 << 20
 The member also allows for one answer to each request that it has offered to the leaf.
 """
 LEAF_TRANSFERS_MAX = 128
-"""A member's simultaneous blob transfers with leaves, in each direction. Each user has at most one."""
+"""The most simultaneous blob transfers between a member and leaves, in each direction. Each user has at most one."""
 LEAF_BLOB_BYTES_PER_S = 20 << 20
 """The rate at which a member exchanges the content of blobs with the leaves of one user, in each direction."""
 LEAF_CHUNK_COST_BYTES = 256 << 10

@@ -25,11 +25,11 @@ from .subdirectories import SubdirectoryComparison
 from .summary import BridgeSummary, bridge_reports, decode_summary, total_of
 
 SITE_PROBLEMS_MAX = 16
-"""The problems that are listed for one site."""
+"""The most problems that `leaf.list` shows for one site."""
 PAGES_KEPT_S = 2.0
-"""How long the rows that were made for one page of `leaf.list` serve the following pages."""
+"""How long the rows that were built for one page of `leaf.list` are reused for the following pages."""
 LEAF_PAGE_MAX = 200
-"""The leaves in one response of `leaf.list`. With the largest summaries, it has about a megabyte."""
+"""The most leaves in one response of `leaf.list`. With the largest status reports, it has about a megabyte."""
 
 ON_A_LEAF = RequestError(
     "not_allowed", "this node is a leaf, and knows nothing of other leaves", "run the command on a member"

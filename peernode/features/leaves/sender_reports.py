@@ -35,7 +35,10 @@ LEAF_REPORTS_MAX, OWN_REPORTS_MAX = 64, 2048
 LISTED_MAX = 4096
 """The most reports of `sql keep --send-only` that one node lists. It omits the oldest."""
 PING_LEAD_S = 6.0
-"""How long before its ping a leaf may send the reports instead. A sender renews its report within this time."""
+"""How much earlier than its next ping a leaf may send the reports of `sql keep --send-only`, which replace the ping.
+
+A sender renews its report within this time.
+"""
 GATHER_TIMEOUT_S = 1.0
 """How long `bridge.senders` waits for the other members."""
 BULK_KIND = "senders"
@@ -61,7 +64,10 @@ class BridgeSent(Params, frozen=True):
 
 
 class SenderView(TypedDict):
-    """The latest report on a keyspace. `sender` is the name of a member, or the user of a leaf."""
+    """An item of `bridge.senders`: when a keyspace's `sql keep --send-only` last had nothing unsent.
+
+    `sender` is the name of a member, or the user of a leaf.
+    """
 
     keyspace: str
     sender: str
@@ -91,7 +97,7 @@ class SenderReports:
         self._own: dict[str, SenderReport] = {}
         self._of_leaves: dict[NodeId, dict[str, SenderReport]] = {}
         self._sent: tuple[LinkId | None, float] = None, -math.inf
-        """On a leaf, the link on which the reports were last sent, and when."""
+        """On a leaf, the link on which the reports of `sql keep --send-only` were last sent, and when."""
         self.channel: int | None = None
         """On a leaf, the number of the link's channel that carries the reports."""
 
@@ -110,7 +116,7 @@ class SenderReports:
                 link.send(self.channel, msgspec.msgpack.encode(ReportPayload(rows)))
 
     def note_leaf(self, leaf: NodeId, payload: ReportPayload) -> None:
-        """Keep a leaf's reports on the keyspaces that it may write."""
+        """Store a leaf's reports of `sql keep --send-only`, for the keyspaces that it may write."""
         api, user = self._api, self._api.node.users.owner_of(leaf)
         if leaf not in self._of_leaves and not len(self._of_leaves) % LEAF_REPORTS_MAX:
             self._of_leaves = {
@@ -181,13 +187,13 @@ class ReportSender(ChannelHandler):
 
 
 def note_sent(api: Api, params: BridgeSent, respond: Responder[EmptyResponse]) -> None:
-    """Record that a sender has looked at its file, and has found nothing unsent."""
+    """Record that a `sql keep --send-only` has checked its file, and has found nothing unsent."""
     SENDER_REPORTS.get(api).note_own(params)
     respond({})
 
 
 def list_senders(api: Api, params: BridgeSenders, respond: Responder[SenderList]) -> None:
-    """Respond with the latest report on each keyspace, from this node and the members that it can ask for free."""
+    """Respond with each keyspace's latest report of `sql keep --send-only`, from here and unmetered members."""
     node, views = api.node, list[SenderView]()
 
     async def ask(member: NodeId) -> None:

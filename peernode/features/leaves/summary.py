@@ -89,7 +89,7 @@ class SummarySchedule:
         self._known_problems = deque[str](maxlen=2 * ITEMS_MAX)
 
     def take(self, summary: Summary, now_s: float) -> bytes | None:
-        """Return the encoded summary if it has changed and may be sent now, and count it as sent."""
+        """Return the encoded status report if it has changed and the rate limit allows it, and count it as sent."""
         if (encoded := encode_summary(summary)) == self._sent or not self._rate.allows(now_s):
             return None
         totals = ((it.place, it.total or it.subtotal) for it in summary.bridges if it.state == "idle")

@@ -29,7 +29,7 @@ from .token_bucket import TokenBucket
 SUMMARY_CHECK_S = 2.0
 """How often each end of a leaf link checks whether the status that it has reported has changed."""
 QUIET_CHECKS_MAX = 4
-"""A leaf without problems checks its health only in one of so many checks, unless a bridge's report has changed."""
+"""A leaf without problems runs its health checks only for one in this many status checks, unless a bridge changes."""
 PATIENCE_S = (60.0, 3600.0)
 """How long a leaf stays with a member that reports trouble, at first and at most.
 
@@ -48,7 +48,7 @@ class UplinkNotes:
     cut_off_s: float
     member_trouble: str = ""
     silent_s: Callable[[], float] = float
-    """Returns how long ago the member was last heard."""
+    """A function that returns how many seconds ago the member was last heard."""
 
 
 UPLINK_NOTES = FeatureState(lambda api: UplinkNotes("", api.shared.started_s))

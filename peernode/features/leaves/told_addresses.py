@@ -73,7 +73,7 @@ TOLD_ADDRESSES = FeatureState(ToldAddresses)
 
 
 def check_moves(api: Api) -> Iterator[NodeFinding]:
-    """Yield a finding for each former address that absent leaves still dial."""
+    """Yield a `health` finding for each old address of this member that absent leaves still dial."""
     for known, users in TOLD_ADDRESSES.get(api).left_behind().items():
         text = (
             f"this node now advertises {api.node.record.address} and listens on port {api.shared.listen[1]}, "

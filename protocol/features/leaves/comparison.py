@@ -89,7 +89,7 @@ class Comparison:
 
     @property
     def problem(self) -> str:
-        """Why the member's damage may keep a change from this leaf, or an empty string."""
+        """A message if damage on the member may keep a change from this leaf, or else an empty string."""
         for gap in self._state.gaps:
             entry = self._replica.newest(gap.full_key)
             if not gap.is_held or (entry is not None and has_hidden_rows(entry)):

@@ -11,9 +11,7 @@ from ...types import FullKey, LinkId, NodeId
 from .messages import START, Compared, Page, Position, Push, Standing
 
 ROUND_RETRY_S = (0.5, 600.0)
-"""The first and the longest delay before a leaf compares its keys with the member again, after finding a
-difference.
-"""
+"""The first and the longest delay before a leaf compares its keys again, after finding a difference."""
 PUSH_RETRY_S = (0.05, 30.0)
 
 

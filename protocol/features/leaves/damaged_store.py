@@ -36,7 +36,7 @@ class StoreDamage:
         self._signs = 0
 
     def note_loss(self, turn: Turn) -> None:
-        """Record when damage was last found, for the leaves that return after it was overwritten or accepted."""
+        """Record when this member last found damage, for the leaves that reconnect after it was resolved."""
         disk = self._root.disk.state
         signs = len(self._store.corrupt_keys) + self._lost.vanished_rows.has_any + disk.has_lost_commits
         if signs > self._signs:

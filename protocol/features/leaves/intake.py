@@ -59,9 +59,7 @@ class Intake:
         self.read_cost = 0
         """The work of reading stored rows for the current batch of uploads, counted in rows for the rate limit."""
         self._stale_lead_ms: int | None = None
-        """While this member's timestamps are in the future, their lead over the monotonic clock at the first
-        upload.
-        """
+        """While this member's timestamps are ahead, their lead over the monotonic clock at the first upload."""
 
     def timestamp_limit(self, turn: Turn) -> int:
         """Return the latest timestamp that this member accepts in a leaf's batch of uploads (a push).
@@ -132,7 +130,7 @@ class Intake:
         self.crowded_counters.save(turn)
 
     def _would_take_name(self, keyspace: int, ranges: Ranges) -> bool:
-        """Return whether an upload would make an `lww` keyspace of a name that is meant for another policy."""
+        """Return whether an upload would create an `lww` keyspace under a name meant for another policy."""
         keyspaces, name = self._root.keyspaces, ranges.definition(keyspace).name
         if was_dropped(name, keyspaces):
             return not holds_keys(self._root.store, keyspace)

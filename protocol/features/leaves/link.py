@@ -53,7 +53,7 @@ class LeafPayloadReceived(Input, frozen=True, gc=False):
 
 
 class LeafLinkDrained(Input, frozen=True, gc=False):
-    """A payload with `reports_drain` has been written to the socket, so the link can take more."""
+    """A payload with `reports_drain` has been written to the socket, so the leaf link can take more."""
 
     link: LinkId
 

@@ -18,7 +18,7 @@ from ...wire.fields import Counter, Head, Id32, KeyBytes, Timestamp
 PUSH_ROWS = 256
 """The number of rows at which a leaf ends a batch of uploads. A member stores them in one commit."""
 KEY_ROWS_MAX = 2048
-"""The most rows of one key that travel together, such as the resets of a counter that many leaves increment."""
+"""The most rows of one key that are sent together, such as those of a counter that many leaves increment."""
 BATCH_BYTES = 128 * 1024
 """The size at which a batch of uploaded or downloaded rows ends. It takes a slow link a few seconds."""
 

@@ -62,7 +62,10 @@ class MirrorState(msgspec.Struct):
     was_writable: list[FullKey] = []
     """The (keyspace, prefix) pairs that the user could write before losing the grants whose keys are being erased."""
     is_regranted: bool = False
-    """Whether refused writes may have got their grant back. Clients must not write before those are requeued."""
+    """Whether the leaf has regained a grant, and has yet to queue its refused writes for upload again.
+
+    Clients must not write before that.
+    """
 
     @property
     def enrollment(self) -> bytes:
@@ -103,9 +106,7 @@ class Mirror:
         self.outbox.resume_at(self.state.reached)
         self.refused = RefusedWrites(root, self.outbox, self.state.names)
         self.differs = False
-        """Set when the leaf's rows are known to differ from the member's, so that only a new comparison resolves
-        it.
-        """
+        """Set when the leaf's rows are known to differ from the member's, until a new comparison begins."""
         self.changed: set[int] = set()
         """The keyspaces in which rows were replaced or dropped since `Uplink` last cleared this set."""
         self.erased_until: FullKey = (SYSTEM_KEYSPACE, b"")
@@ -264,7 +265,7 @@ class Mirror:
         self.erased_until = (SYSTEM_KEYSPACE, b"")
 
     def define_keyspaces(self, turn: Turn) -> None:
-        """Make each granted name mean the keyspace that it means on the member."""
+        """Define the granted keyspaces locally, so that each name has the same id as on the member."""
         replica, keyspaces = self._replica, self._root.keyspaces
         granted = {define(it.name, it.policy): it.is_created for it in self.ranges.all}
         for keyspace, is_created in granted.items():

@@ -55,9 +55,7 @@ class Outbox:
         self._replica, self._store, self._is_mirrored = replica, store, is_mirrored
         self._me = replica.origin[0]
         self.member_heads: dict[Origin, int] = {}
-        """The connected member's version vector: the sequence number up to which it has seen each writer's
-        entries.
-        """
+        """The connected member's version vector: up to which sequence number it has seen each writer's entries."""
         self.ended_heads: dict[Origin, int] = {}
         """For each writer whose last writes the members have lost, the highest sequence number that this leaf has."""
         self.reached: Dot = (0, 0)

@@ -24,7 +24,7 @@ PAGE_ROWS = 512
 A member reads them in one step, and a leaf fetches them all if its digest differs.
 """
 OVERSIZE = 4
-"""How many times the usual size a page may have, so that it need not end among the rows of one key."""
+"""How many times `PAGE_ROWS` a page of rows may have, so that it need not end among the rows of one key."""
 SPARSE_ORIGINS_MAX = 64
 """The most writers whose new tombstones a read that skips old tombstones looks for.
 

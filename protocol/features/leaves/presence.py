@@ -75,7 +75,7 @@ class Presences(Component):
         self._noted_s: float | None = None
 
     def begin(self, client: NodeId, user: str, run: int, silence_ms: int, now: Instant) -> Presence:
-        """Return the record of a new link, which continues the latest one on any member."""
+        """Return the record of a leaf's new connection, which continues its latest one on any member."""
         own = self._root.replica.newest((SYSTEM_KEYSPACE, PRESENCE_PREFIX + client + self._me))
         last, _ = _latest([*self._rows(client), *filter(None, [own])]) or (Presence(user, [], 0, b""), None)
         cloned_ms = self._root.time.time_ms(now) if run in last.runs[:-1] else last.cloned_ms
@@ -176,7 +176,7 @@ class LeafRecordsTask:
         self._after: bytes | None = None
         self._receipts = Receipts(root)
         self._scanned: tuple[int, set[NodeId]] | None = None
-        """`users.change_count` and the members when the last pass began, or None if another pass is needed."""
+        """The users' change count and the members when the last GC pass began, or None if another is needed."""
 
     def step(self, turn: Turn, cutoff_ms: int, rows_max: int) -> bool:
         users, me = self._root.keyspaces.users, self._replica.origin[0]

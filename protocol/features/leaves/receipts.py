@@ -97,7 +97,7 @@ class Receipts:
         self._replica.put(turn, full_key, encode(receipt), 0)
 
     def last_uploads_ms(self) -> dict[bytes, int]:
-        """Return the time of each client's latest upload."""
+        """Return the time of each leaf's latest upload, by its id."""
         uploads = sorted((_uploaded_ms(it), it.key) for it in self._stored(b"") if it.value)
         return {key[len(RECEIPT_PREFIX) : -32]: time_ms for time_ms, key in uploads}
 

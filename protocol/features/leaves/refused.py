@@ -53,7 +53,7 @@ class Refusal(Message, frozen=True):
     expires_ms: int
     increments: int
     is_doubtful: bool = False
-    """Whether the members may have had the rows under other timestamps. They then only fill a gap."""
+    """Whether the members may already have had these rows under other timestamps. A retry then overwrites nothing."""
 
 
 class RefusedWrites:
@@ -117,9 +117,7 @@ class RefusedWrites:
         self._save(turn, refusal, views, earlier)
 
     def keep_state(self, turn: Turn, owner: FullKey, rows: list[Entry]) -> None:
-        """Show a key from the leaf's previous cluster or user as refused, until the current one has the same
-        value.
-        """
+        """Show a key from the leaf's previous cluster or user as refused, until the current one has its value."""
         state = fingerprint(self._root, rows, self._root.time.time_ms(turn.now))
         self._save(
             turn, Refusal(owner, b"", [], state, {}, 0, 0), views_of(self._root, turn, rows, rows), None

@@ -76,7 +76,7 @@ def fingerprint(root: StoreComponents, rows: list[Entry], time_ms: int) -> bytes
 
 
 def _without_write_times(value: bytes) -> object:
-    """Return the type and elements of a packed collection, and any other value as it is."""
+    """Return a value for comparison: a collection that is stored as one value loses its elements' write times."""
     if packed.packed_kind(value) is not None:
         with suppress(packed.MalformedValue):
             fields = sorted(packed.decode(value).items())

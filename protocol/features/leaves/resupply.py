@@ -27,7 +27,7 @@ from .rows import is_later, owner_of, values_of
 
 STEP_ROWS = 1024
 RETRY_INTERVAL_S = 3600.0
-"""How often a new link retries the writes that a member has refused although they have a grant."""
+"""How often a leaf retries, on a new link, the writes that a member has refused although they have a grant."""
 RESTORED_TTL_ERROR_MS = 60_000
 """How far a restore may shift an expiry time, because it sends the remaining TTL."""
 

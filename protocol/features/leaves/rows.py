@@ -152,7 +152,7 @@ def for_leaf(entry: Entry) -> Entry:
 
 
 def stored_row(store: Store, owner: FullKey, full_key: FullKey) -> Row:
-    """Return a member's stored entry, or its absence. Raises `CorruptRow`."""
+    """Return a member's stored entry as a `Row` for a leaf, which may say that it is absent. Raises `CorruptRow`."""
     entry = store.get(*full_key)
     return Row.absent(owner, full_key) if entry is None else Row.of(owner, for_leaf(entry))
 

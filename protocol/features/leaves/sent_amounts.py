@@ -54,7 +54,7 @@ class SentAmounts:
         return amount_of(entry) - sum(total for _, total in self._delivered(entry.key))
 
     def is_new_increment(self, entry: Entry) -> bool:
-        """Return whether an entry is an increment row of which no member has an earlier total."""
+        """Return whether an entry holds increments to a counter, none of which any member has received yet."""
         return _is_increment(entry) and not self._delivered(entry.key)
 
     def _delivered(self, key: bytes) -> list[tuple[Dot, int]]:

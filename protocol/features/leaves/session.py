@@ -73,7 +73,7 @@ class Session:
         """Whether a page of the leaf's latest comparison has reported corrupt or lost rows."""
         self.is_compared = False
         self.missed = 0
-        """How many updates have said, or will say, that rows were left out."""
+        """How many updates have told the leaf, or will tell it, that changed rows were left out."""
         self.summary: bytes | None = None
         self.uploaded: dict[FullKey, int] = {}
         """The rows of the batch that is being stored, with their sequence numbers here.

@@ -126,7 +126,7 @@ class Uplink(Component):
         return connection.standing if connection and connection.answered >= number else None
 
     def is_uploaded(self, keyspace: str, keys: Iterable[bytes], *, counts_refused: bool = True) -> bool:
-        """Return whether no row of these keys waits for upload, or was refused."""
+        """Return whether a member has all local writes to these keys: none waits for upload, or was refused."""
         resolved = self._root.keyspaces.resolve_local(keyspace)
         return not isinstance(resolved, RequestError) and not any(
             self._outbox.has_waiting_rows(owner) or (counts_refused and self.mirror.refused.has(owner))

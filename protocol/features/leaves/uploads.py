@@ -163,9 +163,7 @@ class Uploads:
     def _object(
         self, turn: Turn, session: Session, push: Push, index: int, objection: Objection, limit: int
     ) -> None:
-        """Tell a leaf that its batch is not accepted because of the upload at `index`, or fetch that upload's
-        blob.
-        """
+        """Tell a leaf that the upload at `index` holds up its whole batch, or fetch that upload's blob."""
         rows, (verdict, problem), waiting = push.uploads[index].rows, objection, []
         if objection is LACKS_BLOB and (ref := self._missing_blob(session, rows)) is not None:
             self._fetch_blob(turn, session, rows[0].owner, AwaitedBlob(rows[0].keyspace, ref, index))

@@ -27,7 +27,7 @@ AMOUNT_MAX = 1 << 64
 
 
 def is_well_formed(row: Row, sibling_tag: int | None) -> bool:
-    """Return whether a row fits its user key, and the policy of a keyspace with this `Policy.sibling_tag`."""
+    """Return whether an uploaded row is valid for its user key, and for the keyspace's `Policy.sibling_tag`."""
     entry = row.entry
     if not row.hlc or entry.is_ephemeral:
         return False
