@@ -29,7 +29,7 @@ def lock_path(database: Path) -> Path:
 
 
 def home_directory() -> Path:
-    """Return the part of the peernode home that holds the histories of copies, and the directories of senders."""
+    """Return the directory in the peernode home where `sql keep` stores its histories and its senders' state."""
     return daemon_registry.home().resolve() / ".sql"
 
 

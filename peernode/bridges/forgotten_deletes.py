@@ -114,7 +114,7 @@ class ForgottenDeletes:
         self.interval_s = SWEEP_INTERVAL_S
         """The pause after which `select` should be called again."""
         self.may_remove = False
-        """Whether `forget` removes keys, as of the last `select`."""
+        """Whether `forget` may remove the keys of old deletes, as the last `select` has found."""
         self._age_ms = 0
 
     @property

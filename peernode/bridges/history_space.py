@@ -10,7 +10,7 @@ from ..text.point_in_time import format_time
 
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 PINNED_S = 86400
-"""A history keeps a state that is at least this old, even if later changes exceed its size."""
+"""The age of a state that the history of a directory or database keeps, even if later changes exceed its size."""
 GAP_MS_MIN = 2000
 """The least time between two recorded states for which skipped states in between count as a gap.
 
@@ -24,7 +24,7 @@ WRONG_CLOCK_WARNING = "a later state had arrived by that time, so the writer's c
 
 
 class SpaceNeeded(OSError):
-    """An operation was not begun, because its disk has less than `needed` bytes free."""
+    """Raised if an operation was not begun, because its disk has less than `needed` bytes free."""
 
     def __init__(self, text: str, needed: int) -> None:
         super().__init__(text)
@@ -32,7 +32,7 @@ class SpaceNeeded(OSError):
 
 
 def late_arrival_warning(at_ms: int, arrived_ms: int, before_ms: int) -> str:
-    """Return a warning if only the writer's clock dates a state before `before_ms`, or else an empty string.
+    """Return a warning if a state counts as older than `before_ms` only by its writer's clock, or else "".
 
     An arrival within `GAP_MS_MIN` is ordinary transit, and confirms that clock as closely as a history resolves time.
     """

@@ -211,7 +211,7 @@ class Bridge:
         return self._wakeup.acquire(timeout=max(0.0, timeout_s))
 
     def log_state(self, state: str, stage: Stage = Stage.RUNNING) -> None:
-        """Log a description of the bridge's state and show it in its unit, unless it repeats the previous one."""
+        """Log the bridge's state, and show it in its systemd unit's status, unless it repeats the previous one."""
         if state != self._state:
             self._state = state
             self.log(state)

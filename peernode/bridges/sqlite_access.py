@@ -53,7 +53,7 @@ class AccessMonitor:
         """
         self._lacks_commits = self._is_closing = False
         self._is_read_stale: bool | None = None
-        """Whether the file has lacked commits since it was last opened, or None if no copy can be in progress."""
+        """Whether the file has lacked commits of its WAL since it was opened, or None if no copy can be running."""
         self._reads: int | None = None
         """The reads of the database since it was last opened, or None if a connection has used the WAL since."""
         self._wal_used_s, self._counting_due_s = time.monotonic() - SETTLED_S, 0.0

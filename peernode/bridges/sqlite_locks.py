@@ -44,7 +44,7 @@ def is_read_locked(file: int, span: Span) -> bool:
 
 
 def written_along(index: int) -> Path | None:
-    """Return a database with a rollback journal that is being written by the process that is writing a WAL.
+    """Return another database, with a rollback journal, that the current writer of this WAL is also writing.
 
     `index` is the -shm file of that WAL. Only root and the user of that process can see its locks.
     """

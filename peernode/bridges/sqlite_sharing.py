@@ -47,7 +47,7 @@ SEARCH_S = 0.25
 One that ends sooner is only reported.
 """
 ATTACHED_SEARCH_SHARE = 0.01
-"""The share of its time in which a bridge may look for transactions over attached databases."""
+"""The fraction of its time in which a bridge may look for transactions over attached databases."""
 
 
 class SecondWal(Exception):
@@ -115,8 +115,9 @@ class SharingGuard:
         return self._monitor.counting_reads() if self._is_wal_mode else nullcontext()
 
     def check(self) -> None:
-        """Update the problems, and raise SecondWal if a program has its own WAL. Call this before each use of the
-        file.
+        """Call `watch`, and raise SecondWal if another program uses its own WAL.
+
+        Call this before each use of the connection.
         """
         self.watch()
         self._hold_second_wal()
@@ -342,7 +343,7 @@ def passes_integrity_check(connection: sqlite3.Connection) -> bool:
 
 
 def save_without_wal(path: Path) -> Path:
-    """Copy a file that has replaced the database as it was put there, because its WAL may be of both files."""
+    """Save a copy of a file that has replaced the database, without the WAL, which may have frames of both files."""
     with path.open("rb") as file:
         copy_file(file.fileno(), saved := saved_copy_path(path))
     return saved

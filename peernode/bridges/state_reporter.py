@@ -44,7 +44,7 @@ class StateReporter:
 
     @property
     def is_asked(self) -> bool:
-        """Whether someone waits for this bridge to have sent all its changes."""
+        """Whether the daemon is waiting for this bridge to have sent all its changes, as for `ok-to-stop`."""
         return self._question is not None and (self._answered, self._unsent) != (self._question, "")
 
     @contextmanager

@@ -86,7 +86,7 @@ class Dismissed(TypedDict):
 
 
 def state(api: Api, params: BridgeState, respond: Responder[BridgeQuestion], sink: NotificationSink) -> None:
-    """Record the state of a bridge, and tell it whether someone waits for its answer."""
+    """Record the state of a `files` or `sql` command, and tell it whether a caller waits for its unsent changes."""
     expected, questions = EXPECTED_BRIDGES.get(api), QUESTIONS.get(api)
     is_known = sink in expected.running
     if params.exit:
@@ -109,7 +109,7 @@ def state(api: Api, params: BridgeState, respond: Responder[BridgeQuestion], sin
 
 
 def dismiss(api: Api, params: BridgeDismiss, respond: Responder[Dismissed]) -> None:
-    """Stop expecting the stopped bridges of a directory or database."""
+    """Stop reporting the stopped `files` or `sql` commands of a directory or database as a problem."""
     bridges = EXPECTED_BRIDGES.get(api).dismiss(lambda it: it.place == params.place)
     respond({"dismissed": [it.command for it in bridges]})
 

@@ -36,9 +36,9 @@ class CatchUp(NamedTuple):
     unreachable: list[str]
     reasons: list[str]
     is_behind: bool
-    """Whether further waiting can help."""
+    """Whether this node still lacks writes that further waiting can bring."""
     is_answered: bool = True
-    """False if this node reaches the cluster through one member, and that member has not answered."""
+    """False if this node is a leaf, and its member has not answered."""
 
 
 class KeyCopies(TypedDict):
@@ -68,7 +68,7 @@ class NodeClaims(ABC):
 
     @abstractmethod
     def describe_self(self) -> str:
-        """Return the `why` of this node's own row in the member list."""
+        """Return the explanation of this node's state for its own row in the member list (the field `why`)."""
 
     @abstractmethod
     def own_attendance(self, recorded: Attendance) -> tuple[Attendance, str]:

@@ -49,7 +49,7 @@ class LeafClaims(NodeClaims):
         self._api, self._node, self._uplink, self._notes = api, api.node, uplink, UPLINK_NOTES.get(api)
         self._questions = 0
         self._outbox = 0, 0.0
-        """The number of waiting rows at the last check of `health`, and since when it has not fallen."""
+        """The number of unsent rows at the last check of `health`, and since when it has not fallen."""
 
     def is_cut_off(self) -> bool:
         return self._uplink.member is None

@@ -50,7 +50,7 @@ def find_subdirectory(node: Client, keyspace: str, typed: str) -> str:
 
 
 def _require_slash(node: Client, keyspace: str, subdirectory: str) -> None:
-    """Raise PeernodeError if a grant covers the key of a directory, but not that of every possible neighbor."""
+    """Raise PeernodeError if a grant's prefix lacks its final slash, and so also covers similar names."""
     path = os.fsencode(subdirectory)
     for parent in parents_of(path):
         refusal = _refusal(node, keyspace, prefix_of(os.fsdecode(parent)) + b"\0")

@@ -99,7 +99,7 @@ class SqliteBackend(Backend):
             os.close(self._file)
 
     def _leave_replaced(self, guard: SharingGuard) -> None:
-        """Keep the old file's WAL from the file that has replaced it, or report the damage if it is too late."""
+        """Keep SQLite from applying the old file's WAL to the file that has replaced it, or report the damage."""
         if not is_wal_newer(self._path, self._file) and self._empty_wal():
             return
         with suppress(FileNotFoundError):

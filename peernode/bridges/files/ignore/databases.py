@@ -39,7 +39,7 @@ HEADER = b"SQLite format 3\0"
 JOURNAL_MEMORY_S = 600.0
 """A rollback journal exists only during a transaction, so its database counts as in use for this long afterwards."""
 SENDERS_MEMORY_S = 1.0
-"""How long the list of running senders is used before it is read again."""
+"""How long the list of running `sql keep --send-only` processes is cached."""
 
 
 class Databases:
@@ -78,7 +78,10 @@ class Databases:
             self._logs[path] = time.monotonic() + JOURNAL_MEMORY_S * path.endswith(b"-journal")
 
     def refresh(self) -> bool:
-        """Forget the databases whose lock files or senders are gone. Return whether there were any."""
+        """Stop skipping the databases that no `sql keep` or `sql sync` manages any more.
+
+        Return whether there were any.
+        """
         if all(map(self._has_bridge, self._managed)):
             return False
         paths, self.skipped, self._managed = self.skipped, set(), set()
