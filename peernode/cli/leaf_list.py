@@ -39,7 +39,7 @@ def member_problems(node: Client) -> list[MemberProblems]:
 
 
 def problem_text(site: Leaf | MemberProblems) -> str:
-    """Return the duration and the problems of a site as one line, in which a leaf's text can only be text.
+    """Return the duration and the problems of a site as one line, which is safe to pass to a mail command.
 
     It never begins with an option or an escape of `mail`, and has no backslash that `echo` could make a line break.
     """

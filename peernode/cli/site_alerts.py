@@ -23,9 +23,9 @@ POLL_PAUSE_MAX_S = 30.0
 CAUSES_REMEMBERED = 64
 """How many causes one site's alert remembers, so that they are not reported a second time."""
 COMMAND_MAX_S = 120.0
-"""How long the user's command may run. The other sites' messages wait for it."""
+"""How long the user's alert command may run. The alerts of other sites wait for it."""
 RETRY_MAX_S = 900.0
-"""The longest pause before a failed command runs again. The pauses double up to it."""
+"""The longest pause before the alert command runs again after a failure. The pauses double up to it."""
 
 
 @dataclass

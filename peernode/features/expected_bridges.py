@@ -75,7 +75,7 @@ class Expectation(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ExpectedBridges:
-    """The remembered bridges of one node, and the connections of those that are running."""
+    """Tracks the `files`, `sql` and `reply` commands that should be running on this node, and those that are."""
 
     def __init__(self, data_dir: DataDir, now_s: Callable[[], float]) -> None:
         self._data_dir, self._now_s = data_dir, now_s
@@ -189,7 +189,7 @@ class ExpectedBridges:
         return apart_s <= CRASH_LOOP_APART_S and quiet_s < max(2 * apart_s, CRASH_LOOP_QUIET_S)
 
     def _is_second_sender(self, bridge: BridgeIdentity) -> bool:
-        """Whether a `sql keep` has never started, on a file that a running one sends."""
+        """Return whether a `sql keep` has never started, and another one is already sending the same file."""
         return (
             bridge.kind == "keep"
             and not self.has_ever_started(bridge)

@@ -11,7 +11,7 @@ AWAY, BEHIND, NEVER_CONNECTED = "away", "behind", "no leaf has connected"
 PUBLIC_PROBLEMS = (AWAY, BEHIND, NEVER_CONNECTED, CLONED, OVER_SHARE)
 """The problems of a site that any user may see, because their text cannot name a key."""
 CALM_MAX_S = 150.0
-"""A site that has been fine for this long has recovered, however long its problems have lasted."""
+"""How many seconds a site must be fine to count as recovered, however long its problems have lasted."""
 EQUALITY = {True: "equal", False: "differs"}
 
 

@@ -11,7 +11,7 @@ from math import inf
 import msgspec
 
 LOW_SPACE_DIVISOR = 5
-"""With less than a fifth of the disk free, the uploads of leaves are limited."""
+"""The uploads of leaves are limited while less than 1/N of the disk is free."""
 
 
 class DiskState(msgspec.Struct, frozen=True, dict=True):

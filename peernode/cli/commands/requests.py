@@ -153,7 +153,7 @@ def request(
 
 
 def report_totals(output: Output, results: MemberResults) -> int:
-    """Print what the lines of a request with a selection do not show, and return the exit code."""
+    """Print the summary of a request that has selected members, and return the exit code."""
     if results.unasked:
         output.notice(
             f"not asked, because they are away and last had other tags: {', '.join(results.unasked)}"
