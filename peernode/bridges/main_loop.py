@@ -129,7 +129,8 @@ class Bridge:
         # block for ever on CPython 3.11 if its timeout expires before it starts to wait.
         self._wakeup = threading.Lock()
         self._wakeup.acquire()
-        self._state = ""
+        self._state = self._activity = ""
+        """The state that was logged last, and the latest one that is no error."""
         self._reported, self._reported_s = b"", -math.inf
         self._kind = kind
         self._pacer, self._stalls = ReportPacer(kind), StallMonitor(kind)
@@ -210,8 +211,21 @@ class Bridge:
         """Sleep until `wake` is called or `timeout_s` has elapsed. Return whether it was called."""
         return self._wakeup.acquire(timeout=max(0.0, timeout_s))
 
+<<<<<<< HEAD
     def log_state(self, state: str, stage: Stage = Stage.RUNNING) -> None:
         """Log the bridge's state, and show it in its systemd unit's status, unless it repeats the previous one."""
+=======
+    def log_state(self, state: str) -> None:
+        """Log a description of the bridge's state and show it in its unit, unless it repeats the previous one.
+
+        The state that errors have interrupted returns only when they have ended, and not between two of them.
+        """
+        if state != self._activity or self._error_streak is None:
+            self._activity = state
+            self._show_state(state, Stage.RUNNING)
+
+    def _show_state(self, state: str, stage: Stage) -> None:
+>>>>>>> 38c79f45 (bridges: log an error once, also if the bridge works between its retries)
         if state != self._state:
             self._state = state
             self.log(state)
@@ -246,7 +260,7 @@ class Bridge:
             self._back_off(str(error).strip().partition("\n")[0] or type(error).__name__)
 
     def _back_off(self, error: str, stage: Stage = Stage.RUNNING) -> None:
-        self.log_state(f"waiting: {error}", stage)
+        self._show_state(f"waiting: {error}", stage)
         now_s = time.monotonic()
         self._error_streak = ErrorStreak(
             error, self._error_streak.first_s if self._error_streak else now_s, now_s
