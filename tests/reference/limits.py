@@ -9,6 +9,9 @@ from pathlib import Path
 from peernode import limits as runtime_limits
 from peernode.bridges.files.path_versions import PATH_BYTES_MAX
 from peernode.features.leaves import limits as leaf_limits
+from peernode.frontends.redis import lua
+from peernode.frontends.redis.dispatch import QUEUED_MAX
+from peernode.frontends.redis.pubsub_broker import PENDING_BYTES_MAX
 from peernode.frontends.redis.shared_services import DATABASE_COUNT
 from peernode.protocol import limits as protocol_limits
 from peernode.protocol.config import Config
@@ -28,8 +31,11 @@ VALUES = {
     **vars(leaf_limits),
     "BLOB_CHUNKS_MAX": BLOB_CHUNKS_MAX,
     "DATABASE_COUNT": DATABASE_COUNT,
+    "LUA_MEMORY_BYTES_MAX": lua.MEMORY_BYTES_MAX,
     "MESH_MEMBERS_MAX": Config(name="", address="").mesh_max,
     "PATH_BYTES_MAX": PATH_BYTES_MAX,
+    "PENDING_BYTES_MAX": PENDING_BYTES_MAX,
+    "QUEUED_MAX": QUEUED_MAX,
 }
 """The constants that limits.toml can name."""
 
