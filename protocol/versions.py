@@ -3,6 +3,50 @@
 A link uses the highest version that both of its nodes support, and a member publishes its highest version in its
 record. Code compares those numbers only with the constants of this module. A feature without a constant is part of
 version 1. The section "Versions" of README.md has the same list, and explains how to extend it.
+
+docs/operations/upgrading.md says what an operator must know while releases are mixed. These effects are rarer.
+
+A member of 0.5:
+
+- Honors a clock repair only for a node's last 16 restarts, and can pass on half of a counter's set.
+- Does not allow for slewed clocks in the leases of Redis clients either. Other locks are taken over 20% later.
+
+A member of 0.4:
+
+- Makes cluster time the median of all clocks that are not a day behind their timestamps, or the mean of two middle
+  ones, whether they are synchronized or not.
+- Issues session tokens that can time out after an interrupted upload, as can all tokens of the first 10 s. As a voter
+  with more than 1,000 writes of such an upload, it cannot hand over to new voters. Locks keep working.
+- Can make a node with a full disk apply the delete of a RENAME or a transaction without its writes.
+- Is on the roster, but keeps none. The others cannot tell its `forget` from its daily cleanup.
+- Does not pass on a revocation from a site that has restarted before it could send it.
+- Gives no permits. Responders drop its request if that has waited 30 s, arrives by replay, or arrives within 10 s
+  after 30 s without contact. If it is a site, its request can start later by the outage that its profile tolerates.
+- Answers `top --ask` only if no other member is metered.
+- Opens the data directory of a later member, but ignores the newer features.
+
+A member of 0.3:
+
+- Keeps idle locks from being deleted, and bridges from forgetting deletes. It refuses a database of schema 7, which a
+  node gets, without a saved copy, when it first purges tombstones under a policy other than `lww`.
+- Exchanges four heartbeats a second with every peer, and answers a survey only with the next one. Its clients ask for
+  a lease of 10 s in every profile.
+- Counts as stopped even after `leave` for the commands that remove a user's rights, until it is forgotten.
+- Keeps a replica with a full disk as the primary of the shards that it holds.
+- Passes `health` before it has caught up after a restart, and does not announce that it still lacks data.
+
+A member or bridge of 0.2:
+
+- Is not noticed by `health` if it cannot vote, nor by a node that has created a second cluster. The dashboard lacks
+  its links. It redeems only its own tickets, and its clients cannot use those of a user.
+- Makes `sql keep` send single pages instead of a base image. Its `files` reports a large file as a link that points
+  outside the directory. Its bridges cannot confirm their status, so their last report is used.
+- Notices the changes that a node has lost with an old copy of its data only among the last eight of a file or row,
+  and only if no other machine has changed it.
+
+A member of 0.1 does not answer the diagnostic commands of other nodes. With protocol 1 or 2, no nodes compare their
+data. After its database is migrated, the metric `tombstones` and the databases in Redis's INFO are missing until the
+node has counted its keys. Collections are converted to rows when they are next written.
 """
 
 PROTOCOL_MAX = 9
