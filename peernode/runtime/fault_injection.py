@@ -7,6 +7,8 @@ advertised address. The settings are:
 - `{"deaf_to": ["HOST:PORT", ...]}`: drop all packets that arrive from these peers.
 - `{"loses": {"HOST:PORT": PERCENT}}`: drop this share of a peer's packets, at random.
 - `{"late_ms": {"HOST:PORT": MS}}`: delay the data from a peer by this time.
+- `{"holds": ["HOST:PORT", ...]}`: hold back the data from these peers until the setting is removed. This makes a
+  partition without the privilege to drop packets. The kernel still acknowledges, so the peers appear stalled.
 - `{"dies_on_vote": true}`: kill this daemon with SIGKILL as soon as another node's YES vote arrives. That is
   between the two phases of a transaction that it coordinates: the voters hold locks, and the outcome is in doubt.
 - `{"blocks_s": SECONDS}`: block the event loop each time the file is read, as slow Python code would. The kernel
@@ -34,6 +36,7 @@ from __future__ import annotations
 
 import array
 import errno
+import math
 import os
 import signal
 import socket
@@ -72,6 +75,9 @@ RANDOM = 0xFFFFF000 + 56
 DROP, KEEP = 0, 0xFFFFFFFF
 """Return values of a socket filter: the number of bytes of the packet to keep."""
 
+HOLD_POLL_S = 0.02
+"""How often a socket whose data is held back checks whether the fault has been removed."""
+
 
 class FaultInjectionError(Exception):
     """The fault file cannot be read, or it requests packet loss on a system that cannot filter sockets."""
@@ -83,12 +89,17 @@ class FaultFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     deaf_to: frozenset[str] = frozenset()
     loses: dict[str, Annotated[int, msgspec.Meta(ge=0, le=100)]] = {}
     late_ms: dict[str, Annotated[int, msgspec.Meta(ge=0, le=INJECTED_DELAY_MS_MAX)]] = {}
+    holds: frozenset[str] = frozenset()
     dies_on_vote: bool = False
     blocks_s: Annotated[float, msgspec.Meta(ge=0, le=60)] = 0.0
 
     def loss_percent(self, address: str | None) -> int:
         """Return the percentage of the packets from `address` that are to be dropped."""
         return 100 if address in self.deaf_to else self.loses.get(address or "", 0)
+
+    def delay_s(self, address: str | None) -> float:
+        """Return the delay of the data from `address`, which is infinite while that data is held back."""
+        return math.inf if address in self.holds else self.late_ms.get(address or "", 0) / 1000
 
 
 class FilterableSocket(Protocol):
@@ -152,11 +163,17 @@ class FaultInjector:
                 sock.recv = receiver.recv  # type: ignore[method-assign, assignment]
 
     def _delay_s(self, sock: FilterableSocket) -> float:
-        return self.config.late_ms.get(self._watched[sock]() or "", 0) / 1000
+        address = self._watched.get(
+            sock
+        )  # a socket that was closed while its data is held is no longer watched
+        return self.config.delay_s(address and address())
 
 
 class DelayedReceiver:
-    """Replaces a socket's `recv` to inject latency: each chunk is returned `delay_s()` after it arrived."""
+    """Replaces a socket's `recv` to inject latency: each chunk is returned `delay_s()` after it arrived.
+
+    A chunk that arrives while the delay is infinite is returned as soon as the delay is finite again.
+    """
 
     def __init__(self, recv: Callable[[int], Awaitable[bytes]], delay_s: Callable[[], float]) -> None:
         self._recv, self._delay_s = recv, delay_s
@@ -168,12 +185,18 @@ class DelayedReceiver:
             if not self._delay_s():
                 return chunk
             self._enqueue(chunk)
-        while self._queue[0][0] > trio.current_time():
-            with trio.move_on_at(self._queue[0][0]):
+        while (wait_s := self._wait_s()) > 0:
+            with trio.move_on_after(wait_s):
                 if self._is_full:
                     await trio.sleep_forever()
                 self._enqueue(await self._recv(size))
         return self._queue.popleft()[1]
+
+    def _wait_s(self) -> float:
+        """Return how long to wait before checking again whether the oldest chunk is due."""
+        if (due_s := self._queue[0][0]) < math.inf:
+            return due_s - trio.current_time()
+        return HOLD_POLL_S if self._delay_s() == math.inf else 0
 
     def _enqueue(self, chunk: bytes) -> None:
         self._queue.append((trio.current_time() + self._delay_s(), chunk))

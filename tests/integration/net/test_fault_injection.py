@@ -148,6 +148,26 @@ async def test_injected_delay_keeps_order_and_does_not_accumulate(
     assert received == [(b"a", 0.5), (b"b", 0.7), (b"c", 0.9), (b"", 1.1)]
 
 
+@pytest.mark.trio
+async def test_held_data_arrives_in_order_when_the_fault_is_removed(
+    tmp_path: Path, autojump_clock: trio.testing.MockClock
+) -> None:
+    """`holds` passes no data, however long it lasts. Its removal releases the data and the end of the stream."""
+    (file := tmp_path / "faults.json").write_text(json.dumps({"holds": [PEER]}))
+    injector, (one, other) = FaultInjector(file), trio.socket.socketpair()
+    with one, other:
+        injector.watch(other, lambda: PEER)
+        for chunk in (b"a", b"b"):
+            await one.send(chunk)
+            with trio.move_on_after(10) as waited:
+                await other.recv(10)
+            assert waited.cancelled_caught
+        one.close()
+        file.unlink()
+        injector.reload()
+        assert [await other.recv(10) for _ in range(3)] == [b"a", b"b", b""]
+
+
 class ProbeSocket:
     """A UDP socket that can check whether fault injection drops its incoming packets."""
 
