@@ -1,8 +1,12 @@
 """The blocking client. `Client` has a method for each daemon operation.
 
-with peernode.connect_sync() as node:
-    node.put("greeting", b"hello", ttl=30)
-    node.get("greeting").value
+    with peernode.connect_sync() as node:
+        node.put("greeting", b"hello", ttl=30)
+        node.get("greeting").value
+
+The client talks to the daemon on its own machine, in MessagePack-RPC over a Unix socket (docs/reference/rpc.md).
+connect.py finds that socket, calls/ defines the methods that take one request, and transport/ sends the requests.
+The daemon's end of the socket is in frontends/socket/.
 """
 
 import time
@@ -306,7 +310,9 @@ class Client(DataCalls, ClusterCalls, BlockingCaller):
 
         replay: True starts with the oldest buffered event; a number n starts with the last n events.
         resume: the `places` of an earlier subscription, to continue where that subscription stopped.
-        answers: receive only requests (see `request`). Reply to each with `Events.reply`.
+        answers: receive only requests (see `request`). Reply to each with `Events.reply`. Start each request at once,
+            because its permit to start expires. The client obtains permits, and repeats lost replies, only while
+            your loop waits for the next request.
         """
         state = EventResumeState(pattern, replay, resume, answers)
         return Events(self._channels.subscribe(state), state)

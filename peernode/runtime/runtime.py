@@ -1,5 +1,11 @@
 """Connects the sans-IO core to real I/O: passes every input to the core, and performs every effect.
 
+Every node runs one `Runtime` on trio, and no node has a special role. The *core* (protocol/node.py) is a state
+machine that holds the whole protocol. An *input* is something that has happened, such as a peer's message, a
+client's request or a timer. An *effect* is something to do, such as sending a message or committing rows. Peers are
+connected by *links*, which are TCP connections with TLS (net/link.py). daemon/serve.py starts the tasks around the
+runtime.
+
 `dispatch` does both without awaiting. Under trio nothing else runs in the meantime, so the core needs neither a
 lock nor an inbox. Inputs that arise while effects are being performed wait in `_pending_inputs`.
 

@@ -1,5 +1,10 @@
 """The coordinator, which drives this node's transactions through prepare and commit.
 
+A transaction is a two-phase commit. The node that a client asks is its coordinator, and sends it to the *voters*, the
+members that decide on the writes of a keyspace. Each voter locks the keys and stores its vote (voter.py), and the
+coordinator then announces the outcome. Classic two-phase commit blocks if the coordinator fails in between. Here any
+voter can finish the transaction, as in Gray and Lamport, "Consensus on Transaction Commit" (2006).
+
 The coordinator keeps no durable state. Each *attempt* to commit has its own transaction id, and commits when every
 voter group (the voters of one keyspace) is prepared. A group is prepared when all its voters voted YES, or when a
 majority voted YES and a majority then accepted "prepared" at Paxos ballot 1, which only this process may use.

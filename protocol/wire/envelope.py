@@ -4,6 +4,10 @@ The format is `msgpack [body: bin, sig: bin64]`, where `body` is the msgpack arr
 Ed25519(key, b"peernode/env/v1\\0" + body)`. The original bytes are signed, verified and relayed; nothing is ever
 re-encoded. Verification proceeds in steps, cheapest first, so a caller can reject duplicates and non-members by the
 header before it pays for the signature check.
+
+The header names the message's type, and the protocol version `v` that introduced that type. Two peers agree on a
+version when they connect (hello.py), so nodes of different releases can share a cluster. The author's node id is its
+public key. protocol/README.md specifies every message.
 """
 
 from __future__ import annotations

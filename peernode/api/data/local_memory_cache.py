@@ -5,6 +5,9 @@ first removes some expired entries, then evicts the least recently used ones unt
 not replicated and does not survive a restart. Callers pass the time in monotonic seconds, so wall clock changes do
 not affect expiry.
 
+The cache is separate from the replicated store: a write to the store neither fills it nor evicts from it. Clients use
+it through ttl_cache_methods.py, and only their invalidations reach other nodes, by gossip (protocol/invalidation.py).
+
 The work per call is bounded. Entries are grouped by expiry time into one-second buckets, which `sweep` empties
 incrementally. The keys are also kept sorted, so a glob invalidation scans only the keys under its literal prefix.
 These scans are rate-limited: a glob that would exceed the limit removes all keys with its prefix instead.

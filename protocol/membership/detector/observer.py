@@ -1,7 +1,10 @@
 """The local half of the failure detector: monitors links and dial results, and decides which members to suspect.
 
-A sign of life is a byte on a link, an answered probe or a new member record. This module evaluates all other
-observations. It never declares a member dead, because that takes a quorum (quorum.py).
+Members send heartbeats on their *links*, the TCP connections between them (membership/heartbeats/sender.py), so a
+silent link is a reason for suspicion. A sign of life is a byte on a link, an answered probe or a new member record.
+This module evaluates all other observations, and turns them into *evidence*: CLOSED if the member's process is gone,
+STALLED if only its machine responds, and UNREACHABLE if nothing does. It never declares a member dead, because that
+takes a quorum (quorum.py).
 
 - A link breaks: the member is suspected and dialed at once. The result of the dial may be evidence (evidence.py).
 - A link is silent: after `probe_after_s` the member is probed on a second connection, and again every
