@@ -73,15 +73,15 @@ WORDING = (
     ),
     Rewording(
         BEFORE_0_3,
-        "the demo's narration is for people; programs use `demo --json`, which is unchanged",
+        "the demo's narration is for people; programs use `demo --json`, which keeps its fields",
         {
             "Three daemons on this machine: a makes a cluster, b and c join through a's address.": (
                 "Start three local nodes: node a creates a cluster, and nodes b and c join it."
             ),
-            "b is killed (kill -9): it cannot say goodbye.": (
-                "Crash node b with kill -9. The other nodes detect the failure."
+            "3. b is killed (kill -9): it cannot say goodbye.": (
+                "5. Crash node b with kill -9. The other nodes detect the failure."
             ),
-            "a says b is dead after": "node a reports b as dead after",
+            "a says b is dead after ... ms:": "node a reports b as dead after ... ms\n   node a says why:",
             "Everything held. ... s in all.": "All checks passed in ... s.",
         },
     ),

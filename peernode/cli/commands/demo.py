@@ -1,33 +1,33 @@
-"""`peernode demo`: takes three real local daemons through a first write, a crash and a recovery.
+"""`peernode demo`: shows replication, gossip, failure detection and two-phase commit on three real local daemons.
 
 Each step announces what it will show, performs it, and checks the result. If a check fails, the demo prints the end
-of each daemon's log and exits with code 1. The demo stops every process that it started, by process id, and removes
-its temporary directory.
+of each daemon's log and exits with code 1. The demo needs no privileges. It stops every process that it started, by
+process id, and removes its temporary directory.
 """
 
 from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import signal
 import sys
 import tempfile
+import textwrap
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any, TypeVar
 
 import click
 
-from ...client import Client, PeernodeError
-from ...client.answers import Member, Status
+from ...client import Client, Conflict, PeernodeError, Transaction
+from ...client.answers import Item, Member, Status
 from ...sandbox import launch
 from ...sandbox.cluster import SHUTDOWN_TIMEOUT_S
 from ...sandbox.node import SandboxNode
 from ...sandbox.process import terminate
-from ...sandbox.state import SandboxState
+from ...sandbox.state import SandboxState, write_json
 from ...system import daemon_registry
 from ..global_options import JSON, OUTPUT, InheritingCommand
 from .sandbox_cluster import interrupt_once
@@ -35,6 +35,7 @@ from .sandbox_cluster import interrupt_once
 STEP_TIMEOUT_S = 60.0
 """The timeout of a demo step. It only guards against a hang, so it must be long enough for a loaded machine."""
 POLL_INTERVAL_S = 0.01
+COLUMNS = 100
 
 T = TypeVar("T")
 
@@ -72,7 +73,7 @@ class Narrator:
         self._print(f"\n{self._step_number}. {text}")
 
     def report(self, text: str, **measurements: Any) -> None:
-        self._print(f"   {text}")
+        self._print(textwrap.fill(text, COLUMNS, initial_indent="   ", subsequent_indent="     "))
         self.measurements.update(measurements)
 
     def finish(self) -> None:
@@ -91,10 +92,11 @@ class Narrator:
 
 @click.command("demo", cls=InheritingCommand, params=[JSON, OUTPUT])
 def demo(output: str | None) -> int:
-    """Run a three-node demonstration that takes under 20 seconds.
+    """Run a three-node demonstration that takes under 15 seconds.
 
-    The demo starts three local nodes, replicates a write, kills a node, and restarts it so that it catches up. It
-    checks the result of each step. The nodes are temporary, and other commands cannot select them with --node.
+    The demo starts three local nodes, and shows a replicated write, a broadcast, a cache invalidation, a crash and a
+    recovery, a partition that heals, and a two-phase commit. It checks the result of each step. The nodes are
+    temporary, and other commands cannot select them with --node.
 
     With --json, print the measurements as one object.
     """
@@ -129,68 +131,107 @@ def three_nodes() -> Iterator[SandboxState]:
             shutil.rmtree(home, ignore_errors=True)
 
 
-def start(state: SandboxState, node: SandboxNode) -> str:
-    """Start a daemon, and return how it found its cluster according to its log, such as `(through a)`."""
-    launch.start(state, [node], lambda text: None)
-    *_, join_method = re.findall(r"^ready .*(\(.*\))$", node.log.read_text(), re.MULTILINE)
-    return str(join_method)
-
-
 def run_steps(narrator: Narrator, state: SandboxState) -> None:
-    a, b, c = state.nodes.values()
-    narrator.step("Start three local nodes: node a creates a cluster, and nodes b and c join it.")
-    for node in (a, b, c):
-        started_s = time.monotonic()
-        start(state, node)
-        narrator.report(f"node {node.name} is ready at {node.address} after {elapsed_ms(started_s)} ms")
-    for node in (a, b, c):
-        wait_for(f"node {node.name} to connect to its peers", lambda it=node: reaches_all(it) or None)  # type: ignore[misc]
-    narrator.report("each node is connected to the other two")
-
-    narrator.step("Write a key on node a, and read it on node c.")
-    with a.connect() as on_a, c.connect() as on_c:
-        on_a.put("greeting", "hello from a")
-        started_s = time.monotonic()
-        item = wait_for("the write to reach node c", lambda: on_c.get("greeting"))
-        check(item.value == b"hello from a", f"node c returned the wrong value: {item.value!r}")
-        narrator.report("peernode set greeting 'hello from a'   on node a: synced to disk, then acknowledged")
-        narrator.report(
-            f"peernode get greeting   on node c: {item.value.decode()!r}, {elapsed_ms(started_s)} ms later",
-            visible_ms=elapsed_ms(started_s),
-        )
-
-        narrator.step("Crash node b with kill -9. The other nodes detect the failure.")
-        killed_ms = time.time() * 1000
-        assert b.process is not None
-        b.process.send(signal.SIGKILL)
-        for name, client in (("a", on_a), ("c", on_c)):
-            member = wait_for(f"node {name} to detect the crash", lambda it=client: dead_member(it, "b"))  # type: ignore[misc]
-            took_ms = round(max(0.0, member["since_ms"] - killed_ms))
-            narrator.report(
-                f"node {name} reports b as dead after {took_ms} ms: {member['why']}",
-                **{f"dead_ms_{name}": took_ms},
-            )
-        check(
-            member_counts(a) == {"alive": 2, "dead": 1},
-            f"expected 2 alive and 1 dead, but node a reports {member_counts(a)}",
-        )
-
-        narrator.step("Write 100 keys on nodes a and c while node b is down.")
-        for number in range(50):
-            on_a.put(f"while-b-was-away/a{number}", str(number))
-            on_c.put(f"while-b-was-away/c{number}", str(number))
-        narrator.report("all writes were acknowledged, and each is on the disk of the node that accepted it")
-
-        narrator.step("Restart node b without a seed. It rejoins the cluster recorded in its data directory.")
-        started_s = time.monotonic()
-        join_method = start(state, b)
-        narrator.report(
-            f"node b is ready after {elapsed_ms(started_s)} ms {join_method}",
-            restart_ms=elapsed_ms(started_s),
-        )
-        with b.connect() as on_b:
-            check_caught_up(narrator, [on_a, on_b, on_c])
+    show_start(narrator, state)
+    with clients_of(state) as (a, b, c):
+        show_write(narrator, a, c)
+        show_broadcast(narrator, a, b, c)
+        show_invalidation(narrator, a, b, c)
+        show_crash(narrator, state.nodes["b"], a, c)
+    show_restart(narrator, state)
+    with clients_of(state) as (a, b, c):
+        check_caught_up(narrator, [a, b, c])
+        show_partition(narrator, state, a, b, c)
+        show_commit(narrator, a, b, c)
     narrator.finish()
+
+
+@contextmanager
+def clients_of(state: SandboxState) -> Iterator[list[Client]]:
+    """Yield a client of each node."""
+    with ExitStack() as stack:
+        yield [stack.enter_context(node.connect(STEP_TIMEOUT_S)) for node in state.nodes.values()]
+
+
+def show_start(narrator: Narrator, state: SandboxState) -> None:
+    narrator.step("Start three local nodes: node a creates a cluster, and nodes b and c join it.")
+    launch.start(state, list(state.nodes.values()), lambda text: narrator.report(f"node {text}"))
+    with clients_of(state) as nodes:
+        await_full_mesh(nodes)
+    narrator.report("each node is connected to the other two, and none is a leader")
+
+
+def show_write(narrator: Narrator, a: Client, c: Client) -> None:
+    narrator.step("Write a key on node a, and read it on node c.")
+    a.put("greeting", "hello from a")
+    started_s = time.monotonic()
+    item = wait_for("the write to reach node c", lambda: c.get("greeting"))
+    took_ms = elapsed_ms(started_s)
+    check(item.value == b"hello from a", f"node c returned the wrong value: {item.value!r}")
+    narrator.report(
+        f"node c reads greeting = {item.value.decode()!r}, {took_ms} ms after node a synced it to disk",
+        visible_ms=took_ms,
+    )
+
+
+def show_broadcast(narrator: Narrator, a: Client, b: Client, c: Client) -> None:
+    narrator.step("Broadcast an event from node a by gossip.")
+    with b.subscribe("user.*") as on_b, c.subscribe("user.*") as on_c:
+        started_s = time.monotonic()
+        a.publish("user.created", "Ada")
+        for name, events in (("b", on_b), ("c", on_c)):
+            event = events.hear(STEP_TIMEOUT_S)
+            received = event and (event.topic, event.data, event.origin)
+            check(received == ("user.created", b"Ada", "a"), f"node {name} received {event}")
+        took_ms = elapsed_ms(started_s)
+    narrator.report(
+        f"subscribers on nodes b and c received user.created 'Ada' within {took_ms} ms", broadcast_ms=took_ms
+    )
+
+
+def show_invalidation(narrator: Narrator, a: Client, b: Client, c: Client) -> None:
+    narrator.step("Cache a value on nodes b and c, and invalidate it from node a.")
+    for node in (b, c):
+        node.cache_put("user/42", "Ada", ttl=3600)
+    cached = [node.cache_get("user/42") is not None for node in (a, b, c)]
+    check(cached == [False, True, True], f"expected the value only on b and c, but found {cached}")
+    narrator.report("nodes b and c have user/42 for an hour; node a does not, because each cache is local")
+    started_s = time.monotonic()
+    a.cache_invalidate("user/42")
+    wait_for("the invalidation", lambda: all(node.cache_get("user/42") is None for node in (b, c)) or None)
+    took_ms = elapsed_ms(started_s)
+    narrator.report(
+        f"the invalidation removed it from both caches within {took_ms} ms", invalidated_ms=took_ms
+    )
+
+
+def show_crash(narrator: Narrator, victim: SandboxNode, a: Client, c: Client) -> None:
+    narrator.step("Crash node b with kill -9. The other nodes detect the failure.")
+    killed_ms = time.time() * 1000
+    assert victim.process is not None
+    victim.process.send(signal.SIGKILL)
+    seen_by_a, seen_by_c = (await_state(node, "b", "dead") for node in (a, c))
+    a_ms, c_ms = (round(max(0.0, member["since_ms"] - killed_ms)) for member in (seen_by_a, seen_by_c))
+    narrator.report(
+        f"node a reports b as dead after {a_ms} ms, and node c after {c_ms} ms",
+        dead_ms_a=a_ms,
+        dead_ms_c=c_ms,
+    )
+    narrator.report(f"node a says why: {seen_by_a['why']}")
+    counts = a.status()["members"]
+    check(counts == {"alive": 2, "dead": 1}, f"expected 2 alive and 1 dead, but node a reports {counts}")
+    for number in range(50):
+        a.put(f"while-b-was-away/a{number}", str(number))
+        c.put(f"while-b-was-away/c{number}", str(number))
+    narrator.report("nodes a and c accept 100 more writes while node b is down")
+
+
+def show_restart(narrator: Narrator, state: SandboxState) -> None:
+    narrator.step("Restart node b without a seed. It rejoins the cluster recorded in its data directory.")
+    started_s = time.monotonic()
+    launch.start(state, [state.nodes["b"]], lambda text: None)
+    took_ms = elapsed_ms(started_s)
+    narrator.report(f"node b is ready after {took_ms} ms", restart_ms=took_ms)
 
 
 def check_caught_up(narrator: Narrator, nodes: list[Client]) -> None:
@@ -212,20 +253,113 @@ def check_caught_up(narrator: Narrator, nodes: list[Client]) -> None:
     )
 
 
-def member_counts(node: SandboxNode) -> dict[str, int]:
-    with node.connect() as client:
-        return client.status()["members"]
+def show_partition(narrator: Narrator, state: SandboxState, a: Client, b: Client, c: Client) -> None:
+    narrator.step("Partition node c from nodes a and b, and write the same key on both sides.")
+    await_full_mesh([a, b, c])
+    started_s = time.monotonic()
+    hold_messages(state, {"a": ["c"], "b": ["c"], "c": ["a", "b"]})
+    await_state(a, "c", "suspect", "stalled", "dead")
+    narrator.report(f"node a misses the heartbeats of c, and suspects it after {elapsed_ms(started_s)} ms")
+    a.put("color", "red")
+    c.put("color", "blue")
+    wait_for("the write to reach node b", lambda: b.get("color"))
+    split = values_of("color", [a, b, c])
+    check(split == ["red", "red", "blue"], f"a write has crossed the partition: the nodes read {split}")
+    narrator.report(f"node a writes color = red, then node c writes blue: {by_node(split)}")
+
+    hold_messages(state, {"a": [], "b": [], "c": []})
+    wait_for("the nodes to agree", lambda: len(set(values_of("color", [a, b, c]))) == 1 or None)
+    healed = values_of("color", [a, b, c])
+    check(healed == ["blue"] * 3, f"the later write has lost: the nodes read {healed}")
+    narrator.report(
+        f"the partition heals, and the later write wins: {by_node(healed)}", partitioned=split, healed=healed
+    )
 
 
-def reaches_all(node: SandboxNode) -> bool:
-    with node.connect() as client:
-        members = client.members()
-        return len(members) == 3 and all(m["state"] == "alive" and m["reached"] for m in members)
+def hold_messages(state: SandboxState, senders: dict[str, list[str]]) -> None:
+    """Make each node in `senders` hold back all messages from the nodes listed for it, and from no others.
+
+    `peernode cluster partition` drops packets instead, which many kernels allow only to root.
+    """
+    for receiver, names in senders.items():
+        node = state.nodes[receiver]
+        write_json(node.faults_file, {"holds": [state.nodes[name].address for name in names]})
+        with node.connect(STEP_TIMEOUT_S) as client:
+            client.call("faults.reload")
 
 
-def dead_member(node: Client, name: str) -> Member | None:
-    matches = [m for m in node.members() if m["name"] == name and m["state"] == "dead"]
-    return matches[0] if matches else None
+def show_commit(narrator: Narrator, a: Client, b: Client, c: Client) -> None:
+    narrator.step("Change two keys atomically by two-phase commit, with all three nodes as voters.")
+    await_full_mesh([a, b, c])
+    a.create_keyspace("bank", "coordinated", voters=["a", "b", "c"])
+    for node in (b, c):
+        await_keyspace(node, "bank")
+    with a.transaction("bank") as deposit:
+        deposit.put("alice", "70")
+        deposit.put("bob", "30")
+    check_balances([a, b, c])
+    narrator.report("node a sets alice = 70 and bob = 30, and the transaction commits")
+
+    transfer = c.transaction("bank")
+    transfer.expect("alice", value="70")
+    transfer.expect("bob", value="99")
+    transfer.put("alice", "0")
+    transfer.put("bob", "169")
+    failed = failed_checks(transfer)
+    check(failed == ["bob"], f"expected only the check of bob to fail, but the failed checks are {failed}")
+    narrator.report("node c tries to move 70 from alice to bob, provided that alice = 70 and bob = 99")
+    narrator.report("the check of bob fails, so the whole transaction aborts", aborted_by=failed)
+    balances = check_balances([a, b, c])
+    narrator.report("every node still reads alice = 70 and bob = 30", balances=balances)
+
+
+def failed_checks(transaction: Transaction) -> list[str]:
+    """Try to commit a transaction. Return the keys whose checks have aborted it, or none if it has committed."""
+    try:
+        transaction.commit()
+    except Conflict as conflict:
+        return [it["key"].decode() for it in conflict.details["seen"]]
+    return []
+
+
+def check_balances(nodes: list[Client]) -> list[str | None]:
+    """Check that a quorum read on every node finds the first transaction's values, and return them."""
+    for node in nodes:
+        balances = [text_of(item) for item in node.snapshot(["alice", "bob"], keyspace="bank")]
+        check(balances == ["70", "30"], f"expected the balances 70 and 30, but a node reads {balances}")
+    return balances
+
+
+def await_keyspace(node: Client, name: str) -> None:
+    wait_for(f"the keyspace {name}", lambda: any(it["name"] == name for it in node.keyspaces()) or None)
+
+
+def await_full_mesh(nodes: list[Client]) -> None:
+    def reaches_all(node: Client) -> bool:
+        members = node.members()
+        return len(members) == 3 and all(it["state"] == "alive" and it["reached"] for it in members)
+
+    wait_for("each node to connect to its peers", lambda: all(map(reaches_all, nodes)) or None)
+
+
+def await_state(observer: Client, name: str, *states: str) -> Member:
+    """Wait until `observer` lists the member `name` in one of `states`, and return that row."""
+    return wait_for(
+        f"node {name} to be reported as {states[0]}",
+        lambda: next((it for it in observer.members() if it["name"] == name and it["state"] in states), None),
+    )
+
+
+def values_of(key: str, nodes: list[Client]) -> list[str | None]:
+    return [text_of(node.get(key)) for node in nodes]
+
+
+def text_of(item: Item | None) -> str | None:
+    return None if item is None else item.value.decode()
+
+
+def by_node(values: list[str | None]) -> str:
+    return ", ".join(f"{name} reads {value}" for name, value in zip("abc", values, strict=True))
 
 
 def elapsed_ms(started_s: float) -> int:
