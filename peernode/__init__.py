@@ -1,4 +1,7 @@
-"""The Python client of peernode, a daemon that turns a handful of machines into one cluster.
+"""peernode is a peer-to-peer gossip daemon in Python on trio. This package exports its client.
+
+The daemon's equal nodes detect failures by heartbeats, broadcast events, and share a last-write-wins key-value store,
+with a local TTL cache and optional two-phase commit.
 
 The client connects to a daemon on this machine, which `peernode run` starts. The blocking client is thread-safe:
 

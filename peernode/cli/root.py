@@ -33,27 +33,8 @@ HELP_SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "demo": ("demo", "Run a three-node demonstration"),
         "service": ("systemd_unit", "Print a systemd unit"),
     },
-    "Keys": {
-        "set": ("kv_crud", "Write a key"),
-        "get": ("kv_crud", "Read a key"),
-        "del": ("kv_crud", "Delete keys"),
-        "ls": ("kv_crud", "List keys in order"),
-        "watch": ("watch", "Print changes to keys, or run a command on each change"),
-        "kv": ("kv_group", "All key commands, including bulk import and export"),
-        "keyspace": ("keyspace", "Manage keyspaces: namespaces with a consistency policy"),
-        "cache": ("cache", "Use this node's TTL cache; invalidate it on all nodes"),
-        "txn": ("txn", "Run, list or show atomic transactions on coordinated keys"),
-        "lock": ("lock", "Hold a cluster-wide lock while a command runs"),
-        "register": ("lock", "Register a service or a key while a command runs"),
-        "catalog": ("catalog", "List the instances of services and their health"),
-    },
-    "Files and databases": {
-        "files": ("files", "Synchronize a directory across all machines"),
-        "sql": ("sql", "Replicate a SQLite file, or synchronize tables"),
-    },
-    "Membership": {
+    "Membership and failure detection": {
         "members": ("members", "List or watch members and their states"),
-        "leaf": ("leaf", "List the leaves: sites that hold only their own data"),
         "tags": ("members", "Show or change this node's tags"),
         "invite": ("ticket", "Print the command that lets another machine join"),
         "ticket": ("ticket", "Create, list or revoke join tickets"),
@@ -62,11 +43,19 @@ HELP_SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "leave": ("members", "Leave the cluster gracefully and stop the node"),
         "forget": ("members", "Remove a dead or departed member from the list"),
         "revoke": ("members", "Ban a member permanently"),
-        "whoami": ("whoami", "Show your user and its grants"),
-        "tunnel": ("tunnel", "Open a local socket to a remote cluster"),
-        "cluster": ("sandbox_cluster", "Run a local test cluster and inject faults"),
     },
-    "Events": {
+    "Store, cache and transactions": {
+        "set": ("kv_crud", "Write a key"),
+        "get": ("kv_crud", "Read a key"),
+        "del": ("kv_crud", "Delete keys"),
+        "ls": ("kv_crud", "List keys in order"),
+        "watch": ("watch", "Print changes to keys, or run a command on each change"),
+        "kv": ("kv_group", "All key commands, including bulk import and export"),
+        "keyspace": ("keyspace", "Manage keyspaces: namespaces with a consistency policy"),
+        "cache": ("cache", "Use this node's TTL cache; invalidate it on all nodes"),
+        "txn": ("txn", "Write several keys atomically, by two-phase commit"),
+    },
+    "Events, broadcast by gossip": {
         "publish": ("events", "Publish an event on a topic"),
         "subscribe": ("events", "Print the events of matching topics"),
         "request": ("requests", "Send a request to all responders"),
@@ -82,8 +71,19 @@ HELP_SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "trace": ("trace", "Show how a write was replicated"),
         "sync": ("sync", "Show replication status, or stop waiting for initial data"),
         "user": ("user", "Manage users, their grants and their passwords"),
+        "whoami": ("whoami", "Show your user and its grants"),
+        "tunnel": ("tunnel", "Open a local socket to a remote cluster"),
         "backup": ("backup", "Write all cluster data to a file"),
         "restore": ("backup", "Load a backup"),
+        "cluster": ("sandbox_cluster", "Run a local test cluster and inject faults"),
+    },
+    "Built on top of the daemon": {
+        "lock": ("lock", "Hold a cluster-wide lock while a command runs"),
+        "register": ("lock", "Register a service or a key while a command runs"),
+        "catalog": ("catalog", "List the instances of services and their health"),
+        "files": ("files", "Synchronize a directory across all machines"),
+        "sql": ("sql", "Replicate a SQLite file, or synchronize tables"),
+        "leaf": ("leaf", "List the leaves: sites that hold only their own data"),
     },
     "Other": {
         "help": ("help_and_version", "Show help for a command"),
@@ -125,7 +125,8 @@ class RootGroup(CommandGroup):
 
 root = RootGroup(
     params=[*GLOBAL_OPTIONS],
-    help="A leaderless, replicated key-value store with cluster membership, locks and events.",
+    help="A peer-to-peer gossip daemon in Python on trio. Its equal nodes detect failures by heartbeats, broadcast "
+    "events, and share a last-write-wins key-value store, with a local TTL cache and optional two-phase commit.",
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 click.version_option(VERSION, message="peernode %(version)s")(root)

@@ -39,7 +39,8 @@ from ..redis.servers import require_program
 ROOT = Path(__file__).parents[3]
 NPM_S = 100.0
 READS = re.compile(
-    r"peernode (get|members|leaf list|health|status|doctor|trace|top|ls|keyspace show|watch \S+ --timeout)\b"
+    r"peernode (get|members|leaf list|health|status|doctor|trace|top|ls|keyspace show|cache get"
+    r"|watch \S+ --timeout)\b"
 )
 PLACEHOLDER = re.compile(r"(<[a-z-]+>|\.\.\.)")
 FILE_NAME = re.compile(r"(?:#|//) (\S+\.(?:py|mjs|sh))$")
@@ -72,6 +73,21 @@ SECTIONS: dict[str, tuple[str | None, ...]] = {
 """The sections of each page that the tests run. None stands for the whole page."""
 AT_HOME = "export HOME=$PWD; unset PEERNODE_HOME XDG_STATE_HOME"
 """A shell command that redirects `~` to the test directory, so that examples cannot delete real files."""
+TABLE_OUTPUT = {
+    "Equal peers on trio, over TCP with TLS": [
+        ["NAME ...", "two alive ... this node", "one alive ... linked"]
+    ],
+    "Signed, versioned msgpack messages": [
+        ["name one", "id <id>", "...", "version ... (protocol ...)", "..."]
+    ],
+    "Gossip broadcast": [["ok one-..."], ["listening; ...", "news hi"]],
+    "Heartbeat failure detection": [["NAME ...", "one alive ...", "two stalled ..."]],
+    "Last-write-wins store": [["ok ..."], ["bye"]],
+    "Local TTL cache": [["ok"], ["removed 0 ..."], ["error: the key 'page' is not in this node's cache"]],
+    "Two-phase commit": [["created bank ...", "..."], ["ok ..."]],
+    "Client on a local socket": [["b'bye'"]],
+}
+"""The output of each command in each row of the README's table of the daemon."""
 
 
 @pytest.mark.fast
@@ -89,11 +105,23 @@ def test_every_block_is_run() -> None:
 
 @pytest.mark.fast
 def test_quick_start(tmp_path: Path) -> None:
-    """The README's local nodes produce the documented output. test_demo.py runs the demo of its first block."""
+    """The README's two nodes start as shown, and every command in its table has the right result on them.
+
+    test_demo.py runs the demo of its first block.
+    """
     commands, *examples = blocks_of(README, QUICK_START)
     assert [it.partition("#")[0].strip() for it in commands.lines] == ["bin/peernode demo", "bin/test"]
+    rows = re.findall(r"^\| (.+?) \| (`.+?) \| \[.+\) \| \[.+\.py\) \|$", (ROOT / README).read_text(), re.M)
+    table = {part: re.findall(r"`([^`]+ [^`]+)`", cell) for part, cell in rows}
+    assert list(table) == list(TABLE_OUTPUT)
     with shell_in(tmp_path) as shell:
         run_blocks(examples, shell, {})
+        for part, outputs in TABLE_OUTPUT.items():
+            for command, shown in zip(table[part], outputs, strict=True):
+                run_step(Step(command, shown), shell, {})
+        run_step(
+            Step(table["Two-phase commit"][-1], ["error: nothing was written: 'a' ...", "..."]), shell, {}
+        )
 
 
 def test_getting_started(tmp_path: Path) -> None:

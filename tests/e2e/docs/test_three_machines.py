@@ -24,13 +24,46 @@ from .test_readme import PLACEHOLDER, README, SEVERAL_MACHINES, Shell, Step, blo
 PROMPT = re.compile(r"([abc])\$ (.*)")
 READS = re.compile(r"peernode get |cat |dig |redis-cli get |sqlite3 .*SELECT |peernode sql status")
 
+PORTS = {"a": "--http", "b": "--redis", "c": "--redis --dns"}
+"""The options that the test adds to the README's `peernode run` on each machine, for `BUILT_ON_TOP`."""
+
+BUILT_ON_TOP = """\
+a$ mkdir config && echo 'price = 4' >config/shop.toml
+a$ peernode files config &
+... synchronizing ...
+c$ mkdir config
+c$ peernode files config -- echo reloading &
+...
+reloading
+c$ cat config/shop.toml
+price = 4
+a$ python3 -m http.server 8000 -d "$(mktemp -d)" 2>/dev/null &
+a$ peernode register --service web --port 8000 --check http://127.0.0.1:8000 &
+c$ dig +short -p 8600 @127.0.0.1 web.service.peernode.internal
+<address-of-a>
+b$ redis-cli incrby visits 2
+(integer) 2
+c$ redis-cli get visits
+"2"
+b$ sqlite3 app.db "CREATE TABLE orders (item); INSERT INTO orders VALUES ('tea')"
+b$ peernode sql keep app.db -- sleep infinity &
+... b writes app.db ...
+c$ peernode sql keep app.db -- sleep infinity &
+... standby with a read-only copy of b's database; ...
+c$ sqlite3 app.db 'SELECT * FROM orders'
+tea
+"""
+"""One use of each feature that the README lists under "Built on top" and that crosses NAT."""
+
 
 def readme_steps() -> list[tuple[str, Step]]:
-    """Return the commands that follow the installation, each with its machine."""
+    """Return the commands that follow the installation, and then `BUILT_ON_TOP`, each with its machine."""
     steps: list[tuple[str, Step]] = []
-    for line in (line for block in blocks_of(README, SEVERAL_MACHINES)[1:] for line in block.lines):
+    _, joining = blocks_of(README, SEVERAL_MACHINES)
+    for line in (*joining.lines, *BUILT_ON_TOP.splitlines()):
         if prompt := PROMPT.fullmatch(line):
-            steps.append((prompt[1], Step(prompt[2], [])))
+            command = prompt[2].replace("peernode run", f"peernode run {PORTS[prompt[1]]}")
+            steps.append((prompt[1], Step(command, [])))
         else:
             steps[-1][1].shown.append(line)
     return steps
@@ -61,7 +94,7 @@ def install(installer: str, source: object, home: Path) -> Path:
 def test_readme(installer: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     """Installed by uv from a git URL, or by pipx from a wheel, every command has the output that the README shows.
 
-    The application then fails over, as the README says, when all processes of its machine are killed.
+    Files, DNS, Redis and SQLite then work across NAT, and the application fails over when its machine is killed.
     """
     for program, package in (
         ("dig", "bind9-dnsutils"),
