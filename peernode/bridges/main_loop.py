@@ -211,10 +211,6 @@ class Bridge:
         """Sleep until `wake` is called or `timeout_s` has elapsed. Return whether it was called."""
         return self._wakeup.acquire(timeout=max(0.0, timeout_s))
 
-<<<<<<< HEAD
-    def log_state(self, state: str, stage: Stage = Stage.RUNNING) -> None:
-        """Log the bridge's state, and show it in its systemd unit's status, unless it repeats the previous one."""
-=======
     def log_state(self, state: str) -> None:
         """Log a description of the bridge's state and show it in its unit, unless it repeats the previous one.
 
@@ -225,7 +221,7 @@ class Bridge:
             self._show_state(state, Stage.RUNNING)
 
     def _show_state(self, state: str, stage: Stage) -> None:
->>>>>>> 38c79f45 (bridges: log an error once, also if the bridge works between its retries)
+        """Log the bridge's state, and show it in its systemd unit's status, unless it repeats the previous one."""
         if state != self._state:
             self._state = state
             self.log(state)
