@@ -5,9 +5,22 @@ No message on it can carry a request or an event from a leaf, or an answer to on
 
 from __future__ import annotations
 
-import msgspec
+from contextlib import suppress
+from functools import partial
 
-from peernode.protocol.features.events.messages import Answer, FromLeaf, LeafOffer, OfferStatus, Permit
+import msgspec
+import trio
+
+from peernode.protocol.features.events.courier import RESEND_S
+from peernode.protocol.features.events.messages import (
+    Answer,
+    FromLeaf,
+    LeafOffer,
+    OfferStatus,
+    OwnTags,
+    Permit,
+    PermitRequest,
+)
 from peernode.protocol.features.leaves.link import SetLeafSummary
 from peernode.protocol.features.leaves.requests import (
     ForwardFromLeaf,
@@ -23,6 +36,7 @@ from peernode.protocol.types import NodeId
 from ...api.api import Api
 from .limits import LEAF_ANSWER_BURST_BYTES, LEAF_ANSWER_BYTES_PER_S
 from .link import LeafLink, decode
+from .selection import tags_in
 from .summary import decode_summary, encode_summary
 from .switchboard import SWITCHBOARD, ChannelHandler
 from .token_bucket import TokenBucket
@@ -31,6 +45,7 @@ from .topic_grants import may_receive
 MESSAGE_COST_BYTES = 2048
 """The bytes that each message counts as in a leaf's rate limit besides its size, because the member signs it."""
 MESSAGES_PER_OFFER = 4
+SUMMARY_POLL_S = 0.25
 TAG_CHANGE_INTERVAL_S, TAG_CHANGE_BURST = 30.0, 64
 """How often a link may change its leaf's tags. Each change costs the members a replicated write."""
 
@@ -71,17 +86,33 @@ class RequestForwarder(ChannelHandler):
         size_bytes = len(msgspec.msgpack.encode(forwarded)) + MESSAGE_COST_BYTES
         if not self._links[link.peer][link].take(self._api.now().mono_s, size_bytes):
             return
-        if isinstance(content, OfferStatus) or may_receive(self._api, link.peer, content.claim.topic):
-            self._api.runtime.dispatch(ForwardFromLeaf(link.peer, forwarded))
-        else:
+        if not (isinstance(content, OfferStatus) or may_receive(self._api, link.peer, content.claim.topic)):
             refusal = ToLeaf(message.requester, None, Permit(content.claim, 0, 0, 0))
             link.send(self._channel, msgspec.msgpack.encode(refusal))
+        elif isinstance(content, PermitRequest) and content.claim.is_selected and content.node_tags is None:
+            self._api.runtime.start_task(partial(self._forward_with_tags, link, message.requester, content))
+        else:
+            self._api.runtime.dispatch(ForwardFromLeaf(link.peer, forwarded))
 
     def on_down(self, link: LeafLink) -> None:
         self._tag_rates.pop(link, None)
         self._links.get(link.peer, {}).pop(link, None)
         if not self._links.get(link.peer):
             self._links.pop(link.peer, None)
+
+    async def _forward_with_tags(self, link: LeafLink, requester: bytes, asked: PermitRequest) -> None:
+        """Add its tags to the permit request of a leaf of 0.5, once it has sent a summary on this link.
+
+        It may have been restarted with other tags than those that have selected it. If the summary is late, the leaf
+        repeats its request.
+        """
+        with trio.move_on_after(RESEND_S):
+            while not self._api.node.has_leaf_summary(link.id):  # noqa: ASYNC110
+                await trio.sleep(SUMMARY_POLL_S)
+            with suppress(msgspec.ValidationError):  # the tags are unknown, or not valid in a message
+                own = msgspec.convert([tags_in(self._api.node.leaf_summary(link.id)), True], OwnTags)
+                asked = msgspec.structs.replace(asked, node_tags=own)
+            self._api.runtime.dispatch(ForwardFromLeaf(link.peer, FromLeaf.of(requester, asked)))
 
     def _store_tags(self, link: LeafLink, tags: dict[str, str]) -> None:
         """Update the tags in the stored status report (summary) of a leaf.

@@ -27,7 +27,12 @@ def enrolled_leaves(api: Api) -> Iterator[tuple[KnownLeaf, str, Mapping[str, str
     replaced = replaced_leaves(api, [leaf for leaf in leaves if counts[leaf.user] > 1])
     for leaf in leaves:
         if leaf.client not in replaced and (user := api.node.users.owner_of(leaf.client)) is not None:
-            summary = decode_summary(leaf.summary)
-            if summary and summary.is_cut and len(msgspec.msgpack.encode(summary.tags)) > CUT_TAGS_BYTES_MIN:
-                summary = None
-            yield leaf, user.name, summary.tags if summary else None
+            yield leaf, user.name, tags_in(leaf.summary)
+
+
+def tags_in(encoded_summary: bytes) -> dict[str, str] | None:
+    """Return the tags in a leaf's summary, or None if it may not have all of them."""
+    summary = decode_summary(encoded_summary)
+    if summary is None or (summary.is_cut and len(msgspec.msgpack.encode(summary.tags)) > CUT_TAGS_BYTES_MIN):
+        return None
+    return summary.tags

@@ -35,10 +35,14 @@ class Carrier(Payload, frozen=True):
         return [it.as_sent() if isinstance(it, Payload) else it for it in fields]
 
 
-class OwnTags(Payload, frozen=True):
-    """The tags that the sender has now. A message lacks them if it has passed a node of 0.5."""
+class OwnTags(Payload, frozen=True, omit_defaults=True):
+    """The tags that the sender has now. A message lacks them if it has passed a node of 0.5.
+
+    With `is_unconfirmed`, they are the last that a node of 0.5 has announced on its present link.
+    """
 
     tags: Annotated[dict[TagText, TagText], msgspec.Meta(max_length=TAGS_MAX)]
+    is_unconfirmed: bool = False
 
 
 class EventBody(Payload, frozen=True):

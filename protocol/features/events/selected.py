@@ -5,7 +5,7 @@ never see it. The offer is repeated on every new link until the member holds a p
 reported as not run only for a member that has got no permit, and that member gets no permit afterwards.
 
 The requester selects by the tags that it knows, which may be outdated. Each member therefore states its tags when it
-asks for the permit, and gets none unless they match.
+asks for the permit, and gets none unless they match. One of 0.5 is judged by the tags that it has announced last.
 
 A leaf counts as a member here, except that its member forwards its messages (leaves/requests.py).
 """
@@ -237,9 +237,11 @@ class SelectedRequests(Component):
             self._conclude(turn, batch, node)
 
     def _may_start(self, seq: int, turn: Turn, node: NodeId, asked: PermitRequest) -> bool:
-        batch = self._batches[seq]
-        batch.targets[node].is_unchecked = bool(batch.request.tags) and asked.node_tags is None
-        return self._check_tags(turn, batch, node, asked.node_tags)
+        batch, own = self._batches[seq], asked.node_tags
+        if own is None and (announced := self._cluster.tags_of(node)) is not None:
+            own = OwnTags(announced, is_unconfirmed=True)
+        batch.targets[node].is_unchecked = bool(batch.request.tags) and (own is None or own.is_unconfirmed)
+        return self._check_tags(turn, batch, node, own)
 
     def _check_tags(self, turn: Turn, batch: Batch, node: NodeId, own: OwnTags | None) -> bool:
         """Return whether a member has the tags that a request selects.
