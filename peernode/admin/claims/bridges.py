@@ -25,6 +25,7 @@ from ...features.expected_bridges import (
     BridgeConnection,
     BridgeIdentity,
 )
+from ...features.leaves.expected_services import is_needed_by_leaves
 from ...limits import BRIDGE_ANSWER_S, BRIDGE_PROBLEMS_SHOWN_MAX, CLAIM_POLL_S
 from ...responses import NodeFinding
 from ..bridge_heartbeat import BRIDGES
@@ -90,9 +91,11 @@ def state(api: Api, params: BridgeState, respond: Responder[BridgeQuestion], sin
     expected, questions = EXPECTED_BRIDGES.get(api), QUESTIONS.get(api)
     is_known = sink in expected.running
     if params.exit:
-        # A person who runs a command on a member sees it end. A responder never holds any data.
+        # A person who runs a command on a member sees it end, but the leaves do not. A responder holds no data.
         is_watched = not params.is_service and (not api.node.config.is_leaf or params.bridge.kind == "reply")
-        is_harmless = params.is_retired or not expected.has_ever_started(params.bridge)
+        has_worked = expected.has_ever_started(params.bridge)
+        is_watched = is_watched and not (has_worked and is_needed_by_leaves(api, params.bridge))
+        is_harmless = params.is_retired or not has_worked
         expected.note_exit(
             sink,
             params.bridge,

@@ -19,6 +19,7 @@ from ...api.display_names import name_of
 from ...api.rpc_types import Params, Responder
 from ...bridge_reports import OUT_OF_SYNC_FIELDS, Report
 from ...text.leaves import NEVER_CONNECTED, Leaf, LeafBridge, LeafPage
+from .expected_services import note_missing_services
 from .problem_clock import ProblemClock, Trouble
 from .site_problems import Site, assign_copies, expected_copies, mark_replaced, site_troubles
 from .subdirectories import SubdirectoryComparison
@@ -108,6 +109,7 @@ def leaf_views(api: Api, leaves: Iterable[KnownLeaf]) -> list[Leaf]:
     """
     state, reports = SITES.get(api), list(bridge_reports(api))
     sites = _sites(api, leaves, _totals_on_members(reports))
+    note_missing_services(api, sites, reports)
     missing = assign_copies(api, sites, expected_copies(api, reports))
     views = [*(it.view for it in sites), *map(_blank_view, missing)]
     troubles = {

@@ -27,13 +27,13 @@ BUSY_UNLISTED_S = 5.0
 class Site:
     """A leaf's row in `leaf.list`, with the data behind it.
 
-    `copy_troubles` are the problems of the members' copies of its databases.
+    `server_troubles` are the problems that only a member can see: missing commands, and its copies of databases.
     """
 
     leaf: KnownLeaf
     summary: Summary | None
     view: Leaf
-    copy_troubles: list[Trouble] = field(default_factory=list)
+    server_troubles: list[Trouble] = field(default_factory=list)
 
     @property
     def bridges(self) -> Sequence[BridgeSummary]:
@@ -69,7 +69,7 @@ def site_troubles(api: Api, site: Site, differing: Collection[tuple[str, str, st
     for topic in site.summary.topics if site.summary else ():
         if not may_receive(api, site.leaf.client, topic):
             yield Trouble(f"reply {topic}: it gets no requests, because its user may not read that topic")
-    yield from site.copy_troubles
+    yield from site.server_troubles
     if view["over_share"]:
         yield Trouble(OVER_SHARE)
     if view["truncated"]:
@@ -201,7 +201,7 @@ def assign_copies(
             troubles.append(Trouble(f"the copy of {keyspace} on {report['node']} has no sender: {why}"))
         if problem := copy_problem(report, keyspace):
             troubles.append(Trouble(f"the copy of {keyspace} on {report['node']}: {problem}"))
-        (owner.copy_troubles if owner else unassigned[name]).extend(troubles)
+        (owner.server_troubles if owner else unassigned[name]).extend(troubles)
     return unassigned
 
 

@@ -13,9 +13,12 @@ from typing import Any, Literal
 
 import msgspec
 
+from peernode.protocol.access.rights import RESERVED_TOPICS
 from peernode.protocol.errors import DECODE_ERRORS
 from peernode.protocol.features.leaves.link import SUMMARY_BYTES_MAX
+from peernode.protocol.invalidation import Glob
 
+from ...api.access.reserved_topics import BRIDGE_TOPICS
 from ...api.api import Api
 from ...bridge_reports import COMMANDS, OUT_OF_SYNC_FIELDS, REPORTS_KEYSPACE, SENDS, Report, decode_report
 from ...responses import NodeFinding
@@ -60,7 +63,8 @@ class BridgeSummary(msgspec.Struct, frozen=True, array_like=True, omit_defaults=
 class Summary(msgspec.Struct, frozen=True, array_like=True):
     """A leaf's status report, which members do not verify. `is_cut` means that the end of a list was left out.
 
-    `topics` are those of its running responders that are meant for the members' requests.
+    `topics` are those of its running `reply` commands that are meant for the members' requests. `responders` has
+    the topic prefixes of all its responders, including programs and stopped commands. It is None in version 0.5.
     """
 
     name: str
@@ -71,6 +75,12 @@ class Summary(msgspec.Struct, frozen=True, array_like=True):
     bridges: list[BridgeSummary]
     is_cut: bool = False
     topics: list[str] = []
+    responders: list[str] | None = None
+
+    @property
+    def selection(self) -> object:
+        """What decides which requests reach the leaf."""
+        return self.tags, self.topics, self.responders
 
 
 class SummarySchedule:
@@ -84,7 +94,7 @@ class SummarySchedule:
         self._sent = b""
         self._sent_checksums: set[tuple[str, str]] = set()
         self._was_busy = False
-        self._sent_selection: tuple[dict[str, str], list[str]] = {}, []
+        self._sent_selection: object = None
         self._sent_problems: list[str] = []
         self._known_problems = deque[str](maxlen=2 * ITEMS_MAX)
 
@@ -101,7 +111,7 @@ class SummarySchedule:
         tokens = 1 + is_busy - self._was_busy
         if self._metered_rate and not (
             not checksums <= self._sent_checksums
-            or (summary.tags, summary.topics) != self._sent_selection
+            or summary.selection != self._sent_selection
             or new_problems
             or (problems and not self._sent_problems)
             or (problems != self._sent_problems and self._problem_rate.take(now_s))
@@ -111,7 +121,7 @@ class SummarySchedule:
         self._rate.take(now_s)
         self._was_busy = is_busy and problems == self._sent_problems
         self._sent, self._sent_checksums = encoded, checksums
-        self._sent_selection, self._sent_problems = (summary.tags, summary.topics), problems
+        self._sent_selection, self._sent_problems = summary.selection, problems
         self._known_problems += new_problems
         return encoded
 
@@ -130,7 +140,17 @@ def summarize(api: Api, findings: list[NodeFinding]) -> Summary:
         {it.place for it in running if it.kind == "reply" and not it.place.startswith(LOCAL_TOPICS)}
     )
     config, tags = api.node.config, dict(api.node.record.tags)
-    return Summary(config.name, config.software, not findings, tags, problems, bridges, topics=topics)
+    summary = Summary(config.name, config.software, not findings, tags, problems, bridges, topics=topics)
+    return msgspec.structs.replace(summary, responders=_responder_prefixes(api))
+
+
+def _responder_prefixes(api: Api) -> list[str]:
+    expected = EXPECTED_BRIDGES.get(api)
+    commands = (*expected.stopped(), *(it.identity for it in expected.running.values()))
+    prefixes = {Glob(command.place.encode()).prefix for command in commands if command.kind == "reply"}
+    prefixes |= {cursor.prefix for cursor in api.node.replay_buffer.cursors if cursor.is_responder}
+    own = (LOCAL_TOPICS.encode(), *BRIDGE_TOPICS, *RESERVED_TOPICS)
+    return sorted(it[:TEXT_CHARS_MAX].decode(errors="ignore") for it in prefixes if not it.startswith(own))
 
 
 def _bridge_summaries(api: Api, troubled: set[str]) -> Iterator[BridgeSummary]:
@@ -168,7 +188,8 @@ def _expected_summary(bridge: BridgeIdentity, state: Literal["busy", "stuck", "s
 def encode_summary(summary: Summary) -> bytes:
     """Encode a leaf's status report, shortening its longest list until it fits into `SUMMARY_BYTES_MAX`."""
     tags, problems, bridges = sorted(summary.tags.items()), [*summary.problems], [*summary.bridges]
-    lists: tuple[list[Any], ...] = tags, problems, bridges, (topics := [*summary.topics])
+    topics, responders = [*summary.topics], [*(summary.responders or ())]
+    lists: tuple[list[Any], ...] = tags, problems, bridges, topics, responders
     while True:
         encoded = msgspec.msgpack.encode(summary)
         if len(encoded) <= SUMMARY_BYTES_MAX:
@@ -176,7 +197,13 @@ def encode_summary(summary: Summary) -> bytes:
         longest = max(lists, key=lambda it: len(msgspec.msgpack.encode(it)))
         del longest[min(len(longest) - 1, ITEMS_MAX) :]
         summary = msgspec.structs.replace(
-            summary, tags=dict(tags), problems=problems, bridges=bridges, is_cut=True, topics=topics
+            summary,
+            tags=dict(tags),
+            problems=problems,
+            bridges=bridges,
+            is_cut=True,
+            topics=topics,
+            responders=summary.responders and responders,
         )
 
 

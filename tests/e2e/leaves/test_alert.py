@@ -278,14 +278,18 @@ def send_elsewhere(shop: Shop) -> None:
         node.create_keyspace(other := f"tills/{shop.user}")
     invite_leaf(shop.server.daemon, shop.user, f"write {other}")
     shop.commands["sender"][2:5] = database(shop.root / "other.db", SALES), "-k", other
-    dismiss_sender(shop)
+    dismiss(shop, "sender", shop.till)
     shop.start("sender")
 
 
-def dismiss_sender(shop: Shop) -> None:
-    shop.stop("sender")
+def dismiss(shop: Shop, service: str, place: object) -> None:
+    shop.stop(service)
     with shop.daemon.connect() as node:
-        wait_until(lambda: node.call("bridge.dismiss", place=str(shop.till))["dismissed"])
+        wait_until(lambda: node.call("bridge.dismiss", place=str(place))["dismissed"])
+
+
+def uninstalled(service: str, place: str) -> Action:
+    return lambda shop: (dismiss(shop, service, place.format(root=shop.root)), shop.commands.pop(service))
 
 
 def block_copy(shop: Shop) -> None:
@@ -316,9 +320,12 @@ FAULTS = {
     "a mistyped subdirectory": Fault(LABELS["private"], mistyped("private", 5, "shpo")),
     "a mistyped topic": Fault("reply", mistyped("reply", 1, "hsop")),
     "a keyspace without a copy": Fault("has no sender", send_elsewhere),
-    "an uninstalled sender": Fault(
-        "has no sender", lambda it: (dismiss_sender(it), it.commands.pop("sender"))
+    "an uninstalled sender": Fault("has no sender", uninstalled("sender", "{root}/till/till.db")),
+    "uninstalled prices": Fault("no `files` for the keyspace shared", uninstalled("shared", "{root}/shared")),
+    "uninstalled private files": Fault(
+        "no `files` for the keyspace private", uninstalled("private", "{root}/private")
     ),
+    "an uninstalled responder": Fault("no responder for the topic shop", uninstalled("reply", "shop")),
     **{
         f"the directory of {service} is {how}": Fault(LABELS[service], action)
         for service, name in (("shared", "shared"), ("private", "private"), ("sender", "till"))

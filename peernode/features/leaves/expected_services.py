@@ -1,0 +1,76 @@
+"""Derives from the grants of the leaves' users which commands must run, at the sites and on the members.
+
+A grant is the only record of a command that was never installed. The keys of a synchronized directory are of use only
+to `files`, and a grant to read a topic serves a leaf only to receive requests.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Sequence
+
+from peernode.protocol.access.rights import Level, Permission, Scope
+
+from ...api.api import Api
+from ...bridge_reports import RECEIVES, Report
+from ..expected_bridges import EXPECTED_BRIDGES, BridgeIdentity
+from .problem_clock import Trouble
+from .site_problems import Site
+from .summary import LOCAL_TOPICS, Summary, bridge_reports
+
+REMEDY = "start one there, or remove its user's grant"
+
+
+def note_missing_services(api: Api, sites: Sequence[Site], reports: Sequence[tuple[str, Report]]) -> None:
+    """Add a problem to each connected leaf for each grant of its user that none of that user's leaves uses."""
+    directories = {report["keyspace"] for kind, report in reports if kind == "files"}
+    directories |= {it.keyspace for it in EXPECTED_BRIDGES.get(api).stopped() if it.kind == "files"}
+    by_user = defaultdict[str, list[Site]](list)
+    for site in sites:
+        if not site.view["replaced"]:
+            by_user[site.leaf.user].append(site)
+    for name, group in by_user.items():
+        summaries = [site.summary for site in group if site.summary]
+        if summaries and not any(it.is_cut for it in summaries) and (user := api.node.users.user(name)):
+            missing = sorted(set(_missing(user.rights.grants, summaries, directories)))
+            for site in (site for site in group if site.leaf.is_connected):
+                site.server_troubles += (Trouble(f"it runs no {what}; {REMEDY}") for what in missing)
+
+
+def _missing(
+    grants: Collection[Permission], summaries: Sequence[Summary], directories: set[str]
+) -> Iterator[str]:
+    unsynced = directories - {
+        it.keyspace for leaf in summaries for it in leaf.bridges if it.command == "files"
+    }
+    # A leaf of version 0.5 does not list its responders, and so may answer any topic.
+    answered = [it for leaf in summaries for it in ([""] if leaf.responders is None else leaf.responders)]
+    for grant in grants:
+        if grant.scope is Scope.KEYS and grant.keyspace in unsynced:
+            yield f"`files` for the keyspace {grant.keyspace}"
+        elif (grant.scope, grant.level) == (Scope.TOPICS, Level.READ):
+            topic = grant.prefix.decode(errors="ignore")
+            if not any(
+                it.startswith(topic) or topic.startswith(it) for it in answered
+            ) and not topic.startswith(LOCAL_TOPICS):
+                yield f"responder for the topic {topic or '*'}"
+
+
+def is_needed_by_leaves(api: Api, bridge: BridgeIdentity) -> bool:
+    """Whether a leaf may read what a member's bridge sends, or write what it receives, and no other does its job."""
+    if bridge.kind == "reply":
+        return False
+    receives = bridge.role == RECEIVES
+    for kind, report in bridge_reports(api):
+        is_other = (report["node"], report["place"]) != (api.node.config.name, bridge.place)
+        only_receives = bool(report.get("receive_only")) or report.get("role") == RECEIVES
+        if is_other and (kind, report["keyspace"], only_receives) == (bridge.kind, bridge.keyspace, receives):
+            return False
+    level, pattern = Level.WRITE if receives else Level.READ, bridge.keyspace
+    users = filter(None, map(api.node.users.user, {leaf.user for leaf in api.node.known_leaves(api.now())}))
+    return any(
+        grant.keyspace.startswith(pattern[:-1]) if pattern.endswith("*") else grant.keyspace == pattern
+        for user in users
+        for grant in user.rights.grants
+        if grant.scope is Scope.KEYS and grant.level >= level
+    )

@@ -1,0 +1,109 @@
+"""The grants of a leaf's user say which commands must run at its site, and which on a member."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+import pytest
+
+from ...waiting import wait_until
+from ..harness.daemons import Daemon
+from ..harness.full_disk import NO_RESERVE, fill, fill_up, small_disk
+from ..harness.leaves import invite_leaf, start_leaf
+from ..harness.patched_daemon import patched
+from .test_alert import PROMPT
+from .test_bridges import Fleet, fleet  # noqa: F401
+
+# ruff: noqa: F811
+
+pytestmark = pytest.mark.rotating
+
+NO_FILES = "it runs no `files` for the keyspace shared; start one there, or remove its user's grant"
+NO_RESPONDER = "it runs no responder for the topic shop; start one there, or remove its user's grant"
+
+
+def await_problems(hub: Daemon, **expected: list[str]) -> None:
+    """Wait until the leaves with these names have exactly these problems."""
+
+    def problems() -> dict[str, list[str]]:
+        return {row["name"]: row["site_problems"] for row in node.call("leaf.list")["items"]}
+
+    with hub.connect() as node:
+        try:
+            wait_until(lambda: problems() == expected)
+        except AssertionError as failure:
+            failure.add_note(str(problems()))
+            raise
+
+
+def await_reports(daemon: Daemon, count: int) -> None:
+    with daemon.connect() as node:
+        wait_until(lambda: len(list(node.scan(keyspace="bridges"))) == count)
+
+
+def test_a_command_that_was_never_installed_is_missed(fleet: Fleet, tmp_path: Path) -> None:
+    """A leaf that has only keys needs none. A program may be the responder, on another machine of the site too."""
+    (tmp_path / "shared").mkdir()
+    hub = fleet.hub
+    fleet.start("hub", "files", tmp_path / "shared", "-k", "shared")
+    await_reports(hub, 1)
+    fleet.leaf("kiosk", "write sales", sales="lww")
+    fleet.leaf("shop", "read shared", prefix=PROMPT)
+    with hub.connect() as node:
+        node.call("user.grant", name="shop", level="read", scope="topics", prefix=b"shop")
+    await_problems(hub, kiosk=[], shop=[NO_FILES, NO_RESPONDER])
+    fleet.start("shop", "files", tmp_path / "copy", "-k", "shared", "--receive-only")
+    await_problems(hub, kiosk=[], shop=[NO_RESPONDER])
+    office = start_leaf(fleet.daemons("office"), "--ticket", invite_leaf(hub, "shop"), prefix=PROMPT)
+    with office.connect() as node, node.subscribe("shop.*", answers=True):
+        await_problems(hub, kiosk=[], shop=[], office=[])
+    await_problems(hub, kiosk=[], shop=[NO_RESPONDER], office=[NO_RESPONDER])
+
+
+def test_a_member_misses_an_ended_bridge_only_if_a_leaf_needs_it(fleet: Fleet, tmp_path: Path) -> None:
+    """All are started by hand. No leaf needs an unrelated directory, a second sender or a copy of the prices."""
+    fleet.leaf("shop", "read shared", "write till/shop", shared="manual", **{"till/shop": "lww"})
+    commands = {
+        "unrelated": ("files", "-k", "unrelated"),
+        "second": ("files", "-k", "shared"),
+        "prices": ("files", "-k", "shared"),
+        "copy": ("files", "-k", "shared", "--receive-only"),
+        "tills": ("sql", "keep", "-k", "till/*", "--receive-only"),
+    }
+    for name, words in commands.items():
+        (tmp_path / name).mkdir()
+        fleet.start("hub", *words, tmp_path / name)
+    await_reports(fleet.hub, len(commands))
+    for ended, bridge in enumerate(fleet.bridges, 1):
+        bridge.process.send_signal(signal.SIGTERM)
+        bridge.process.wait()
+        await_reports(fleet.hub, len(commands) - ended)
+    with fleet.hub.connect() as node:
+        problems = wait_until(lambda: node.call("members.problems")[0]["site_problems"])
+    assert [problem.split("`")[1] for problem in problems] == [
+        f"files {tmp_path}/prices",
+        f"sql keep {tmp_path}/tills",
+    ]
+    assert fleet.command("hub", "health").returncode == 8
+
+
+def test_a_bridge_says_once_that_the_disk_is_full(fleet: Fleet, tmp_path: Path) -> None:
+    """Only its report cannot be stored, so it works between the errors. It says when they have ended."""
+    daemon = fleet.daemons("full")
+    with small_disk(daemon.directory, 16):
+        try:
+            with daemon.start(prefix=patched(NO_RESERVE)).connect() as node:
+                node.create_keyspace("shared", "manual")
+            bridge = fleet.start("full", "files", tmp_path / "copy", "-k", "shared", "--receive-only")
+            await_reports(daemon, 1)
+            fill_up(daemon.directory / "ballast")
+            with daemon.connect() as node:
+                fill(node)
+            (tmp_path / "copy/local").touch()
+            wait_until(lambda: "retrying for more than" in fleet.command("full", "health").stdout)
+            assert (bridge.output.count("synchronizing"), bridge.output.count("the disk is full")) == (1, 1)
+            (daemon.directory / "ballast").unlink()
+            wait_until(lambda: bridge.output.count("synchronizing") == 2)
+        finally:
+            daemon.kill()
