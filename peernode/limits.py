@@ -468,7 +468,7 @@ SENT_PAGE_CACHE_BYTES = 4 << 20
 SENT_SEGMENTS_MAX = 64
 """How often `sql keep --send-only` may continue one log under new keys, which it does up to twice per start.
 
-Each time adds about 30 bytes to the record of its base image.
+Each time adds about 30 bytes to the record of its base image (a full copy).
 """
 SENT_VERSIONS_SAVED_MAX = 3
 """How many replaced versions `sql keep --send-only` saves because its file may have been older. Each has its size."""

@@ -1,1 +1,1 @@
-"""The optional features of the core. The base names them only in wiring.py, queries.py and credentials.py."""
+"""The optional features of the core. The rest of it imports them only in wiring.py, queries.py and credentials.py."""

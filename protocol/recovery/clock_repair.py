@@ -85,7 +85,7 @@ class ClockRepair(Component):
         self._on_rewritten = on_rewritten
         """`SiblingWrites.duplicate_if_reused` of this store."""
         self._without_timestamp_after = without_timestamp_after
-        """Removes a future timestamp from the value of a version row; see kv/conflicts/siblings.py."""
+        """Removes a future timestamp from a stored version of a key; see kv/conflicts/siblings.py."""
         self._node = replica.origin[0]
         self.cutoffs: RetractionCutoffs = []
         self._awaited_commit = AwaitedCommit()

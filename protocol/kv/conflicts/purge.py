@@ -80,7 +80,7 @@ class DeadKeyPurger:
         return not self._remaining
 
     def purge_excess(self, turn: Turn, full_key: FullKey, versions: KeyVersions, cutoff_ms: int) -> None:
-        """Purge the old tombstones of a key's version rows beyond the newest `DELETED_VERSION_ROWS_KEPT`."""
+        """Purge the old tombstones of a key's concurrent versions beyond the newest `DELETED_VERSION_ROWS_KEPT`."""
         deleted, replica, prefix = versions.deleted, self._replica, version_prefix(full_key)
         oldest = sorted(deleted, key=lambda name: (deleted[name], name))[:-DELETED_VERSION_ROWS_KEPT]
         unnamed = [name for name in oldest if name not in versions.superseded]
