@@ -1,7 +1,8 @@
 """Removes a bridge's obsolete keys from `local/refused`, where a leaf keeps the writes that no member has taken.
 
 The leaf itself removes a key that is written again. Only the bridge can tell that a version has a successor from
-another machine, or that a new base image has replaced a log. Until they are gone, the leaf counts them as unsent.
+another machine, or that a new base image (a full copy) has replaced a log. Until they are gone, the leaf counts them
+as unsent.
 """
 
 from __future__ import annotations

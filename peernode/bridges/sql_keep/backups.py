@@ -1,7 +1,8 @@
 """Backs up and restores the keys of a replicated SQLite file, which are usable only together.
 
-A scan would read the head record, the log and the pages at different times, and a busy writer compacts its log in
-between. A backup therefore follows the keyspace with a watch until its copy has the checksum of its head record.
+A scan would read the key `head` (the version's description), the log and the pages at different times, and a busy
+writer compacts its log in between. A backup therefore follows the keyspace with a watch until its copy has the
+checksum that `head` gives.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ class ConsistentCopy:
     def capture(self) -> FileHead | None:
         """Copy one consistent version, and return its `FileHead`, or None if none is found for `stall_s` seconds.
 
-        Raises PeernodeError if the base image cannot be read.
+        Raises PeernodeError if the base image (a full copy) cannot be read.
         """
         with self._page_store.watch(b"") as changes:
             self._catch_up(changes)
@@ -122,7 +123,7 @@ class ConsistentCopy:
         return self._base_checksums
 
     def _pages(self, head: FileHead) -> Iterator[tuple[int, bytes]]:
-        """Yield the compressed pages that have changed since the version's base image, the oldest first."""
+        """Yield the compressed pages that have changed since the last full copy (base image), the oldest first."""
         prefix = page_prefix(head.generation)
         for key, compressed in self._range(prefix, 1, head.pages + 1):
             yield int(key.removeprefix(prefix)), compressed
@@ -141,8 +142,8 @@ class ConsistentCopy:
 def prepare_restore(node: Client, keyspace: str, saved: FileHead, *, overwrite: bool) -> str:
     """Prepare a keyspace for the keys of the version `saved`. Return why they must not be written, or "".
 
-    Only the pages that have changed since the base image have keys, so those of two versions would combine into a
-    file that matches neither.
+    Only the pages that have changed since the base image (a full copy) have keys, so those of two versions would
+    combine into a file that matches neither.
     """
     item = node.get(HEAD_KEY, keyspace=keyspace, level="quorum")
     current = unpack_head(item.value) if item else None

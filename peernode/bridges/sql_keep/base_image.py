@@ -19,7 +19,7 @@ from ...client.blobs import BlobRef, chunk_of, split_value
 from .page_checksums import PageChecksums
 
 CHUNK_BYTES = 14 << 16
-"""The bytes of pages in each chunk of a base image but the last.
+"""The bytes of pages in each chunk of a base image (a full copy) but the last.
 
 It is a multiple of every page size, and part of the stored format.
 """

@@ -12,9 +12,9 @@ from .page_store import PageStore
 LOG_COST_RATIO = 16
 """About how many bytes of a blob can be replicated for the CPU time of one byte in the page log."""
 SHARED_COST_DIVISOR = 5
-"""A chunk that a new base image shares with the old one costs 1/N of a new chunk, because it is only verified."""
+"""A chunk that a new full copy shares with the old one costs 1/N of a new chunk, because it is only verified."""
 OVERLAY_DIVISOR = 8
-"""The writer renews a base image when compaction has written more than 1/N of its page count on top of it."""
+"""The writer stores a new full copy when compaction has written more than 1/N of the pages on top of the last."""
 
 
 class BasePolicy:

@@ -180,7 +180,9 @@ def copies_of(node: Client, collector: Report) -> list[Report]:
 
 
 def refresh_reports(node: Client, stored: list[Report], data: bytes = b"") -> list[Report]:
-    """Request a current report from each bridge. Without a response, its file checksum `total` becomes None.
+    """Request a current report from each running `sql keep`.
+
+    Without a response, its file checksum `total` becomes None.
 
     Bridges of version 0.2 do not support the request, so their stored report is used.
     """

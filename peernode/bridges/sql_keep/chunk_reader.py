@@ -1,4 +1,4 @@
-"""Reads a database file in the chunks of a base image, and recognizes a chunk that it has read before.
+"""Reads a database file in the chunks of a base image (a full copy), and recognizes a chunk that it has read before.
 
 Hashing a whole chunk is much faster than computing the checksums of its pages again.
 """

@@ -53,7 +53,7 @@ from .transfer import Transfer
 from .writer import PageShipper
 
 TRANSIENT_ERRORS = (OSError, sqlite3.OperationalError)
-"""The errors after which the bridge retries, such as a full disk or a locked file."""
+"""The errors after which `sql keep` retries, such as a full disk or a locked file."""
 LOCKS_KEYSPACE = "locks"
 POLL_S = 0.02
 """The interval at which the writer polls the file for new commits."""
@@ -88,7 +88,7 @@ def keep(
     may_discard: bool,
     history_s: float,
 ) -> int:
-    """Replicate the bridge's SQLite file until the bridge is stopped or `command` exits.
+    """Run `sql keep` with failover, until it is stopped or `command` exits.
 
     Returns the exit code. Raises PeernodeError.
     """
@@ -105,7 +105,7 @@ def keep(
 
 @contextmanager
 def exclusive_use(path: Path, command: list[str]) -> Iterator[None]:
-    """Check that the file can be replicated, and keep other bridges from it during the block."""
+    """Check that the file can be replicated, and lock out other `sql keep` and `sql sync` commands in the block."""
     check_preconditions(path, command)
     with locked_for_writing(path):
         incoming_path(path).unlink(missing_ok=True)
@@ -191,7 +191,7 @@ class SqliteFailover:
         self._has_logged_reread = False
 
     def run(self) -> int:
-        """Run until the bridge is stopped or the user's command exits. Return the exit code."""
+        """Run until this process is stopped or the user's command exits. Return the exit code."""
         try:
             while not self._bridge.is_stopped and self._exit_code is None:
                 # The next `refresh` handles tampering.
@@ -511,7 +511,7 @@ class SqliteFailover:
     def _publish(self, lease: Lease, may_maintain: Callable[[], bool] | None = None) -> bool:
         """Publish new transactions, or wait briefly if there are none. Return False after a temporary error.
 
-        With `may_maintain`, also maintain the base image, for as long as that function returns True.
+        With `may_maintain`, also maintain the base image (a full copy), for as long as that function returns True.
         """
         timeout_s = self._node.timeout_s
         self._node.timeout_s = max(POLL_S, self._ttl_s)

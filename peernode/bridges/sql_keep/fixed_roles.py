@@ -52,7 +52,7 @@ BEHIND_LOGGED_S, BEHIND_WARNING_S = 2.0, 30.0
 
 
 def send(bridge: Bridge, bar: ProgressBar, *, may_take_over: bool) -> int:
-    """Publish the bridge's SQLite file until the bridge is stopped. Return the exit code. Raises PeernodeError."""
+    """Run `sql keep --send-only` until it is stopped. Return the exit code. Raises PeernodeError."""
     path = Path(bridge.location)
     with sole_sender(path), closing(PassiveFile(path)) as file:
         SendingLoop(bridge, file, bar, may_take_over).run()
@@ -84,7 +84,7 @@ def sole_sender(path: Path) -> Iterator[None]:
 
 
 def receive(bridge: Bridge, bar: ProgressBar, *, may_discard: bool, history_s: float) -> int:
-    """Keep a read-only copy until the bridge is stopped. Return the exit code. Raises PeernodeError."""
+    """Run `sql keep FILE --receive-only` until it is stopped. Return the exit code. Raises PeernodeError."""
     with opened_copy(Path(bridge.location), may_discard=may_discard) as file:
         if (store := await_store(bridge)) is not None:
             local = LocalCopy(bridge, file, store, may_discard, history_s, is_receive_only=True)

@@ -10,7 +10,7 @@ CHANGES_READ_MAX = 1000
 
 
 class KeyspaceWatcher:
-    """A watch on a bridge's keyspace, which is opened at its first use, and again after an error."""
+    """A watch on the keyspace of `sql keep`, which is opened at its first use, and again after an error."""
 
     def __init__(self, bridge: Bridge) -> None:
         self._bridge, self._connections = bridge, bridge.state.connections

@@ -75,11 +75,14 @@ class FileHead(NamedTuple):
     reigns: tuple[FileSnapshot, ...] = ()
     """The last snapshot that each previous writer published."""
     generation: int = 0
-    """A number that identifies the base image, or 0 if there is none. This and the following fields are stored only
-    with a base image. Version 0.2 rejects unknown fields, so it never ignores one."""
+    """A number that identifies the base image (a full copy), or 0 if there is none.
+
+    This and the following fields are stored only with a base image. Version 0.2 rejects unknown fields, so it never
+    ignores one.
+    """
     base_pages: int = 0
     overlay_writes: int = 0
-    """How many pages compaction has stored on top of the base image, counting repeated writes."""
+    """How many pages compaction has stored on top of the base image (a full copy), counting repeated writes."""
     previous_ms: int | None = None
     """For a version from `--send-only`, the `at_ms` of the one before it, or 0 if changes were held back in between.
 

@@ -1,8 +1,8 @@
 """Reads the cluster's version of a SQLite file from the local node, while the writer may be changing it.
 
-The base image, the stored pages and the log are not read in one transaction. A result counts only if it has the file
-checksum of a published version, and each further attempt reads only the stored pages and base chunks that have
-changed.
+The base image (a full copy), the stored pages and the log are not read in one transaction. A result counts only if it
+has the file checksum of a published version, and each further attempt reads only the stored pages and base chunks
+that have changed.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from .page_store import PageStore, page_prefix
 from .transfer import ProgressListener, Transfer, ignore_progress
 
 STALL_S = 1.0
-"""How long one attempt waits for a chunk of a base image that is not arriving."""
+"""How long one attempt waits for a chunk of a base image (a full copy) that is not arriving."""
 
 
 class PageFetcher:
@@ -37,7 +37,7 @@ class PageFetcher:
         self._pages_loaded = 0
         self._progress = Transfer("receiving", 0, 0)
         self.base_error = ""
-        """Why the last attempt could not read the base image, if that is why it failed."""
+        """Why the last attempt could not read the base image (a full copy), if that is why it failed."""
 
     def __enter__(self) -> Self:
         return self
@@ -49,8 +49,8 @@ class PageFetcher:
     def fetch(self, wanted: FileHead | None = None) -> FileHead | None:
         """Make one attempt to read a version into the patch, and return its `FileHead`, or None if the pages differ.
 
-        The attempt aims at `wanted`, or else at the latest head record on this node. If the base image is replaced
-        meanwhile, it keeps to the earlier record, so that a standby that is slower than the writer still advances.
+        The attempt aims at `wanted`, or else at the latest version on this node. If the base image is replaced
+        meanwhile, it keeps to the earlier version, so that a standby that is slower than the writer still advances.
         """
         self.base_error = ""
         self._listener(self._progress)

@@ -1,7 +1,7 @@
 """Collects the pages in which the cluster's version differs from the local file, before any of them is applied.
 
-The pages come in three layers: the base image, the stored pages and the page log. Later layers take precedence.
-Content is spooled to disk, and only checksums and positions stay in memory.
+The pages come in three layers: the base image (a full copy), the stored pages and the page log. Later layers take
+precedence. Content is spooled to disk, and only checksums and positions stay in memory.
 """
 
 from __future__ import annotations
@@ -52,7 +52,10 @@ class PagePatch:
         self._local, self._is_dry_run, self._is_for_copy = local, is_dry_run, is_for_copy
         self._image = ImageFile(incoming_path(database))
         self._base, self._page_bytes = array("Q"), 0
-        """The page checksums of the base image. Each loaded page is in `_image`, or equals the local one."""
+        """The page checksums of the base image (a full copy).
+
+        Each loaded page is in `_image`, or equals the local one.
+        """
         self._stored, self._logged = SpooledPages(database.parent), SpooledPages(database.parent)
         self._differing: PageMap | None = None
 
@@ -103,10 +106,7 @@ class PagePatch:
         return page or self._image.read(self._page_bytes, (number - 1) * self._page_bytes)
 
     def start_generation(self, head: FileHead) -> None:
-        """Prepare to load the version `head`, which has another base image.
-
-        Chunks that both images share stay loaded.
-        """
+        """Prepare to load the version `head`, which builds on another full copy. Shared chunks stay loaded."""
         self._stored.clear()
         self._logged.clear()
         self._page_bytes, self._differing = head.page_bytes, None
@@ -114,7 +114,7 @@ class PagePatch:
         self._base.frombytes(bytes(self._base.itemsize * (head.base_pages - len(self._base))))
 
     def reuse_chunk(self, numbers: range, total: int) -> bool:
-        """Return whether the base image's chunk with the checksum `total` is loaded, or is in the local file."""
+        """Return whether a full copy's chunk with the checksum `total` is loaded, or is in the local file."""
         span = slice(numbers.start - 1, numbers.stop - 1)
         if reduce(xor, self._base[span]) == total:
             return True
@@ -166,10 +166,10 @@ class PagePatch:
     def install(
         self, path: Path, first_page: bytes, count: int, prepare: Callable[[int], object]
     ) -> os.stat_result | None:
-        """Build a database of `count` pages from the fetched base image and changes, and rename it to `path`.
+        """Build a database of `count` pages from the fetched full copy and changes, and rename it to `path`.
 
-        `prepare` receives its descriptor. Returns the status of the new file, or None if there is no base image or
-        if `path` exists.
+        `prepare` receives its descriptor. Returns the status of the new file, or None if there is no full copy or if
+        `path` exists.
         """
         if not self._base or self._local or path.exists():
             return None
@@ -224,7 +224,10 @@ class SpooledPages:
 
 
 class ImageFile:
-    """A sparse temporary file with the chunks of a base image at their final offsets. The first write creates it."""
+    """A sparse temporary file with the chunks of a base image (a full copy) at their final offsets.
+
+    The first write creates it.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path, self.descriptor, self.bytes_written = path, -1, 0

@@ -6,8 +6,9 @@ The design mirrors SQLite's WAL. Changes are appended to the log and take effect
 chunks are later compacted into the page keys. The keyspace therefore holds a consistent file whenever a writer
 crashes. Every commit is conditional on the head, which fences off a writer that has been replaced.
 
-A large file has a base image instead of `page/N`. The key `base` names its blob, and changes in one commit with the
-head. The log is then compacted into `overlay/GENERATION/N`, so a new image makes all those keys obsolete at once.
+A large file has a base image (a full copy) instead of `page/N`. The key `base` names its blob, and changes in one
+commit with the head. The log is then compacted into `overlay/GENERATION/N`, so a new image makes all those keys
+obsolete at once.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ COMPACTION_CHUNKS_MAX = 25
 class PageStore:
     """Reads and writes the keyspace that stores one replicated SQLite file.
 
-    Methods that write take the expected head record, and raise Conflict if the stored one differs.
+    Methods that write take the expected version (`FileHead`), and raise Conflict if the stored one differs.
     """
 
     has_sender = False
@@ -127,7 +128,7 @@ class PageStore:
     ) -> None:
         """Atomically apply `writes` if the stored version is still `head`. A value of None deletes its key.
 
-        Unless `after` is None, it becomes the new head record.
+        Unless `after` is None, it becomes the new version.
         """
         check = {"absent": True} if head is None else {"value": packed_head(head)}
         writes = writes if after is None else writes | {HEAD_KEY: packed_head(after)}
@@ -154,7 +155,7 @@ class PageStore:
         return after
 
     def obsolete_keys(self, head: FileHead) -> Iterator[bytes]:
-        """Yield the keys of pages and log chunks that `head` no longer needs, after a change of base image."""
+        """Yield the keys of pages and log chunks that `head` no longer needs, after a new full copy was stored."""
         first_used = {
             LOG_PREFIX: key_of(LOG_PREFIX, head.start),
             OVERLAY_PREFIX: page_prefix(
@@ -221,7 +222,7 @@ def size_of(chunk: PageChunk) -> int:
 
 
 def page_prefix(generation: int) -> bytes:
-    """Return the prefix of the page keys that belong to a base image, or to no base image if `generation` is 0."""
+    """Return the prefix of the page keys on top of the full copy with this `generation`, which is 0 without one."""
     return key_of(OVERLAY_PREFIX, generation) + b"/" if generation else PAGE_PREFIX
 
 

@@ -35,7 +35,10 @@ from .wal import write_all
 CATCH_UP_S = 10.0
 """How long the node may take to receive the pages of the cluster's version."""
 ARRIVAL_STALL_S = 600.0
-"""How long to wait for the daemon to fetch more of a base image. One chunk can take minutes on a slow link."""
+"""How long to wait for the daemon to fetch more of a base image (a full copy).
+
+One chunk can take minutes on a slow link.
+"""
 POLL_S = 0.1
 
 

@@ -64,7 +64,7 @@ from .succession import SendingRefused, Succession
 from .transfer import with_progress
 
 CONFIRMATION_DELAY_RANGE_S = 0.2, 300.0
-"""The first and the longest pause between checks of whether another node has stored a new base image.
+"""The first and the longest pause between checks of whether another node has stored the sender's new full copy.
 
 Each costs a round trip.
 """
@@ -395,7 +395,7 @@ class Sender:
     def _begin_epoch(
         self, epochs: list[Epoch], image: ImageRecord, base: BaseImage, cache: PageCache
     ) -> OpenLog:
-        """Store the record of a base image under a new fencing token, and open the log that follows it.
+        """Store the record of a full copy (base image) under a new fencing token, and open the log that follows it.
 
         The token may outrank rows of another sender that have arrived since `epochs` were checked. The step then ends
         with a retryable PeernodeError, so that the next one examines them.

@@ -250,7 +250,7 @@ class SenderFiles:
         """Rename the temporary copy of a replaced version to its permanent name, and return that.
 
         If `SENT_VERSIONS_SAVED_MAX` exist already, the least important one is deleted, to spare the disk: one that is
-        no longer reported, or else one that was merely larger, or else the latest.
+        no longer reported, or else one that was saved only for being larger than its successor, or else the latest.
         """
         earlier, reported = self.saved_paths(state), self.reported_paths(state)
         if len(earlier) >= SENT_VERSIONS_SAVED_MAX:

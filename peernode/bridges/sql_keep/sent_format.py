@@ -1,8 +1,9 @@
 """The records in which `sql keep --send-only` stores a file, and their validation. This module does no I/O.
 
-An *epoch* is a base image and a log of the transactions that followed it. `image/ID` names the blob, and `log/ID/N`
-has changed pages. A record is written once, and the last one of a transaction describes the resulting version. An
-image and any unbroken beginning of its log are therefore a committed version, in whatever order the rows arrive.
+An *epoch* is a base image (a full copy) and a log of the transactions that followed it. `image/ID` names the blob,
+and `log/ID/N` has changed pages. A record is written once, and the last one of a transaction describes the resulting
+version. An image and any unbroken beginning of its log are therefore a committed version, in whatever order the rows
+arrive.
 
 After a restart, an epoch names the image of its predecessor again, and inherits that log as its first *segments*.
 Epochs are ordered by their *fence*, a fencing token that the sender chooses.
@@ -67,7 +68,7 @@ class Segment(NamedTuple):
 
 
 class ImageRecord(NamedTuple):
-    """The description of a sender's base image, after the blob reference in `image/ID`.
+    """The description of a sender's full copy (base image), after the blob reference in `image/ID`.
 
     `totals` has each chunk's checksum.
     """
@@ -171,7 +172,7 @@ def _integer(value: object, lowest: int, limit: int) -> int:
 
 
 def unpack_image(value: bytes) -> tuple[ImageRecord, FileHead, BaseImage] | None:
-    """Decode the value of `image/ID` into its record, its first version and its base image, or return None.
+    """Decode the value of `image/ID` into its record, its first version and its blob, or return None.
 
     A version has the fencing token under which its log began, so a copy does not notice a restart of the sender.
     """
@@ -218,7 +219,7 @@ def position_of(key: bytes, value: bytes) -> tuple[int, int] | None:
 
 
 def log_budget(head: FileHead) -> int:
-    """Return the bytes that the log after a base image may reach, and by which it may make the file grow."""
+    """Return the bytes that the log after a full copy may reach, and by which it may make the file grow."""
     return max(SENT_LOG_BYTES_MIN, head.base_pages * head.page_bytes)
 
 

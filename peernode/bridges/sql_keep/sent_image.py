@@ -1,4 +1,4 @@
-"""Stores a snapshot of a sender's file as a base image, although the application keeps overwriting its pages."""
+"""Stores a full copy of a sender's file as a blob, although the application keeps overwriting its pages."""
 
 from __future__ import annotations
 

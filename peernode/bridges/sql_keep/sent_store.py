@@ -1,8 +1,8 @@
 """Stores and reads the versions of a file of `sql keep --send-only`, in a keyspace without voters.
 
-An *epoch* is a base image with its log. Of those whose image this node holds, the one with the highest fencing token
-has the current version. It is presented as a head record, a base image and a page log, so that copies are fetched and
-updated exactly as with failover.
+An *epoch* is a base image (a full copy) with its log. Of those whose image this node holds, the one with the highest
+fencing token has the current version. It is presented as a head record, a base image and a page log, so that copies
+are fetched and updated exactly as with failover.
 
 A copy reads each record once. It keeps a resume point, `Bookmark`, instead of the pages that later records are
 relative to, because its file has those pages. If the result lacks the file checksum, the log is decoded from its
@@ -94,7 +94,7 @@ class Epoch:
         self.totals = array("Q", [head.total])
         """The file checksum of each version in the log. A receive-only copy does not keep them."""
         self.previous: FileHead | None = None
-        """The version before `head`, or None if `head` is that of the base image."""
+        """The version before `head`, or None if `head` is that of the base image (a full copy)."""
 
     def key(self, index: int) -> bytes:
         """Return the key of a record of the log."""
@@ -187,7 +187,7 @@ class SentStore(PageStore):
             self.bookmark = epoch.bookmark()
 
     def epochs(self) -> list[Epoch]:
-        """Read what has changed, and return the stored base images with their logs, the newest first."""
+        """Read what has changed, and return the stored full copies with their logs, the newest first."""
         known = {(it.id, it.value): it for it in self._epochs if self._is_unchanged(it)}
         images = (
             (item.key.removeprefix(IMAGE_PREFIX), item.value, image)
@@ -206,7 +206,7 @@ class SentStore(PageStore):
         return self._epochs
 
     def head(self, *, quorum: bool = False) -> FileHead | None:
-        """Return the current version. It `is_whole` unless this node has no complete base image."""
+        """Return the current version. It `is_whole` unless this node has no complete base image (a full copy)."""
         epochs = self.epochs()
         if whole := next(filter(self.has_image, epochs), None):
             return whole.head
@@ -305,7 +305,7 @@ class SentStore(PageStore):
         return True
 
     def orphans(self) -> set[tuple[int, int]]:
-        """Return the fencing token and the position of each log record whose base image is not stored."""
+        """Return the fencing token and the position of each log record whose preceding full copy is not stored."""
         items = self._node.scan(RECORD_PREFIX, keyspace=self._keyspace, damaged=[])
         positions = {at for it in items if (at := position_of(it.key, it.value or b""))}
         stored = {fence for it in self.epochs() for fence in it.fences}

@@ -238,7 +238,7 @@ class LocalCopy:
                 self._write_sidecar(self._snapshots, is_checkpointed=False)
 
     def release(self) -> None:
-        """Close the file. The next `follow` treats changes as if they were made while no bridge was running."""
+        """Close the file. The next `follow` treats changes as if they were made while `sql keep` was not running."""
         self.history.detach()
         self.file.close()
         self.is_source = False
@@ -465,7 +465,9 @@ class LocalCopy:
         self._bridge.log_state(f"waiting: {self.problems['pages']}")
 
     def _keep_local_changes(self, patch: PagePatch, head: FileHead) -> bool:
-        """Keep changes made to the last writer's file while no bridge was running. Return whether they were kept.
+        """Keep changes made to the last writer's file while `sql keep` was not running.
+
+        Return whether they were kept.
 
         This applies only if no other node has written since. The changes may be the last transactions before a
         crash, or an old backup, so the cluster's version is saved to a separate file first.

@@ -102,7 +102,7 @@ class StoredVersions:
         return Trace.OVERWRITTEN
 
     def _earlier_versions(self, epoch: Epoch) -> Iterator[FileHead]:
-        """Yield the versions in a log at doubling distances from its last one, and finally that of its base image."""
+        """Yield the versions in a log at doubling distances from its last one, and finally its full copy."""
         if epoch.previous is None:
             return
         yield epoch.previous

@@ -30,7 +30,7 @@ CATCH_UP_S = 2.0
 SNAPSHOT_S = 5.0
 """How long to wait for a moment at which the file can be read."""
 REPAIR_S = 60.0
-"""How long to wait for the running bridge to replace a corrupt file."""
+"""How long to wait for the running `sql keep` to replace a corrupt file."""
 POLL_S = 0.02
 PAGES_NAMED_MAX = 10
 
@@ -38,7 +38,7 @@ PAGES_NAMED_MAX = 10
 def differences(node: Client, path: Path, listener: ProgressListener, *, repair: bool) -> list[str]:
     """Return a sentence for each way in which the file differs from the cluster's version. Raises PeernodeError.
 
-    A repair is left to the running bridge, which reads every page when the time of its file changes. A sender's
+    A repair is left to the running `sql keep`, which reads every page when the time of its file changes. A sender's
     file is the original, and is never touched.
     """
     keyspace = keyspace_of_file(node, path)

@@ -1,8 +1,9 @@
 """The writer role of `sql keep`: publishes the pages that the application commits, under a fencing token.
 
-Changes go to the page log, or into a new base image if that is cheaper. An outdated image is also renewed between
-commits, while publishing continues. Its chunks then come from different versions of the file. That is correct because
-compaction pauses meanwhile, so the log has the latest content of every page in which those versions differ.
+Changes go to the page log, or into a new base image (a full copy) if that is cheaper. An outdated image is also
+renewed between commits, while publishing continues. Its chunks then come from different versions of the file. That is
+correct because compaction pauses meanwhile, so the log has the latest content of every page in which those versions
+differ.
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ class PageShipper:
         return self.head != before
 
     def maintain(self, may_continue: Callable[[], bool]) -> None:
-        """After a successful `step`, delete obsolete keys, or renew or drop the base image, if that is due.
+        """After a successful `step`, delete obsolete keys, or renew or drop the stored full copy, if that is due.
 
         This can take long. It keeps publishing changes, and gives up when `may_continue` returns False.
         """
@@ -194,7 +195,7 @@ class PageShipper:
             self._change_layout(with_base(self.head, base), base.packed)
 
     def _drop_base(self, may_continue: Callable[[], bool]) -> None:
-        """Replace the base image by one key for each page, and commit a `FileHead` that version 0.2 can read."""
+        """Replace the full copy in a blob by one key for each page, and commit a `FileHead` that 0.2 can read."""
         # A new claim keeps a delayed deletion of obsolete keys from removing the pages that are stored next.
         self.head = self._claim(self.head, self.head.claimed_by(self.head.fence, self.head.writer))
         first, count = 1, self.head.pages
@@ -233,7 +234,7 @@ class PageShipper:
     def _resolve_in_doubt(self) -> None:
         """Recover from a commit with an unknown outcome, which may have succeeded or may still be in flight.
 
-        Rereads the head record from a quorum and replaces it, so that a delayed commit fails its condition.
+        Rereads the `FileHead` from a quorum and replaces it, so that a delayed commit fails its condition.
         """
         current = self._page_store.head(quorum=True)
         if current is None or current.snapshot not in (self.head.snapshot, self._attempted_head.snapshot):
@@ -248,7 +249,7 @@ class PageShipper:
 
 
 def with_base(head: FileHead, base: BaseImage) -> FileHead:
-    """Return `head` changed to build on a new base image.
+    """Return `head` changed to build on a new base image (a full copy).
 
     Its generation comes from `claims`, which never decreases.
     """

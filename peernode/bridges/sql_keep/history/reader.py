@@ -1,4 +1,4 @@
-"""Finds and rebuilds the states in a copy's history, whether or not its bridge and its daemon are running."""
+"""Finds and rebuilds the states in a copy's history, whether or not `sql keep` and the daemon are running."""
 
 from __future__ import annotations
 

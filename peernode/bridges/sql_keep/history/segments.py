@@ -74,7 +74,7 @@ def last_mark(directory: Path) -> Mark | None:
 
 
 def expire_others(own: Path) -> None:
-    """Expire old states in every history but `own`, each by its own age limit, since its bridge may be gone."""
+    """Expire old states in every history but `own`, each by its own age limit, since its `sql keep` may be gone."""
     for directory in own.parent.glob("*.history"):
         with suppress(OSError):
             if directory != own and (names := [*map(str, list_pinned(directory)), *list_segments(directory)]):
