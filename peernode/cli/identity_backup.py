@@ -156,8 +156,9 @@ def add_chunks(
 ) -> None:
     """Add all intact chunks to the archive, and report the keys whose blobs are incomplete.
 
-    Chunks that no entry names are included, because an undecided transaction may need them. A base image of
-    `sql keep --send-only` that has not arrived is no failure if the node has another, which `sql recover` then uses.
+    Chunks that no entry names are included, because an undecided transaction may need them. A base image (a full
+    copy) of `sql keep --send-only` that has not arrived is no failure if the node has another, which `sql recover`
+    then uses.
     """
     saved, damaged = set[tuple[int, bytes]](), set[int]()
     for keyspace in files.keyspaces():

@@ -265,7 +265,10 @@ class DataDir:
         self._write("bridges", content)
 
     def expected_bridges(self) -> bytes:
-        """Return what the node remembers of its own bridges. Raises `OSError`."""
+        """Return the stored list of the `files`, `sql` and `reply` commands expected on this node.
+
+        Raises `OSError`.
+        """
         return (self.path / "own-bridges").read_bytes()
 
     def save_expected_bridges(self, content: bytes) -> None:

@@ -198,7 +198,7 @@ class Intake:
             replica.put(turn, owner, *fields)
 
     def _remove_superseded(self, turn: Turn, owner: FullKey, removals: list[Row]) -> None:
-        """Merge the uploaded removals of a key's version rows, except those of live versions.
+        """Merge the uploaded removals of a key's concurrent versions, except those of live ones.
 
         Removing a live version would make all watchers of the keyspace start over.
         """

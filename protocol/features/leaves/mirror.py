@@ -200,8 +200,8 @@ class Mirror:
     def may_supply(self, owner: FullKey, entry: Entry) -> bool:
         """Return whether this leaf would upload a member's row again if the members had lost it.
 
-        That includes the tombstones of clients' deletes. Those of version rows and counter rows stem from garbage
-        collection, which the members repeat.
+        That includes the tombstones of clients' deletes. Those of the internal rows of counters and concurrent
+        versions stem from garbage collection, which the members repeat.
         """
         is_garbage = entry.value is None and (
             entry.keyspace == COUNTERS_KEYSPACE or self._replica.keyspaces.holds_siblings(owner[0])
@@ -230,8 +230,8 @@ class Mirror:
     def drop_uploaded_after(self, turn: Turn, timestamp: int) -> list[FullKey]:
         """Drop the uploaded rows that are later than `timestamp`, and return their user keys.
 
-        The members rewrite such rows. If this leaf did too, they would replace what others have written since.
-        The rows of a key that has waiting rows are kept, because those may refer to them.
+        Their timestamps are in the future, so the members rewrite them. If this leaf did too, they would replace what
+        others have written since. The rows of a key that has unsent rows are kept, because those may refer to them.
         """
         by_owner = defaultdict[FullKey | None, list[Entry]](list)
         for entry in self.outbox.uploaded_after(timestamp):

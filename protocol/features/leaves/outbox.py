@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 SCANNED_ROWS_MAX = 2048
 """The most rows that one search for unsent rows reads. Most of them may be local ones, which are not uploaded."""
 PREFIX_BYTES = 24
-"""The length of the prefix that identifies the user key in the key of a collection row or version row."""
+"""The length of the prefix that identifies the user key in the key of one of its internal rows."""
 
 Dot = tuple[int, int]
 """Identifies a write of this leaf: its writer id (lineage), which is new at each start, and its sequence number."""
@@ -260,7 +260,7 @@ class Outbox:
         return self._is_mirrored(entry) and not (entry.keyspace == COUNTERS_KEYSPACE and entry.value is None)
 
     def _with_companions(self, owner: FullKey, entry: Entry, included: set[FullKey]) -> list[Entry]:
-        """Return `entry` with the other waiting rows of its key that must be uploaded together with it.
+        """Return `entry` with the other unsent rows of its key that must be uploaded together with it.
 
         A member that received only some of them would take the key for damaged, and repair it.
         """

@@ -1,4 +1,4 @@
-"""Bounds the version rows that uploads add to a key of an `fww` or `manual` keyspace.
+"""Bounds the stored versions that uploads add to a key of an `fww` or `manual` keyspace.
 
 Each start of a leaf writes a row of its own (see kv/conflicts/siblings.py). A member deletes the rows of its earlier
 starts itself, but a leaf cannot tell which rows were its own, so the member that takes an upload deletes them.
@@ -25,7 +25,7 @@ from .shares import BYTES_PER_ROW
 VERSION_NAMES_MAX = CONTEXT_ROWS_MAX - 64
 """The most rows that the versions of one key may name. With more, a member's write could not supersede them all."""
 KEY_VERSIONS_BYTES_MAX = PAYLOAD_BYTES_MAX
-"""The total size of a key's version rows beyond which an upload may not enlarge them. Each read needs them all."""
+"""The total size of a key's stored versions beyond which an upload may not enlarge them. Each read needs them all."""
 SUPERSEDED_ROWS_KEPT = 24
 """How many of the newest superseded versions from leaves a key keeps.
 
@@ -78,7 +78,7 @@ class StoredVersions:
         return self._check_context(named)
 
     def delete_obsolete(self, turn: Turn) -> None:
-        """Write tombstones for the obsolete version rows of leaves, which later writes then omit from their contexts.
+        """Write tombstones for the obsolete versions from leaves, which later writes then omit from their contexts.
 
         Each tombstone loses against a later write to its row. That of an absent row loses against any write.
         """
