@@ -36,6 +36,8 @@ FAULTS = {
     "daemon": "if 'run' in sys.argv: sys.exit(2)",
     "hung daemon": "if 'run' in sys.argv: time.sleep(1e6)",
     "hung sender": "if '--send-only' in sys.argv: time.sleep(1e6)",
+    "stuck sender": "if '--send-only' in sys.argv: import signal; "
+    "signal.signal(signal.SIGALRM, lambda *_: time.sleep(1e6)); signal.alarm(5)",
     "responder": "if 'reply' in sys.argv: sys.exit(1)",
     "everything": "sys.exit(2)",
 }
@@ -100,7 +102,7 @@ class Chain:
             "peernode request shop --to shop17 'peernode version' | cut -d' ' -f4", version
         )
         self.server.await_output(f"peernode leaf list | grep -oF ' {version} '", version)
-        self.await_shop("peernode health")
+        self.await_shop("peernode health && peernode ok-to-stop")
 
 
 @pytest.fixture(scope="module")
@@ -172,13 +174,17 @@ def bare_chain(tools, layers, wheel, work_directory):
 def chain(tools, layers, wheel, work_directory):
     """Yield a chain that is set up as the page says. Only the last test leaves it with another version."""
     with new_chain(tools, layers, wheel, work_directory) as made:
-        made.shop.run(INSTALL.format(version=VERSION))
-        made.server.run("\n".join(made.recipe.commands("Set")))
-        ticket = made.server.run(*made.recipe.commands("1")).strip()
-        made.shop.run(made.recipe.commands("1", 1)[0].replace("TICKET", ticket))
-        made.check(VERSION)
-        made.share("/usr/local/bin/upgrade-shop")
-        yield made
+        yield set_up(made)
+
+
+def set_up(chain):
+    chain.shop.run(INSTALL.format(version=VERSION))
+    chain.server.run("\n".join(chain.recipe.commands("Set")))
+    ticket = chain.server.run(*chain.recipe.commands("1")).strip()
+    chain.shop.run(chain.recipe.commands("1", 1)[0].replace("TICKET", ticket))
+    chain.check(VERSION)
+    chain.share("/usr/local/bin/upgrade-shop")
+    return chain
 
 
 def test_a_shop_of_0_5_is_upgraded_and_returns(bare_chain, old_source):
@@ -220,6 +226,25 @@ def test_a_shop_of_0_5_is_upgraded_and_returns(bare_chain, old_source):
     code, output = chain.upgrade("0.5.0", SHORT_TRIAL_S)
     assert (code, "switched back" in output) == (8, True), output
     chain.check(VERSION)
+
+
+def test_a_shop_with_a_problem_gets_only_a_version_that_is_no_worse(bare_chain):
+    """The service of one directory cannot start, and its responder's unit has a quoted word."""
+    chain = set_up(bare_chain)
+    chain.shop.run(
+        """peernode service --install reply shop --kill-after 10m -- sh -c 'exec sh'
+        sed -i 's/--subdirectory/--subdirectroy/' /etc/systemd/system/peernode-files-private-*
+        systemctl daemon-reload; systemctl restart 'peernode-files-private-*'"""
+    )
+    chain.publish("9.0", FAULTS["stuck sender"])
+    code, output = chain.upgrade("9.0", 2 * SHORT_TRIAL_S)
+    assert (code, "sql keep" in output, "switched back" in output) == (8, True, True), output
+    chain.await_shop(f"test ! -e {TRIAL}")
+    chain.publish("9.0")
+    assert chain.upgrade("9.0") == (0, "shop17  upgraded to 9.0")
+    chain.await_shop(f"test ! -e {TRIAL}")
+    chain.shop.run("join-shop shop17")
+    chain.check("9.0")
 
 
 def test_no_command_or_wheel_needs_a_visit(chain):
@@ -264,6 +289,19 @@ def test_no_command_or_wheel_needs_a_visit(chain):
     chain.await_shop("peernode version")
     shop.run("rm -f /filler /rest")
     chain.check(VERSION)
+
+
+def test_a_failed_backup_is_mailed(chain):
+    """The timer's service saves the server, and keeps that backup when the next one fails."""
+    server = chain.server
+    server.write("/usr/local/bin/mail", MAIL)
+    server.run("chmod +x /usr/local/bin/mail\n" + "\n".join(chain.recipe.commands("Back")))
+    assert "backup-server.service" in server.run("systemctl list-timers")
+    saved = server.run("sha256sum /srv/backups/*/*")
+    failed = server.attempt("mv /srv/closed /srv/gone; systemctl start backup-server")
+    server.run("mv /srv/gone /srv/closed")
+    assert (failed.returncode, server.run("sha256sum /srv/backups/*/*")) == (1, saved)
+    server.await_output("grep -o '^backup failed' /var/mail/sent", "backup failed")
 
 
 def test_the_alert_names_a_sender_that_fails_at_boot(chain):

@@ -32,6 +32,7 @@ from ...harness.nat import Internet, Router
 from ...harness.network_namespaces import Host
 
 PAGE = ROOT / "docs/recipes/shops/README.md"
+SERVER_PAGE = PAGE.with_name("server.md")
 PROGRAMS = {
     "peernode": f'exec {shlex.quote(sys.executable)} -P -m peernode "$@"',
     "systemctl": f"exec {shlex.join([sys.executable, '-IS', str(Path(__file__).with_name('systemctl.py'))])}"
@@ -57,12 +58,14 @@ SCHEMA = """
 
 
 class Recipe:
-    """The commands of the page's `sh` blocks, by the first word of their heading."""
+    """The commands of the pages' `sh` blocks, by the first word of their heading."""
 
-    def __init__(self, page: Path = PAGE) -> None:
+    def __init__(self, *pages: Path) -> None:
         self._blocks: dict[str, list[str]] = {}
-        for section in page.read_text().split("\n## ")[1:]:
-            self._blocks[section.split()[0].rstrip(".")] = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
+        for page in pages or (PAGE, SERVER_PAGE):
+            for section in page.read_text().split("\n## ")[1:]:
+                blocks = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
+                self._blocks[section.split()[0].rstrip(".")] = blocks
 
     def commands(self, step: str, block: int = 0) -> list[str]:
         """Return the commands of a block. One continues while a quote is open, or a line ends in a backslash."""
@@ -166,6 +169,15 @@ class Chain:
     def point_name_at(self, server: Box) -> None:
         self.hosts_file.write_text(f"127.0.0.1 localhost\n{server.host.address} hub.example.com\n")
 
+    def add_server(self) -> Box:
+        """Follow the steps for a second server."""
+        second = Box(self, self.net.add_hub("hub3"), "server2")
+        with self.hosts_file.open("a") as hosts:
+            hosts.write(f"{second.host.address} hub2.example.com\n")
+        ticket = self.server.run(*self.recipe.commands("Add")).split()[-1]
+        second.run(*self.recipe.commands("Add", 1), replacing={"TICKET": ticket})
+        return second
+
     def new_box(self, name: str) -> Box:
         """Return a machine behind a router of its own."""
         site = f"site{len(self.boxes)}x"
@@ -193,7 +205,7 @@ class Chain:
 
     def await_listing(self, shop: Box, *texts: str) -> str:
         """Wait until the shop's line in `leaf list` has these texts, and return it. Polling runs no command."""
-        with Client(self.server.root / "home/dev/server/sock", timeout_s=DEADLINE_S) as node:
+        with Client(self.server.root / f"home/dev/{self.server.name}/sock", timeout_s=DEADLINE_S) as node:
 
             def is_listed() -> bool:
                 reports = survey_reports(node, "files")[0]

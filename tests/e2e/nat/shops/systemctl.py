@@ -4,8 +4,8 @@
 
 It runs a unit's `ExecStart` with its `Environment`, `EnvironmentFile` and `WorkingDirectory`, and waits for readiness
 if it has `Type=notify`. It ignores all other settings. In particular it restarts nothing by itself, so a service that
-exits stays down. It knows `enable`, `disable`, `restart` and `show`. The verbs `boot`, `power-cut` and `list` are
-its own.
+exits stays down, and no timer fires. It knows `enable`, `disable`, `restart` and `show`, and `start` for a unit with
+`Type=oneshot`, whose `OnFailure` it follows. The verbs `boot`, `power-cut` and `list` are its own.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ class Unit:
         self.enabled, self._pid, self._log = (state / f"{self.name}.{it}" for it in ("enabled", "pid", "log"))
         self._status = state / f"{self.name}.status"
         self._settings = dict(re.findall(r"^(\w+)=(.*)", file.read_text(), re.MULTILINE))
+        self.is_oneshot = self._settings.get("Type") == "oneshot"
 
     @property
     def pid(self) -> int | None:
@@ -74,6 +75,14 @@ class Unit:
                 while self._receive(notices, exit_event):
                     pass
                 os._exit(0)
+
+    def run_once(self) -> None:
+        """Run a unit to its end. If it fails, run its `OnFailure` unit, and exit with 1."""
+        variables = dict(it.split("=", 1) for it in self._words("Environment"))
+        if subprocess.call(self._words("ExecStart"), env=variables) != 0:
+            if handler := self._settings.get("OnFailure"):
+                main(self._pid.parent, "start", handler)
+            sys.exit(f"Job for {self.name}.service failed")
 
     def show(self) -> None:
         pid, lines = self.pid, self._status.read_text().splitlines() or [""]
@@ -115,8 +124,9 @@ def start_time(pid: int) -> int | None:
 def main(state: Path, verb: str, *arguments: str) -> None:
     units = sorted((Unit(it, state) for it in state.glob("*.service")), key=lambda it: it.name)
     patterns = [it.removesuffix(".service") for it in arguments if not it.startswith("--")] or ["*"]
+    names = {it.name for it in units} | {it.name for it in state.glob("*.timer")}
     for pattern in patterns:
-        if "*" not in pattern and not any(it.name == pattern for it in units):
+        if "*" not in pattern and pattern not in names:
             sys.exit(f"Unit {pattern}.service not found.")
     selected = [it for it in units if any(fnmatch(it.name, pattern) for pattern in patterns)]
     stop_signals = {"restart": signal.SIGTERM, "disable": signal.SIGTERM, "power-cut": signal.SIGKILL}
@@ -131,7 +141,9 @@ def main(state: Path, verb: str, *arguments: str) -> None:
             unit.start()
         if verb == "show":
             unit.show()
-        if verb == "list":
+        if verb == "start" and unit.is_oneshot:
+            unit.run_once()
+        if verb == "list" and not unit.is_oneshot:
             print(unit.name, unit.pid or 0)
 
 

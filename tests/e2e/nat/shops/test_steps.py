@@ -1,4 +1,4 @@
-"""The ten steps of the recipe, with an outage and a power cut in between. chain.py says what is a stand-in."""
+"""All steps of the recipe, with an outage and a power cut in between. chain.py says what is a stand-in."""
 
 from __future__ import annotations
 
@@ -46,7 +46,8 @@ def test_owner_follows_the_page(chain: Chain) -> None:
     replace_the_server(chain, first, second)
     chain.await_total(first.total() + second.total() + closed.total())
 
-    assert chain.recipe.all_commands() - chain.used == set()
+    in_test_servers = {*chain.recipe.commands("Add"), *chain.recipe.commands("Add", 1)}
+    assert chain.recipe.all_commands() - chain.used - in_test_servers == set()
     for box in (chain.server, first, second):
         assert [name for name, pid in box.services().items() if not pid and name != "till"] == []
 
@@ -183,9 +184,9 @@ def close_a_shop(chain: Chain, *others: Box) -> Box:
 
 
 def replace_the_server(chain: Chain, *shops: Box) -> None:
-    """Step 11. The new server has another address, and its backup lacks the last prices and sales."""
+    """The restore. The new server has another address, and its backup lacks the last prices and sales."""
     old = chain.server
-    old.run(*chain.recipe.commands("11"))
+    old.run(*chain.recipe.commands("Back"))
     chain.push_prices("tea,5\n")
     add_receipts(chain, shops[0])
     for shop in shops:
@@ -197,11 +198,13 @@ def replace_the_server(chain: Chain, *shops: Box) -> None:
         shop.sell(2)
 
     # The saved units name the directories of the old machine, so the new one gets the same, emptied.
+    backups = (old.srv / "backups").rename(old.root / "backups")
     for directory in ("home", "srv", "units"):
         shutil.rmtree(old.root / directory)
         (old.root / directory).mkdir()
+    backups.rename(old.srv / "backups")
     old.host = chain.net.add_hub("hub2")
-    chain.server.run(*chain.recipe.commands("11", 1))
+    chain.server.run(*chain.recipe.commands("Restore"))
     wait_until(lambda: text_of(old.srv / "shared/prices.csv") == "tea,4\n", what="the saved prices")
     chain.push_prices("tea,5\n")
     chain.point_name_at(chain.server)

@@ -20,6 +20,7 @@ from pathlib import Path
 import pytest
 
 from ....waiting import DEADLINE_S, wait_until
+from ...docs.machines import explained
 from .chain import Box, Chain, query, text_of
 
 EARLIER_SALES, SALES, PRICE_CHANGES, ITEMS = 30_000, 1000, 10, 2000
@@ -96,7 +97,6 @@ def test_a_day_costs_less_than_ten_megabytes(chain: Chain) -> None:
     with meter.part("idle"):
         while (idle_s := meter.await_packet() - began_s) < IDLE_S:
             pass
-    wait_until(lambda: chain.mail() == ["shop18 away"], what="the alert")
 
     scales = {"prices": PRICE_CHANGES / MEASURED_CHANGES, "idle": DAY_S / idle_s}
     day = {name: round(measured * scales.get(name, 1)) for name, measured in meter.parts.items()}
@@ -104,6 +104,8 @@ def test_a_day_costs_less_than_ten_megabytes(chain: Chain) -> None:
     print(f"idle: {meter.parts['idle']:,} bytes in {idle_s:.0f} s")
     print(f"a day: {sum(day.values()):,} bytes:", ", ".join(f"{name} {it:,}" for name, it in day.items()))
     assert sum(day.values()) < 10_000_000
+    with explained(lambda: str(chain.mail())):
+        wait_until(lambda: chain.mail() == ["shop18 problem"], what="the alert")
 
 
 def sell_one(chain: Chain, shop: Box, number: int) -> None:
