@@ -54,7 +54,7 @@ BEHIND_LOGGED_S, BEHIND_WARNING_S = 2.0, 30.0
 def send(bridge: Bridge, bar: ProgressBar, *, may_take_over: bool) -> int:
     """Run `sql keep --send-only` until it is stopped. Return the exit code. Raises PeernodeError."""
     path = Path(bridge.location)
-    with sole_sender(path), closing(PassiveFile(path)) as file:
+    with sole_sender(path), closing(PassiveFile(path, SenderFiles(path).former_record)) as file:
         SendingLoop(bridge, file, bar, may_take_over).run()
     return bridge.exit_code
 
@@ -225,6 +225,11 @@ class SendingLoop:
             file.audit()
         looked_s = boot_time_s()
         file.refresh()
+        moved = (
+            f"{file.path.name} was moved or replaced while a program had it open, whose commits are therefore not "
+            "sent; restart that program, and copy its latest rows from the old file"
+        )
+        self._bridge.warn("moved", moved * file.former.are_in_use)
         self._sender.rest(time.monotonic())
         is_due = is_due and (
             self._keys.has_changed() or file.is_suspect or time.monotonic() >= self._sender.due_s
@@ -241,11 +246,6 @@ class SendingLoop:
                 self._send()
         finally:
             self._hold_wal_if_starved()
-        moved = (
-            f"{file.path.name} was moved or replaced while a program had it open, whose commits are therefore not "
-            "sent; restart that program, and copy its latest rows from the old file"
-        )
-        self._bridge.warn("moved", moved * file.former.are_in_use)
         if self._awaited is not None:
             self._note_progress(self._awaited or file.obstacle or "")
         if self._stepped_total is not None and not (self._unsent() or self._bridge.link_problem()):

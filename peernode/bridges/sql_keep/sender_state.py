@@ -232,6 +232,11 @@ class SenderFiles:
         (self.directory / "unsaved").touch()
 
     @property
+    def former_record(self) -> Path:
+        """The list of the files that the database's path has named, and that a program may still have open."""
+        return self.directory / "inodes"
+
+    @property
     def previous_path(self) -> Path:
         """Where the last replaced version is kept as a precaution, if the file may not descend from it."""
         return self.directory / "previous.db"

@@ -81,6 +81,31 @@ def test_an_application_that_writes_to_the_former_file_is_reported(bridges):
     wait_until(lambda: "had it open" not in bridges.command("health").stdout, TIMEOUT_S)
 
 
+@pytest.mark.parametrize("is_watched", [True, False])
+def test_a_restarted_sender_reports_the_former_file(bridges, is_watched):
+    """The directory is replaced by a copy, before or after the sender is killed. The report ends by itself."""
+    till, copy, sender, _ = start_roles(bridges)
+    with closing(Application()) as application:
+        application.open(till, "PRAGMA journal_mode=WAL")
+        application.run("INSERT INTO t VALUES ('second'); PRAGMA wal_checkpoint(TRUNCATE)")
+        wait_for_values(copy, "first", "second")
+        if not is_watched:
+            sender.kill()
+        (new := bridges.directory / "new").mkdir()
+        shutil.copy(till, new)
+        old = till.parent.rename(bridges.directory / "old")
+        new.rename(till.parent)
+        shutil.rmtree(old)
+        if is_watched:
+            sender.wait_for_output("while a program had it open")
+            sender.kill()
+        sender.start()
+        sender.wait_for_output("n1 sends")
+        assert "while a program had it open" in sender.output
+        wait_for_problem(bridges, "while a program had it open")
+    wait_until(lambda: "had it open" not in bridges.command("health").stdout, TIMEOUT_S)
+
+
 @pytest.mark.usefixtures("sender_node")
 def test_a_backup_from_an_earlier_epoch_is_noticed_at_the_start(bridges):
     """It has the schema and the size of the cluster's version. The warning outlives the sender."""

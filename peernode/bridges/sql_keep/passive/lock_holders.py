@@ -44,23 +44,33 @@ class LockHolders:
             self._checked = (stamp, status.st_ino) if stamp.is_settled else None
             self._share_wal, self._due_s = False, time.monotonic() + RECHECK_S
             with suppress(OSError):
-                pids = _holders_of(stamp.inode)
+                pids = holders_of(stamp.inode)
                 self._share_wal = bool(pids) and all(_has_open(pid, status) for pid in pids)
         return self._share_wal
 
 
-def _holders_of(inode: int) -> set[str]:
+def holders_of(inode: int, *, counts_whole_file: bool = True) -> set[str]:
     """Return the ids of the processes that hold SQLite's shared lock on a file, according to /proc/locks.
 
     The device is ignored, because some file systems show another one there than in `stat`.
+    A lock on the whole file covers the same bytes, but SQLite never takes one.
     """
     return {
         pid
         for pid, locked, first, last in LOCK_LINE.findall(Path("/proc/locks").read_text())
         if int(locked) == inode
         and int(first) <= SHARED_BYTES[0]
-        and (last == "EOF" or int(last) >= SHARED_BYTES[0])
+        and (counts_whole_file if last == "EOF" else int(last) >= SHARED_BYTES[0])
     }
+
+
+def locked_descriptor(pid: str, inode: int) -> Path | None:
+    """Return the link in /proc to the file through which a process locks an inode. Raises OSError."""
+    for info in islice(Path(f"/proc/{pid}/fdinfo").iterdir(), DESCRIPTORS_SEARCHED_MAX):
+        with suppress(FileNotFoundError):
+            if re.search(rf"^lock:.*:{inode} ", info.read_text(errors="replace"), re.MULTILINE):
+                return Path(f"/proc/{pid}/fd/{info.name}")
+    return None
 
 
 def _has_open(pid: str, file: os.stat_result) -> bool:

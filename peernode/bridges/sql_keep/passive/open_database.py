@@ -17,39 +17,6 @@ from .probes import HEADER_BYTES, Stamp, generation_of, is_recent, open_existing
 from .wal_reader import WalEnd, WalEndFinder, WalFile
 
 WAL_READ_VERSION = b"\2"
-FORMER_FILES_MAX = 4
-
-
-class FormerFiles:
-    """Database files that were moved or replaced at `path`, for as long as another process still has them locked.
-
-    A connection in WAL mode keeps its lock, and goes on committing to a file that was moved or replaced. SQLite
-    refuses such writes only with a rollback journal.
-    """
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._descriptors: list[int] = []
-
-    @property
-    def are_in_use(self) -> bool:
-        return bool(self._descriptors)
-
-    def add(self, descriptor: int) -> None:
-        if len(self._descriptors) < FORMER_FILES_MAX and self._is_in_use(descriptor):
-            self._descriptors.append(os.dup(descriptor))
-
-    def refresh(self) -> None:
-        for descriptor in [it for it in self._descriptors if not self._is_in_use(it)]:
-            self._descriptors.remove(descriptor)
-            os.close(descriptor)
-
-    def close(self) -> None:
-        while self._descriptors:
-            os.close(self._descriptors.pop())
-
-    def _is_in_use(self, descriptor: int) -> bool:
-        return lock_on(descriptor, SHARED_BYTES) != fcntl.F_UNLCK and not is_same_file(self._path, descriptor)
 
 
 class OpenDatabase:

@@ -35,8 +35,9 @@ from ..transfer import ProgressListener, ignore_progress
 from ..wal import FRAME_BYTES
 from .file_mark import FileMark
 from .file_scan import FileScan
+from .former_files import FormerFiles
 from .obstacles import NoSnapshot, Obstacle
-from .open_database import FormerFiles, OpenDatabase
+from .open_database import OpenDatabase
 from .probes import HEADER_BYTES, Stamp, opened, sync
 from .recent_pages import RecentPages
 from .wal_reader import WalBroken, WalEnd, WalFile, WalFollower
@@ -62,9 +63,10 @@ class PassiveFile:
     A missing or empty file is a snapshot without pages.
 
     `changed` accumulates the numbers of the pages that differed between snapshots, until `forget_changes`.
+    `former_record` is the file in which `FormerFiles` outlast this process.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, former_record: Path | None = None) -> None:
         self.path, self.checksums, self.changed = path, PageChecksums(), PageSet()
         self.first_page, self.mode, self.has_snapshot = b"", 0, False
         self.obstacle: Obstacle | None = None
@@ -82,7 +84,7 @@ class PassiveFile:
         The caller resets it.
         """
         self.on_progress: ProgressListener = ignore_progress
-        self.former = FormerFiles(path)
+        self.former = FormerFiles(path, former_record)
         self._open: OpenDatabase | None = None
         self._scan, self._recent = FileScan(0), RecentPages()
         self._follower: WalFollower | None = None
@@ -131,7 +133,6 @@ class PassiveFile:
     def refresh(self) -> None:
         """Take a snapshot of the last commit, or else keep the previous one and set `obstacle`. Raises OSError."""
         try:
-            self.former.refresh()
             self._take_snapshot()
         except (NoSnapshot, PermissionError) as error:
             obstacle = error.obstacle if isinstance(error, NoSnapshot) else Obstacle.NO_PERMISSION
@@ -142,6 +143,8 @@ class PassiveFile:
             )
         else:
             self.obstacle, self._failure, self.has_snapshot = None, None, True
+        finally:
+            self.former.refresh()
 
     def await_snapshot(self, timeout_s: float) -> bool:
         """Call `refresh` until it succeeds or the time is up, at any cost in CPU time. Return whether it did."""
@@ -207,7 +210,7 @@ class PassiveFile:
         if self._open is not None and self._open.is_replaced:
             last_ns = os.fstat(self._open.descriptor).st_mtime_ns
             self._has_missed_writes = self.mark is not None and self.mark.mtime_ns != last_ns
-            self.former.add(self._open.descriptor)
+            self.former.note_replaced(self._open.descriptor)
             self._close_database()
             self._is_replaced = True
         if (database := self._open or self._open_again()) is None:
@@ -232,6 +235,8 @@ class PassiveFile:
 
     def _open_again(self) -> OpenDatabase | None:
         self._open = database = OpenDatabase.open(self.path)
+        if database is not None:
+            self.former.note_opened(database.descriptor)
         if database is not None and not self._is_replaced:
             stamp, mark = Stamp.of(database.descriptor), self.mark
             was_renamed = stamp.ctime_ns != stamp.mtime_ns
@@ -377,6 +382,8 @@ class PassiveFile:
         if self.mark is not None and ((self._is_replaced and differing) or not mark.may_follow(self.mark)):
             self._is_renamed = self._is_replaced and mark.inode != self.mark.inode
             self.is_suspect, self.was_swapped = True, self._is_renamed and self._has_missed_writes
+        elif self.mark is not None and mark.total != self.mark.total:
+            self.former.note_commit()
         self._is_renamed &= self.is_suspect
         # The result of VACUUM INTO has a change counter of 1. A commit may come before the sender has judged it.
         self.was_swapped |= self._is_renamed and counter > 1

@@ -1,0 +1,139 @@
+"""Finds programs that still use a database file after it was moved, deleted or replaced.
+
+A connection in WAL mode keeps its lock, and goes on committing to such a file. SQLite refuses those writes only with
+a rollback journal. A running sender still has the file open, and asks for its locks. For the next process, it records
+the inodes that it has opened, which /proc/locks lists with the locks of all users.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import math
+import os
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from ....system.atomic_files import replace_file
+from ...age_clock import BOOT_ID
+from ...sqlite_locks import SHARED_BYTES, lock_on
+from ..tamper_detection import is_same_file
+from .lock_holders import RECHECK_S, holders_of, locked_descriptor
+from .probes import generation_of
+
+FORMER_FILES_MAX = 4
+"""Each costs a descriptor, and one is enough for the report."""
+LOCK_LIST_READS = 3
+"""/proc/locks is read in pieces, and may omit a lock if others are released in between."""
+
+
+class FileId(NamedTuple):
+    """Identifies a file until the machine reboots. `generation` changes when a new file gets the same inode."""
+
+    device: int
+    inode: int
+    generation: int
+
+    @classmethod
+    def of(cls, file: int) -> FileId:
+        status = os.fstat(file)
+        return cls(status.st_dev, status.st_ino, generation_of(file))
+
+
+class FormerFiles:
+    """The files that `path` has named earlier, for as long as another process has them locked.
+
+    They are stored in `record`, along with the current file, which may be replaced while no sender runs.
+    """
+
+    def __init__(self, path: Path, record: Path | None) -> None:
+        self._path, self._record, self._boot_id = path, record, ""
+        self._current: FileId | None = None
+        self._descriptors: dict[FileId, int] = {}
+        self._inherited: set[FileId] = set()
+        """The files that an earlier process has recorded, and for which this one has no descriptor."""
+        self._hidden: set[FileId] = set()
+        """The files whose lock /proc/locks does not list, because its holder is outside the sender's container."""
+        self._search_due_s, self._saved = -math.inf, ""
+        with suppress(OSError):
+            self._boot_id = BOOT_ID.read_text()
+        with suppress(OSError, ValueError, TypeError):
+            boot_id, *lists = json.loads(record.read_text() if record else "")
+            if boot_id == self._boot_id:
+                self._inherited, self._hidden = ({FileId(*it) for it in files} for files in lists)
+
+    @property
+    def are_in_use(self) -> bool:
+        return bool(self._descriptors or self._inherited)
+
+    def note_opened(self, descriptor: int) -> None:
+        self._current = FileId.of(descriptor)
+
+    def note_replaced(self, descriptor: int) -> None:
+        file, self._current = FileId.of(descriptor), None
+        has_room = len(self._descriptors) + len(self._inherited) < FORMER_FILES_MAX
+        if has_room and file not in self._descriptors and self._is_in_use(descriptor):
+            self._descriptors[file] = os.dup(descriptor)
+            if not _listed_holders(file):
+                self._hidden.add(file)
+
+    def note_commit(self) -> None:
+        """Note a commit to the current file. Nothing else shows that the holder of a hidden lock has moved on."""
+        self._hidden -= self._inherited
+
+    def refresh(self) -> None:
+        for file in [file for file, it in self._descriptors.items() if not self._is_in_use(it)]:
+            os.close(self._descriptors.pop(file))
+        if self._inherited and time.monotonic() >= self._search_due_s:
+            self._search_due_s = time.monotonic() + RECHECK_S
+            self._inherited = set(filter(self._may_be_in_use, self._inherited - {self._current}))
+        self._hidden &= {*self._descriptors, *self._inherited}
+        self._save()
+
+    def close(self) -> None:
+        while self._descriptors:
+            os.close(self._descriptors.popitem()[1])
+
+    def _is_in_use(self, descriptor: int) -> bool:
+        return lock_on(descriptor, SHARED_BYTES) != fcntl.F_UNLCK and not is_same_file(self._path, descriptor)
+
+    def _may_be_in_use(self, file: FileId) -> bool:
+        """Ask the file itself if a name leads to its inode. Otherwise any lock on that inode counts."""
+        with suppress(OSError), os.scandir(self._path.parent) as entries:
+            for entry in entries:
+                if entry.inode() == file.inode and entry.stat(follow_symlinks=False).st_dev == file.device:
+                    return self._is_used_as(Path(entry), file)
+        for pid in _listed_holders(file):
+            try:
+                if (link := locked_descriptor(pid, file.inode)) is None or self._is_used_as(link, file):
+                    return True
+            except OSError:  # it belongs to another user, or has just ended
+                return True
+        return file in self._hidden
+
+    def _is_used_as(self, name: Path, file: FileId) -> bool:
+        descriptor = os.open(name, os.O_RDONLY | os.O_NONBLOCK)
+        try:
+            return FileId.of(descriptor) == file and self._is_in_use(descriptor)
+        finally:
+            os.close(descriptor)
+
+    def _save(self) -> None:
+        """Update the record. It is not synced, because no lock outlasts a power cut."""
+        files = {*self._descriptors, *self._inherited, *filter(None, [self._current])}
+        content = json.dumps([self._boot_id, sorted(files), sorted(self._hidden)])
+        if self._record is not None and content != self._saved:
+            with suppress(OSError):  # a full disk must not stop the sender, and the next call tries again
+                with replace_file(self._record, self._record.with_suffix(".new"), is_synced=False) as record:
+                    record.write(content.encode())
+                self._saved = content
+
+
+def _listed_holders(file: FileId) -> set[str]:
+    with suppress(OSError):
+        for _ in range(LOCK_LIST_READS):
+            if pids := holders_of(file.inode, counts_whole_file=False):
+                return pids
+    return set()
