@@ -171,7 +171,8 @@ class LocalCopy:
         Before the first copy is complete, the cluster has no version, and the new file is used instead.
         """
         file, quiet, name = self.file, QuietPeriod(self.file.path), self.file.path.name
-        while not quiet.is_reached():
+        # A stopping copy writes no new file, and the waits of a collector's copies would add up.
+        while not (quiet.is_reached() or (self._bridge.is_stopped and self._writer_name is None)):
             time.sleep(0.05)
         with suppress(FileTampered):  # more may have happened meanwhile
             file.check()

@@ -1,16 +1,19 @@
 """What happens to a collector's directory and files, and what one copy may cost the others."""
 
 import os
+import re
+import sqlite3
 import subprocess
 import sys
-from contextlib import ExitStack, closing, contextmanager
+import threading
+from contextlib import ExitStack, closing, contextmanager, suppress
 from subprocess import PIPE
 from types import SimpleNamespace
 
 import pytest
 
 from peernode.bridges.cluster_clock import ClusterClock
-from peernode.bridges.sql_keep import database
+from peernode.bridges.sql_keep import database, tamper_detection
 from peernode.bridges.sql_keep.checksum_query import COPIES_AFTER
 from peernode.bridges.sql_keep.collector import collected_copy, limits
 from peernode.bridges.sql_keep.collector.collected_copy import (
@@ -24,6 +27,7 @@ from peernode.bridges.sql_keep.collector.loop import Collector
 from peernode.bridges.sql_keep.collector.workers import Workers
 from peernode.client.many_keyspaces import WatchGroup
 
+from ...sim.mutation import wrap
 from ...waiting import wait_until
 from .keep import rows, write
 from .running import TIMEOUT_S
@@ -95,7 +99,7 @@ def test_a_status_request_sees_the_changes_that_precede_it(chain, monkeypatch):
     chain.create("shop")
     with chain.connect() as node:
         host = SimpleNamespace(name="n1", cluster_id="", clock=None, log=print, log_state=print, node=node)
-        host.location, host.keyspace = str(chain.directory), f"{chain.prefix}*"
+        host.location, host.keyspace, host.is_stopped = str(chain.directory), f"{chain.prefix}*", False
         monkeypatch.setattr(Workers, "request", lambda *_: None)
         with closing(Collector(Collection(host, node, may_discard=False, history_s=0))) as collector:
 
@@ -190,3 +194,73 @@ def test_what_takes_long_moves_to_the_slow_lane(chain, copy_of, monkeypatch):
     monkeypatch.setattr(limits, "SLOW_TURN_S", float("inf"))
     copy.take_turn(Lane.SLOW)
     assert (copy.lane, copy.outcome.problems) == (Lane.ORDINARY, ())
+
+
+def stop_collector(chain, prepare):
+    """Collect two tills, call `prepare` with their copies, and stop. Return the log once the collector has closed."""
+    log, senders = [], [chain.send(name) for name in ("one", "two")]
+    with chain.connect() as node:
+        host = SimpleNamespace(name="n1", cluster_id="", clock=ClusterClock(None), log=log.append, node=node)
+        host.location, host.keyspace, host.is_stopped = str(chain.directory), f"{chain.prefix}*", False
+        host.log_state = print
+        collector = Collector(Collection(host, node, may_discard=False, history_s=60))
+        copies, workers = collector._copies.values(), collector._workers
+        try:
+            wait_until(
+                lambda: collector._step() or sum(it.outcome.is_current for it in copies) == 2, TIMEOUT_S
+            )
+            for sender in senders:
+                sender.kill()
+            collector._group.catch_up()
+            wait_until(lambda: not any(map(workers.has, copies)), TIMEOUT_S)
+            host.is_stopped = True
+            prepare(collector._copies[f"{chain.prefix}one"], workers)
+        finally:
+            (stopping := threading.Thread(target=collector.close, daemon=True)).start()
+        wait_until(lambda: not stopping.is_alive(), TIMEOUT_S, "the end of the collector")
+    return "\n".join(log)
+
+
+@pytest.mark.rotating
+def test_a_stop_does_not_wait_for_removed_files(chain, monkeypatch):
+    """A running copy waits for a pause after such a change, and a thousand of those waits would add up."""
+    with monkeypatch.context() as patch:
+        patch.setattr(tamper_detection.QuietPeriod, "is_reached", lambda _: False)
+        log = stop_collector(chain, lambda copy, _: copy.path.unlink())
+    assert "one.db was removed" in log and "gave up" not in log
+    write(chain.copy("two"), "DELETE FROM t")
+
+
+@pytest.mark.rotating
+@pytest.mark.parametrize(("method", "limit"), [("take_turn", "STOP_TURNS_S"), ("close", "STOP_CLOSING_S")])
+def test_a_copy_that_hangs_does_not_prevent_a_stop(chain, monkeypatch, method, limit):
+    """The collector names it, and leaves the other copy writable."""
+    has_begun, may_end, hanging = threading.Event(), threading.Event(), []
+    monkeypatch.setattr(limits, limit, 0.1, raising=False)
+
+    def run_or_hang(run, copy, *arguments):
+        if copy in hanging:
+            has_begun.set()
+            may_end.wait()
+        else:
+            run(copy, *arguments)
+
+    wrap(monkeypatch, CollectedCopy, method, run_or_hang)
+
+    def hang(copy, workers):
+        hanging.append(copy)
+        if method == "take_turn":
+            wait_until(lambda: workers.request(copy) or has_begun.is_set(), TIMEOUT_S)
+
+    def is_writable():
+        with suppress(sqlite3.OperationalError):
+            write(chain.copy("two"), "DELETE FROM t")
+            return True
+
+    try:
+        assert re.search(r"gave up .*one\.db", stop_collector(chain, hang))
+        wait_until(is_writable, TIMEOUT_S)
+    finally:
+        may_end.set()
+        while hanging:
+            hanging.pop().close()

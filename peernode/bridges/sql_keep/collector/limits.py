@@ -37,6 +37,8 @@ TROUBLED_BYTES_MAX, TROUBLED_CHARS_MAX = 48_000, 160
 """The most bytes of the copies' problems in the stored status report, and the most characters for each copy."""
 TURN_OVERDUE_S = 120.0
 """A copy is reported as behind if its update has been pending for this long."""
+STOP_TURNS_S, STOP_CLOSING_S = 15.0, 45.0
+"""How long a stop waits for the running updates, and then for all copies to close. systemd kills after 90 s."""
 PAGE_BYTES_MAX, PAGE_COPIES_MAX = 200_000, 1000
 """The most bytes and copies in one reply to `sql status`.
 

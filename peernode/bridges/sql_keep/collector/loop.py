@@ -8,7 +8,6 @@ import math
 import os
 import time
 from collections import deque
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from itertools import accumulate
 from pathlib import Path
@@ -25,7 +24,7 @@ from ..preconditions import check_file_system
 from ..reporter import IN_TRANSFER
 from . import limits
 from .collected_copy import CollectedCopy, Collection, Outcome, Source
-from .workers import WORKER_LANES, Workers
+from .workers import Workers
 
 
 def collect(bridge: Bridge, *, may_discard: bool, history_s: float) -> int:
@@ -77,12 +76,12 @@ class Collector:
                             requests.reply(request, json.dumps(self._answer(request)).encode())
 
     def close(self) -> None:
-        """Stop the workers, and leave every copy as an ordinary, writable database."""
+        """Stop the workers, and leave every copy as an ordinary, writable database if that ends in time."""
         for group in {*self._watches.values()}:
             group.close()
-        self._workers.close()
-        with ThreadPoolExecutor(len(WORKER_LANES)) as pool:
-            deque(pool.map(CollectedCopy.close, self._copies.values()), 0)
+        if unclosed := self._workers.close(self._copies.values()):
+            names = shortened(", ".join(copy.path.name for copy in unclosed))
+            self._bridge.log(f"gave up waiting for copies to close, so they may stay read-only: {names}")
 
     def _step(self) -> None:
         now_s = time.monotonic()
@@ -129,6 +128,8 @@ class Collector:
         self._release(sources)
         with ExitStack() as turns:  # they begin last, because busy workers would slow this loop down
             for name in sorted(sources.keys() - self._watches, reverse=True):
+                if self._bridge.is_stopped:
+                    break
                 try:
                     turns.callback(self._workers.request, self._watch(name, sources[name]))
                 except PeernodeError as error:

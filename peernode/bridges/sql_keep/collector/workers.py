@@ -9,7 +9,10 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable, Iterable
+from functools import partial
 
+from . import limits
 from .collected_copy import CollectedCopy, Lane
 
 WORKER_LANES = (
@@ -30,9 +33,7 @@ class Workers:
         self._running: dict[CollectedCopy, bool] = {}
         """For each copy that is being updated, whether it needs another update afterwards."""
         self._is_closed = False
-        self._threads = [threading.Thread(target=self._work, args=(lanes,)) for lanes in WORKER_LANES]
-        for thread in self._threads:
-            thread.start()
+        self._threads = [_start(partial(self._work, lanes)) for lanes in WORKER_LANES]
 
     def request(self, copy: CollectedCopy) -> None:
         """Schedule an update of the copy that begins after this call, and after any backoff that it is in."""
@@ -52,13 +53,26 @@ class Workers:
         with self._condition:
             return copy in self._running or any(copy in queue for queue in self._waiting.values())
 
-    def close(self) -> None:
-        """Wait for the running updates, and begin no more."""
+    def close(self, copies: Iterable[CollectedCopy] = ()) -> list[CollectedCopy]:
+        """Begin no more updates, wait for the running ones, and close `copies`. Return those that took too long.
+
+        They are left as a kill would leave them, and their threads do not keep the process from exiting.
+        """
         with self._condition:
             self._is_closed = True
             self._condition.notify_all()
-        for thread in self._threads:
-            thread.join()
+        _join(self._threads, limits.STOP_TURNS_S)
+        with self._condition:
+            remaining = dict.fromkeys(copies)
+            idle = iter([copy for copy in remaining if copy not in self._running])
+
+        def close_idle() -> None:
+            for copy in idle:  # the threads share this iterator
+                copy.close()
+                del remaining[copy]
+
+        _join([_start(close_idle) for _ in WORKER_LANES], limits.STOP_CLOSING_S)
+        return list(remaining.copy())
 
     def _work(self, lanes: tuple[Lane, ...]) -> None:
         while (copy := self._take(lanes)) is not None:
@@ -76,3 +90,14 @@ class Workers:
                     return copy
                 self._condition.wait()
         return None
+
+
+def _start(work: Callable[[], None]) -> threading.Thread:
+    (thread := threading.Thread(target=work, daemon=True)).start()
+    return thread
+
+
+def _join(threads: list[threading.Thread], timeout_s: float) -> None:
+    until_s = time.monotonic() + timeout_s
+    for thread in threads:
+        thread.join(max(0.0, until_s - time.monotonic()))
