@@ -29,7 +29,7 @@ from .passive.write_watcher import WriteWatcher
 from .preconditions import check_file_system, check_size
 from .reporter import Reporter
 from .sender import Sender
-from .sender_reports import SentReporter
+from .sender_reports import RecentReports, SentReporter
 from .sender_state import SenderFiles
 from .sent_store import SentStore, open_page_store
 from .standby import LocalCopy
@@ -87,7 +87,10 @@ def receive(bridge: Bridge, bar: ProgressBar, *, may_discard: bool, history_s: f
     """Run `sql keep FILE --receive-only` until it is stopped. Return the exit code. Raises PeernodeError."""
     with opened_copy(Path(bridge.location), may_discard=may_discard) as file:
         if (store := await_store(bridge)) is not None:
-            local = LocalCopy(bridge, file, store, may_discard, history_s, is_receive_only=True)
+            reports = RecentReports(bridge.node)
+            local = LocalCopy(
+                bridge, file, store, may_discard, history_s, is_receive_only=True, reports=reports
+            )
             with closing(local.history):
                 ReceivingLoop(bridge, local, store, bar).run()
     return bridge.exit_code

@@ -6,12 +6,13 @@ The daemons pass them on and measure their age: see features/leaves/sender_repor
 from __future__ import annotations
 
 import math
+import threading
 from contextlib import suppress
 from typing import NamedTuple
 
 from ...client import Client, PeernodeError
 from ...system.boot_clock import boot_time_s
-from .page_checksums import FileSnapshot
+from .page_checksums import FileHead, FileSnapshot
 from .page_store import PageStore
 
 REPORT_INTERVAL_S = 4.0
@@ -48,6 +49,27 @@ def latest_reports(node: Client) -> dict[str, SenderReport]:
             for it in node.call("bridge.senders")["items"]
         }
     return {}
+
+
+class RecentReports:
+    """The `latest_reports`, which are requested at most once in `REPORT_INTERVAL_S`, for any number of threads."""
+
+    def __init__(self, node: Client) -> None:
+        self._node, self._asking = node, threading.Lock()
+        self._answer: tuple[float, dict[str, SenderReport]] = -math.inf, {}
+        """The boot time of the last request, and its result."""
+
+    def confirms(self, keyspace: str, head: FileHead, since_s: float) -> bool:
+        """Return whether the sender of `head` has had no later version at some boot time after `since_s`."""
+        if boot_time_s() >= self._answer[0] + REPORT_INTERVAL_S and self._asking.acquire(blocking=False):
+            try:
+                self._answer = boot_time_s(), latest_reports(self._node)
+            finally:
+                self._asking.release()
+        asked_s, reports = self._answer
+        if (report := reports.get(keyspace)) is None or asked_s - report.age_ms / 1000 <= since_s:
+            return False
+        return report.version.fence == head.fence and report.is_met_by(head.snapshot)
 
 
 class SentReporter:

@@ -8,6 +8,7 @@ backup, but never a missing one.
 from __future__ import annotations
 
 import json
+import os
 import sqlite3
 import time
 from collections.abc import Callable
@@ -15,7 +16,9 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 
 from ...client import PeernodeError
+from ...limits import SENT_VERSIONS_SAVED_MAX
 from ...system.atomic_files import SECTOR_BYTES, overwrite_sector, replace_file
+from ...system.boot_clock import boot_time_s
 from ..main_loop import CopyHost, invalid_error
 from .database import SqliteFile
 from .file_permissions import RECEIVED_PERMISSIONS, FileOwner
@@ -26,6 +29,7 @@ from .page_fetcher import PageFetcher
 from .page_patch import PagePatch
 from .page_store import PageStore
 from .raw_file_writer import rename
+from .sender_reports import RecentReports
 from .sent_format import FENCE_CEILING, Bookmark, parse_bookmark
 from .sent_store import SentStore
 from .tamper_detection import FileTampered, QuietPeriod
@@ -58,7 +62,8 @@ class LocalCopy:
 
     With `may_discard`, a file with unrelated data is saved and replaced at the first start, instead of causing an
     error. The states that the copy replaces are kept for `history_s`. A copy that `is_receive_only` never becomes
-    the source of a version, and takes no owner from the writer.
+    the source of a version, and takes no owner from the writer. With `reports`, it follows a sender to a version that
+    seems older than its own.
     """
 
     def __init__(
@@ -70,8 +75,9 @@ class LocalCopy:
         history_s: float,
         *,
         is_receive_only: bool = False,
+        reports: RecentReports | None = None,
     ) -> None:
-        self._bridge, self.file, self._page_store = bridge, file, page_store
+        self._bridge, self.file, self._page_store, self._reports = bridge, file, page_store, reports
         self.history = HistoryRecorder(file, history_s, bridge.log, bridge.clock)
         self._writer_name = None if is_receive_only else bridge.name
         """The name under which this copy may have published versions."""
@@ -89,6 +95,8 @@ class LocalCopy:
         It gets the new name and a message.
         """
         self._saved_bookmark: Bookmark | None = None
+        self._saved_names: list[str] = []
+        """The files with the states that this copy has given up for an older version, until they are removed."""
         self._may_replace = self._read_sidecar() or may_discard
         self._sent_store = page_store if isinstance(page_store, SentStore) else None
         if self._sent_store:
@@ -249,6 +257,7 @@ class LocalCopy:
         wal = {"salt": self._salt, "frames": self._frames, "checkpointed": is_checkpointed}
         progress = {"bookmark": bookmark.text if bookmark else "", "replaced": self.history.pages_since_image}
         record = {"of": self._owner, "moments": snapshots, **wal, **progress}
+        record |= {"saved": self._saved_names} if self._saved_names else {}
         content, temporary = json.dumps(record).encode().ljust(SECTOR_BYTES), Path(f"{self._sidecar}.new")
         if self._writer_name or not overwrite_sector(
             self._sidecar, content
@@ -270,7 +279,9 @@ class LocalCopy:
             self.is_source = True
             return True
         self.is_source, self.published_head, self.superseded_path = False, None, None
-        if self._would_go_back(head):
+        is_held_back = self._would_go_back(head)
+        self._report_saved_states()
+        if is_held_back:
             return False
         if file.checksums.total == head.total:
             self._mark_caught_up(head)
@@ -297,6 +308,8 @@ class LocalCopy:
         """Return whether a sender's version `head` is older than the local file, and report a problem if that lasts.
 
         It can be older if the deletes of an old base image and its log have arrived before the new image.
+        After a restore of the cluster, a new sender can also use lower fences than the lost one. Its report then
+        shows that no later version will arrive, so the file is saved and may be replaced.
         """
         received = self._find_ancestor(head) if self._page_store.has_sender else None
         if (
@@ -307,13 +320,38 @@ class LocalCopy:
             self._ahead_since_s = None
             self.problems.pop("ahead", None)
             return False
-        self._ahead_since_s = self._ahead_since_s or time.monotonic()
-        if time.monotonic() > self._ahead_since_s + MISMATCH_WARNING_S:
+        self._ahead_since_s = self._ahead_since_s or boot_time_s()
+        if boot_time_s() > (lasting_s := self._ahead_since_s + MISMATCH_WARNING_S):
+            may_save = head.is_whole and len(self._saved_names) < SENT_VERSIONS_SAVED_MAX
+            if may_save and self._reports and self._reports.confirms(self._bridge.keyspace, head, lasting_s):
+                self._save_received_state(head)
+                return self._would_go_back(head)
             self.problems["ahead"] = (
                 f"{self.file.path.name} is newer than the version on this node, and is not updated; check "
                 "`peernode sync status`, or move the file away if the keyspace was restored from a backup"
             )
         return True
+
+    def _save_received_state(self, head: FileHead) -> None:
+        """Save the file, and record it as earlier than any version."""
+        file = self.file
+        with file.snapshot() as read:
+            saved = file.save_copy(read, len(file.checksums))
+        self._saved_names.append(saved.name)
+        self.record_snapshots(FileSnapshot(0, 0, file.checksums.total))
+        self._bridge.log(
+            f"following {head.writer}'s version, which may lack changes that are saved in {saved}"
+        )
+
+    def _report_saved_states(self) -> None:
+        directory = self.file.path.parent
+        self._saved_names = [it for it in self._saved_names if os.path.lexists(directory / it)]
+        self.problems.pop("saved", None)
+        if self._saved_names:
+            self.problems["saved"] = (
+                f"{self.file.path.name} was newer than its sender's file, as after a restore of the cluster; "
+                f"it is saved in {', '.join(self._saved_names)}: copy the rows that you need, and move that away"
+            )
 
     def _find_ancestor(self, head: FileHead) -> FileSnapshot | None:
         """Return the published snapshot that the local file equals, or None.
@@ -548,5 +586,6 @@ class LocalCopy:
             self._salt, self._frames = sidecar.get("salt", ""), sidecar.get("frames", 0)
             self._is_checkpointed = sidecar.get("checkpointed", False)
             self._saved_bookmark = parse_bookmark(sidecar.get("bookmark", ""))
+            self._saved_names = [*map(str, sidecar.get("saved", ()))]
             self.history.pages_since_image = int(sidecar.get("replaced", 0))
         return True

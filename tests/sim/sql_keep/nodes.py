@@ -127,8 +127,8 @@ class Node:
         self.questions += 1
         if method == "sync.wait":
             return self.catch_up()
-        if method == "bridge.senders":  # a sender reports through the daemon, which is not simulated
-            return {"items": []}
+        if method == "bridge.senders":
+            return {"items": self._cluster.reports}
         assert method == "sync.keys"
         key = params["prefix"]
         if (row := self.rows.get(key)) is None or row.value is None:
@@ -319,6 +319,8 @@ class Cluster:
 
     def __init__(self, observer):
         self.nodes, self.hubs, self.chunk_lists, self.observer = [], [], {}, observer
+        self.reports = []
+        """The response to `bridge.senders`, which a test sets. A sender's reporting is not simulated."""
 
     def add(self, name, clock=0, *, is_leaf=False):
         self.nodes.append((Leaf if is_leaf else Node)(name, self, clock))

@@ -25,7 +25,14 @@ from types import SimpleNamespace
 
 from pytest import MonkeyPatch
 
-from peernode.bridges.sql_keep import base_image, later_versions, recovery, sent_format, standby
+from peernode.bridges.sql_keep import (
+    base_image,
+    later_versions,
+    recovery,
+    sender_reports,
+    sent_format,
+    standby,
+)
 from peernode.bridges.sql_keep.database import SqliteFile
 from peernode.bridges.sql_keep.fixed_roles import update_copy
 from peernode.bridges.sql_keep.page_checksums import ROLLBACK_MODE, PageChecksums, with_header
@@ -36,6 +43,7 @@ from peernode.bridges.sql_keep.passive.obstacles import NoSnapshot
 from peernode.bridges.sql_keep.passive.probes import Stamp
 from peernode.bridges.sql_keep.passive.reader import PassiveFile
 from peernode.bridges.sql_keep.sender import Sender
+from peernode.bridges.sql_keep.sender_reports import RecentReports
 from peernode.bridges.sql_keep.sender_state import SenderFiles
 from peernode.bridges.sql_keep.sent_store import SentStore
 from peernode.bridges.sql_keep.standby import LocalCopy, sidecar_path
@@ -267,7 +275,13 @@ class Office(Machine):
             self.file, self.store = SqliteFile(self.path), SentStore(self.node, KEYSPACE)
             history_s = self.simulation.history_s
             self.role = LocalCopy(
-                self._bridge(), self.file, self.store, False, history_s, is_receive_only=True
+                self._bridge(),
+                self.file,
+                self.store,
+                False,
+                history_s,
+                is_receive_only=True,
+                reports=RecentReports(self.node),
             )
         with suppress(Stuck):
             update_copy(self.role, self.store)
@@ -280,7 +294,11 @@ class Office(Machine):
                 before and writers[before] is writers[self.content] and not self.simulation.may_go_back
             )
             assert not is_same_file or before[0] <= self.content[0], "forward: a copy has gone back"
-        assert not [*self.path.parent.glob("*.lost-*")], "bounded: a copy has saved what it had received"
+        may_save = self.simulation.is_restored
+        assert may_save or not self.saved_paths(), "bounded: a copy has saved what it had received"
+
+    def saved_paths(self):
+        return sorted(self.path.parent.glob("*.lost-*"))
 
     def move_away_if_ahead(self):
         """Do what `health` advises for a copy that has a later version than the cluster."""
@@ -300,6 +318,8 @@ class Simulation:
 
     has_leaves = False
     """Whether the shops are leaves."""
+    is_restored = False
+    """Whether the offices' nodes have gone back to a backup, while their copies have not."""
 
     def __init__(self, home, seed):
         self.home, self.random, self.cluster = home, Random(seed), Cluster(self)
@@ -438,6 +458,7 @@ def simulated(seed=0):
         patch.setattr(recovery, "CATCH_UP_S", -1)
         patch.setattr(recovery, "ARRIVAL_STALL_S", -1)
         patch.setattr(standby, "MISMATCH_WARNING_S", -1)
+        patch.setattr(sender_reports, "REPORT_INTERVAL_S", 0)
         patch.setattr(Stamp, "of", exact_stamp)
         patch.setattr(Stamp, "is_settled", True)
         simulation = Simulation(home, seed)

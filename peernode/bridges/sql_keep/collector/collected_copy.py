@@ -29,6 +29,7 @@ from ...main_loop import TRANSIENT_CODES, Bridge, invalid_error
 from ..fixed_roles import copy_state, gap_problem, leave_writable, opened_copy
 from ..page_checksums import FileHead
 from ..page_store import PageStore
+from ..sender_reports import RecentReports
 from ..sent_store import GAP_LASTING_S, SentStore
 from ..standby import LocalCopy
 from ..tamper_detection import FileTampered, lstat_or_none
@@ -75,7 +76,7 @@ class Collection:
 
     def __init__(self, bridge: Bridge, node: Client, *, may_discard: bool, history_s: float) -> None:
         self.bridge, self.node, self.may_discard, self.history_s = bridge, node, may_discard, history_s
-        self._lock = threading.Lock()
+        self.reports, self._lock = RecentReports(node), threading.Lock()
         self._holders: dict[tuple[int, int], tuple[str, Path]] = {}
         """The keyspace and the path of each open copy, by the device and inode of its lock file."""
         self._expiry_due_s = -math.inf
@@ -306,7 +307,15 @@ class CollectedCopy:
         with ExitStack() as stack:
             stack.enter_context(shared.reserving(path, self.keyspace))
             file = stack.enter_context(opened_copy(path, may_discard=shared.may_discard))
-            local = LocalCopy(self, file, store, shared.may_discard, shared.history_s, is_receive_only=True)
+            local = LocalCopy(
+                self,
+                file,
+                store,
+                shared.may_discard,
+                shared.history_s,
+                is_receive_only=True,
+                reports=shared.reports,
+            )
             stack.enter_context(closing(local.history))
             file.on_progress, file.busy_timeout_s = self._on_progress, limits.LOCK_WAIT_S
             self._resources, self._wants_gap_search = stack.pop_all(), True
