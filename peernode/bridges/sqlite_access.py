@@ -3,12 +3,16 @@
 Such a program may be gone within a millisecond, or run in another PID namespace, so only inotify(7) shows it. The
 events name no process, but SQLite closes the WAL right before the database. A program that closes the database alone
 has copied it if it could only read. Otherwise it is a connection with a second WAL, or one that has run no statement.
+
+The `sqlite3` shell reads the header by itself before it connects, which gives the same events as a copy. Its
+executable is therefore watched too: a shell that has just started explains one read that a connection follows.
 """
 
 from __future__ import annotations
 
 import math
 import os
+import shutil
 import struct
 import time
 from collections.abc import Iterator
@@ -25,6 +29,10 @@ USES = OPEN | CLOSE_READER | CLOSE_WRITER
 REPLACEMENT = int(flags.MOVED_TO | flags.DELETE)
 TRUNCATION = int(flags.ATTRIB)
 """The event mask that stands for a write that has emptied the WAL, which inotify reports like any other write."""
+SHELL_START, SHELL_END = int(flags.MOVE_SELF), int(flags.DELETE_SELF)
+"""The event masks that stand for the opening and the closing of the shell's executable."""
+SHELL_START_S = 5.0
+"""The time within which a shell reads the header and connects."""
 STATEMENT_READS_MIN = 2
 """The reads of a database that show that a statement has run. Opening it takes only one, for the header."""
 SETTLED_S = 10.0
@@ -57,6 +65,10 @@ class AccessMonitor:
         self._reads: int | None = None
         """The reads of the database since it was last opened, or None if a connection has used the WAL since."""
         self._wal_used_s, self._counting_due_s = time.monotonic() - SETTLED_S, 0.0
+        self._shell_watch: int | None = None
+        self._shell_due_s = -math.inf
+        """Until then, a shell that has started is expected to read the header and to connect."""
+        self._has_shell_read = self._is_shell_read_stale = False
 
     def start(self) -> None:
         """Begin to watch. Raises OSError if inotify is not available."""
@@ -66,11 +78,16 @@ class AccessMonitor:
         except OSError:
             self.close()
             raise
+        if shell := shutil.which("sqlite3"):
+            with suppress(OSError):  # its reads then count as copies
+                self._shell_watch = self._inotify.add_watch(shell, OPEN | CLOSE_READER)
 
     def close(self) -> None:
         if self._inotify is not None:
             self._inotify.close()
         self._inotify, self._lacks_commits, self._is_read_stale = None, False, None
+        self._shell_watch = None
+        self._forget_shell()
 
     @property
     def is_started(self) -> bool:
@@ -94,7 +111,7 @@ class AccessMonitor:
     @property
     def is_being_read(self) -> bool:
         """Whether a program may still be copying the database file without the commits in its WAL."""
-        return bool(self._is_read_stale)
+        return self._is_read_stale or self._is_shell_read_stale
 
     @contextmanager
     def counting_reads(self) -> Iterator[None]:
@@ -118,10 +135,12 @@ class AccessMonitor:
         if self._inotify is None:
             return
         events, now_s = self._inotify.read(timeout=0), time.monotonic()
-        masks = [
-            (it.name == self._wal_name, it.mask)
+        masks: list[tuple[bool, int]] = [
+            (False, SHELL_START if it.mask & OPEN else SHELL_END)
+            if it.wd == self._shell_watch
+            else (it.name == self._wal_name, it.mask)
             for it in events
-            if it.name in (self._path.name, self._wal_name)
+            if it.name in (self._path.name, self._wal_name) or it.wd == self._shell_watch
         ]
         writes = [at for at, (_, mask) in enumerate(masks) if mask & WRITE]
         if writes and masks[writes[-1]][0] and not _size_of(self._path.with_name(self._wal_name)):
@@ -135,6 +154,8 @@ class AccessMonitor:
                 self._on_wal(mask)
             else:
                 self._on_database(mask, is_alone)
+        if now_s > self._shell_due_s:
+            self._forget_shell()
         if not masks:  # SQLite has kept the database open for another connection of its process
             self._is_closing = False
         if len(events) > FLOOD_EVENTS:
@@ -155,7 +176,12 @@ class AccessMonitor:
                 self._is_read_stale = None
 
     def _on_database(self, mask: int, is_alone: bool) -> None:
-        if mask & OPEN:
+        if mask & (SHELL_START | SHELL_END):
+            self._forget_shell()
+            self._shell_due_s = time.monotonic() + SHELL_START_S if mask & SHELL_START else -math.inf
+        elif mask & OPEN:
+            if self._has_shell_read:
+                self._forget_shell(has_connected=True)
             self._is_read_stale, self._reads = self._lacks_commits, 0
         elif mask & READ:
             self._reads = None if self._reads is None else self._reads + 1
@@ -172,12 +198,21 @@ class AccessMonitor:
         if mask & CLOSE_READER:
             # A bridge itself copies a file that has replaced its database.
             is_own = time.monotonic() < self._replaced_s + SETTLED_S
-            if self._is_read_stale and not (self._is_closing or is_own):
+            is_stale = bool(self._is_read_stale) and not (self._is_closing or is_own)
+            if time.monotonic() < self._shell_due_s and not self._has_shell_read:
+                self._has_shell_read, self._is_shell_read_stale = True, is_stale
+            elif is_stale:
                 self._stale_copy_s = time.monotonic()
             self._is_read_stale = None
         elif is_alone and not self._is_closing and (self._reads or 0) >= STATEMENT_READS_MIN:
             self._second_wal_s = time.monotonic()
         self._reads, self._is_closing = None, False
+
+    def _forget_shell(self, *, has_connected: bool = False) -> None:
+        """Stop expecting a shell. A read that was ascribed to it was a copy, unless it `has_connected`."""
+        if self._is_shell_read_stale and not has_connected:
+            self._stale_copy_s = time.monotonic()
+        self._shell_due_s, self._has_shell_read, self._is_shell_read_stale = -math.inf, False, False
 
 
 def lacks_commits(index: int | None) -> bool:

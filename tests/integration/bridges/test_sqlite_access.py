@@ -1,5 +1,6 @@
 """Programs that use a SQLite file without its WAL are noticed, and its ordinary connections are not."""
 
+import shutil
 import sqlite3
 import subprocess
 import sys
@@ -107,3 +108,21 @@ def test_a_short_connection_through_a_mount_is_reported(file):
     mounting = *UNSHARE, "sh", "-c", 'mount --bind "$1" "$2" && shift 2 && exec "$@"', "sh", file.path, inside
     file.run(SALE, prefix=mounting, path=inside)
     assert "lost with its container" in file.problems()
+
+
+@pytest.mark.skipif(shutil.which("sqlite3") is None, reason="the test is about the sqlite3 shell")
+@pytest.mark.parametrize(
+    ("commands", "is_reported"),
+    [
+        ("sqlite3 app.db 'SELECT * FROM sale'; sqlite3 -readonly app.db 'SELECT * FROM sale'", False),
+        ("cp app.db copy.db; sqlite3 app.db 'SELECT * FROM sale'", True),
+        ("sqlite3 app.db 'SELECT * FROM sale'; cp app.db copy.db", True),
+        ("sqlite3 other.db 'SELECT 1'; cp app.db copy.db", True),
+        ("sqlite3 other.db '.shell cp app.db copy.db'", True),
+    ],
+)
+def test_a_query_in_the_sqlite_shell_is_no_copy(file, commands, is_reported):
+    """The shell reads the header of a file by itself before it connects. A real copy beside it is still reported."""
+    file.run(SALE)
+    subprocess.run(["sh", "-ec", commands], cwd=file.path.parent, check=True, capture_output=True)
+    assert ("old or damaged" in file.problems()) == is_reported
