@@ -25,13 +25,14 @@ from peernode.bridges.sql_keep.collector.collected_copy import (
 )
 from peernode.bridges.sql_keep.collector.loop import Collector
 from peernode.bridges.sql_keep.collector.workers import Workers
+from peernode.bridges.sql_keep.sent_store import SentStore
 from peernode.client.many_keyspaces import WatchGroup
 
 from ...sim.mutation import wrap
 from ...waiting import wait_until
 from .keep import rows, write
 from .running import TIMEOUT_S
-from .test_keep import TABLE
+from .test_keep import TABLE, wait_for_values
 from .test_keep_collector import Chain
 
 BULK = f"{TABLE} CREATE TABLE bulk AS SELECT randomblob(9000000)"
@@ -264,3 +265,24 @@ def test_a_copy_that_hangs_does_not_prevent_a_stop(chain, monkeypatch, method, l
         may_end.set()
         while hanging:
             hanging.pop().close()
+
+
+@pytest.mark.rotating
+def test_a_copy_follows_a_sender_whose_fences_are_lower(chain):
+    """The keyspace has lost a takeover, as in a restore. The sale of that machine is saved, and reported."""
+    chain.collect()
+    first = chain.send("one")
+    chain.await_current(one=True)
+    first.kill()
+    write(chain.till("second"), f"{TABLE} INSERT INTO t VALUES ('lost')")
+    second = chain.start(chain.till("second"), "one", "--send-only", "--take-over")
+    wait_for_values(chain.copy("one"), "first", "lost")
+    second.kill()
+    with chain.connect() as node:
+        SentStore(node, f"{chain.prefix}one").delete(lambda *_: True)
+    write(chain.till("third"), f"{TABLE} INSERT INTO t VALUES ('new')")
+    chain.start(chain.till("third"), "one", "--send-only", "--take-over")
+    wait_for_values(chain.copy("one"), "first", "new")
+    (saved,) = chain.directory.glob("one.db.lost-*")
+    assert rows(saved, "SELECT a FROM t") == [("first",), ("lost",)]
+    chain.await_problem("one", saved.name)
