@@ -163,9 +163,8 @@ class FaultInjector:
                 sock.recv = receiver.recv  # type: ignore[method-assign, assignment]
 
     def _delay_s(self, sock: FilterableSocket) -> float:
-        address = self._watched.get(
-            sock
-        )  # a socket that was closed while its data is held is no longer watched
+        # A socket that was closed while its data is held is no longer watched.
+        address = self._watched.get(sock)
         return self.config.delay_s(address and address())
 
 
