@@ -197,9 +197,10 @@ def topic_of(keyspace: str) -> str:
 
 
 def reports_agree(group: list[Report]) -> bool:
-    """Whether the `files` reports of one keyspace have the same versions, and nothing that is left to do.
+    """Return whether the status reports of one keyspace's `peernode files` show equal, fully synced directories.
 
-    A copy of a subdirectory is compared with the others of it, and with the `subtotals` of the whole directories.
+    A copy of a subdirectory is compared with the other copies of it, and with the checksum that each whole directory
+    reports for that subdirectory (`subtotals`).
     """
     wholes = [it for it in group if "subdirectory" not in it]
     totals = {(it.get("subdirectory"), it["total"]) for it in group}

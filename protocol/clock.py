@@ -144,9 +144,10 @@ class Sample(NamedTuple):
     """How many members the peer knows of, if it has said so. One that has just joined misses those that are away."""
 
     def disconnected(self) -> Sample:
-        """Return this sample for a clock that is out of reach, which no longer counts as synchronized.
+        """Return this sample of a peer's clock, marked as disconnected and as no longer synchronized by a time
+        service.
 
-        A node that restarts would not know that it was.
+        The second mark is dropped because a node that restarts would not remember it either.
         """
         return self._replace(rank=max(self.rank, Rank.PLAUSIBLE), is_connected=False)
 

@@ -1,12 +1,13 @@
 """Gossip: broadcasts a message to all members, including those that its author cannot reach directly.
 
-Each author numbers its messages from 1 within a run (one start of the node), and sends them on all its links. The
-messages of one run form a *stream*. Every node retains received messages for a while, as the bytes that the author
-signed. Its heartbeats announce the highest sequence number of each recently active stream, and a peer that lacks
-messages requests them (`Want`). A message thus crosses any number of hops where a direct link is missing, without
-being sent to nodes that have it. On a new link, both ends exchange their positions in all streams (`GossipHeads`).
-A node that advances in a stream without receiving the messages has nothing to relay or announce. It sends its new
-position instead, so that a member that hears of the author only through this node learns what it has missed.
+Each author numbers its messages from 1 within a run (one start of the node), and sends them on all its links. It
+numbers a message even while it has no link, so that peers can request it later. The messages of one run form a
+*stream*. Every node retains received messages for a while, as the bytes that the author signed. Its heartbeats
+announce the highest sequence number of each recently active stream, and a peer that lacks messages requests them
+(`Want`). A message thus crosses any number of hops where a direct link is missing, without being sent to nodes that
+have it. On a new link, both ends exchange their positions in all streams (`GossipHeads`). A node that advances in a
+stream without receiving the messages has nothing to relay or announce. It sends its new position instead, so that a
+member that hears of the author only through this node learns what it has missed.
 
 In a cluster too large for a full mesh, messages are also relayed eagerly, along one spanning tree per author. An
 author's first message is flooded over all links, and a node that receives a duplicate asks that peer to stop
@@ -21,8 +22,6 @@ anti-entropy. All state is bounded: retained bytes, sequence numbers after a gap
 Pushing first and then pulling missing messages follows Demers et al., "Epidemic Algorithms for Replicated Database
 Maintenance" (1987). The tree and its "lazy push" follow Leitao et al., "Epidemic Broadcast Trees" (2007), but with
 one tree per author: a shared tree doubles the path length for all authors except its root.
-
-A message is numbered even while its author has no link, so that peers can request it later.
 """
 
 from __future__ import annotations

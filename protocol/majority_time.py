@@ -56,7 +56,10 @@ class HeldTime(NamedTuple):
         return self.age_ms < UNCONFIRMED_AGE_MS
 
     def was_paused(self, other: HeldTime, error_ms: float) -> bool:
-        """Return whether this time was once equal to `other`, and has lost more since than drift could explain."""
+        """Return whether this time lags behind `other` by more than drift can explain, although the two once agreed.
+
+        That happens if a virtual machine is paused.
+        """
         lag_ms = other.offset_ms - self.offset_ms - error_ms
         is_same = self.is_confirmed and other.is_confirmed and self.stepped_ms == other.stepped_ms
         return is_same and lag_ms > STEP_MS + DRIFT_MAX * max(self.age_ms, other.age_ms)

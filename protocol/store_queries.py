@@ -193,7 +193,10 @@ class StoreQueries:
         return self._store.replica.versions.own_head
 
     def checkpointed_heads(self, heads: list[Head]) -> list[int]:
-        """Return for each item of a version vector the sequence number that the checkpoints in it imply, or -1."""
+        """Return for each item of a version vector the sequence number that the checkpoints in it imply, or -1.
+
+        A checkpoint is a stored version vector, for which a single item stands.
+        """
         listed = self._store.replica.versions.checkpoints.contents_of(as_vector(heads))
         return [listed.get((NodeId(node), lineage), -1) for node, lineage, _ in heads]
 

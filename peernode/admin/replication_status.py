@@ -41,8 +41,8 @@ HeldBlobs = dict[NodeId, set[NamedBlob]]
 class SyncStatusParams(Params, frozen=True):
     """Parameters of `sync.status`.
 
-    With `passive`, no member is surveyed if that would use a metered link, or keep relayed links open.
-    With `bridges`, a leaf first asks its bridges whether they hold changes back.
+    With `passive`, no member is queried if that would use a metered link, or keep relayed links open. With `bridges`,
+    a leaf first asks its `files` and `sql` commands whether they have unsent changes.
     """
 
     passive: bool = False

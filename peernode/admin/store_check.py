@@ -115,7 +115,7 @@ def incomplete_listing_error(listing: str, reason: str, next_step: str) -> Reque
 
 
 def seen(api: Api, _: NoParams, respond: Responder[StoreSeenResponse]) -> None:
-    """Acknowledge the current reports of lost or corrupt data, and dismiss the bridges that have stopped."""
+    """Acknowledge the current reports of lost or corrupt data, and of stopped `files`, `sql` and `reply` commands."""
     problems = [it.text for it in store_problems(api)]
     problems += (f"`{it.command}` has stopped" for it in EXPECTED_BRIDGES.get(api).dismiss(lambda _: True))
     api.runtime.losses.acknowledge()

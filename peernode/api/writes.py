@@ -20,7 +20,10 @@ def dispatch_write(api: Api, write: Write, values: Iterable[tuple[str, bytes | N
 
 
 def value_naming_blob(api: Api, params: KeyParams) -> bytes | None:
-    """Return the key's value if it names a blob, which this node must hold in order to extend the key's life."""
+    """Return the key's value if it refers to a blob, or else None.
+
+    This node must hold that blob before it may extend the key's TTL.
+    """
     keyspace = api.store.queries.resolve(params.keyspace)
     newest = None if isinstance(keyspace, RequestError) else api.store.queries.newest(keyspace.id, params.key)
     if newest is None or reference_in(newest.value) is None:

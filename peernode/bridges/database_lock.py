@@ -1,4 +1,4 @@
-"""The lock files that keep two bridges from one SQLite database.
+"""The lock files that keep two `sql keep` or `sql sync` processes (bridges) from using one SQLite database.
 
 `sql keep` and `sql sync` lock a file next to a database that they write. `sql keep --send-only` (a sender) creates
 nothing there, and locks a file in its directory in the peernode home. Both stay when the bridge stops, and tell
@@ -29,7 +29,7 @@ def lock_path(database: Path) -> Path:
 
 
 def home_directory() -> Path:
-    """Return the directory in the peernode home where `sql keep` stores its histories and its senders' state."""
+    """Return the directory in the peernode home where `sql keep` stores undo logs and the state of `--send-only`."""
     return daemon_registry.home().resolve() / ".sql"
 
 
@@ -45,7 +45,10 @@ def sender_directory(database: Path) -> Path:
 
 @contextmanager
 def locked_for_writing(database: Path) -> Iterator[None]:
-    """Keep other bridges from a database during the block. Raises PeernodeError if one is running."""
+    """Lock other `sql keep` and `sql sync` commands out of a database during the block.
+
+    Raises PeernodeError if one is running.
+    """
     if _has_sender(database):
         raise already_replicating_error(str(database))
     with exclusive_lock(lock_path(database), str(database)):
@@ -54,7 +57,7 @@ def locked_for_writing(database: Path) -> Iterator[None]:
 
 @contextmanager
 def locked_for_sending(database: Path) -> Iterator[None]:
-    """Lock other bridges out of a database during the block, without creating a file next to it.
+    """Lock other `sql` commands out of a database during the block, without creating a file next to it.
 
     The directory that `sender_directory` returns must exist.
     """
@@ -72,7 +75,7 @@ def locked_for_sending(database: Path) -> Iterator[None]:
 
 
 def is_replicating(database: Path) -> bool:
-    """Return whether a bridge in another process holds a lock for this database."""
+    """Return whether a `sql keep` or `sql sync` in another process holds a lock for this database."""
     return _is_locked(lock_path(database)) or _has_sender(database)
 
 

@@ -1,4 +1,4 @@
-"""Removes old delete records from a bridge's keyspace, and recognizes the files and rows that they had deleted.
+"""Removes the old delete records of `files` and `sql sync` (bridges), and recognizes what they had deleted.
 
 A delete is a stored version (see versions.py), so the daemon cannot purge it. Bridges therefore delete the keys of
 all but the newest deletes. Before that, they raise the *horizon*, which is stored in the keyspace too: the time of

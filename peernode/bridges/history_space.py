@@ -1,4 +1,4 @@
-"""What the histories of all bridges have in common, above all how much of a disk they may take."""
+"""Disk space limits and other rules for the old versions that `files` and `sql keep` retain for recovery."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def late_arrival_warning(at_ms: int, arrived_ms: int, before_ms: int) -> str:
 
 
 def available_bytes(disk: DiskUsage, used: int, leaving: int) -> int:
-    """Return the size to which a history that now has `used` bytes may grow.
+    """Return the size to which a store of old versions (a history) may grow, if it has `used` bytes now.
 
     The disk must keep a reserve of free space, and `leaving` further bytes. A copy is updated through the daemon's
     chunks, so the reserve exceeds the daemon's own, and the history shrinks before those stop arriving.

@@ -1,4 +1,4 @@
-"""Waits for the events of inotify(7) in a background thread, for the bridges that watch files."""
+"""Waits for the events of inotify(7) in a background thread, for the commands that watch files."""
 
 from __future__ import annotations
 

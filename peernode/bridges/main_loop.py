@@ -80,9 +80,9 @@ class ErrorStreak(NamedTuple):
 
 
 class CopyHost(Protocol):
-    """What the copy of one SQLite file needs from its `Bridge`.
+    """What the local copy of one SQLite file needs from the `sql keep` process that updates it.
 
-    A process with many copies has a stand-in for each.
+    `Bridge` implements this. A process with many copies has a separate implementation for each.
     """
 
     name: str
@@ -101,7 +101,7 @@ class CopyHost(Protocol):
 
 
 class Bridge:
-    """The identity, logging, retries and status reporting of one running bridge process.
+    """The identity, logging, retries and status reporting of one running `files` or `sql` command (a bridge).
 
     The bridge synchronizes `location`, a resolved path or a database URL, with `keyspace`. `kind` is "files",
     "keep" or "sync". `path` is the path as the user gave it, before symbolic links were resolved, or None for a
@@ -212,16 +212,16 @@ class Bridge:
         return self._wakeup.acquire(timeout=max(0.0, timeout_s))
 
     def log_state(self, state: str) -> None:
-        """Log a description of the bridge's state and show it in its unit, unless it repeats the previous one.
+        """Log the command's state and show it in its systemd unit's status, unless it repeats the previous one.
 
-        The state that errors have interrupted returns only when they have ended, and not between two of them.
+        After errors, the earlier state is shown again only when they have ended, and not between two of them.
         """
         if state != self._activity or self._error_streak is None:
             self._activity = state
             self._show_state(state, Stage.RUNNING)
 
     def _show_state(self, state: str, stage: Stage) -> None:
-        """Log the bridge's state, and show it in its systemd unit's status, unless it repeats the previous one."""
+        """Log the command's state, and show it in its systemd unit's status, unless it repeats the previous one."""
         if state != self._state:
             self._state = state
             self.log(state)
@@ -300,10 +300,10 @@ class Bridge:
         self._heartbeat = problems, time.monotonic()
 
     def has_keyspace(self, policy: str, *, is_partial: bool = False) -> bool:
-        """Return whether the bridge's keyspace has been created.
+        """Return whether this command's keyspace has been created.
 
         Raises PeernodeError if the keyspace is sharded, or is in use with a policy other than `policy`. A leaf needs
-        a grant on all of it, except for `sql sync` and for a bridge that `is_partial`.
+        a grant on all of it, except for `sql sync` and for a command that `is_partial`.
         """
         if self.node.keyspace(self.keyspace).get("placement"):
             text = (
@@ -398,7 +398,8 @@ class Bridge:
         self.publish()
 
     def link_problem(self) -> str:
-        """Return a problem if the path that the user gave no longer leads to `location`."""
+        """Return a warning if a symbolic link in the user's path now leads elsewhere than to `location`, or else "".
+        """
         if self._path is None or (target := os.path.realpath(self._path)) == self.location:
             return ""
         return (

@@ -1,8 +1,8 @@
-"""Removes a bridge's obsolete keys from `local/refused`, where a leaf keeps the writes that no member has taken.
+"""Removes the obsolete writes of a `files` or `sql` command from a leaf's keyspace `local/refused`.
 
-The leaf itself removes a key that is written again. Only the bridge can tell that a version has a successor from
-another machine, or that a new base image (a full copy) has replaced a log. Until they are gone, the leaf counts them
-as unsent.
+A leaf keeps there the writes that no member has accepted. The leaf itself removes a key that is written again. Only
+the command can tell that a version has a successor from another machine, or that a new base image (a full copy) has
+replaced a log. Until they are gone, the leaf counts them as unsent.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ SWEEP_INTERVAL_S, SWEEP_REST = 2.0, 30
 
 
 class RefusedWrites:
-    """A bridge's writes that the members have refused from this leaf, in `local/refused`. A member has none."""
+    """The writes of a `files` or `sql` command that the members have refused from this leaf.
+
+    They are kept in the keyspace `local/refused`. A member has none.
+    """
 
     def __init__(self, bridge: Bridge) -> None:
         self._bridge, self._prefix = bridge, bridge.keyspace.encode() + b"/"

@@ -109,7 +109,8 @@ def reaches_majority(node: Client) -> bool:
 def leaf_doubts(node: Client) -> list[str]:
     """Return why a leaf's keys may differ from the cluster's, or nothing on a member.
 
-    A leaf sees no reports of other nodes' bridges, so the agreement of its own proves nothing about the cluster.
+    A leaf sees no status reports of other nodes' `files` and `sql` commands, so the agreement of its own reports
+    proves nothing about the cluster.
     """
     return _sync_status(node).get("reasons", []) if uplink_of(node) else []
 

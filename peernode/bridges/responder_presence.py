@@ -1,4 +1,4 @@
-"""Makes the daemon expect a `reply` command as it expects a bridge, so that `health` shows when it is gone."""
+"""Registers a running `peernode reply` with the daemon, so that `health` shows when it is gone."""
 
 from __future__ import annotations
 

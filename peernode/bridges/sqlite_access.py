@@ -1,4 +1,5 @@
-"""Notices programs that use a SQLite file without its WAL, while a bridge's connection keeps that WAL in existence.
+"""Notices programs that use a SQLite file without its WAL, while a connection of peernode keeps that WAL in
+existence.
 
 Such a program may be gone within a millisecond, or run in another PID namespace, so only inotify(7) shows it. The
 events name no process, but SQLite closes the WAL right before the database. A program that closes the database alone

@@ -1,4 +1,4 @@
-"""Protects an application from the connection that failover or `sql sync` holds to its SQLite file.
+"""Protects an application from the connection that `sql keep` or `sql sync` holds to its SQLite file.
 
 That connection keeps the file in WAL mode, in which all programs must share the -wal and -shm files beside it and
 use POSIX locks (sqlite.org/wal.html). It also keeps the application's last connection from copying its WAL into the
@@ -6,11 +6,11 @@ file. A program that sees the file under another name has a *second WAL*, whose 
 container.
 
 Closing any descriptor of a file releases all of this process's POSIX locks on it, including those of SQLite. The
-descriptors here therefore stay open until their file is replaced or the bridge ends.
+descriptors here therefore stay open until their file is replaced or this process ends.
 
 Detection has limits. Only root and the application's user can read a second WAL. For other users, and from another
 container, only the locks of a connection that stays open for 2 s show it, and nothing can be saved. A shorter
-connection is seen only while the bridge is idle and no other program opens or closes the file. Transactions over
+connection is seen only while this process is idle and no other program opens or closes the file. Transactions over
 attached databases are sampled, also only as root or as that user, and only if the other file has a rollback journal.
 """
 
@@ -51,13 +51,13 @@ ATTACHED_SEARCH_SHARE = 0.01
 
 
 class SecondWal(Exception):
-    """Another program uses the database with a WAL of its own. The bridge must close its connection."""
+    """Raised if another program uses the database with a WAL of its own. The caller must close its connection."""
 
 
 class SharingGuard:
-    """Watches how other programs use the SQLite file of `bridge`, and reports what endangers their data.
+    """Watches how other programs use a SQLite file that peernode has open, and reports what endangers their data.
 
-    If `starts_application` is set, the application runs as the bridge's user unless it changes that itself.
+    If `starts_application` is set, the application runs as the user of this process unless it changes that itself.
     """
 
     def __init__(self, bridge: Bridge, *, starts_application: bool = False) -> None:
@@ -81,14 +81,17 @@ class SharingGuard:
         self._monitor.close()
 
     def refuse_hazards(self) -> None:
-        """Raise PeernodeError if a first start would harm the application. Later starts only report that."""
+        """Raise PeernodeError if opening the database in WAL mode for the first time would harm the application.
+
+        On later starts, the hazard is only reported.
+        """
         self._sample()
         if not lock_path(self._path).exists():
             for hazard in filter(None, (self._mount_hazard(), self._dotfile_hazard(), self._owner_hazard())):
                 raise invalid_error(*hazard)
 
     def announce_wal_mode(self) -> None:
-        """Log what it means for the application that the bridge has switched the journal mode."""
+        """Log what it means for the application that peernode has switched its database to WAL mode."""
         self._bridge.log(
             f"switched {self._path.name} to WAL mode: a commit over attached databases is no longer atomic in a "
             "crash, and the application can neither set another journal_mode nor use the unix-dotfile VFS"
@@ -111,11 +114,11 @@ class SharingGuard:
             self._report()
 
     def idling(self) -> AbstractContextManager[None]:
-        """Return a context in which the bridge has its connection open, but does not read the file."""
+        """Return a context in which this process has its connection open, but does not read the file."""
         return self._monitor.counting_reads() if self._is_wal_mode else nullcontext()
 
     def check(self) -> None:
-        """Call `watch`, and raise SecondWal if another program uses its own WAL.
+        """Update the reported problems, and raise SecondWal if another program uses a WAL of its own.
 
         Call this before each use of the connection.
         """

@@ -1,4 +1,4 @@
-"""Turns work that makes no progress into a problem, so that a bridge cannot stay busy for ever."""
+"""Reports a `files` or `sql` command that makes no progress, so that it cannot appear busy for ever."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ class Unchanged:
 
 
 class StallMonitor:
-    """Finds stalls in the reports of one bridge. `kind` is "files", "keep" or "sync"."""
+    """Detects from its status reports that a `files` or `sql` command is stuck.
+
+    `kind` is "files", "keep" or "sync".
+    """
 
     def __init__(self, kind: str) -> None:
         self._kind, self._work = kind, Unchanged()

@@ -1,4 +1,4 @@
-"""Tells the daemon that a bridge exists, whether it holds changes back, and why it exits.
+"""Tells the daemon that a `files` or `sql` command is running, whether it has unsent changes, and why it exits.
 
 `ok-to-stop` needs an answer from after its own start. See admin/claims/bridges.py for the daemon's side.
 """
@@ -20,9 +20,9 @@ EXIT_TIMEOUT_S = 2.0
 
 
 class StateReporter:
-    """Reports one bridge's state to the daemon.
+    """Reports the state of one `files`, `sql` or `reply` command to the daemon.
 
-    `wake` interrupts its sleep when the daemon asks for unsent changes.
+    `wake` interrupts the command's sleep when the daemon asks for unsent changes.
     """
 
     def __init__(self, node: Client, identity: dict[str, str], wake: Callable[[], None]) -> None:
@@ -44,14 +44,14 @@ class StateReporter:
 
     @property
     def is_asked(self) -> bool:
-        """Whether the daemon is waiting for this bridge to have sent all its changes, as for `ok-to-stop`."""
+        """Whether the daemon is waiting for this command to have sent all its changes, as for `ok-to-stop`."""
         return self._question is not None and (self._answered, self._unsent) != (self._question, "")
 
     @contextmanager
     def answering(self, find_unsent: Callable[[], str]) -> Iterator[None]:
         """Tell the daemon after the block what is still unsent, if it has asked before the block.
 
-        In the block, the bridge looks for changes and sends them.
+        In the block, the caller looks for changes and sends them.
 
         `find_unsent` says what is left, or returns "". Its text must not name a file or a row, which are keys.
         """
@@ -62,7 +62,7 @@ class StateReporter:
             self.send()
 
     def send(self) -> None:
-        """Send the state if it has changed or is due again. Raises PeernodeError."""
+        """Send the command's state to the daemon if it has changed or is due again. Raises PeernodeError."""
         state = {"has_started": self.has_started, "answered": self._answered, "unsent": self._unsent}
         if state == self._sent and time.monotonic() < self._due_s:
             return

@@ -25,7 +25,7 @@ class VersionWrite(NamedTuple):
 
 
 class VersionStore:
-    """A bridge's access to the file or row versions in one keyspace.
+    """Reads and writes the versions of files or table rows that `files` or `sql sync` keeps in one keyspace.
 
     Any client can write to the keyspace, so reads omit versions whose body fails `is_valid`. `pack` and `unpack`
     convert between versions and stored values. With a `prefix`, the store only reads, and puts that before each key.

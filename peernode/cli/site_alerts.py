@@ -39,7 +39,10 @@ class Alert:
     """Since when each of the site's problems that has not been reported yet has been present."""
 
     def take_news(self, problems: list[str], now_s: float, lasting_s: float) -> list[str]:
-        """Return the problems that have lasted for `lasting_s`, and are new in more than their numbers."""
+        """Return a site's unreported problems once one has lasted for `lasting_s`, and mark them as reported.
+
+        Problems whose texts differ only in numbers count as the same.
+        """
         causes = {re.sub(r"\d+", "#", it): it for it in problems}
         self.unreported_s = {it: self.unreported_s.get(it, now_s) for it in causes if it not in self.reported}
         if all(now_s < since_s + lasting_s for since_s in self.unreported_s.values()):
@@ -111,7 +114,10 @@ class Outbox:
         self._waiting: dict[str, list[Message]] = {}
 
     def add(self, change: dict[str, Any]) -> None:
-        """Queue an alert. A problem supersedes the waiting ones about the same machine, and a waiting recovery."""
+        """Queue an alert.
+
+        One about a problem replaces the site's undelivered recovery, and undelivered problems of the same machine.
+        """
         waiting = self._waiting.setdefault(change["name"], [])
         if change["state"] == "problem":
             waiting[:] = (

@@ -1,8 +1,9 @@
-"""The state of a responder: the requests that wait for their permits, and the answers that are not yet confirmed.
+"""The client's state for replying to requests: those that may not start yet, and the unconfirmed answers.
 
-Both clients use it, and it does no I/O. It outlives the subscription's connection, so that after a restart of the
-daemon no request is lost or started twice, and no answer is lost. protocol/features/events/permits.py explains
-permits.
+A request may start only with the requester's time-limited permission, a *permit*, which
+protocol/features/events/permits.py explains. Both clients use this module, and it does no I/O. The state outlives the
+subscription's connection, so that after a restart of the daemon no request is lost or started twice, and no answer is
+lost.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The bridges and `reply` commands that a node expects to be running. It remembers them across restarts.
+"""The `files`, `sql` and `reply` commands (bridges) that a node expects to be running, also across restarts.
 
 A bridge is expected from its first call of `bridge.state`, so one that fails at its start is known too. It is
 forgotten when an operator dismisses it, or when a new bridge has started on its directory or database. Bridges
@@ -34,7 +34,10 @@ BoundedText = Annotated[str, msgspec.Meta(max_length=BRIDGE_PROBLEM_CHARS_MAX)]
 
 
 class BridgeIdentity(msgspec.Struct, frozen=True):
-    """What tells the bridges of a node apart. `role` is "sends", "receives", "failover" or "replies"."""
+    """Identifies a `files`, `sql` or `reply` command on one node.
+
+    `role` is "sends", "receives", "failover" or "replies".
+    """
 
     kind: Literal["files", "keep", "sync", "reply"]
     place: BoundedText
@@ -51,13 +54,16 @@ class BridgeIdentity(msgspec.Struct, frozen=True):
 
     @property
     def sends(self) -> bool:
-        """Whether an application can make changes that exist only in the bridge's directory or database."""
+        """Whether an application can make changes that exist only in this command's directory or database."""
         return self.role == SENDS
 
 
 @dataclass
 class BridgeConnection:
-    """A running bridge, with what it had not sent when it answered the daemon's request number `answered`."""
+    """A running `files`, `sql` or `reply` command, as it has last described itself to the daemon.
+
+    `unsent` is what it had not sent when it answered the daemon's request number `answered`.
+    """
 
     identity: BridgeIdentity
     has_started: bool
@@ -66,7 +72,10 @@ class BridgeConnection:
 
 
 class Expectation(msgspec.Struct, frozen=True, array_like=True):
-    """What a node remembers about a bridge. `why` it has last exited is "" if the bridge has not said so."""
+    """What a node remembers about a `files`, `sql` or `reply` command that it expects to be running.
+
+    `why` is the reason for its last exit, or "" if it has given none.
+    """
 
     why: str = ""
     has_ever_started: bool = False
@@ -100,14 +109,17 @@ class ExpectedBridges:
         return why or KILLED
 
     def stopped(self) -> dict[BridgeIdentity, str]:
-        """Return the expected bridges that are not connected, each with why it has exited, or with ""."""
+        """Return the expected `files`, `sql` and `reply` commands that are not connected, with why each has exited.
+
+        The reason is "" if it is unknown.
+        """
         running = {it.identity for it in self.running.values()}
         return {bridge: it.why for bridge, it in self._expected.items() if bridge not in running}
 
     def failing(self, *, counts_loops: bool) -> dict[BridgeIdentity, str]:
-        """Return the bridges that are a problem, each with why it has exited.
+        """Return the `files`, `sql` and `reply` commands that have stopped or keep failing, with why each has exited.
 
-        A bridge that is restarted after each failure stays among them, so that the problem is seen to last.
+        One that is restarted after each failure stays among them, so that the problem is seen to last.
         """
         started = {it.identity for it in self.running.values() if it.has_started}
         stopped, failing = self.stopped(), {}
@@ -127,9 +139,9 @@ class ExpectedBridges:
         return self._expected.get(bridge, Expectation()).has_ever_started
 
     def note_running(self, sink: NotificationSink, connection: BridgeConnection) -> None:
-        """Record that a bridge is connected, and expect it from now on.
+        """Record that a `files`, `sql` or `reply` command is connected, and expect it from now on.
 
-        A new bridge replaces the stopped ones on its directory or database. A known one replaces only those that
+        A new command replaces the stopped ones on its directory or database. A known one replaces only those that
         failed.
         """
         bridge, has_started, before = connection.identity, connection.has_started, self.running.get(sink)
@@ -153,7 +165,10 @@ class ExpectedBridges:
         is_failure: bool = True,
         is_excused: bool = False,
     ) -> None:
-        """Record why a bridge exits, or forget it if `why` is None. The exit of a duplicate changes nothing."""
+        """Record why a `files`, `sql` or `reply` command exits, or stop expecting it if `why` is None.
+
+        The exit of a duplicate changes nothing.
+        """
         self.running.pop(sink, None)
         if why is None or self._is_second_sender(bridge):
             self.dismiss(lambda it: it == bridge)
@@ -166,7 +181,8 @@ class ExpectedBridges:
             self._save()
 
     def dismiss(self, is_chosen: Callable[[BridgeIdentity], bool]) -> list[BridgeIdentity]:
-        """Forget the chosen bridges among those that have stopped, and return them."""
+        """Stop expecting the stopped `files`, `sql` and `reply` commands that `is_chosen` accepts, and return them.
+        """
         chosen = list(filter(is_chosen, self.stopped()))
         for bridge in chosen:
             self._forget(bridge)

@@ -28,7 +28,10 @@ def survey_stores(api: Api, on_survey: Callable[[Survey], None], *, checks_links
 
 
 def with_indirect_peers(api: Api, proceed: Callable[[], None]) -> None:
-    """Call `proceed` once the indirect peers that answer have a link, and have announced their writes."""
+    """Call `proceed` once the peers that are reached through a relay have a link, and have announced their writes.
+
+    Those that do not answer are not awaited.
+    """
     if api.node.indirect_peers:
         survey_stores(api, lambda _: proceed())
     else:
@@ -42,7 +45,7 @@ async def settled_survey(
     *,
     checks_links: bool = False,
 ) -> Survey:
-    """Survey the members until this node could stop, or for `STOP_CHECK_S`, and return the last survey."""
+    """Query the members' stores until this node could stop, or for `STOP_CHECK_S`, and return the last answers."""
     deadline_s = trio.current_time() + STOP_CHECK_S
     while True:
         survey: Survey = await result_of(partial(survey_stores, api, checks_links=checks_links))

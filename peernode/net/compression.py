@@ -1,10 +1,10 @@
 """Compresses the frames of one connection, with one DEFLATE stream (RFC 1951) in each direction.
 
 A frame can refer to earlier ones, which removes the ids and keys that small messages repeat. The length of a
-compressed frame therefore says something about all others in the window, so secrets must bypass the compressor.
+compressed frame therefore says something about all others in the window, so secrets must bypass the compressor. The
+secrets are the passwords and grants of users, tickets, and the requests that are forwarded to a shard.
 
-These are the passwords and grants of users, tickets, and the requests that are forwarded to a shard. The members'
-diagnostic reports are compressed even with `--no-compression`, but never together with other data.
+The members' diagnostic reports are compressed even with `--no-compression`, but never together with other data.
 """
 
 from __future__ import annotations

@@ -85,9 +85,9 @@ def leaf_state(leaf: Leaf) -> str:
 
 
 def leaf_remarks(leaf: Leaf) -> list[str]:
-    """Return the remarks on a leaf: the problems of its site besides its state, and the states of its bridges.
+    """Return the remarks on a leaf: its site's problems, and the states of its `files` and `sql` commands.
 
-    They can quote the leaf, so they are untrusted.
+    A problem that only repeats the leaf's state is left out. The remarks can quote the leaf, so they are untrusted.
     """
     if leaf.get("replaced"):
         return ["replaced"]

@@ -1,9 +1,9 @@
 """Records the sync sessions that have delivered some of their rows, but have not finished.
 
-Rows arrive in the order of their origins, and a manifest comes last. Until this store has reached the session's
-*cut*, which is the version vector of the sender's snapshot, a keyspace can therefore be in a state that no node has
-ever had: a delete without the write that explains it, or a new value beside one that was deleted long before. Such a
-keyspace is *half synced*.
+Rows arrive in the order of their origins, and the sender's list of all its entries (manifest) comes last. Until this
+store has reached the session's *cut*, which is the version vector of the sender's snapshot, a keyspace can therefore
+be in a state that no node has ever had: a delete without the write that explains it, or a new value beside one that
+was deleted long before. Such a keyspace is *half synced*.
 
 The record of an unfinished session is its *mark*, and is stored in the same commit as its rows. The mark is removed
 when the store has reached the cut with entries from any peers, when the sender is gone and no linked peer has more,
@@ -57,7 +57,7 @@ class Mark(msgspec.Struct, frozen=True):
 
 
 class Withholding(Protocol):
-    """Hides the versions that may show a conflict that does not exist. See kv/conflicts/withheld.py."""
+    """Hides the versions from an unfinished sync that may show a false conflict. See kv/conflicts/withheld.py."""
 
     def withhold(self, session: PullSession, row: Entry) -> bool:
         """Hide a staged version if it conflicts with one that the sender has had. Return whether it is hidden."""
@@ -70,7 +70,7 @@ class Withholding(Protocol):
 
 
 class SupplyReadiness(Protocol):
-    """Tells whether the rest of an unfinished session may still arrive. See write_readiness.py."""
+    """Tells whether the rest of an unfinished sync session may still arrive. See write_readiness.py."""
 
     def may_be_supplied(self, sender: NodeId, heads: Mapping[Origin, int]) -> bool:
         """Return whether a member may still send the writes up to `heads` that a sync from `sender` has left out."""

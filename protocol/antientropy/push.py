@@ -38,9 +38,9 @@ if TYPE_CHECKING:
 
 
 class EarlyBatch(NamedTuple):
-    """A pushed batch that waits for its author's earlier writes.
+    """A pushed batch of entries that cannot be merged until its author's earlier writes have arrived.
 
-    After `until_s`, its sequence numbers may be reused.
+    It is kept only until `until_s`, because its sequence numbers may be reused after that.
     """
 
     link: PeerLink

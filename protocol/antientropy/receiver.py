@@ -274,7 +274,7 @@ class SyncReceiver(Component):
         self.discard_comparisons()
 
     def discard_comparisons(self) -> None:
-        """Stop counting the finished sessions as evidence that this store is up to date."""
+        """Stop counting the finished sync sessions as evidence that this store is up to date."""
         for record in self._by_node.values():
             record.compared_session = None
         self.pulls.completed.clear()

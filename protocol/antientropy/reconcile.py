@@ -327,9 +327,10 @@ class Reconciler(Component, MergeObserver):
                 yield entry
 
     def _stranded_seen(self, manifest: Manifest, cut: Vector, received: Vector) -> dict[Origin, int]:
-        """Return, for each writer, the sequence number up to which the sender has pulled our entries beyond a gap.
+        """Return how far the peer has pulled the entries that we hold beyond a gap in their writer's sequence
+        numbers.
 
-        `received` is this node's version vector at that pull.
+        The result has a sequence number for each such writer. `received` is this node's version vector at that pull.
         """
         versions, stand_ins = self._replica.versions, self._replica.stand_ins
         in_flight = {origin for pending in self._replica.in_flight for origin in pending.max_seqs}
@@ -341,9 +342,10 @@ class Reconciler(Component, MergeObserver):
         }
 
     def _announce(self, turn: Turn, unseen: Entry) -> None:
-        """Make peers pull an entry beyond a gap in its writer's sequence numbers, which holds up a manifest.
+        """Make peers pull the entry `unseen` if it lies beyond a gap in its writer's sequence numbers.
 
-        No peer can close that gap before the manifest is applied.
+        Until the peer has seen it, the peer's list of entries (manifest) cannot be applied, and no peer can close
+        that gap before then.
         """
         if unseen.seq > self._replica.versions.staged_head(unseen.origin):
             self._replica.stand_ins.announce(turn, [unseen.origin])

@@ -9,7 +9,8 @@ has with a few peers that lack the backlog too. A session is *overtaken* if one 
 first. It then pauses for as long as the entries keep coming from there. The node that is furthest ahead is never
 overtaken, and gets the slow link to itself.
 
-No other session runs during a snapshot, or during the removals of a manifest.
+No other session runs during a snapshot, or while entries are removed because a peer has purged their tombstones
+(reconcile.py).
 """
 
 from __future__ import annotations

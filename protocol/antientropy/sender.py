@@ -15,8 +15,8 @@ A receiver that is behind the GC horizon gets a manifest after the rows (replica
 its protocol version has no manifests. A witness gets only the keyspaces that it stores, and neither gets nor sends
 a manifest. A receiver that is behind a witness's horizon must reach the witness's head through another member.
 
-After a purge, a short session does not resume. It starts from the beginning, and skips only the entries that the
-receiver still holds, so that all nodes are offered the same purged rows.
+After tombstones were purged, a short session does not resume. It starts from the beginning, and skips only the
+entries that the receiver still holds, so that all nodes are offered the same purged rows.
 """
 
 from __future__ import annotations

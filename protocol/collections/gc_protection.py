@@ -63,7 +63,10 @@ Stored rows are read oldest first.
 
 
 class CollectionParts(Protocol):
-    """The components of a store that `FloorGuard` uses. It is constructed first, because the replica needs it."""
+    """The store's components for Redis collections, as `FloorGuard` needs them.
+
+    The guard is constructed before them, because the replica needs it.
+    """
 
     replica: Replica
     collection_gate: FormatGate

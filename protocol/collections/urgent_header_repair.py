@@ -1,13 +1,14 @@
-"""Immediately repairs a new collection's header if it loses against a tombstone that other nodes may have purged.
+"""Repairs a new collection at once if it loses against a tombstone that other nodes may have purged.
 
-A header ranks at the timestamp of the key's last delete or overwrite. A node that has purged a key's tombstone no
-longer knows that timestamp, so the header of a collection that it creates ranks below the tombstone. A node that
-still has the tombstone, or receives it later, then differs from the others although it has the same version vector,
-and a watcher that moves between them would miss the collection. The delayed repair (see maintenance_scheduler.py)
-would leave that state visible for a second or two, so this node writes a header in the same commit.
+A collection's *header* is the entry under its key. In last-write-wins order, it ranks at the timestamp of the key's
+last delete or overwrite. A node that has purged a key's tombstone no longer knows that timestamp, so the header of a
+collection that it creates ranks below the tombstone. A node that still has the tombstone, or receives it later, then
+differs from the others although it has the same version vector, and a watcher that moves between them would miss the
+collection. The delayed repair (see maintenance_scheduler.py) would leave that state visible for a second or two, so
+this node writes a header in the same commit.
 
-It also does so for adopted rows that are live under a tombstone, whose author would otherwise be told that the
-collection is gone.
+It also does so for the rows that a leaf has uploaded and that are live under a tombstone, whose author would
+otherwise be told that the collection is gone.
 """
 
 from __future__ import annotations

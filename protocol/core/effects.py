@@ -20,7 +20,7 @@ class Effect(msgspec.Struct, frozen=True):
 
 
 class Notification(Effect, frozen=True):
-    """Base class of the effects that the runtime passes to the subscribers of their type, as features need."""
+    """Base class of the core's effects that the runtime passes to the features that subscribe to their type."""
 
 
 class Stage(Effect, frozen=True):

@@ -1,8 +1,8 @@
 """Suspends logins while this node may lack a revocation that its peers hold.
 
-After a corrupt or unreadable access row, that lasts until anti-entropy has replaced the row. With a lost or copied
-data directory, it lasts until the first sync. After a restart, logins wait for a sync, but at most two seconds if no
-peer connects.
+If a row that defines users or their access is corrupt or unreadable, logins wait until anti-entropy has replaced it.
+With a lost or copied data directory, they wait until the first sync. After a restart, logins wait for a sync, but at
+most two seconds if no peer connects.
 
 Nothing else loses a revocation. Clock repair and the rewriting by a witness keep an entry's key and value. `backup`
 and `restore` neither read nor write access rows, and with `--identity` their result is a copied data directory.

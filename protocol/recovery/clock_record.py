@@ -5,10 +5,9 @@ cluster time: a right clock is behind the timestamps of a cluster that has follo
 itself is therefore stored, with commits that happen anyway.
 
 Nothing shows that a clock has gone forward, because the machine may have been off for that long. Purges therefore
-resume where they had stopped, until a majority of the members' clocks shows how much time has passed.
-
-Until then, purges lag by the time since the last write. While a member with an earlier clock is away, they lag by the
-difference.
+resume where they had stopped, until a majority of the members' clocks shows how much time has passed. Until then,
+they lag by the time since the last write. While a member with an earlier clock is away, they lag by the difference
+between the clocks.
 
 If most clocks were ahead, and are set back across a restart, they count as behind, like stale ones. Cluster time
 returns when they meet a right clock that is not behind, or when all members are connected and corrected.
@@ -56,7 +55,7 @@ class ClockRecord(msgspec.Struct, frozen=True, array_like=True):
         return cls(clock.shown_ms, clock.steady_ms(now) + clock.purge_limit_ms)
 
     def resume(self, now: Instant) -> ClusterTime:
-        """Return the `ClusterTime` with which a node starts, given what it has stored about its clock."""
+        """Return a starting node's estimate of cluster time, given what it has stored about its clock."""
         return ClusterTime(now, self.shown_ms, self.purge_limit_ms - now.wall_ms)
 
 

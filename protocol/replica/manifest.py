@@ -1,14 +1,13 @@
 """The manifest: the sequence numbers of all entries of a node, for a receiver that is behind its GC horizon.
 
-If the receiver holds an entry that the sender's snapshot covers and the manifest omits, that entry was superseded
-by a tombstone that has been purged (see gc_horizon.py). For a key that changed since the snapshot, the manifest
-must therefore list both the old and the new entry, as the receiver may hold either. A manifest takes one or two
-bytes per entry.
+If the receiver holds an entry that the sender's snapshot covers and the manifest omits, that entry was superseded by
+a tombstone that has been purged (see gc_horizon.py). For a key that changed since the snapshot, the manifest must
+therefore list both the old and the new entry, as the receiver may hold either. A manifest takes one or two bytes per
+entry. That inference relies on recovery/write_gate.py, which keeps an author from skipping a number that it has used
+before.
 
 A row that the sender's disk has lost would pass for a deleted one. The sender therefore ends a manifest only if the
 sequence numbers that it has read add up to the sum of those that were written (`ManifestCheck`).
-
-The inference relies on recovery/write_gate.py, which keeps an author from skipping a number that it has used before.
 """
 
 from __future__ import annotations

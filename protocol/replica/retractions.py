@@ -98,7 +98,10 @@ class Retractions:
         return latest, self._hash_up_to(latest)
 
     def earliest_cutoff_since(self, fingerprint: Fingerprint | None) -> int:
-        """Return a lower bound of the cutoffs of all withdrawals since `fingerprint`, or 0 if there is none."""
+        """Return a lower bound of the timestamps after which writers have withdrawn entries, or 0 if none has.
+
+        `fingerprint` identifies the withdrawals that were known earlier, which do not count if they are unchanged.
+        """
         if fingerprint is None or fingerprint[1] != self._hash_up_to(fingerprint[0]):
             return self.earliest_cutoff
         return min((cutoff for cutoff in self._cutoffs.values() if cutoff > fingerprint[0]), default=0)

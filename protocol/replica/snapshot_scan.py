@@ -198,7 +198,10 @@ class SnapshotScan:
         return True
 
     def _unsent_companions(self, entry: Entry) -> list[Entry]:
-        """Return the unsent rows and the entry of the counter that `entry` is a part of, if that entry is unsent."""
+        """Return the unsent internal rows of the counter to which `entry` belongs, and then the counter's own entry.
+
+        The list is empty if `entry` belongs to no counter, or if the counter's own entry need not be sent.
+        """
         companions = self._filters.companions
         if companions is None or (owner := companions.owner(entry)) is None or not self._is_unsent(owner):
             return []
@@ -207,7 +210,7 @@ class SnapshotScan:
     def _is_unsent(self, entry: Entry) -> bool:
         """Return whether the receiver may lack a stored entry.
 
-        One that is newer than the snapshot may have been passed.
+        An entry that is newer than the snapshot counts as unsent even if the scan has passed its position.
         """
         head = self.cut.get(entry.origin, 0)
         return (

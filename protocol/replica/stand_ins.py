@@ -62,9 +62,10 @@ class StandIns:
             self.promised.add(origin)
 
     def announce(self, turn: Turn, origins: list[Origin]) -> None:
-        """Make peers pull the entries of `origins` that lie beyond a gap, by advancing their stand-in origins.
+        """Make peers pull the entries of `origins` that lie beyond a gap in their sequence numbers.
 
-        That happens only while the version vector has room.
+        The version vector cannot show such entries, so this advances an extra item for each writer, its *stand-in*.
+        That happens only while the vector has room.
         """
         room = max(0, ORIGINS_MAX // 2 - len(self._versions.checkpoints.heads))
         for origin in [it for it in origins if it in self.unannounced][:room]:

@@ -88,7 +88,7 @@ class Store(Protocol):
         heads: Mapping[Origin, int],
         corrupt: list[bytes],
     ) -> Iterable[Entry]:
-        """Return entries like `scan`, but pass over most of those for which `is_plain_tombstone` holds.
+        """Return entries like `scan`, but skip most tombstones (those for which `is_plain_tombstone` holds).
 
         Such a tombstone is returned if its writer is in the version vector `heads`, and it is newer. So is about one
         in `SPARSE_SAMPLE` of the others, at which the caller can stop.

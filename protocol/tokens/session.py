@@ -76,8 +76,8 @@ def join_heads(*vectors: Iterable[Head]) -> list[Head]:
 def shards_to_prune(token: Sequence[ScopedHead]) -> dict[ShardId, list[ScopedHead]]:
     """Return the version vector items of each shard for which a session token may have redundant ones.
 
-    That is so if it has several checkpoints, or several starts of one node that issued the token. A token cannot keep
-    growing without one of the two.
+    That is so if it has several checkpoints (items that each stand for a stored version vector), or several starts of
+    one node that issued the token. A token cannot keep growing without one of the two.
     """
     marks = sorted(
         writer[:SCOPE_BYTES] if lineage == CHECKPOINT_LINEAGE else writer
@@ -94,12 +94,12 @@ def shards_to_prune(token: Sequence[ScopedHead]) -> dict[ShardId, list[ScopedHea
 
 
 def prune_heads(heads: list[ScopedHead], checkpointed: Mapping[tuple[bytes, int], int]) -> list[ScopedHead]:
-    """Return one shard's part of a session token, without the items that `checkpointed` covers, or that are outdated.
+    """Return one shard's part of a session token without its redundant items.
 
-    An *issuer* item names a replica that has issued the token.
-
-    A replica looks only at the latest run of each issuer. Beyond as many issuers as a shard can have replicas, the
-    earliest are dropped, which can only make a request wait for more (see kv/reads.py).
+    Those are the version vector items that `checkpointed` covers, and outdated *issuer* items, which name the
+    replicas that have issued the token. A replica looks only at the latest run of each issuer. Beyond as many issuers
+    as a shard can have replicas, the earliest are dropped, which can only make a request wait for more (see
+    kv/reads.py).
     """
     issuers = sorted((lineage, writer) for writer, lineage, _ in heads if lineage >= ISSUER_RUN_OFFSET)
     latest = sorted({writer: (lineage, writer) for lineage, writer in issuers}.values())

@@ -40,7 +40,10 @@ TOO_OLD = "it is older than 0.6, and cannot tell whether all its changes are sen
 
 @dataclass
 class Questions:
-    """The number of the daemon's latest request for its bridges' unsent changes, and how many callers wait."""
+    """Numbers the daemon's requests to its `files` and `sql` commands to report their unsent changes.
+
+    `latest` is the last number, and `askers` counts the callers that wait for the answers.
+    """
 
     latest: int
     askers: int = 0
@@ -51,10 +54,11 @@ QUESTIONS = FeatureState(lambda api: Questions(1000 * max(0, api.now().wall_ms))
 
 
 class BridgeState(Params, frozen=True):
-    """Parameters of `bridge.state`. `unsent` says what the bridge held back after the question `answered`.
+    """Parameters of `bridge.state`, with which a `files`, `sql` or `reply` command tells the daemon its state.
 
-    `exit` says why the bridge is exiting. `is_orderly` means that no error has ended it, and `is_retired` that
-    nothing is unsent either. A bridge that `is_service` is run by a service manager, and so meant to return.
+    `unsent` says what the command had not sent when it answered the daemon's request number `answered`. `exit` says
+    why it is exiting. `is_orderly` means that no error has ended it, and `is_retired` that nothing is unsent either.
+    A command that `is_service` is run by a service manager, and so meant to return.
     """
 
     bridge: BridgeIdentity
@@ -70,8 +74,8 @@ class BridgeState(Params, frozen=True):
 class BridgeQuestion(TypedDict):
     """The response to `bridge.state`. `question` numbers the request for unsent changes, if a caller is waiting.
 
-    `is_known` is false in the first response on a connection, when the daemon lacks the bridge's heartbeat and
-    report.
+    `is_known` is false in the first response on a connection, when the daemon lacks the calling command's heartbeat
+    and report.
     """
 
     question: int | None
@@ -118,7 +122,7 @@ def dismiss(api: Api, params: BridgeDismiss, respond: Responder[Dismissed]) -> N
 
 
 def stopped_bridge_problems(api: Api) -> Iterator[NodeFinding]:
-    """Yield a finding for each expected bridge or responder that has stopped, or keeps failing."""
+    """Yield a finding for each expected `files`, `sql` or `reply` command that has stopped, or keeps failing."""
     is_leaf = api.node.config.is_leaf
     if is_leaf or api.uptime_ms >= 1000 * RETURN_S:
         for bridge, why in EXPECTED_BRIDGES.get(api).failing(counts_loops=is_leaf).items():
@@ -132,8 +136,9 @@ async def ask_bridges(
 
     Returns the reasons to doubt that, and warnings.
 
-    A bridge that has vanished is waited for too, because it may be reconnecting after a restart of the daemon. The
-    `stopper` is a caller of `ok-to-stop`, which learns why a bridge has exited, and on a leaf misses any bridge.
+    A bridge that has vanished is waited for too, because it may be reconnecting after a restart of the daemon.
+    `stopper` is the client that has called `ok-to-stop`, if any. It is told why a bridge has exited, and on a leaf
+    also of the stopped bridges that only receive.
     """
     expected, questions = EXPECTED_BRIDGES.get(api), QUESTIONS.get(api)
     counts_receivers = stopper is not None and api.node.config.is_leaf

@@ -72,7 +72,10 @@ class NodeClaims(ABC):
 
     @abstractmethod
     def own_attendance(self, recorded: Attendance) -> tuple[Attendance, str]:
-        """Return whether and since when this node counts as away, and why, given what the core has recorded."""
+        """Return whether and since when this node is cut off from its cluster, and why.
+
+        `recorded` is what the core has recorded about that.
+        """
 
     @abstractmethod
     def uplink_status(self) -> LeafStatus | None:

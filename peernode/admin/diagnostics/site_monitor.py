@@ -112,7 +112,10 @@ class MemberMonitor:
         ]
 
     def _quotes_of_copies(self) -> Iterator[tuple[str, str]]:
-        """Yield (command, text) for the problems of a member's copy of a site's database, which are the site's."""
+        """Yield (command, text) for each problem of a member's copy of a database that a site sends.
+
+        Such a problem counts for the site, and not for the member.
+        """
         for keyspace, _, report in expected_copies(self._api, list(bridge_reports(self._api))):
             if problem := copy_problem(report, keyspace):
                 yield f"{COMMANDS['keep']} {report['place']}", keyspace if report.get("collects") else problem

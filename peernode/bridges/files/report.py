@@ -38,7 +38,7 @@ class RecentChanges:
 
 
 def stall_problem(path: bytes | None, is_transferring: Callable[[bytes], bool]) -> list[str]:
-    """Return the message for a path that has been pending without progress, if there is one."""
+    """Return a list with the warning that `path` makes no progress in syncing, or an empty list for None."""
     if path is None:
         return []
     cause = (

@@ -38,7 +38,7 @@ def mirror(
     bar: ProgressBar,
     subdirectory: str = "",
 ) -> int:
-    """Synchronize the directory until the bridge is stopped. Return the exit code.
+    """Synchronize the directory until the command is stopped. Return the exit code.
 
     If the user passed --keyspace (`has_explicit_keyspace`), another directory on this node may share the keyspace.
     Files larger than `file_bytes_max` are skipped. Replaced versions are kept for `history_s`. `bar` shows the

@@ -1,8 +1,8 @@
 """Finds the keys of a directory that receives only one subdirectory of its keyspace, and checks its grants.
 
-Such a bridge puts a prefix, the subdirectory's path and a slash, before each key that it reads. That includes the key
-that records the newest forgotten delete (see bridges/forgotten_deletes.py), so a grant of the prefix is all that a
-leaf needs.
+With `--subdirectory`, `peernode files` puts a prefix, the subdirectory's path and a slash, before each key that it
+reads. That includes the key that records the newest forgotten delete (see bridges/forgotten_deletes.py), so a grant
+of the prefix is all that a leaf needs.
 """
 
 from __future__ import annotations

@@ -180,7 +180,7 @@ class Backend(ABC):
         """Called outside a transaction while the bridge is idle."""
 
     def idling(self) -> AbstractContextManager[None]:
-        """Return the context in which the bridge waits without using the database."""
+        """Return the context in which `sql sync` waits without using the database."""
         return nullcontext()
 
     # The user's rows

@@ -101,9 +101,9 @@ def problem_row(row: Leaf) -> tuple[str, ...]:
 def confirm_equality(node: Client, leaves: list[Leaf], reports: list[Report]) -> None:
     """Reset `equal` to None for each directory in `leaves` that may have been compared with an outdated checksum.
 
-    The daemon compares a leaf's checksum with the stored `reports` of the members' bridges, which lag behind a
-    change. This function asks those bridges for their current state, and keeps `equal` only if they confirm the
-    reports within the client's timeout. The caller must read `reports` before it reads `leaves`.
+    The daemon compares a leaf's checksum with the stored `reports` of the members' `peernode files` processes, which
+    lag behind a change. This function asks those processes for their current state, and keeps `equal` only if they
+    confirm the reports within the client's timeout. The caller must read `reports` before it reads `leaves`.
 
     The same request, one for each keyspace, decides `equal` for the copies of subdirectories.
     """

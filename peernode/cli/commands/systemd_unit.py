@@ -225,7 +225,7 @@ def service(
 
 
 def uninstall(name: str, parsed: click.Context, form: Output) -> None:
-    """Remove a unit. If it has run a bridge or a responder, tell the daemon not to expect that any more."""
+    """Remove a systemd unit. If it ran a `files`, `sql` or `reply` command, tell the daemon not to expect that."""
     unit_files.uninstall(name)
     options = parsed.params
     if parsed.info_name in EXPECTED_COMMANDS:

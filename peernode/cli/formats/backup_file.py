@@ -13,9 +13,9 @@ older versions can restore all other backups.
 Input without a header and trailer, such as lines selected from a backup or the output of `kv export`, is read
 without a completeness check.
 
-Of a key's conflicting versions, a backup has the latest. Of a file or a row, it has the winner, or all versions if
-one is a large file. Blobs take a third more space unless the file is compressed, and the node frees no space of
-deleted blobs during a backup.
+If a key has conflicting versions, a backup has only the latest. For a file of `peernode files` or a row of
+`sql sync`, it has the winning version, or all versions if one is a large file. Blobs take a third more space unless
+the file is compressed, and the node frees no space of deleted blobs during a backup.
 """
 
 from __future__ import annotations

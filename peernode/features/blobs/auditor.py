@@ -1,9 +1,8 @@
 """Compares the catalog with the disk, so that lost chunks are fetched again before a client needs them.
 
 An *audit* checks that every chunk has a file of the right size. It runs at startup, periodically, and after a corrupt
-chunk was found, because other blobs may share that chunk. A *scrub* reads every chunk, and so verifies its hash.
-
-A scrub runs once a day, and after each start, because a node may never run for a whole day.
+chunk was found, because other blobs may share that chunk. A *scrub* reads every chunk, and so verifies its hash. It
+runs once a day, and also after each start, because a node may never run for a whole day.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Records on disk against which earlier blob (its *base*) each incomplete blob is being fetched as differences.
 
-The transfer can then continue in that way after a restart.
-
-No entry names a base any more, so the database cannot tell. Each record is an empty file in `chunks/bases/`, named
-`KEYSPACE-HASH-SIZE-HASH-SIZE` after the blob and its base. A missing or stale record only costs traffic.
+The transfer can then continue in that way after a restart. No entry names a base any more, so the database cannot
+tell. Each record is an empty file in `chunks/bases/`, named `KEYSPACE-HASH-SIZE-HASH-SIZE` after the blob and its
+base. A missing or stale record only costs traffic.
 """
 
 from __future__ import annotations

@@ -6,11 +6,10 @@ last progress, or at once when a link comes up.
 
 A metered member is asked last, and should upload a blob only once. The members are therefore ranked: unmetered ones
 first, then those that are not behind NAT, then by id. Here, a *hub* is an unmetered member that ranks before this
-node. A node does not ask the metered member while a hub says that it is fetching the blob.
+node. A node does not ask the metered member while a hub says that it is fetching the blob. It asks after all: after 3
+s if the hub is full or cannot reach the source, and after at most two minutes if the hub hangs or runs version 0.4.
 
-The node takes over after 3 s if the hub is full or cannot reach the source, and after at most two minutes if the hub
-hangs or runs version 0.4. All transfers slow down while clients write small values, and leave a part of the disk
-free.
+All transfers slow down while clients write small values, and leave a part of the disk free.
 
 Unless both ends are `lan`, a chunk travels as its differences from the chunks at the same place in a *base*, which is
 an earlier blob. After an insertion or a cut, the receiver finds the new place by searching the base for the chunk

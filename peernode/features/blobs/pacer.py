@@ -1,7 +1,7 @@
-"""Slows transfers while clients write small values, which compete with them for the event loop and the disk.
+"""Slows blob transfers while clients write small values, which compete with them for the event loop and the disk.
 
-Writes to a keyspace that has blobs do not count, because their client is usually waiting for its own transfers.
-Nor do the uploads of leaves, the node's own records and the reports of bridges.
+Writes to a keyspace that has blobs do not count, because their client is usually waiting for its own transfers. Nor
+do the uploads of leaves, the node's own records and the status reports of `files` and `sql` commands.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Runs `event.request` in batches of members, and serves the responders' calls to start and answer it.
 
 admin/requests.py selects the recipients. The core runs one batch of members at a time, and `StagedRequest` decides
-whether the next one follows. protocol/features/events/permits.py explains permits.
+whether the next one follows. protocol/features/events/permits.py explains why a responder needs the requester's
+permission (a permit) to start.
 """
 
 from __future__ import annotations
@@ -45,13 +46,19 @@ INVALID_CLAIM = RequestError("invalid", "`request` is not the id of a request th
 
 
 class EventPermit(ClaimParams, frozen=True):
-    """Parameters of `event.permit`. The `permit` notification repeats `attempt`."""
+    """Parameters of `event.permit`, with which a responder asks the requester for permission to start a request.
+
+    The `permit` notification that answers it repeats `attempt`.
+    """
 
     attempt: Annotated[int, msgspec.Meta(ge=1, le=1 << 53)]
 
 
 class EventAnswer(ClaimParams, frozen=True):
-    """Parameters of `event.answer`. A failure has `error`, `exit_code` and `stderr`, and its output in `data`."""
+    """Parameters of `event.answer`, with which a responder replies to a request.
+
+    A failure has `error`, `exit_code` and `stderr`, and its output in `data`.
+    """
 
     data: bytes = b""
     error: str | None = None
@@ -228,7 +235,10 @@ def result_view(api: Api, name: str, result: MemberResult) -> ResultView:
 
 
 def permit(api: Api, params: EventPermit, respond: Responder[EmptyResponse], sink: NotificationSink) -> None:
-    """Ask for the permit to start a request. A `permit` notification follows: {request, attempt, valid_ms}."""
+    """Ask the requester for permission to start its request now.
+
+    A `permit` notification follows: {request, attempt, valid_ms}.
+    """
     if (parsed := parse_claim(params.request)) is None:
         respond(INVALID_CLAIM)
         return

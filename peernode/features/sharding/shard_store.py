@@ -58,7 +58,10 @@ class ShardStore(LocalStore):
 
 
 def _without_rejection(wait: WaitForReplicas) -> WaitForReplicas:
-    """Report no acknowledgements instead of `NOT_HERE`, which would have the preceding write executed again."""
+    """Return `wait` changed to report zero acknowledgements if this node no longer serves the shard.
+
+    The error `NOT_HERE` would have the preceding write executed again on another replica.
+    """
 
     def on_outcome(outcome: Outcome) -> None:
         assert callable(wait.ref)

@@ -94,5 +94,8 @@ def start(api: Api) -> None:
 
 
 def checkpointed_heads(view: Api, part: ShardPart, respond: Callable[[list[int]], None]) -> None:
-    """Respond with the sequence number that the checkpoints in `part` imply for each of its writers, or -1."""
+    """Respond with the sequence number that a session token's checkpoints imply for each of its writers, or -1.
+
+    A checkpoint is a stored version vector, for which a token has a single item.
+    """
     respond(view.store.queries.checkpointed_heads(replica_heads_of(view, part.heads)))

@@ -1,8 +1,9 @@
 """State transfer: a new voter catches up from the previous epoch's voters before it votes.
 
-The voters of an epoch agree on the next voters in a *reconfiguration*, which is a transaction of that epoch. There
-is therefore only one next voter set, and the transaction can be recovered like any other. Once a voter has learned
-of the next voter set, it casts no more YES votes and serves no more reads in the old epoch.
+The voters of an epoch agree on the next voters in a *reconfiguration*, which is a transaction of that epoch. There is
+therefore only one next voter set, and the transaction can be recovered like any other. Once a voter has learned of
+the next voter set, it casts no more YES votes and serves no more reads in the old epoch. It still takes part in the
+ballots of earlier transactions.
 
 A newly appointed voter sends `StateRequest` to the previous voters. Each responds once none of the transactions
 that it voted YES on is in doubt. The response lists the commits of which it still has records, and describes its
@@ -28,8 +29,6 @@ one response must come from a full replica that has caught up.
 
 After a *forced* reconfiguration no majority of the old voters exists. The new voters then take the state of those
 old voters that are reachable.
-
-A voter that has learned of the next voter set still takes part in the ballots of earlier transactions.
 """
 
 from __future__ import annotations

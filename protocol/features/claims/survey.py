@@ -7,9 +7,8 @@ An idle link can be broken for minutes before its ends notice. If a request depe
 members, each of them first asks its peers for a heartbeat, and counts only the links on which one is echoed.
 
 A member of an earlier version cannot be asked, so its reports are inferred (see inferred_reports.py). In a cluster
-that is too large for a full mesh, only this node's neighbors and the holders of shards are asked.
-
-A voter that is not asked counts as able to vote if it is alive and has published no problem.
+that is too large for a full mesh, only this node's neighbors and the holders of shards are asked. A voter that is not
+asked counts as able to vote if it is alive and has published no problem.
 """
 
 from __future__ import annotations

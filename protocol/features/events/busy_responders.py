@@ -1,7 +1,7 @@
 """Tells since when a local responder has been busy, and whether a request has ended while it waited for it.
 
-A responder asks for a permit to start as soon as it is free and has a request. It is therefore busy from the moment
-at which it gets a permit or a request until its next message.
+A responder is a client that replies to requests. It asks for permission to start one as soon as it is free and has
+one. It is therefore busy from the moment at which it gets that permission or a request until its next message.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class BusyResponders:
             activity.busy_since_s = min(activity.busy_since_s, now_s)
 
     def on_message(self, responder: object, claim: Claim, now_s: float, *, is_asking: bool) -> None:
-        """Record that a responder has asked for the permit to start a request, or has answered one."""
+        """Record that a responder has asked for permission to start a request, or has answered one."""
         earlier = self._activities.get(responder, Activity()).waiting
         waiting = {it: ends_s for it, ends_s in earlier.items() if it != claim and ends_s > now_s}
         self._activities[responder] = Activity(inf, is_asking, waiting)

@@ -1,8 +1,9 @@
-"""The responder's side of permits: hands requests to local responders, and sends their messages to requesters.
+"""Hands requests to this node's responders, and sends their messages to the requesters.
 
-Each responder gets a `Claim` with the request. The claim contains everything that the requester needs to identify the
-request, so a responder can still ask for its permit or send its answer after this node has restarted. The request for
-a permit and the answer are repeated until the requester responds.
+A responder may start a request only with the requester's time-limited permission, a *permit* (permits.py). It gets a
+`Claim` with the request, which contains everything that the requester needs to identify the request, so a responder
+can still ask for its permit or send its answer after this node has restarted. The request for a permit and the answer
+are repeated until the requester responds.
 
 A requester of 0.4 or earlier gives no permits. This node then grants the permit itself, if the request is recent
 (old_requesters.py).

@@ -36,9 +36,10 @@ class Carrier(Payload, frozen=True):
 
 
 class OwnTags(Payload, frozen=True, omit_defaults=True):
-    """The tags that the sender has now. A message lacks them if it has passed a node of 0.5.
+    """The current tags of the node that sends a message about a request.
 
-    With `is_unconfirmed`, they are the last that a node of 0.5 has announced on its present link.
+    A message lacks them if it has passed a node of version 0.5. With `is_unconfirmed`, they are the last that such a
+    node has announced on its present link.
     """
 
     tags: Annotated[dict[TagText, TagText], msgspec.Meta(max_length=TAGS_MAX)]
@@ -187,7 +188,7 @@ class Claim(Payload, frozen=True):
 
 
 class PermitRequest(Payload, frozen=True):
-    """Asks whether a responder may start a request now.
+    """Asks the requester for permission (a permit) for a responder to start its request now.
 
     `attempt` lets the responder match a permit to the `PermitRequest` that it answers. `node_tags` is sent for each
     request that selects nodes, so that a node that has lost a selecting tag gets no permit.

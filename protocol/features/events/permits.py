@@ -1,4 +1,4 @@
-"""The requester's side of permits, which keep a responder from starting a request after its end, or twice.
+"""Gives responders permission (a *permit*) to start a request, so that none starts it after its end, or twice.
 
 A deadline in the request could not prevent a late start, because the responder's clock may be wrong. So the responder
 asks for a permit just before it starts, and only the run of the node that holds the open request gives one. As with a
@@ -10,8 +10,9 @@ A member's node may hand a request to its responders more than once, for example
 the same `Claim`, and gets the same permit with a new duration, so a lost message loses nothing. The responder itself
 uses each claim once.
 
-After a stall, the requester's node gives no permit for 0.5 s, in which it notices the clients that have left.
-Diagnostic reports and the status of bridges only read, and need no permit.
+After a stall of its process, the requester's node gives no permit for 0.5 s, so that it first notices the clients
+that have left. Diagnostic reports and the status requests to `files` and `sql` commands only read, and need no
+permit.
 """
 
 from __future__ import annotations

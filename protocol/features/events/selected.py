@@ -1,8 +1,9 @@
 """Sends a request to selected members, and reports a `Verdict` for each of them.
 
 Such a request is not an event. It is offered to each member on a link, so that other members, and released versions,
-never see it. The offer is repeated on every new link until the member holds a permit (permits.py). The request is
-reported as not run only for a member that has got no permit, and that member gets no permit afterwards.
+never see it. The offer is repeated on every new link until the member has permission to start it (a *permit*, see
+permits.py). The request is reported as not run only for a member that has got no permit, and that member gets no
+permit afterwards.
 
 The requester selects by the tags that it knows, which may be outdated. Each member therefore states its tags when it
 asks for the permit, and gets none unless they match. One of 0.5 is judged by the tags that it has announced last.

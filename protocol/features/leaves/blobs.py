@@ -32,7 +32,10 @@ def blobs_named(rows: list[Row]) -> list[BlobRef]:
 
 
 def referrer_for(owner: FullKey, ranges: Ranges) -> bytes:
-    """Return the key under which the blob catalog records the blobs of a key that a leaf is granted."""
+    """Return the key under which the blob catalog records the blobs of the user key `owner`.
+
+    That is the key itself, or the prefix of its versions' rows in an `fww` or `manual` keyspace.
+    """
     return (
         owner[1] if ranges.definition(owner[0]).rules.sibling_tag is None else siblings.version_prefix(owner)
     )

@@ -225,7 +225,7 @@ class Comparison:
             mirror.outbox.requeue(turn, entry, is_unseen=True)
 
     def _drop_incomplete(self, turn: Turn, owner: FullKey) -> None:
-        """Drop a key of which an internal row is missing here, if the member has had all its other rows."""
+        """Drop all local rows of a key that lacks one of its internal rows, unless some have yet to be uploaded."""
         rows = self._mirror.outbox.rows_of(owner)
         if rows and all(map(self._mirror.outbox.is_seen, rows)):
             for row in rows:

@@ -18,7 +18,7 @@ PUSH_RETRY_S = (0.05, 30.0)
 class Round(msgspec.Struct):
     """The progress of one comparison of all of a leaf's keys with the member's, page by page.
 
-    It `is_spoiled` if changes were missed in the meantime, or a failed commit has lost rows.
+    The comparison `is_spoiled` if changes were missed in the meantime, or a failed commit has lost rows.
     """
 
     spans: deque[FullKey]

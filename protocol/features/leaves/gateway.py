@@ -212,7 +212,7 @@ class Gateway(Component):
     def _announce_time(self, turn: Turn) -> None:
         """Make all leaves compare their keys with this member again if cluster time has jumped.
 
-        The responses tell them the new time, and restore the values that they have purged by the old one.
+        The responses tell them the new time, and restore the values that had expired only by the old one.
         """
         lead_ms = self._root.time.time_ms(turn.now) - 1000 * turn.now.mono_s
         is_stale = self._is_time_stale(turn.now)

@@ -2,8 +2,8 @@
 
 No timestamp is altered, because rows refer to each other's. A row from the future therefore has to wait.
 
-A TTL refresh or an increment continues an earlier write. If the member has had that write and lacks it now, the write
-was deleted, and the row is discarded.
+A row that only changes a TTL or increments a counter depends on an earlier write. If the member has had that write
+and lacks it now, the write was deleted, and the row is discarded.
 """
 
 from __future__ import annotations
@@ -138,7 +138,7 @@ class Intake:
         return is_partial and is_bridge_default(name) and not keyspaces.is_used(name)
 
     def _repair_cost(self, owner: FullKey, uploaded: list[Entry]) -> int:
-        """Return the work that an upload to an `lww` key causes in proportion to what the key already holds.
+        """Estimate the work of an upload to an `lww` key that grows with what the key holds, for the rate limit.
 
         The repairs unpack and convert a packed collection, and search the rows of a replaced counter for increments
         that still count. If the type of the key changes, its rows are forwarded to the leaves again.
@@ -255,7 +255,7 @@ class Intake:
         return self._replica.is_pre_horizon(tombstone) and not (rules and rules.is_exempt(tombstone))
 
     def _ranked_above(self, entry: Entry, current: Entry) -> Entry:
-        """Return a form of the winning `entry` that also wins the other members' last-write-wins comparison."""
+        """Return an uploaded `entry` that wins here, with a timestamp that also makes it win on the other members."""
         is_obsolete = self._replica.retractions.is_retracted(current) or self._replaces_old_tombstone(
             entry, current
         )
@@ -283,10 +283,11 @@ def _has_content(current: Entry | None, entry: Entry) -> bool:
 
 
 def _is_gone(entry: Entry, current: Entry | None) -> bool:
-    """Return whether the write that `entry` refreshes or increments has been deleted on this member.
+    """Return whether this member has deleted the value whose TTL `entry` changes, or which it increments.
 
-    `current` is the stored entry of its key. For a collection's header, its absence proves nothing. Nor does it for a
-    TTL row or a row that was converted from a packed collection, which continues the write of another key.
+    `current` is the stored entry of its key. Its absence proves nothing for the main entry of a collection (its
+    header). Nor does it for a collection's TTL row, or a row that was converted from a collection stored as one
+    value, because those depend on the write of another key.
     """
     if entry.keyspace == COUNTERS_KEYSPACE:
         return current is None or current.value is None

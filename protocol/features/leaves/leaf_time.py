@@ -1,11 +1,12 @@
 """Keeps a leaf's time equal to its member's, and repairs the timestamps that it has issued under a fast clock.
 
-Each response has the member's time. When that time jumps, the member makes its leaves compare their ranges again. A
+Each response has the member's time. When that time jumps, the member makes its leaves compare their keys again. A
 time behind the member's own timestamps is adopted only if the member is synchronized, or if the leaf's clock is
 nearer to it than to those timestamps.
 
-Unsent rows that are ahead get the later of that time and the member's highest timestamp. While the member purges no
-expired values, the leaf's own clock must agree to a purge.
+Unsent rows whose timestamps are in the future get new ones: the member's time or its highest timestamp, whichever is
+later. While the member does not trust its time enough to purge expired values, the leaf purges only those that have
+expired by its own clock too.
 """
 
 from __future__ import annotations

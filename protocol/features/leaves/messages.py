@@ -52,7 +52,7 @@ class Row(Message, frozen=True, gc=False):
 
     A `seq` of 0 says that the member has no such entry.
 
-    `continues` marks an uploaded refresh or increment of a write that the members have had.
+    `continues` marks an upload that changes the TTL of, or increments, a value that the members have had.
     """
 
     keyspace: Counter
@@ -98,7 +98,7 @@ class Row(Message, frozen=True, gc=False):
 
     @property
     def full_key(self) -> FullKey:
-        """The key under which the entry is stored."""
+        """The (keyspace, key) under which the entry is stored. For an internal row, that is not the user's key."""
         return (self.hidden_keyspace, self.hidden_key) if self.hidden_keyspace else self.owner
 
     @property
@@ -152,7 +152,8 @@ class Pull(Message, frozen=True, tag=2):
 class Upload(Message, frozen=True):
     """One write that a leaf uploads, numbered (`lineage`, `seq`), with the related unsent rows of its key.
 
-    It `is_joined` if it belongs to the same commit as the upload before it. If one of those waits, all do.
+    `is_joined` means that it belongs to the same commit as the upload before it. If the member postpones one upload
+    of a commit, it postpones all.
     """
 
     lineage: Counter
@@ -252,7 +253,7 @@ class Verdict(IntEnum):
 
 
 class Pushed(Message, frozen=True):
-    """The response to `Push`. The first `count` uploads are durable, or have lost against later writes.
+    """A member's response to a batch of uploads. The first `count` are durable, or have lost against later writes.
 
     If `count` is 0, `verdict` and `problem` say why. An update with a refusal also has the member's rows of the
     refused key, unless it sets `has_missed`. `waiting` has the indexes of the uploads that later ones may pass.

@@ -112,7 +112,8 @@ class Mirror:
         self.erased_until: FullKey = (SYSTEM_KEYSPACE, b"")
 
     def on_commit_failed(self) -> None:
-        """Repeat the erasing of ungranted keys and the retry of refused writes, which the commit may have ended."""
+        """Restart the erasing of ungranted keys and the retry of refused writes, whose progress the commit has lost.
+        """
         self.erased_until = (SYSTEM_KEYSPACE, b"")
         for durable in StoredState.decode(self._store.get_meta(MIRROR_META_KEY), list[MirrorState]):
             self.state.is_erasing |= durable.is_erasing
@@ -131,7 +132,10 @@ class Mirror:
         return entry.keyspace != COUNTERS_KEYSPACE and int.from_bytes(entry.key[:8]) in self.state.names
 
     def must_keep(self, entry: Entry) -> bool:
-        """Return whether a dead entry waits for upload, or has internal rows that only members may delete."""
+        """Return whether a deleted or expired entry must not be purged yet.
+
+        That is so while it waits for upload, or has internal rows that only members may delete.
+        """
         if self.outbox.is_waiting(entry):
             return True
         is_user_entry = self.is_mirrored((entry.keyspace, entry.key))
@@ -192,7 +196,7 @@ class Mirror:
         return self._is_outdated(owner, local) or (entry is not None and is_later(entry, local))
 
     def _is_outdated(self, owner: FullKey, local: Entry) -> bool:
-        """Return whether the member's state of a row is the right one, even if it is older than `local`."""
+        """Return whether the member's state of a row replaces the leaf's row `local`, even if `local` is newer."""
         return self.outbox.is_seen(local) or (
             self.outbox.is_lost(local) and not self.may_supply(owner, local)
         )
@@ -322,7 +326,9 @@ class Mirror:
         return not is_rest_valid
 
     def doubt(self, turn: Turn, owner: FullKey, doubtful: list[Entry]) -> None:
-        """Drop a key, and set its `doubtful` rows aside until it is known whether the members have had them."""
+        """Drop a key, and keep its `doubtful` rows as a refused write, because the members may or may not have had
+        them.
+        """
         if rows := self.outbox.rows_of(owner):
             self.state.refusal = "this leaf runs on an older copy of its disk"
             self.refused.keep(turn, owner, rows, doubtful, self.state.enrollment, is_doubtful=True)

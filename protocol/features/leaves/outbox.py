@@ -139,7 +139,8 @@ class Outbox:
     def requeue(self, turn: Turn, entry: Entry, *, is_unseen: bool = False) -> None:
         """Queue a row for upload again, by rewriting it with a new sequence number and its old timestamp.
 
-        If it `is_unseen`, the members lack the write that it refreshes or increments, whatever they have confirmed.
+        If it `is_unseen`, the members lack the value whose TTL it changes, or which it increments, whatever they have
+        confirmed.
         """
         replica, full_key, source = self._replica, (entry.keyspace, entry.key), self.with_source(entry).source
         if source and is_unseen:
@@ -149,9 +150,9 @@ class Outbox:
         replica.put_at(turn, full_key, replica.newest(full_key), entry.value, entry.hlc, *lifetime)
 
     def with_source(self, entry: Entry) -> Entry:
-        """Return an increment row with its `source` set, which names its first write even after renumbering.
+        """Return the row of a writer's increments to a counter with its `source` set to the id of its first write.
 
-        Any other row is returned unchanged.
+        That id stays the same if the row gets a new sequence number. Any other row is returned unchanged.
         """
         is_increment = entry.keyspace == COUNTERS_KEYSPACE and entry.key == increment_key(entry.key)
         if entry.source or not is_increment:
@@ -160,7 +161,7 @@ class Outbox:
         return replace(entry, source=pack_source(entry.origin, first))
 
     def continues(self, entry: Entry) -> bool:
-        """Return whether an entry refreshes or increments a write that the member has had."""
+        """Return whether an entry changes the TTL of, or increments, a value that the member has had."""
         if entry.keyspace == COUNTERS_KEYSPACE and entry.key != increment_key(entry.key):
             return False
         origins = self._replica.versions.staged_coverage

@@ -1,4 +1,4 @@
-"""Divides the keys of a grant into pages, and caches their digests for all leaves that have the grant.
+"""Divides the keys of a grant into pages for comparison, and caches their digests for all leaves with that grant.
 
 Where most rows are deleted, both ends skip the tombstones that the leaf has had, except in one comparison a week.
 """
@@ -42,8 +42,8 @@ StoredRows = list[tuple[Position, Entry | None]]
 class PageSummary(NamedTuple):
     """The cached digest and bounds of a page of rows.
 
-    It answers a `Pull` without reading rows if the leaf's version vector covers `max_seqs`, and is valid until a row
-    expires.
+    It answers a leaf's request for the page without reading rows if the leaf's version vector covers `max_seqs`, and
+    is valid until a row expires.
     """
 
     page: Page
@@ -143,9 +143,9 @@ def _count_deleted(rows: StoredRows) -> int:
 
 
 def _summarize(page: Page, entries: list[Entry], unread: Mapping[Origin, int], time_ms: int) -> PageSummary:
-    """Build the cache entry for a page.
+    """Build the cache entry for a page of rows.
 
-    `unread` is the version vector up to which it has rows that are not in `entries`.
+    `unread` is the version vector that covers those of the page's rows that are not in `entries`.
     """
     max_seqs = dict(unread)
     for entry in entries:

@@ -56,7 +56,7 @@ def is_within(full_key: FullKey, spans: Iterable[FullKey]) -> bool:
 
 
 def was_dropped(name: str, keyspaces: Keyspaces) -> bool:
-    """Return whether a name means an implicit `lww` keyspace because a keyspace of another policy was dropped."""
+    """Return whether a keyspace of this name was dropped, so that the name now means an implicit `lww` keyspace."""
     return not keyspaces.by_name(name) and bool(keyspaces.other_ids_for(name))
 
 

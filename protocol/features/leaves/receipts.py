@@ -3,12 +3,12 @@
 A leaf sends whatever lies beyond them, so it repeats no write that may have been deleted since, and it repeats every
 write that a member has lost. Each member writes its own receipt, in the commit of the rows that it stands for.
 
-A receipt counts only on a member that covers the version vector in it. Until then that member refuses the leaf,
-unless the missing writes are lost. In that case the leaf sends its rows again, as it does to a member that was
-restored from a backup.
+A receipt has its writer's version vector, and counts only on a member that has all those writes. Until then, a member
+refuses the leaf, unless the missing writes are lost. In that case the leaf sends its rows again, as it does to a
+member that was restored from a backup.
 
-When a leaf loses access, each member deletes its receipts and presence rows for that leaf. The members adopt the
-receipts of a member that has gone, and then delete them.
+When a leaf loses access, each member deletes its receipts and connection records for that leaf. When a member has
+gone, the others merge its receipts into their own, and then delete them.
 """
 
 from __future__ import annotations
@@ -40,9 +40,10 @@ Only a restored or cloned leaf needs any but the last.
 class Receipt(Message, frozen=True):
     """The replicated record of how far one member has received a leaf's writes.
 
-    `progress` is valid only on a member whose version vector covers `vector`. The leaf's most recent writer id comes
-    last in it. `adopted` has the timestamps of departed members' receipts that this one includes. `uploaded_ms` is
-    the time of the last upload, if that was not when this receipt was written.
+    `progress` has the received sequence numbers for each writer id of the leaf, with the most recent id last. It
+    holds only on a member that has all writes in the version vector `vector`. `adopted` has the timestamps of the
+    departed members' records that were merged into this one. `uploaded_ms` is the time of the last upload, if that
+    was not when this record was written.
     """
 
     progress: Progress
@@ -87,7 +88,7 @@ class Receipts:
     def write(self, turn: Turn, client: NodeId, progress: Progress) -> None:
         """Record how far this member has received a leaf's writes.
 
-        It keeps what another link of the same identity has uploaded.
+        The record keeps what another link with the same leaf id has uploaded.
         """
         versions, full_key = self._replica.versions, self._own_key(client)
         old = _decode(self._replica.newest(full_key))

@@ -1,11 +1,11 @@
-"""Keeps the writes of a leaf that no member takes, and returns them to the outbox when one may.
+"""Keeps the writes of a leaf that no member takes, and uploads them again when one may.
 
 A refused key is shown in `REFUSED_KEYSPACE`, and its rows are kept unchanged in a record beside it. Deleting the key
 there gives the write up. A key without a record, as version 0.5 writes them, is only shown.
 
-The rows return to the outbox with their grant, unless they are older than the member's GC horizon. Sequence numbers
-mean nothing to another cluster or user. After a move to one, the leaf therefore erases its ranges, and shows each
-writable key as refused until it finds the key equal there.
+The rows are uploaded again when the leaf gets a grant for them, unless they are older than the member's newest purged
+tombstone. Sequence numbers mean nothing to another cluster or user. After a move to one, the leaf therefore erases
+its granted keys, and shows each writable key as refused until it finds the key equal there.
 """
 
 from __future__ import annotations
@@ -40,9 +40,10 @@ REVIEW_STEP_RECORDS = 64
 class Refusal(Message, frozen=True):
     """A leaf's stored record of a write that the members have refused, from which it can be uploaded later.
 
-    `rows` may be uploaded under `enrollment`, which names a cluster and a user. `state` is the `fingerprint` of a key
-    that has no `rows` because it stems from an earlier enrollment. `shown` has a digest of each key that shows the
-    write, and the row that it stands for, if it stands for only one. `increments` is the amount that the rows add.
+    `rows` may be uploaded under `enrollment`, which names a cluster and a user. A key from the leaf's previous
+    cluster or user has no `rows`, and `state` is then the digest of its value. `shown` has a digest of each key that
+    shows the write in `REFUSED_KEYSPACE`, and the row that it stands for, if it stands for only one. `increments` is
+    the amount that the rows add to a counter.
     """
 
     owner: FullKey
@@ -173,9 +174,10 @@ class RefusedWrites:
                 self._root.lww_writer.put(turn, (REFUSED_ID, key), None, 0)
 
     def _joined(self, kept: Iterable[Row], row: Row) -> Row:
-        """Add an increment row that no member has had to another such row, if the same counter has one.
+        """Return a refused increment to a counter, added to an earlier unsent one in `kept` if there is one.
 
-        A full counter refuses a new row for each increment, and all of them would have to be kept.
+        A counter that has reached its row limit refuses a new row for each increment, and all of them would otherwise
+        have to be kept.
         """
         for other in kept:
             is_same_counter = other.hidden_key[:COUNTER_PREFIX_BYTES] == row.hidden_key[:COUNTER_PREFIX_BYTES]

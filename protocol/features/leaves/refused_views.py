@@ -59,7 +59,10 @@ def view_of_increments(amount: int, total: View) -> View:
 
 
 def fingerprint(root: StoreComponents, rows: list[Entry], time_ms: int) -> bytes:
-    """Return a digest of what clients read under a key with these rows, which no restore of a backup changes."""
+    """Return a digest of the value that clients read from a key with these rows.
+
+    It stays the same if the key is backed up and restored.
+    """
     values: list[bytes] = []
     if rows and is_header(rows[0]):  # a restore writes a small collection as one packed value
         with suppress(CorruptRow):

@@ -1,10 +1,9 @@
-"""Carries requests to selected leaves, and carries the leaves' permit requests and answers back.
+"""Carries requests to selected leaves, and carries back their answers and their requests for permission to start.
 
 The requester's node treats a leaf like a member (events/selected.py), and the leaf runs the responder's side
 unchanged (events/deliveries.py). The member between them only forwards. Every decision thus stays with the requester,
-and a leaf can continue on any other member. The I/O layer of the forwarding member checks the leaf's grants.
-
-It also adds the id from the leaf's certificate to each response, and forwards responses at a limited rate.
+and a leaf can continue on any other member. The I/O layer of the forwarding member checks the leaf's grants, adds the
+id from the leaf's certificate to each response, and forwards responses at a limited rate.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ from ..events.permits import PermitIssuer
 
 
 class ToLeaf(msgspec.Struct, frozen=True, array_like=True):
-    """What a member forwards to a leaf from the node `requester`: a request, or the permit to start one."""
+    """What a member forwards to a leaf from the node `requester`: a request, or permission to start one."""
 
     requester: Id32
     offer: RequestOffer | None
@@ -53,13 +52,13 @@ class ForwardFromLeaf(Input, frozen=True):
 
 
 class ReceiveFromRequester(Input, frozen=True):
-    """On a leaf: its member has forwarded a request, or the permit to start one."""
+    """On a leaf: its member has forwarded a request, or permission to start one."""
 
     message: ToLeaf
 
 
 class ResendClaims(Input, frozen=True):
-    """On a leaf: a link is up, so resend the unconfirmed answers, and ask again for permits to start requests."""
+    """On a leaf: a link is up, so resend the unconfirmed answers, and ask again for permission to start requests."""
 
 
 class ForwardToLeaves(Notification, frozen=True):
@@ -134,10 +133,9 @@ class LeafRequests(Component):
             self._courier.send(turn, requester, LeafResponse(forward.leaf, forward.message))
 
     def _on_response(self, turn: Turn, member: NodeId, response: LeafResponse) -> None:
-        """On the requester's node, handle a leaf's message, and send any permit back through the leaf's member.
+        """On the requester's node, handle a leaf's message, and send any permission to start back through its member.
 
-        A leaf gets no permit to start a request that selects no nodes. Any member may answer such a request, but no
-        leaf.
+        A leaf may not start a request that selects no nodes. Any member may answer such a request, but no leaf.
         """
         leaf, message = NodeId(response.leaf), response.message.content
         if isinstance(message, OfferStatus):

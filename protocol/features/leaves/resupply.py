@@ -1,8 +1,8 @@
 """Queues rows for upload again: those that the members have lost, and refused writes that they may now accept.
 
-The leaf uploads lost rows as its own, in the ranges that it may write. It learns of a loss from a writer that is
-gone, and of which the leaf has more writes than the members, or from a member whose record of the leaf's uploads
-(receipts.py) has gone back.
+The leaf uploads lost rows as its own, as far as it may write their keys. Two things show a loss: the leaf has more
+writes of a departed writer than the members have, or a member's record of the leaf's uploads (receipts.py) has gone
+back.
 """
 
 from __future__ import annotations
@@ -83,7 +83,8 @@ class Resupply:
 
         A write that is older than the newest purged tombstone could undo a delete. A future timestamp would be
         repaired, and could then undo later writes. Such rows are set aside until the member's rows show whether it
-        has had them, unless a bridge has their data in its files. Returns their keys, which must be fetched again.
+        has had them, unless a `files` or `sql` command still has their data on disk. Returns their keys, which must
+        be fetched again.
         """
         doubtful, of_bridges = defaultdict[FullKey, list[Entry]](list), set[FullKey]()
         for row in rows:

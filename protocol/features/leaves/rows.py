@@ -1,4 +1,4 @@
-"""Relates user keys to their internal rows, and compares rows between a leaf and a member, which number them apart.
+"""Relates user keys to their internal rows, and compares a leaf's rows with a member's, whatever their writer ids.
 
 *Hidden rows* are the internal entries behind a key: its collection rows, version rows and counter rows.
 """
@@ -128,7 +128,10 @@ def _scan(
 def compared_rows(
     store: Store, keyspace: int, rows: list[tuple[Position, Entry]], *, is_sparse: bool
 ) -> list[tuple[Position, Entry]]:
-    """Return those rows of a page that its digest is made from. See `Page.is_sparse`."""
+    """Return the rows from which the digest of a page is computed.
+
+    If the page `is_sparse`, the rows of deleted keys are left out.
+    """
     if not (is_sparse and rows):
         return rows
     _, first = next(_scan(store, keyspace, rows[0][0][0], None, None), (b"", None))  # it may precede the page

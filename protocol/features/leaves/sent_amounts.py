@@ -1,7 +1,7 @@
 """Remembers how much of a leaf's increments to each counter the members have received.
 
-An increment row has the total of one start of the leaf. If it is refused, only the part that was not uploaded may be
-shown as refused, because a user who repeats the whole would count the rest twice.
+The leaf stores the total of its increments since its start in one row. If that row is refused, only the part that was
+not uploaded may be shown as refused, because a user who repeats the whole would count the rest twice.
 """
 
 from __future__ import annotations

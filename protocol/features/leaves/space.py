@@ -75,7 +75,7 @@ class Account(Message, frozen=True):
 class Bill:
     """What the uploads of one commit count against a user's disk quota.
 
-    Blobs that are `prepaid` were counted when they were fetched.
+    `prepaid` has the blobs that were already counted when they were fetched.
     """
 
     def __init__(self, user: str, ranges: Ranges) -> None:

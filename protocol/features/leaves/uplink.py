@@ -312,10 +312,9 @@ class Uplink(Component):
         return self._replica.is_backlogged and self._awaited.is_pending
 
     def _settle(self, turn: Turn, earlier_rows: int) -> None:
-        """Update the state after a step of work.
+        """Advance the leaf's version vector to the member's if it is up to date, or else schedule another comparison.
 
-        If the leaf is current, it adopts the member's version vector, and otherwise it schedules another comparison.
-        It also records which keyspaces are only partly synced.
+        This follows each step of work. It also records which keyspaces are only partly synced.
         """
         connection, changed = self._connection, self.mirror.changed
         if connection is not None and connection.is_open:
@@ -463,7 +462,10 @@ class Uplink(Component):
                 self._refill(connection, rows[0].owner)
 
     def _refill(self, connection: Connection, owner: FullKey) -> None:
-        """Mark a dropped key's grant as not downloaded until the next comparison, so no read finds the key absent."""
+        """Mark the granted prefix of a dropped key as not downloaded, so that no read reports the key as absent.
+
+        That lasts until the next comparison with the member.
+        """
         if self.mirror.ranges.may_read(owner):
             self._state.filled = [span for span in self._state.filled if not is_within(owner, [span])]
             self.mirror.stored.is_outdated = True

@@ -123,10 +123,11 @@ class Uploads:
     def _acceptable_commit(
         self, turn: Turn, session: Session, bill: Bill, uploads: list[Upload], first: int, limit: int
     ) -> tuple[list[Upload], tuple[int, Objection] | None]:
-        """Return the uploads of one commit that can be stored now, or else the index of one that cannot, and why.
+        """Return the next uploads that the leaf has committed together, or the index of one that cannot be stored.
 
-        A commit is divided before a refused upload, and before a second one of the same key, whose check depends on
-        the first. It is also divided where the work of the batch reaches its limit.
+        That index comes with the reason. The leaf's commit is divided before a refused upload, and before a second
+        one of the same key, whose check depends on the first. It is also divided where the work of the batch reaches
+        its limit.
         """
         commit: dict[FullKey, Upload] = {}
         for index, upload in enumerate(uploads[first:], first):
@@ -187,7 +188,10 @@ class Uploads:
                 yield index
 
     def _replace_refused(self, session: Session, owner: FullKey) -> None:
-        """Queue this member's rows of a key whose upload was refused, because the leaf then drops its own rows."""
+        """After refusing a leaf's write, queue this member's state of that key to be sent to the leaf.
+
+        The leaf drops its own rows of the key, and would otherwise have none.
+        """
         if session.ranges.may_read(owner):
             session.queue(stored_rows(self._root.store, owner))
             self.intake.read_cost += (

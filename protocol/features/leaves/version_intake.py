@@ -78,7 +78,8 @@ class StoredVersions:
         return self._check_context(named)
 
     def delete_obsolete(self, turn: Turn) -> None:
-        """Write tombstones for the obsolete versions from leaves, which later writes then omit from their contexts.
+        """Write tombstones for a key's obsolete versions from leaves, so that later writes need not list them as
+        seen.
 
         Each tombstone loses against a later write to its row. That of an absent row loses against any write.
         """
@@ -92,7 +93,10 @@ class StoredVersions:
                 delete_row(self._replica, turn, row)
 
     def _obsolete_names(self) -> list[bytes]:
-        """Return the superseded rows of leaves, except the newest ones and those with a later version on its way."""
+        """Return the names of a key's superseded versions from leaves that can be deleted.
+
+        The newest ones stay, and so do those whose row has a later version on its way.
+        """
         superseded, is_retracted = self._versions.superseded, self._replica.retractions.is_retracted
         ages = sorted(
             (it.timestamp, it.name)
@@ -102,7 +106,7 @@ class StoredVersions:
         return [name for _, name in ages[:-SUPERSEDED_ROWS_KEPT] if not is_retracted(self._rows[name])]
 
     def _absent_names(self) -> list[bytes]:
-        """Return the absent rows of leaves that the key's causal contexts name, if there are too many.
+        """Return the versions from leaves that the key's causal contexts name but that are not stored, if too many.
 
         A leaf that was away brings such names back after their tombstones were purged.
         """

@@ -40,7 +40,7 @@ START_ROWS_MAX = 2 * PARKED_ROWS_MAX
 
 
 class Parked(NamedTuple):
-    """The uploads that must wait behind a postponed row.
+    """Describes the uploads that must not overtake a row that the member has postponed.
 
     They are the rows of the millisecond `time_ms`, and the deletes of `files` or `sql sync` in `keyspace`, unless
     that is 0.
@@ -86,9 +86,9 @@ class WaitingKeys:
         return True
 
     def hold_back(self, turn: Turn, uploads: list[Upload]) -> bool:
-        """Set aside the uploads that share a commit with a postponed row, or delete after it.
+        """Set aside the uploads that must not overtake a postponed row, and return whether there are any.
 
-        Return whether there are any.
+        They are the other rows of its commit, and later deletes.
         """
         self._returned = {key: it for key, it in self._returned.items() if it[1] > self._outbox.reached}
         held = list(filter(self._must_wait, uploads)) if self._parked or self._returned else []
@@ -179,7 +179,8 @@ def _time_ms(rows: list[Row]) -> int:
 
 
 def _values(rows: list[Row]) -> list[bytes]:
-    """Return the values that the rows of one key give it. A delete gives it none."""
+    """Return the live values in the uploaded rows of one key: one for each concurrent version, or none for a delete.
+    """
     entries: list[Entry] = [row.entry for row in rows]
     versions = KeyVersions(it for it, row in zip(entries, rows, strict=True) if row.hidden_keyspace)
     if versions.all:

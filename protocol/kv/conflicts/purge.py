@@ -15,7 +15,8 @@ the repair of the difference would copy superseded versions back.
 The last 10,000 deletes of a dropped keyspace are never purged. A key keeps only the newest 128 tombstones of its
 version rows.
 
-A row name is never used twice, because a new write could replace a delete that another node still holds.
+The name of a purged row is never used again, because a new write to it could replace a delete that another node still
+holds.
 """
 
 from __future__ import annotations

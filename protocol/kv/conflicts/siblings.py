@@ -284,9 +284,9 @@ def decode(row: Entry) -> KeyVersion | None:
 
 
 def without_timestamp_after(row: Entry, cutoff: int) -> Entry:
-    """Return a version's row without the timestamp in its value, if that is after `cutoff`.
+    """Return the row of a concurrent version without the timestamp in its value, if that is after `cutoff`.
 
-    The row's own then counts.
+    The version is then dated by the timestamp of the row itself.
     """
     body = _decode_body(row) if row.keyspace == SIBLINGS_KEYSPACE else None
     if body is None or body.timestamp <= cutoff:

@@ -12,12 +12,19 @@ from ...replica.store import Store
 def newest_rows(
     replica: Replica, store: Store, prefix: bytes, corrupt: list[bytes] | None = None
 ) -> list[Entry]:
-    """Return the version rows of a key as they will be once all staged changes are durable. See `Store.scan`."""
+    """Return the rows of a key's concurrent versions, including the changes of pending commits.
+
+    `corrupt` is as for `Store.scan`.
+    """
     dropped, stored = replica.staging.dropped, store.scan(SIBLINGS_KEYSPACE, prefix, None, corrupt)
     rows = {row.key: row for row in stored if (SIBLINGS_KEYSPACE, row.key) not in dropped}
     return list((rows | replica.staging.rows_with_prefix(SIBLINGS_KEYSPACE, prefix)).values())
 
 
 def delete_row(replica: Replica, turn: Turn, row: Entry) -> None:
-    """Stage a tombstone for a version row. It ranks as a refresh, so a later write to the row wins against it."""
+    """Delete the row that holds one of a key's concurrent versions, in the next commit.
+
+    The tombstone ranks at the timestamp of the deleted value, as a change of TTL does, so a later write to the row
+    wins against it.
+    """
     replica.put(turn, (SIBLINGS_KEYSPACE, row.key), None, 0, row.value_hlc)

@@ -108,9 +108,11 @@ class WithheldVersions(Component):
         return newest_rows(self._replica, self._store, row.key[:ROW_PREFIX_BYTES], corrupt=[])
 
     def find_unlisted(self, key: bytes) -> WithheldVersion | None:
-        """Return the dot and the rivals of the row with this key, or None unless it lies in an unlisted range.
+        """Describe the version in the row `key` if it is hidden until a sync ends, but has no record of its own.
 
-        Both stored and staged rows are searched, because the caller may be reading either.
+        Beyond `WITHHELD_VERSIONS_MAX`, only ranges of sequence numbers are recorded. The result has the version's
+        writer and sequence number, and the versions with which it conflicts. It is None for any other row. Both
+        stored and staged rows are searched, because the caller may be reading either.
         """
         prefix = key[:ROW_PREFIX_BYTES]
         stored = self._store.scan(SIBLINGS_KEYSPACE, prefix, None, [])

@@ -5,8 +5,9 @@ that the counter never had: the base of a set plus the increments that it has ca
 them. If the writer then died, that value would stay. A sync session therefore sends the entry and its *companions*,
 the rows, in one chunk (replica/snapshot_scan.py), and a pushed batch is merged only in order (antientropy/push.py).
 
-An ordinary value over a former counter needs the reset rows too, or the next increment would revive what they cancel.
-Its author repeats those of other nodes that a member lacks (reset.py), so a sync session reaches them first.
+An ordinary value over a former counter needs the rows that cancel the old increments (reset rows) too, or the next
+increment would revive those. Its author repeats those of other nodes that a member lacks (reset.py), so a sync
+session reaches them first.
 """
 
 from __future__ import annotations

@@ -357,10 +357,10 @@ class CounterReset(Component, DataTypeRepair):
             self._replica.put(turn, (COUNTERS_KEYSPACE, row.key + RESET_SUFFIX), value, 0, row.value_hlc)
 
     def _repeat_resets(self, turn: Turn, rows: list[Entry], *, for_ordinary: bool = False) -> None:
-        """Rewrite other writers' reset rows, which cancel increments, so that peers get them with the counter.
+        """Rewrite the rows with which other nodes have cancelled a counter's increments, if a peer may lack them.
 
-        A sync session does not look for the rows of an ordinary entry, so `for_ordinary` also counts peers that are
-        not linked now.
+        The peer then gets them with this node's next write of the key. A sync session does not look for the rows of
+        an entry that is no counter, so `for_ordinary` also counts peers that are not linked now.
         """
         is_lacked = self._is_lacked_anywhere if for_ordinary else self._is_lacked
         for reset in filter(None, (share.reset for share in shares_in(rows))):
@@ -404,10 +404,11 @@ class CounterReset(Component, DataTypeRepair):
         return 0 < expiry_of(entry) <= time_ms and (not entry.is_deleted_counter or _has_increments(rows))
 
     def _end_generation(self, turn: Turn, expired: Entry, rows: list[Entry]) -> int:
-        """Delete the increment rows of an expired counter, and return the id (generation) of its next lifetime.
+        """Delete the increments of an expired counter, and return the id (generation) of its next lifetime.
 
-        Reset rows stay as long as later versions of their increment rows may arrive. A leaf uploads no such deletes.
-        It resets the rows of the first generation instead, which any later entry that is no counter would restore.
+        The rows that cancel increments stay for as long as later versions of those increments may arrive. A leaf
+        uploads no such deletes. It cancels the increments of the first generation instead, because any later entry
+        that is no counter would restore them.
         """
         if generation_of(expired) == FIRST_GENERATION and self._replica.is_mirrored(
             (expired.keyspace, expired.key)

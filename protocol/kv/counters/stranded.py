@@ -1,7 +1,8 @@
 """Keeps the tombstones of deleted counters while purging them could make a node read a wrong sum.
 
-A member that lacks the tombstone would get the reset rows and deleted rows long before the manifest, and would add up
-what remains. If the sender then died, that wrong sum would stay. The tombstone therefore waits for that member.
+A member that lacks the tombstone would get the deleted rows, and those that cancel increments (*reset rows*), long
+before the sender's list of entries (manifest) shows that the counter is gone, and would meanwhile add up what
+remains. If the sender then died, that wrong sum would stay. The tombstone therefore waits for that member.
 
 Increments may also have arrived in a sync session that never finished. No manifest removes the counter from their
 author, because no version vector covers them. If the author returned after the purge, its counter would appear again.
@@ -27,10 +28,11 @@ from .reset import CounterReset
 
 
 class StrandedCounters:
-    """Decides which `lww` tombstones must be kept, because they end a counter.
+    """Decides which tombstones of counters must not be purged yet, because a member could then read a wrong sum.
 
-    In each keyspace, the oldest `waiting_max` deleted counters wait for the members that lack them. As many other
-    tombstones of counters do, so that a rate limiter's expired keys cannot displace the deletes.
+    In each keyspace, the tombstones of the oldest `waiting_max` deleted counters wait for the members that lack them.
+    Other tombstones of counters, such as expired ones, have a separate limit of the same size, so that a rate
+    limiter's expired keys cannot displace the deletes.
     """
 
     def __init__(

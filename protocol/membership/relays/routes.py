@@ -9,11 +9,10 @@ is in contact (`Neighbors`).
 
 Two members are *indirect peers* if they have no direct link, at least one of them is behind NAT, and a third member
 has a direct link to both. That member is their *relay*. A path has at most one relay. A broken link between two
-members that can both be dialed is a fault, and is not routed around.
+members that can both be dialed is a fault, and is not routed around. A hub that some peer cannot dial still relays,
+and opens the relayed connections to that peer itself.
 
 Only a cluster that is small enough for a full mesh has relays.
-
-A hub that some peer cannot dial still relays, and opens the relayed connections to that peer itself.
 """
 
 from __future__ import annotations

@@ -88,7 +88,8 @@ def current_reports(
 
     Returns the updated `stored` reports, and a warning for each process that is not listed in them.
 
-    The report of a whole directory gets `subtotals` for `subdirectories`, and for those that the reports name.
+    The report of a whole directory also gets a checksum (in `subtotals`) for each of `subdirectories`, and for each
+    subdirectory that the reports name.
     """
     data = subtotals_request([*subdirectories, *(it.get("subdirectory", "") for it in stored)])
     return confirm_directories(stored, request_reports(node, "files", topic_of(keyspace), data))

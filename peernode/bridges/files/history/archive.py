@@ -235,9 +235,10 @@ class Archive:
         self._prune()
 
     def _pin(self, name: str) -> set[str]:
-        """Protect from eviction the versions in the segment `name` that are needed to go back a day (pinning.py).
+        """Protect from eviction the file versions that are needed to restore the directory as it was a day ago.
 
-        This applies only if `name` is the next segment. Returns the files that are protected for it.
+        Only the versions in the archive file `name` are considered, and files must be passed in the order of their
+        creation. Returns the names of the files that are protected for those versions. See pinning.py.
         """
         match, needed = SEGMENT_NAME.fullmatch(name), set[str]()
         if match and self.age_s >= PINNED_S and (added_s := int(match[1]) / 1e9) >= self._pins.start_s:
@@ -310,9 +311,10 @@ class Archive:
             self._clock.save()
 
     def _limit_pins(self, bytes_max: int) -> None:
-        """Unprotect the files that exceed the space for day-old states, youngest first, since a flood is young.
+        """Make protected versions evictable again, the youngest first, until the others fit into `bytes_max`.
 
-        An eighth of the space is freed beyond the need, so that not every new version causes a sort.
+        The youngest are the most likely to stem from a flood of changes. An eighth of the space is freed beyond the
+        need, so that not every new version causes a sort.
         """
         if self._bytes[Usage.PINNED] > bytes_max:
             names = sorted(self._files[Usage.PINNED], key=self._pins.since_s.__getitem__)
@@ -350,7 +352,7 @@ class Archive:
                 self._bytes[usage] -= file.disk_bytes
 
     def _bytes_max(self, leaving: int) -> int:
-        """Return the size limit of the archive's files that are not protected as part of a day-old state."""
+        """Return the size limit for the archive's evictable files, which excludes those kept to go back a day."""
         left = max(self._available_bytes(leaving) - self._bytes[Usage.PINNED], 0)
         return min(left, FILE_HISTORY_BYTES_MAX)
 

@@ -1,4 +1,4 @@
-"""Chooses the files of an archive that a flood of changes must not displace.
+"""Chooses the old file versions in an archive that a flood of changes must not displace.
 
 The state of a directory at some time consists of the first version of each path that was replaced afterwards. Those
 versions are *pinned* for the start of the current day and of the previous one, by the archive's clock. Pinned files
@@ -34,5 +34,5 @@ class Pins:
                 self.since_s[name] = min(since_s, self.since_s.get(name, since_s))
 
     def add_creation(self, path: bytes, arrived_s: float) -> None:
-        """Note when a new path arrived, so that its sender cannot pass it off as an old one."""
+        """Record when a new path arrived here, so that a forged timestamp cannot pass it off as an old one."""
         self._created_s[path] = arrived_s

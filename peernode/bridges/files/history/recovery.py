@@ -92,7 +92,7 @@ def choose(history: History, scope: bytes, before_ms: int | None) -> Choice:
 
 
 def by_arrival(entries: list[ArchivedVersion]) -> list[ArchivedVersion]:
-    """Return a path's versions with the periods in which this machine had them, whatever their senders claim."""
+    """Return a path's old versions, dated by when this machine had them instead of by their writers' clocks."""
     entries = [it for it in entries if it.version.summary.kind != ABSENT or it.version.arrived_ms]
     redated = []
     for last, kept in zip([None, *entries], entries, strict=False):

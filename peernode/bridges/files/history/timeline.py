@@ -1,10 +1,10 @@
-"""Dates the versions of a history by their changes, in cluster time.
+"""Determines when each old version of a synchronized file was current, in cluster time.
 
 A change is dated by the daemon that first stored it, so its time does not depend on when it reaches this machine, or
-on a modification time that a user has set. A change that is sent late, as after its bridge was stopped, carries the
-time that its inodes show. A version is known to have been current only until its direct successor.
-If this machine has missed that, the history has a gap, in which `files recover` does not guess.
-The sender can forge all of these times, so the arrival of a change is recorded too.
+on a modification time that a user has set. A change that is sent late, as after its `peernode files` was stopped,
+carries the time that its inodes show. A version is known to have been current only until its direct successor. If
+this machine has missed that, the history has a gap, in which `files recover` does not guess. The sender can forge all
+of these times, so the arrival of a change is recorded too.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """Recognizes the SQLite databases in a synchronized directory.
 
 A database that `sql keep` or `sql sync` manages is skipped with its side files, because replacing any of them damages
-it. The evidence is its lock file. That exists before the database does and while its bridge is stopped, and does not
-depend on the user, the peernode home or the path by which the bridge has reached the database. A sender creates no
-such file, and is recognized by its directory in the peernode home. If it has another home, that directory is
-created in this one when the sender is first seen running.
+it. The evidence is its lock file. That exists before the database does and while that command is stopped, and does
+not depend on the user, the peernode home or the path by which the command has reached the database.
+`sql keep --send-only` (a sender) creates no such file, and is recognized by its directory in the peernode home. If it
+has another home, that directory is created in this one when the sender is first seen running.
 
 Any other database is copied like an ordinary file, so one that is in use deserves a warning.
 """

@@ -61,7 +61,7 @@ class GrantedSubdirectories:
         return {it[:-1] for it in prefixes if it.endswith(b"/") and is_safe_path(it[:-1])}
 
     def refilled(self) -> set[bytes]:
-        """Return the paused subdirectories that have a file again."""
+        """Return the subdirectories that were paused for being empty, and have a file again."""
         return {it for it in self.paused if self._has_files(it)}
 
     def check(self, missing: Iterable[bytes], refilled: set[bytes]) -> set[bytes]:

@@ -3,11 +3,11 @@
 Each existing or granted subdirectory also gets a *horizon*: the time of the newest forgotten delete below it. A leaf
 that receives only that one therefore needs no key outside it, and does not learn when other files were deleted.
 
-A file that the cluster lacks and that is older than the horizon is skipped if its directory looks restored. That is
-also so if the directory has received only such files, and its own time was set back to before the horizon. A file
-whose conflicting version was created independently and much later is skipped too, because it may have been deleted in
-between. A machine whose daemon is in sync with all members resolves that conflict, and so does one that has the only
-newer file.
+A file that the cluster lacks and that is older than the horizon may be a deleted file that a backup has brought back.
+It is skipped if its directory looks restored, for example because the directory has received only such files, and its
+own time was set back to before the horizon. A file whose conflicting version was created independently and much later
+is skipped too, because it may have been deleted in between. A machine whose daemon is in sync with all members
+resolves that conflict, and so does one that has the only newer file.
 """
 
 from __future__ import annotations

@@ -172,7 +172,7 @@ async def request_reports(
 
 
 async def _compare_files(api: Api, request: HttpRequest, groups: list[list[Report]]) -> None:
-    """Set `version` in the reports of the `sql keep` bridges, which are grouped by keyspace.
+    """Set `version` in the reports of the `sql keep` processes, which are grouped by keyspace.
 
     The current version is that of the only writer. Those with `--send-only` or `--receive-only` do not store their
     version, so they are asked for it, unless that request would reach a metered member. One request reaches those of

@@ -90,7 +90,10 @@ def _contains(leaf: Leaf, text: str) -> bool:
 async def _compare_subdirectories(
     api: Api, request: HttpRequest, views: list[Leaf], reports: list[tuple[str, Report]]
 ) -> None:
-    """Set `equal` for the idle copies of subdirectories, with one request to the bridges of each keyspace."""
+    """Set `equal` for the leaves' idle copies of subdirectories, by asking `peernode files` on the members.
+
+    This takes one request for each keyspace.
+    """
     copies, wholes = defaultdict[str, list[LeafBridge]](list), defaultdict[str, list[Report]](list)
     for bridge in (it for view in views for it in view["bridges"]):
         if bridge.get("subtotal") and bridge["state"] == "idle":

@@ -53,10 +53,11 @@ class Subject(NamedTuple):
 def site_copies(
     leaves: list[Leaf], reports: Iterable[tuple[str, Report]], expected: Iterable[str] = ()
 ) -> list[SiteCopies]:
-    """Summarize the bridges of `leaves`, given the kinds and reports of the members' bridges.
+    """Summarize the leaves' copies of directories and databases.
 
-    Each of the `expected` keyspaces counts even if no leaf sends to it. The summaries with the most copies come
-    first, and each names its copies in the order of `leaves`.
+    `reports` has the kind and the status report of each `files` and `sql` command on the members. Each of the
+    `expected` keyspaces counts even if no leaf sends to it. The summaries with the most copies come first, and each
+    names its copies in the order of `leaves`.
     """
     members, copies = MemberPlaces(reports), list[tuple[Subject, str, str | None, bool | None]]()
     users = defaultdict[Subject, set[str]](set)
@@ -86,7 +87,7 @@ def site_copies(
 
 
 class MemberPlaces:
-    """Finds the path at which a member's running bridge keeps a keyspace."""
+    """Finds the path at which a member's running `files` or `sql` command keeps its copy of a keyspace."""
 
     def __init__(self, reports: Iterable[tuple[str, Report]]) -> None:
         self._places: dict[Subject, str] = {}

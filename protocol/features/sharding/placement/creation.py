@@ -1,7 +1,7 @@
 """Creates sharded keyspaces: stores the definition, the first assignment and the founders in one commit.
 
-The *founders* are the stores whose replicas start empty and ready. A new disk has a new store id, so it is no
-founder.
+The *founders* are the members' stores whose replicas start empty and ready, without a sync. A member that gets a new
+disk has a new store id, so it is no founder any more.
 """
 
 from __future__ import annotations

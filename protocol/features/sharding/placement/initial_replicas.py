@@ -4,7 +4,7 @@ A rollout replaces the next member as soon as this one is ready. If that came be
 had been copied, a few replacements would destroy every copy. Only the first replicas count: a member that receives
 further ones later, as all do after the loss of a member, stays ready.
 
-The planner substitutes a new member for a dead member of the same name, so those replicas are assigned to it at once.
+A new member with the name of a dead one is assigned that member's replicas at once.
 """
 
 from __future__ import annotations

@@ -1,14 +1,12 @@
 """One replica of a shard: a store of its own, its connections to the other replicas, and its life cycle.
 
 A replica is *filling* until one sync session from a complete replica has succeeded. Until then it receives pushed
-entries, but serves no client and no peer, counts for no acknowledgement, and purges no tombstone. It is then
-*ready*. Before it is dropped it is *draining*: frozen, and serving only the sync sessions of its handoff.
+entries, but serves no client and no peer, counts for no acknowledgement, and purges no tombstone, because the deleted
+values may still arrive. A session that skips corrupt rows does not count. The replica is then *ready*. Before it is
+dropped it is *draining*: frozen, and serving only the sync sessions of its handoff.
 
 A replica writes under a new lineage (writer id) each time that it is opened. It may have been filled from a peer
 that lacks this node's earlier writes, so it cannot know which sequence numbers it has used before.
-
-A filling replica must keep its tombstones, because the deleted values may still arrive. A session that skips corrupt
-rows does not complete a fill.
 """
 
 from __future__ import annotations
@@ -87,7 +85,7 @@ class ShardReplica:
     """This node's replica of one shard. Its methods take the `Turn` from `LocalReplicas.turn_of`.
 
     `last_lineage` is the writer id of this node's previous replica of the shard in this process, or 0. `sharers` is
-    for its `TombstonePurger`, and `lost_successors` for its `ShardPeers`.
+    passed to its `TombstonePurger`, and `lost_successors` to its `ShardPeers`, which describe them.
     """
 
     def __init__(
