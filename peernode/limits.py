@@ -232,7 +232,7 @@ DASHBOARD_EPHEMERAL_KEYS_MAX = 2000
 DASHBOARD_BRIDGES_MAX = 512
 """Bridges that the dashboard lists and remembers: eight on each member of the largest cluster with relays."""
 STOPPED_BRIDGE_KEPT_S = 7 * 86400
-"""How long a stopped bridge of a live member stays on the dashboard. After that, it is assumed to be retired."""
+"""How long a live member's stopped `files` or `sql` command stays on the dashboard, until it counts as retired."""
 WATCH_BYTES_PER_DAY = 750_000
 """The daily traffic of a metered member for answering all dashboards and `top` commands in the cluster.
 
@@ -380,9 +380,9 @@ FILE_HISTORY_BYTES_MAX = 1 << 30
 """The disk space of the history of one directory or database. Large files are dropped before small
 ones, oldest first."""
 FILE_HISTORY_FREE_BYTES = 1 << 30
-"""The most free space that a bridge's history leaves on its disk, if an eighth of the disk is more.
+"""The most free space that the old versions of `files` or `sql keep` leave on a disk, if an eighth of it is more.
 
-It always leaves more than the level at which the daemon stops storing blobs.
+They always leave more than the level at which the daemon stops storing blobs.
 """
 CHUNK_RESERVE_BYTES = 256 << 20
 """Free disk space that chunks leave for the database, at most a quarter of the disk."""

@@ -144,8 +144,7 @@ class Sample(NamedTuple):
     """How many members the peer knows of, if it has said so. One that has just joined misses those that are away."""
 
     def disconnected(self) -> Sample:
-        """Return this sample of a peer's clock, marked as disconnected and as no longer synchronized by a time
-        service.
+        """Return this sample of a peer's clock, marked as disconnected and as no longer synchronized.
 
         The second mark is dropped because a node that restarts would not remember it either.
         """

@@ -49,7 +49,7 @@ REPORT_INTERVAL_S = 0.25
 REPORT_REFRESH_S = 2.0
 """The interval between heartbeats, and between checks that restore a report lost with its connection."""
 LEAF_REFRESH_S = 10.0
-"""How often a bridge on a leaf renews its stored status, which only a new connection loses there.
+"""How often a `files` or `sql` command on a leaf renews its stored status, which only a new connection loses.
 
 The response to `bridge.state` shows when that has happened.
 """

@@ -1,5 +1,4 @@
-"""Notices programs that use a SQLite file without its WAL, while a connection of peernode keeps that WAL in
-existence.
+"""Notices programs that use a SQLite file without its WAL, while peernode's connection keeps that WAL in existence.
 
 Such a program may be gone within a millisecond, or run in another PID namespace, so only inotify(7) shows it. The
 events name no process, but SQLite closes the WAL right before the database. A program that closes the database alone
@@ -39,7 +38,7 @@ STATEMENT_READS_MIN = 2
 SETTLED_S = 10.0
 """Reads are ascribed to a new program only if the connections that share the WAL have been open for this long."""
 REPORTED_S = 86400.0
-"""How long a bridge warns of an unsafe access to its database, since it cannot see whether harm was done."""
+"""How long an unsafe access to a database is reported, since it is unknown whether harm was done."""
 FLOOD_EVENTS, FLOOD_REST_S = 2000, 5.0
 """After this many inotify events at once, reads of the database are not counted for this long."""
 MOUNT_REMEDY = "mount the file's directory instead, and open the file only by this name"

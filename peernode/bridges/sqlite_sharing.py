@@ -47,7 +47,7 @@ SEARCH_S = 0.25
 One that ends sooner is only reported.
 """
 ATTACHED_SEARCH_SHARE = 0.01
-"""The fraction of its time in which a bridge may look for transactions over attached databases."""
+"""The fraction of its time in which this process may look for transactions over attached databases."""
 
 
 class SecondWal(Exception):

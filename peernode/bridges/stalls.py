@@ -7,7 +7,10 @@ from collections.abc import Callable, Collection
 from ..bridge_reports import Report
 
 STALL_S = 300.0
-"""How long unfinished work may make no progress. That outlasts a retry on a poor link."""
+"""How long a `files` or `sql` command may make no progress before that is a problem.
+
+This outlasts a retry on a poor link.
+"""
 LOCAL_CHANGE_S = 60.0
 """How long a leaf's directory may have changes that are never sent. An editor's temporary file is gone sooner."""
 STALLED = f"for more than {STALL_S / 60:g} min"

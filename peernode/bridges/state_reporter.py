@@ -16,7 +16,7 @@ from ..system.service_manager import is_service
 STATE_INTERVAL_S = 1.0
 """The least time between two calls of `bridge.state` that only check whether the daemon asks for unsent changes."""
 EXIT_TIMEOUT_S = 2.0
-"""How long a bridge that exits waits for its daemon."""
+"""How long an exiting `files`, `sql` or `reply` command waits for its daemon."""
 
 
 class StateReporter:
@@ -29,11 +29,11 @@ class StateReporter:
         self._node, self._identity, self._wake = node, identity, wake
         self.has_started = False
         self.is_drained = False
-        """Set by a bridge that is stopping, if its last check has found nothing unsent."""
+        """Set by a command that is stopping, if its last check has found nothing unsent."""
         self.asked_s = -math.inf
-        """When the daemon last asked for this bridge's unsent changes."""
+        """When the daemon last asked for this command's unsent changes."""
         self.connections = 0
-        """A counter that rises whenever the daemon may have forgotten this bridge.
+        """A counter that rises whenever the daemon may have forgotten this command.
 
         Before version 0.6, that is at each call.
         """

@@ -311,7 +311,7 @@ class Client(DataCalls, ClusterCalls, BlockingCaller):
         replay: True starts with the oldest buffered event; a number n starts with the last n events.
         resume: the `places` of an earlier subscription, to continue where that subscription stopped.
         answers: receive only requests (see `request`). Reply to each with `Events.reply`. Start each request at once,
-            because its permit to start expires. The client obtains permits, and repeats lost replies, only while
+            because the permission to start expires. The client asks for it, and repeats lost replies, only while
             your loop waits for the next request.
         """
         state = EventResumeState(pattern, replay, resume, answers)

@@ -23,9 +23,12 @@ from ..limits import BRIDGE_PROBLEM_CHARS_MAX
 from ..runtime.data_dir import DataDir
 
 EXPECTED_BRIDGES_MAX = 2048
-"""The most bridges that a node remembers across restarts. It forgets the oldest first, and those that send last."""
+"""The most `files`, `sql` and `reply` commands that a node remembers across restarts.
+
+It forgets the oldest first, and those that send data last.
+"""
 CRASH_LOOP_FAILURES, CRASH_LOOP_APART_S, CRASH_LOOP_QUIET_S = 3, 300.0, 10.0
-"""A bridge is in a crash loop after so many failures, at most so far apart.
+"""A `files`, `sql` or `reply` command is in a crash loop after so many failures, at most so far apart.
 
 The loop ends after twice the longest interval between them, and no sooner than `CRASH_LOOP_QUIET_S`.
 """
@@ -80,7 +83,7 @@ class Expectation(msgspec.Struct, frozen=True, array_like=True):
     why: str = ""
     has_ever_started: bool = False
     is_excused: bool = False
-    """Whether `health` accepts that the bridge is not running, because a person has ended it."""
+    """Whether `health` accepts that the command is not running, because a person has ended it."""
 
 
 class ExpectedBridges:
@@ -90,9 +93,9 @@ class ExpectedBridges:
         self._data_dir, self._now_s = data_dir, now_s
         self.running: dict[NotificationSink, BridgeConnection] = {}
         self._expected: dict[BridgeIdentity, Expectation] = {}
-        """What is remembered about each bridge, the oldest first."""
+        """What is remembered about each command, the oldest first."""
         self._failures: dict[BridgeIdentity, deque[tuple[float, str]]] = {}
-        """When and why each bridge has last failed, in this run of the daemon."""
+        """When and why each command has last failed, in this run of the daemon."""
         self._is_saved = True
         with suppress(OSError, msgspec.DecodeError):
             self._expected = dict(

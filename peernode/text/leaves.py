@@ -26,7 +26,7 @@ class LeafBridge(TypedDict):
     """Whether the bridge's data equals that of the members' bridges on the keyspace. None if that is unknown."""
     subdirectory: NotRequired[str]
     subtotal: NotRequired[str]
-    """The checksum of a copy of a subdirectory. Only the members' bridges can tell whether it is the right one."""
+    """The checksum of a copy of a subdirectory. Only `peernode files` on a member can tell if it is right."""
 
 
 class Leaf(TypedDict):

@@ -13,9 +13,9 @@ Nothing is removed until the whole manifest has arrived, and the sender's versio
 removals. They take one commit per few thousand entries. A node that is killed in between is still behind the
 horizon, and receives a manifest again.
 
-Clients keep writing meanwhile, and a TTL refresh gets a new sequence number that no manifest lists. The reconciler
-therefore remembers all versions that a refreshed key has had. The key survives if the manifest lists one of them.
-It is deleted if the manifest lists none although the sender covers one.
+Clients keep writing meanwhile, and a change of TTL (a *refresh*) gets a new sequence number that no manifest lists.
+The reconciler therefore remembers all versions that a refreshed key has had. The key survives if the manifest lists
+one of them. It is deleted if the manifest lists none although the sender covers one.
 
 An incoming version of the same write that loses locally also keeps the key alive if the peer lists it. Its absence
 proves nothing: the peer may have replaced it with a refresh that this node received and replaced earlier.
@@ -327,8 +327,7 @@ class Reconciler(Component, MergeObserver):
                 yield entry
 
     def _stranded_seen(self, manifest: Manifest, cut: Vector, received: Vector) -> dict[Origin, int]:
-        """Return how far the peer has pulled the entries that we hold beyond a gap in their writer's sequence
-        numbers.
+        """Return how far the peer has pulled our entries that lie beyond a gap in their writer's sequence numbers.
 
         The result has a sequence number for each such writer. `received` is this node's version vector at that pull.
         """

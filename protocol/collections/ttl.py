@@ -1,7 +1,7 @@
 """Writes the TTL row of a collection, so that a TTL applies only to the collection that its author saw.
 
-A TTL refresh of a string ranks at the timestamp of that string, and loses against every later write of the key.
-Likewise the TTL row is a *refresh of the newest member* on its author's node:
+A change of a string's TTL (a *refresh*) ranks at the timestamp of that string, and loses against every later write of
+the key. Likewise the TTL row is a *refresh of the newest member* on its author's node:
 
 - The row has the `written` timestamp of that member. A delete, replacement or expiry that removes the member also
   removes the TTL, even if the `EXPIRE` was issued later on a node that had not received the removal.

@@ -27,4 +27,4 @@ class Companions(Protocol):
         """Return whether any of the entries belongs to a counter, or overwrites a key that has stored increments."""
 
     def is_partial(self, author: NodeId, batch: Batch) -> bool:
-        """Return whether a batch has a row that cancels a counter's increments, but not the counter's entry."""
+        """Return whether a batch has a row that cancels a counter's increments, but not the entry under its key."""

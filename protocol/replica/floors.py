@@ -8,13 +8,13 @@ A node has *reached* a floor once it also holds no value that was deleted up to 
 before the removals, and reached after them. If such a node holds a value that another node with that floor lacks, no
 purged delete explains the difference: the other node's disk has lost the row.
 
+The surviving value then wins a quorum read, makes its holder vote against a transaction that expects the floor as the
+version, and is not removed by a manifest. A manifest removes nothing above the floors that it carries. A repair of
+divergence ignores the floor, so that a lost row comes back. A voter abstains on a key that it knows to be damaged,
+and on all absent keys once rows have vanished (vanished_rows.py).
+
 Voters that were replaced by force may go on closing timestamps that their successors use. A floor therefore names
 its epoch, and does not reach beyond the time at which that epoch was ended by force.
-
-The value then wins a quorum read, makes its holder vote against a transaction that expects the floor as the version,
-and is not removed by a manifest. A manifest removes nothing above the floors that it carries. A repair of divergence
-ignores the floor, so that a lost row comes back. A voter abstains on a key that it knows to be damaged, and on all
-absent keys once rows have vanished (vanished_rows.py).
 """
 
 from __future__ import annotations

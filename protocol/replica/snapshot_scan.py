@@ -37,7 +37,10 @@ class ScanFilters(NamedTuple):
     includes_keyspace: Callable[[int], bool]
     """Returns whether the receiver stores a keyspace. A witness stores only a few."""
     is_below_floor: Callable[[Entry], bool]
-    """Returns False for an entry that is newer than the manifest's floor, whose absence would prove nothing."""
+    """Returns False for an entry that is newer than the purged deletes of its keyspace (the manifest's floor).
+
+    The absence of such an entry would prove nothing.
+    """
     fits_receiver: Callable[[Entry], bool] | None
     """If the receiver's disk is full, returns whether it can store an entry all the same."""
     companions: Companions | None

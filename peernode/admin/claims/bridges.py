@@ -50,7 +50,10 @@ class Questions:
 
 
 QUESTIONS = FeatureState(lambda api: Questions(1000 * max(0, api.now().wall_ms)))
-"""The node's `Questions`. Their numbers start from the time, so an answer from before a restart does not count."""
+"""The counter of this node's requests for the unsent changes of its `files` and `sql` commands.
+
+The numbers start from the time, so an answer from before a restart does not count.
+"""
 
 
 class BridgeState(Params, frozen=True):

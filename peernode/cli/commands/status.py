@@ -19,7 +19,7 @@ from .status_all import collect_rows, key_count_text, note_omitted_leaves, show_
 
 RECHECK_S = 0.25
 CHECK_TIMEOUT_S = 21.0
-"""The timeout of one `ok-to-stop` check, which may wait for bridges and members that do not answer."""
+"""The timeout of one `ok-to-stop` check, which may wait for silent members and `files` or `sql` commands."""
 
 ALL = click.option(
     "--all", "of_all", is_flag=True, help="Query every member, not only this node. Leaves are omitted."

@@ -6,8 +6,9 @@ last progress, or at once when a link comes up.
 
 A metered member is asked last, and should upload a blob only once. The members are therefore ranked: unmetered ones
 first, then those that are not behind NAT, then by id. Here, a *hub* is an unmetered member that ranks before this
-node. A node does not ask the metered member while a hub says that it is fetching the blob. It asks after all: after 3
-s if the hub is full or cannot reach the source, and after at most two minutes if the hub hangs or runs version 0.4.
+node. A node does not ask the metered member while a hub says that it is fetching the blob. The hub has 3 s to begin,
+so one that is full or cannot reach the source delays the transfer by that long. One that hangs or runs version 0.4
+delays it by at most two minutes.
 
 All transfers slow down while clients write small values, and leave a part of the disk free.
 

@@ -36,7 +36,7 @@ class OpenRequest(msgspec.Struct):
     on_answer: Callable[[Turn, NodeId, Answer], None]
     """Called once for each claim that is answered."""
     may_start: Callable[[Turn, NodeId, PermitRequest], bool]
-    """A check whether a member may still start the request, which runs before each permit is given."""
+    """A check whether a member may still start the request, which runs each time before it is permitted to."""
     admitted: set[NodeId] | None = None
     """The members that may get a permit, or None for all."""
     holders: dict[NodeId, Claim] = {}

@@ -19,7 +19,7 @@ from ...errors import DECODE_ERRORS
 IGNORE_FILE = b".peernodeignore"
 MOVED_TO = b"moved to "
 SENDER_PREFIXES = b"image/", b"log/"
-"""The key prefixes under which `sql keep --send-only` stores a database's images and its log."""
+"""The key prefixes under which `sql keep --send-only` stores the full copies of a database, and their logs."""
 
 _version_decoder = Decoder(tuple[Raw, Raw, Raw, Raw, Raw])
 _file_decoder = Decoder(tuple[Literal["file", "link", "folder"], Raw, Raw, str, str, Raw])

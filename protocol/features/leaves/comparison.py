@@ -47,8 +47,8 @@ DOUBT = "the member has lost rows, and cannot tell which"
 class Gap(msgspec.Struct, array_like=True):
     """A leaf's record of a row that is corrupt on its member.
 
-    `is_held` says that the leaf had received that version when it learned of the damage. This cannot be found out
-    later, because the leaf adopts the member's version vector all the same.
+    `is_held` says that the leaf had received the row's last write when it learned of the damage. This cannot be found
+    out later, because the leaf adopts the member's version vector all the same.
     """
 
     keyspace: int
@@ -117,7 +117,7 @@ class Comparison:
         self._save(turn, set() if is_current else self._replica.lost_keys.keys)
 
     def apply(self, turn: Turn, rows: list[Row]) -> None:
-        """Apply a member's rows, except those of a key that lacks a corrupt internal row, and would read wrongly."""
+        """Apply a member's rows, except those of a key with a corrupt internal row, whose value would be wrong."""
         partial = {it.owner for it in self._state.gaps if it.owner != it.full_key}
         lost = {owner for owner in partial if self._replica.newest(owner) is None}
         for row in rows if self.is_doubtful else ():

@@ -78,8 +78,7 @@ class StoredVersions:
         return self._check_context(named)
 
     def delete_obsolete(self, turn: Turn) -> None:
-        """Write tombstones for a key's obsolete versions from leaves, so that later writes need not list them as
-        seen.
+        """Write tombstones for a key's obsolete versions from leaves, so that later writes need not name them.
 
         Each tombstone loses against a later write to its row. That of an absent row loses against any write.
         """

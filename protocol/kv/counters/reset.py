@@ -369,13 +369,15 @@ class CounterReset(Component, DataTypeRepair):
                 self._replica.put(turn, full_key, reset.value, 0, reset.value_hlc)
 
     def _is_lacked(self, entry: Entry) -> bool:
-        """Return whether a peer could merge this node's next write before `entry`."""
+        """Return whether a linked peer lacks another node's `entry`, and so could merge this node's next write first.
+        """
         return entry.origin != self._replica.origin and bool(
             self._peer_heads.links_lacking(entry.origin, entry.seq)
         )
 
     def _is_lacked_anywhere(self, entry: Entry) -> bool:
-        """Return whether any member, linked or not, could receive this node's next write before `entry`."""
+        """Return whether any member, linked or not, may lack `entry`, and so could get this node's next write first.
+        """
         return entry.origin != self._replica.origin and any(
             peer != entry.node and self._peer_heads.head(peer, entry.origin) < entry.seq
             for peer in self._cluster.lasting_data_peers()

@@ -220,7 +220,7 @@ async def _compare_tables(api: Api, request: HttpRequest, group: list[Report]) -
 
 
 COMPARISONS = {"files": _compare_directories, "sql sync": _compare_tables}
-"""For each kind of bridge whose copies are compared keyspace by keyspace, the function that does that."""
+"""For each kind of command whose copies are compared keyspace by keyspace, the function that does that."""
 
 
 def _reaches_majority(api: Api) -> bool:

@@ -84,8 +84,9 @@ class ShardHost(NamedTuple):
 class ShardReplica:
     """This node's replica of one shard. Its methods take the `Turn` from `LocalReplicas.turn_of`.
 
-    `last_lineage` is the writer id of this node's previous replica of the shard in this process, or 0. `sharers` is
-    passed to its `TombstonePurger`, and `lost_successors` to its `ShardPeers`, which describe them.
+    `last_lineage` is the writer id of this node's previous replica of the shard in this process, or 0. `sharers`
+    returns the tombstone purgers of this node's replicas of the keyspace. `lost_successors` returns the forgotten
+    members that had taken the shard over from an old copy (see old_copies.py).
     """
 
     def __init__(
