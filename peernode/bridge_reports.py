@@ -218,7 +218,10 @@ def equals_subtotal(bridge: Mapping[str, Any], current: list[Report]) -> bool | 
 
 
 def subtotals_request(subdirectories: Iterable[str]) -> bytes:
-    """Return the data of a status request that also asks for the checksums of subdirectories, as far as they fit."""
+    """Encode a request that asks `peernode files` for its status and for the checksums of subdirectories.
+
+    The names that do not fit into one request are left out.
+    """
     names = sorted({it.encode() for it in subdirectories if _name(it) and it and "\0" not in it}, key=len)[
         :SUBTOTALS_MAX
     ]

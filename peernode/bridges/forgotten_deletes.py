@@ -4,9 +4,9 @@ A delete is a stored version (see versions.py), so the daemon cannot purge it. B
 all but the newest deletes. Before that, they raise the *horizon*, which is stored in the keyspace too: the time of
 the newest delete that has been forgotten.
 
-A version that the keyspace lacks is normally sent again, because a daemon has lost it. If it was stored before the
-horizon, and the daemon has once had it, it counts as deleted instead. That is never sent to other machines, and the
-bridge saves the local content.
+A version that the keyspace lacks is normally sent again, because a daemon has lost it. If the version was stored
+before the horizon, and the daemon has once had it, it counts as deleted instead. That is never sent to other
+machines, and the bridge saves the local content. Before it decides, the bridge waits until its daemon has caught up.
 
 A sync delivers rows in no useful order. The removal of a version may arrive before the horizon that explains it, and
 a new version before the removal of the old one, so that the two appear to conflict. While the daemon has only half
@@ -16,8 +16,6 @@ the horizon, because every bridge writes it before it forgets a delete, even if 
 
 `sync skip` ends a half sync, but supplies no delete. Until the daemon has the writes of all members, a bridge
 assumes the latest possible horizon for a send that was interrupted, and for a version whose key was created again.
-
-A bridge whose daemon lacks one of its files or rows waits until that daemon has caught up.
 """
 
 from __future__ import annotations

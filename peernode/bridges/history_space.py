@@ -32,7 +32,7 @@ class SpaceNeeded(OSError):
 
 
 def late_arrival_warning(at_ms: int, arrived_ms: int, before_ms: int) -> str:
-    """Return a warning if a state counts as older than `before_ms` only by its writer's clock, or else "".
+    """Return a warning if a saved state is older than `before_ms` only by its writer's clock, or else "".
 
     An arrival within `GAP_MS_MIN` is ordinary transit, and confirms that clock as closely as a history resolves time.
     """

@@ -398,8 +398,7 @@ class Bridge:
         self.publish()
 
     def link_problem(self) -> str:
-        """Return a warning if a symbolic link in the user's path now leads elsewhere than to `location`, or else "".
-        """
+        """Return a warning if a symbolic link in the user's path no longer leads to `location`, or else ""."""
         if self._path is None or (target := os.path.realpath(self._path)) == self.location:
             return ""
         return (

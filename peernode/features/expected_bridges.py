@@ -184,8 +184,7 @@ class ExpectedBridges:
             self._save()
 
     def dismiss(self, is_chosen: Callable[[BridgeIdentity], bool]) -> list[BridgeIdentity]:
-        """Stop expecting the stopped `files`, `sql` and `reply` commands that `is_chosen` accepts, and return them.
-        """
+        """Stop expecting the stopped `files`, `sql` and `reply` commands that are chosen, and return them."""
         chosen = list(filter(is_chosen, self.stopped()))
         for bridge in chosen:
             self._forget(bridge)

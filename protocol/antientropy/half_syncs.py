@@ -60,13 +60,19 @@ class Withholding(Protocol):
     """Hides the versions from an unfinished sync that may show a false conflict. See kv/conflicts/withheld.py."""
 
     def withhold(self, session: PullSession, row: Entry) -> bool:
-        """Hide a staged version if it conflicts with one that the sender has had. Return whether it is hidden."""
+        """Hide a version that an unfinished sync has brought, if it conflicts with one that the sender has had.
+
+        Return whether it is hidden.
+        """
 
     def has_rival(self, row: Entry) -> bool:
-        """Return whether a version conflicts with a local one whose delete its writer may have purged."""
+        """Return whether a key's incoming version conflicts with a local one that its writer may have deleted.
+
+        The writer may have purged that delete since.
+        """
 
     def rows_of_key(self, row: Entry) -> list[Entry]:
-        """Return the intact version rows, stored or staged, of the key that `row` belongs to."""
+        """Return the intact rows, stored or pending, of all concurrent versions of the key that `row` belongs to."""
 
 
 class SupplyReadiness(Protocol):

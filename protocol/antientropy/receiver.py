@@ -384,7 +384,7 @@ class SyncReceiver(Component):
         return {node: it.compared_session for node, it in self._by_node.items() if it.compared_session}
 
     def received_from_stale(self, link: LinkId) -> dict[Origin, int]:
-        """Return the version vector of what a link's last session brought, if its peer has missed purged deletes."""
+        """Return the version vector of what a link's last sync brought, if its peer has missed purged deletes."""
         return self._by_link[link].received_from_stale if link in self._by_link else {}
 
     def is_linked(self, node: NodeId) -> bool:
@@ -803,7 +803,7 @@ class SyncReceiver(Component):
 
     @property
     def _may_lose_to_retracted(self) -> bool:
-        """Whether an entry that its author has withdrawn may have replaced a valid one in a pending commit."""
+        """Whether a pending commit may have replaced a valid entry with one that its author has since withdrawn."""
         return self._has_new_retractions or self._uninformed_commit.is_pending
 
     @property

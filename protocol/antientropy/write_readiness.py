@@ -1,9 +1,9 @@
 """Decides when a node may write, and when it knows enough to repair or purge data in the background.
 
 Background steps (admitting members, moving shards, purging tombstones and compacting the version vector) normally
-wait for running sync sessions. Once a node has synced after its start, they wait at most 5 s, and then treat the peer
-as partitioned. Steps that conclude something from an absent entry keep waiting, such as denying an unknown ticket, a
-forced rebalance, and repairs of counters and collections.
+wait for running sync sessions. Once a node has synced after its start, they wait for a peer's sessions only for
+`Config.sync_idle_s`, and then treat that peer as partitioned. Steps that conclude something from an absent entry keep
+waiting, such as denying an unknown ticket, a forced rebalance, and repairs of counters and collections.
 """
 
 from __future__ import annotations

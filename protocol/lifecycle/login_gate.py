@@ -2,7 +2,7 @@
 
 If a row that defines users or their access is corrupt or unreadable, logins wait until anti-entropy has replaced it.
 With a lost or copied data directory, they wait until the first sync. After a restart, logins wait for a sync, but at
-most two seconds if no peer connects.
+most `Config.write_gate_s` if no peer connects.
 
 Nothing else loses a revocation. Clock repair and the rewriting by a witness keep an entry's key and value. `backup`
 and `restore` neither read nor write access rows, and with `--identity` their result is a copied data directory.

@@ -17,8 +17,7 @@ class Companions(Protocol):
     """
 
     def owner(self, entry: Entry) -> Entry | None:
-        """Return the entry under a counter's own key, if `entry` is that entry or one of the counter's internal rows.
-        """
+        """Return the entry under a counter's key, if `entry` is that entry or one of the counter's internal rows."""
 
     def rows(self, owner: Entry) -> Iterable[Entry]:
         """Return the internal rows that hold a counter's increments, including tombstones but no corrupt ones."""

@@ -50,15 +50,14 @@ class AdoptedKey(NamedTuple):
 
     @property
     def may_hide_rows(self) -> bool:
-        """Whether the upload may have left the key's entry inconsistent with its rows of a counter or a collection.
-        """
+        """Whether the upload may have left the key's entry at odds with its rows of a counter or a collection."""
         return self.sibling_tag is None and any(
             it.keyspace != self.full_key[0] or it.refreshes or it.value is None for it in self.entries
         )
 
 
 class DataTypeRepair(MergeObserver, ABC):
-    """Restores the rules that hold between the rows of a data type, on both paths by which rows are merged.
+    """Restores the rules that hold between the rows of a data type, after rows from a peer or a leaf were merged.
 
     The hooks of `MergeObserver` report the rows of peers. A leaf's rows are *adopted* instead: they get this node's
     origin, and so look like local writes, which need no repair. `StoreComponents.repairs` lists all repairs.

@@ -30,7 +30,7 @@ class Comparison(NamedTuple):
 
 
 class CatchUp(NamedTuple):
-    """What this node lacks after it has waited for the writes of all nodes that it reaches."""
+    """The result of waiting for the writes of all reachable nodes: what this node still lacks."""
 
     survey: Survey
     unreachable: list[str]
@@ -120,7 +120,7 @@ class NodeClaims(ABC):
     def copies_of(
         self, keyspace: str, entry: Entry, blob_holders: Collection[NodeId] | None, rows_max: int
     ) -> KeyCopies:
-        """Return who has this version of a key, and who lacks it.
+        """Return which nodes have this version of a key, and which lack it.
 
         If it names blobs, `blob_holders` are the nodes that have confirmed them, this one included. A collection
         with more than `rows_max` rows is not checked row by row.

@@ -171,7 +171,7 @@ class LeafClaims(NodeClaims):
     def copies_of(
         self, keyspace: str, entry: Entry, blob_holders: Collection[NodeId] | None, rows_max: int
     ) -> KeyCopies:
-        """Return who has this version of a key. On a leaf, it counts as synced once a member holds it.
+        """Return which nodes have this version of a key. On a leaf, it counts as synced once a member holds it.
 
         A key that is never uploaded is therefore never synced.
         """

@@ -1,4 +1,4 @@
-"""Removes redundant version vector items (heads) of shards from the session tokens in responses.
+"""Shortens the session tokens in responses, by removing redundant items (heads) of shards' version vectors.
 
 A replica writes under a new writer id (lineage) after each restart. Its version vector stays short, because *vector
 checkpoints*, which are stored lists of heads, replace the ids that are no longer used. But errors, `kv.token` and

@@ -61,7 +61,7 @@ class BlockFetched(Input, frozen=True):
 
 
 class SnapshotReceiver:
-    """Runs the sessions of a `SyncReceiver` in which the peer has offered a snapshot.
+    """Fills this store from a snapshot, in those sync sessions in which the peer has offered one.
 
     `merge` merges entries of one origin as if they had arrived in a chunk of the session. `scrub_step` is
     `Scrubber.scrub_step` of this store.

@@ -64,9 +64,9 @@ class Intake:
     def timestamp_limit(self, turn: Turn) -> int:
         """Return the latest timestamp that this member accepts in a leaf's batch of uploads (a push).
 
-        With this limit, a push advances this member's clock no further than the same number of local writes would.
-        If its timestamps are ahead of its time, a leaf's may be a little further ahead still. The limit then rises
-        with the monotonic clock, so that those need not wait until the time has caught up.
+        With this limit, a push advances this member's hybrid logical clock no further than as many local writes
+        would. If that clock is ahead of cluster time, a leaf's may be a little further ahead still. The limit then
+        rises with the monotonic clock, so that the leaf's uploads need not wait until cluster time has caught up.
         """
         clock, mono_ms = self._root.clock, int(1000 * turn.now.mono_s)
         if not clock.is_ahead(clock.last, turn.now):
@@ -156,7 +156,7 @@ class Intake:
         return cost
 
     def _check_counter(self, owner: FullKey, entries: list[Entry]) -> Objection | None:
-        """Return an objection if an upload would add a writer to a counter that has `COUNTER_ROWS_MAX` rows.
+        """Return why an upload is refused if it would add a writer to a counter that has `COUNTER_ROWS_MAX` rows.
 
         Each read of a counter adds up all its rows. The rows of known writers can still be changed and reset.
         """
@@ -176,7 +176,7 @@ class Intake:
         return sum(1 for _ in islice(keys, limit))
 
     def _add_missing_counter(self, turn: Turn, rows: list[Row]) -> None:
-        """Create the counter if increments were merged under a key without an entry, where no set could cancel them.
+        """Create a counter's entry if uploaded increments were merged without one, since no set could cancel them.
 
         As for a client's first increment, the entry loses against any other. If the upload itself says that the
         counter is deleted or has expired, the increments are deleted instead.

@@ -112,8 +112,7 @@ class Mirror:
         self.erased_until: FullKey = (SYSTEM_KEYSPACE, b"")
 
     def on_commit_failed(self) -> None:
-        """Restart the erasing of ungranted keys and the retry of refused writes, whose progress the commit has lost.
-        """
+        """Restart the erasing of ungranted keys and the retry of refused writes, which the commit may have ended."""
         self.erased_until = (SYSTEM_KEYSPACE, b"")
         for durable in StoredState.decode(self._store.get_meta(MIRROR_META_KEY), list[MirrorState]):
             self.state.is_erasing |= durable.is_erasing
@@ -326,8 +325,9 @@ class Mirror:
         return not is_rest_valid
 
     def doubt(self, turn: Turn, owner: FullKey, doubtful: list[Entry]) -> None:
-        """Drop a key, and keep its `doubtful` rows as a refused write, because the members may or may not have had
-        them.
+        """Drop a key, and keep its `doubtful` rows as a refused write.
+
+        They stay there until it is known whether the members have had them.
         """
         if rows := self.outbox.rows_of(owner):
             self.state.refusal = "this leaf runs on an older copy of its disk"

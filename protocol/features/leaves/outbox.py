@@ -80,9 +80,10 @@ class Outbox:
         self.drained = max(((it, seq) for it, (_, seq) in own.items() if seq), default=(0, 0))
 
     def passed_by_a_copy(self, progress: Progress, after: Dot) -> list[Entry]:
-        """Return the seemingly uploaded rows after `after`, if the member has confirmed writes that this disk lacks.
+        """Return the rows after `after` that only seem uploaded, if this disk is an old copy of the leaf's.
 
-        The disk is then an older copy. The original may have set those rows aside instead of uploading them.
+        It is if the member has confirmed writes that the disk lacks. The original leaf may have set those rows aside
+        instead of uploading them.
         """
         versions = self._replica.versions
         if all(seq <= versions.staged_head((self._me, it)) for it, (seq, _) in progress.items()):

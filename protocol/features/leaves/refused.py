@@ -118,7 +118,7 @@ class RefusedWrites:
         self._save(turn, refusal, views, earlier)
 
     def keep_state(self, turn: Turn, owner: FullKey, rows: list[Entry]) -> None:
-        """Show a key from the leaf's previous cluster or user as refused, until the current one has its value."""
+        """List a key from the leaf's previous cluster or user as refused, until the current one has its value."""
         state = fingerprint(self._root, rows, self._root.time.time_ms(turn.now))
         self._save(
             turn, Refusal(owner, b"", [], state, {}, 0, 0), views_of(self._root, turn, rows, rows), None

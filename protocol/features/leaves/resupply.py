@@ -104,7 +104,7 @@ class Resupply:
     def review_step(self, turn: Turn) -> None:
         """Retry the next batch of refused writes.
 
-        Those from a previous cluster or user are forgotten if this cluster has them.
+        Those from the leaf's previous cluster or user are forgotten if this cluster has the same value.
         """
         refused, time_ms = self._mirror.refused, self._root.time.time_ms(turn.now)
         refusals, self._reviewed_until = refused.after(turn, self._reviewed_until or b"")

@@ -65,7 +65,7 @@ class Price(NamedTuple):
 
 
 class Account(Message, frozen=True):
-    """What a user has `spent` of one day's disk quota. `waiting` is the cost of an upload that did not fit."""
+    """How much of one day's disk quota a user has `spent`. `waiting` is the cost of an upload that did not fit."""
 
     day: int
     spent: int = 0

@@ -55,7 +55,7 @@ class StoredVersions:
         return READS_PER_UPLOAD * (len(self._rows) + size // BYTES_PER_ROW)
 
     def objection(self, uploaded: list[Entry]) -> tuple[Verdict, str] | None:
-        """Return an objection if the `uploaded` rows would give the key too many versions, or too large ones.
+        """Return why the `uploaded` rows are not accepted if they would give the key too many or too large versions.
 
         A member must remain able to read all versions of the key, and to supersede them with one write.
         """
@@ -116,7 +116,7 @@ class StoredVersions:
         return len(name) == ROW_NAME_BYTES and not self._authors.of(name, self._replica.versions.vector)
 
     def _check_context(self, named: list[Dot]) -> tuple[Verdict, str] | None:
-        """Return an objection if an upload claims to supersede a member's write that this member does not have.
+        """Return why an upload is not accepted if it claims to supersede a member's write that this member lacks.
 
         If that write has yet to be made, a context that names it would supersede it in advance.
         """

@@ -179,8 +179,7 @@ def _time_ms(rows: list[Row]) -> int:
 
 
 def _values(rows: list[Row]) -> list[bytes]:
-    """Return the live values in the uploaded rows of one key: one for each concurrent version, or none for a delete.
-    """
+    """Return the live values in one key's uploaded rows: one for each concurrent version, or none for a delete."""
     entries: list[Entry] = [row.entry for row in rows]
     versions = KeyVersions(it for it, row in zip(entries, rows, strict=True) if row.hidden_keyspace)
     if versions.all:

@@ -12,8 +12,8 @@ write is ever ordered against a purged one, so these keyspaces need no GC horizo
 The rows are deleted by replicated writes, so that nodes with equal version vectors have equal digests. Otherwise
 the repair of the difference would copy superseded versions back.
 
-The last 10,000 deletes of a dropped keyspace are never purged. A key keeps only the newest 128 tombstones of its
-version rows.
+The newest `DELETED_KEYS_KEPT_MAX` deleted keys of a keyspace are retained, even after it was dropped. A key keeps
+only the newest `DELETED_VERSION_ROWS_KEPT` tombstones of its version rows.
 
 The name of a purged row is never used again, because a new write to it could replace a delete that another node still
 holds.

@@ -164,10 +164,11 @@ class KeyVersions:
     def next_write(
         self, row_names: RowNames, origin: Origin, seen: CausalContext
     ) -> tuple[bytes, CausalContext]:
-        """Return the row name and causal context for a new write that has seen the versions `seen`.
+        """Choose the internal row for a new version of this key, and return its name and the causal context.
 
-        The write never overwrites a row that holds a sibling it has not seen. Its context includes the row's
-        previous version and what that version superseded, without the rows that `context_of` omits.
+        The writer has seen the versions `seen`. The write never overwrites a row that holds a concurrent version that
+        it has not seen. Its context includes the row's previous version and what that version superseded, without the
+        rows that `context_of` omits.
         """
         unseen = {it.name for it in self.siblings if it.counter > seen.get(it.name, 0)}
         own = (it for it in self.all if it.name not in unseen and row_names.is_own(it.name, origin))

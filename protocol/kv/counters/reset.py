@@ -161,7 +161,7 @@ class CounterReset(Component, DataTypeRepair):
         )
 
     def before_ordinary_write(self, turn: Turn, current: Entry) -> None:
-        """Before an ordinary write to a former counter, rewrite other nodes' rows that cancel its old increments."""
+        """Before a plain write to a key that was a counter, rewrite other nodes' rows that cancel its increments."""
         if (current.keyspace, current.key) in self.former_counters and not current.is_counter:
             self._repeat_resets(turn, self.rows(current, corrupt=[]), for_ordinary=True)
 
@@ -369,15 +369,13 @@ class CounterReset(Component, DataTypeRepair):
                 self._replica.put(turn, full_key, reset.value, 0, reset.value_hlc)
 
     def _is_lacked(self, entry: Entry) -> bool:
-        """Return whether a linked peer lacks another node's `entry`, and so could merge this node's next write first.
-        """
+        """Return whether a linked peer lacks another node's `entry`, and so could merge our next write first."""
         return entry.origin != self._replica.origin and bool(
             self._peer_heads.links_lacking(entry.origin, entry.seq)
         )
 
     def _is_lacked_anywhere(self, entry: Entry) -> bool:
-        """Return whether any member, linked or not, may lack `entry`, and so could get this node's next write first.
-        """
+        """Return whether any member, linked or not, may lack `entry`, and so could get our next write first."""
         return entry.origin != self._replica.origin and any(
             peer != entry.node and self._peer_heads.head(peer, entry.origin) < entry.seq
             for peer in self._cluster.lasting_data_peers()

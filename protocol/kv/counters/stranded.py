@@ -10,8 +10,8 @@ Only the tombstone and the reset rows can tell the increments that the delete ha
 They stay until the increments are covered, or until their author has left or has lost them. An author that has
 deleted the counter itself cannot bring it back.
 
-Each keyspace keeps the tombstones of at most 10,000 deleted and 10,000 expired counters for the members that lack
-them. Beyond that, such a member can read a wrong sum until it has a manifest.
+Each keyspace keeps the tombstones of at most `COUNTER_TOMBSTONES_WAITING_MAX` deleted counters, and of as many
+expired ones, for the members that lack them. Beyond that, such a member can read a wrong sum until it has a manifest.
 """
 
 from __future__ import annotations

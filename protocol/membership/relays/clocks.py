@@ -44,7 +44,7 @@ class ClockSource(NamedTuple):
 
     @property
     def is_connected(self) -> bool:
-        """Whether the peer can still measure the clock."""
+        """Whether the peer that reports another member's clock to this node can still measure it."""
         return self.hops <= HOPS_MAX
 
 

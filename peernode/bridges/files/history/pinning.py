@@ -11,7 +11,7 @@ from ...history_space import PINNED_S
 
 
 class Pins:
-    """The archive's files that are needed to restore the directory as of the start of today or yesterday.
+    """Tracks the archive's files that are needed to restore the directory as of the start of today or yesterday.
 
     `now_s` gives the day. `since_s` tells for each file from when its oldest version was current.
     """

@@ -4,10 +4,10 @@ Each existing or granted subdirectory also gets a *horizon*: the time of the new
 that receives only that one therefore needs no key outside it, and does not learn when other files were deleted.
 
 A file that the cluster lacks and that is older than the horizon may be a deleted file that a backup has brought back.
-It is skipped if its directory looks restored, for example because the directory has received only such files, and its
-own time was set back to before the horizon. A file whose conflicting version was created independently and much later
-is skipped too, because it may have been deleted in between. A machine whose daemon is in sync with all members
-resolves that conflict, and so does one that has the only newer file.
+It is skipped if its directory looks restored (restore_detection.py). A directory also looks so if it has received
+only such files, and its own time was set back to before the horizon. A file whose conflicting version was created
+independently and much later is skipped too, because it may have been deleted in between. A machine whose daemon is in
+sync with all members resolves that conflict, and so does one that has the only newer file.
 """
 
 from __future__ import annotations
