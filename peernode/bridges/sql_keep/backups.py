@@ -1,8 +1,8 @@
 """Backs up and restores the keys of a replicated SQLite file, which are usable only together.
 
 A scan would read the key `head` (the version's description), the log and the pages at different times, and a busy
-writer compacts its log in between. A backup therefore follows the keyspace with a watch until its copy has the
-checksum that `head` gives.
+writer compacts its log of changed pages in between. A backup therefore follows the keyspace with a watch until its
+copy has the checksum that `head` gives.
 """
 
 from __future__ import annotations
@@ -111,7 +111,10 @@ class ConsistentCopy:
         return None
 
     def _read_base(self, head: FileHead) -> array[int]:
-        """Return the page checksums of the full image on which the version `head` builds, if this copy names it."""
+        """Return the page checksums of the full copy of the database on which the version `head` builds.
+
+        The result is empty if the captured keys refer to no full copy, or to another one.
+        """
         base = unpack_base(record := self._value(BASE_KEY))
         if base is None or base.generation != head.generation:
             return array("Q")

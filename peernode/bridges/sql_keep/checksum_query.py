@@ -34,7 +34,7 @@ REQUESTS_MAX = 64
 
 
 class SqlStatusResponder:
-    """Serves `sql status` requests within one `sql keep` bridge. A thread receives them, and wakes the bridge."""
+    """Serves `sql status` requests within one `sql keep` process. A thread receives them, and wakes the main loop."""
 
     def __init__(self, bridge: Bridge) -> None:
         self._bridge, self._queue = bridge, deque[Event](maxlen=REQUESTS_MAX)
@@ -58,14 +58,14 @@ class SqlStatusResponder:
 
 
 def statuses(node: Client) -> list[Report]:
-    """Return the status of each running `sql keep` bridge.
+    """Return the status of each running `sql keep` process.
 
-    `equal` is true if both that bridge's file and the writer's were just found to match the version held by a
-    majority of voters, or by this node if the writer is a sender. `checked` is false if either bridge or the voters
-    did not respond, or if a report, which may be the writer's, cannot be read. A `sql keep` that receives many
-    databases (a collector) has a status for each of its copies, in which `current` tells whether the file has the
-    version that its own node stores. `report_fields` describes the comparison of a copy with its sender's last
-    report.
+    `equal` is true if both that process's file and the writer's were just found to match the version held by a
+    majority of voters, or by this node if the writer runs with `--send-only` (a sender). `checked` is false if either
+    process or the voters did not respond, or if a report, which may be the writer's, cannot be read. A `sql keep`
+    that receives many databases (a collector) has a status for each of its copies, in which `current` tells whether
+    the file has the version that its own node stores. `report_fields` describes the comparison of a copy with its
+    sender's last report.
     """
     stored, doubts = survey_reports(node, "keep")
     timeout_s, node.timeout_s = node.timeout_s, min(node.timeout_s, RESPONSE_TIMEOUT_S)
@@ -97,8 +97,8 @@ def statuses(node: Client) -> list[Report]:
 def locate(node: Client, copy: Report, last: SenderReport | None) -> None:
     """Add the fields `has_sender` and `position` to the status report of a `--receive-only` copy of one database.
 
-    A command that receives many databases supplies them itself. A busy copy is seldom at the end of the log. It gets
-    that position if it has passed the version that the sender last reported.
+    A command that receives many databases supplies them itself. A busy copy is seldom at the end of the log. It is
+    given the position of that end if it has passed the version that the sender last reported.
     """
     with suppress(PeernodeError):
         store = open_page_store(node, copy["keyspace"])
@@ -182,9 +182,8 @@ def copies_of(node: Client, collector: Report) -> list[Report]:
 def refresh_reports(node: Client, stored: list[Report], data: bytes = b"") -> list[Report]:
     """Request a current report from each running `sql keep`.
 
-    Without a response, its file checksum `total` becomes None.
-
-    Bridges of version 0.2 do not support the request, so their stored report is used.
+    Without a response, its file checksum `total` becomes None. Version 0.2 does not support the request, so its
+    stored report is used.
     """
     replies = []
     if any("answers" in it for it in stored):

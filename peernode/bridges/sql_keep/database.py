@@ -1,8 +1,8 @@
 """Page-level access to the user's SQLite file: finding changed pages, reading them, and applying replicated ones.
 
-While this node is the writer, the bridge never writes to the file or takes its write lock, because SQLite would
-then fail application transactions that begin with a read. The bridge's connection only keeps the WAL in existence,
-pins a snapshot while pages are read, and runs the checkpoints that it keeps a closing application from running.
+While this node is the writer, `sql keep` never writes to the file or takes its write lock, because SQLite would then
+fail application transactions that begin with a read. Its connection only keeps the WAL in existence, pins a snapshot
+while pages are read, and runs the checkpoints that it keeps a closing application from running.
 """
 
 from __future__ import annotations
@@ -159,7 +159,7 @@ class SqliteFile:
 
     @property
     def is_checkpoint_due(self) -> bool:
-        """Whether the file lacks commits of the WAL, and the application has closed it or pauses."""
+        """Whether the WAL has commits that the database file lacks, and the application has closed it or is idle."""
         now_s = time.monotonic()
         if self._wal is None or self._checkpointed >= self.frames or now_s < self._checkpoint_due_s:
             return False

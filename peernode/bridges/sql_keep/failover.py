@@ -485,7 +485,10 @@ class SqliteFailover:
                     return
 
     def _should_yield(self, head: FileHead) -> bool:
-        """Return whether this writer has no command, and should yield to a standby that has one and is at `head`."""
+        """Return whether this writer, which runs no application, should hand over to a standby that can run one.
+
+        It does so only while its file equals the published version `head`.
+        """
         if self._command or boot_time_s() < self._preference_due_s:
             return False
         if not head.is_whole or head.total != self._file.checksums.total:

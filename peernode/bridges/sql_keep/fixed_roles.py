@@ -139,7 +139,7 @@ def await_store(bridge: Bridge) -> PageStore | None:
 
 
 class SendingLoop:
-    """The main loop of `sql keep --send-only`, which runs a `Sender` until the command is stopped.
+    """The main loop of `sql keep --send-only`, which sends the file's commits until the command is stopped.
 
     A `SendingRefused` at the start ends the command. A later one is only reported as a problem.
     """
@@ -157,7 +157,7 @@ class SendingLoop:
         self._due_s, self._audit_due_s, self._current_s = 0.0, 0.0, time.monotonic()
         self._report_due_s = 0.0
         self._stepped_total: int | None = None
-        """The file checksum of the snapshot that `Sender.step` has last been called for."""
+        """The checksum of the snapshot that this process has last tried to send."""
         self._awaited: str | Obstacle | None = ""
         """What the sending of the last snapshot waits for.
 
@@ -322,7 +322,10 @@ class SendingLoop:
 
 
 class ReceivingLoop:
-    """The main loop of `sql keep FILE --receive-only`. It follows a sender, or the current writer with failover."""
+    """The main loop of `sql keep FILE --receive-only`, which keeps a read-only copy up to date.
+
+    It follows a `--send-only`, or the current writer with failover.
+    """
 
     def __init__(self, bridge: Bridge, local: LocalCopy, store: PageStore, bar: ProgressBar) -> None:
         self._bridge, self._local, self._store = bridge, local, store

@@ -22,9 +22,10 @@ def uploaded_image(
     snapshot: Callable[[], AbstractContextManager[PageReader]],
     listener: ProgressListener,
 ) -> Iterator[BaseImage]:
-    """Upload the file's pages as a blob, and yield its `BaseImage`, without a generation, once a key may refer to it.
+    """Upload the file's pages as a blob, and yield the reference to it once a key may refer to the blob.
 
-    Each chunk is read within its own `snapshot()`, unless `old` has it. The record must be written within the block.
+    The caller must set the reference's `generation`, and store it within the block. Each chunk is read within its own
+    `snapshot()`, unless the earlier full copy `old` has it.
     """
     checksums, size, count = file.checksums, file.page_bytes, len(file.checksums)
     with blobs.upload(unshared_bytes(old, checksums, size)) as upload:

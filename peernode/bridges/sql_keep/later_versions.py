@@ -1,4 +1,4 @@
-"""Finds evidence that a sender has published a later version than the one that a node now holds.
+"""Finds evidence that `sql keep --send-only` (a sender) has published a later version than a node now holds.
 
 A log whose last records were deleted is a valid, shorter log, so its rows alone do not show the loss. Tombstones
 show it until they are purged, and so do the copies that had applied those records, and the sender's last report.

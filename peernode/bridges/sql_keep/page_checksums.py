@@ -94,7 +94,7 @@ class FileHead(NamedTuple):
         return FileSnapshot(self.fence, self.end, self.total)
 
     def claimed_by(self, fence: int, writer: str) -> FileHead:
-        """Return this record as `writer` rewrites it to start or resume writing under the fencing token `fence`.
+        """Return this version record as `writer` rewrites it to start or resume writing with the token `fence`.
 
         It always differs from this record, so any pending commit that is conditional on this record will fail.
         """
@@ -104,7 +104,10 @@ class FileHead(NamedTuple):
         return self._replace(fence=fence, writer=writer, claims=self.claims + 1, reigns=final_snapshots)
 
     def descends_from(self, snapshot: FileSnapshot) -> bool:
-        """Return whether `snapshot` is this version, or an earlier one of the current writer or a remembered one."""
+        """Return whether `snapshot` is this version of the file or one of its ancestors.
+
+        Only the versions of the current writer and of the last few earlier ones are recognized.
+        """
         return any(
             it.fence == snapshot.fence and it.end >= snapshot.end for it in (*self.reigns, self.snapshot)
         )

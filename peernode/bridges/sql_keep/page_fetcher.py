@@ -49,8 +49,9 @@ class PageFetcher:
     def fetch(self, wanted: FileHead | None = None) -> FileHead | None:
         """Make one attempt to read a version into the patch, and return its `FileHead`, or None if the pages differ.
 
-        The attempt aims at `wanted`, or else at the latest version on this node. If the base image is replaced
-        meanwhile, it keeps to the earlier version, so that a standby that is slower than the writer still advances.
+        The attempt aims at `wanted`, or else at the latest version on this node. If the stored full copy (base image)
+        is replaced meanwhile, it keeps to the earlier version, so that a standby that is slower than the writer still
+        advances.
         """
         self.base_error = ""
         self._listener(self._progress)

@@ -106,7 +106,10 @@ class PagePatch:
         return page or self._image.read(self._page_bytes, (number - 1) * self._page_bytes)
 
     def start_generation(self, head: FileHead) -> None:
-        """Prepare to load the version `head`, which builds on another full copy. Shared chunks stay loaded."""
+        """Prepare to load the version `head`, which builds on another stored full copy than the loaded pages do.
+
+        The chunks that both copies share stay loaded.
+        """
         self._stored.clear()
         self._logged.clear()
         self._page_bytes, self._differing = head.page_bytes, None
@@ -168,8 +171,8 @@ class PagePatch:
     ) -> os.stat_result | None:
         """Build a database of `count` pages from the fetched full copy and changes, and rename it to `path`.
 
-        `prepare` receives its descriptor. Returns the status of the new file, or None if there is no full copy or if
-        `path` exists.
+        `prepare` receives its descriptor before the rename. Returns the new file's `stat` result, or None if no full
+        copy was fetched or a database exists already.
         """
         if not self._base or self._local or path.exists():
             return None

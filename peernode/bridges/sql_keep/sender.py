@@ -1,9 +1,9 @@
 """The role of `sql keep --send-only`: publishes a file without a lease, and only reads it (see passive/).
 
 Rows reach other nodes in any order, superseded ones are skipped, and the sender may vanish at any moment. One rule
-keeps a whole version in the cluster: an *epoch*, which is a base image with its log (sent_format.py), is deleted only
-after another node has confirmed a later image. A new image waits for that confirmation too, so at most two epochs
-exist. Until then, only page numbers accumulate.
+keeps a whole version in the cluster: an *epoch*, which is a full copy of the file (a base image) with its log
+(sent_format.py), is deleted only after another node has confirmed a later image. A new image waits for that
+confirmation too, so at most two epochs exist. Until then, only page numbers accumulate.
 
 A process begins under a random id, because it may have started from an old copy of its disk, or have a clone. Once
 another node holds that epoch and the cluster has no other, any other sender will be refused. The process then moves
@@ -78,7 +78,7 @@ It spares a small machine.
 SETTLED_REST_S, CUT_OFF_REST_S = 30.0, 2.0
 """How long an idle sender waits between checks of its keyspace: if all is confirmed, and if it reaches no member."""
 IMAGE_COST_RATIO = 4
-"""A large change is sent as a new full image instead of a log, if that costs at most this many times its size."""
+"""A large change is sent as a new full copy instead of a log, if that costs at most this many times its size."""
 
 
 @dataclass
@@ -111,7 +111,7 @@ class Sender:
         self._series = self._files.series_of(self._state) or self._id_prefix.decode()
         """An id that successive sender processes share, if none has crashed or the daemon has kept running."""
         self._verified: Epoch | None = None
-        """The last image and log of an earlier process that were found complete."""
+        """The last full copy and log of an earlier process that were found complete."""
         self._audit_due_s = -math.inf
         self._confirmed_fence = 0
         self._question_due_s, self._question_delay_s = -math.inf, 0.0
@@ -191,16 +191,16 @@ class Sender:
         return self._publish(latest, epochs)
 
     def _has_seen_all(self, epochs: list[Epoch]) -> bool:
-        """Return whether this sender has written, recovered or saved every stored image and log."""
+        """Return whether this sender has written, recovered or saved all versions that the cluster stores."""
         return all(self._state.has_seen(it.fence, it.records) for it in epochs)
 
     def _open_log(self, epoch: Epoch | None) -> OpenLog | None:
-        """Return the log that this process is writing, if the stored `epoch` has all of its records."""
+        """Return the log that this process is writing, if `epoch` is its stored form and has all its records."""
         log = self._log
         return log if epoch and log and (log.fence, log.records) == (epoch.fence, epoch.records) else None
 
     def _is_whole(self, epoch: Epoch) -> bool:
-        """Return whether a stored image and its log yield their last version, and no record follows a missing one."""
+        """Return whether a stored full copy and its log yield their last version, and the log has no gap."""
         if self._open_log(epoch) or epoch is self._verified:
             return True
         with self._succession.versions.fetched(epoch.head, self._file.checksums) as patch:
@@ -208,7 +208,7 @@ class Sender:
         return epoch is self._verified
 
     def _delete_obsolete(self, latest: Epoch, now_s: float) -> None:
-        """Delete the older images and their logs once another node holds the image of `latest`.
+        """Delete the older full copies of the file, and their logs, once another node holds that of `latest`.
 
         That includes those that a member has refused from this leaf. Those from before a takeover stay while a member
         is away that may hold later records of them.
@@ -267,10 +267,9 @@ class Sender:
     def _adopt_lasting_ids(self, latest: Epoch) -> None:
         """Switch from random keys to keys that later processes reuse, so that tombstones do not accumulate.
 
-        That is safe once another node holds `latest`, this sender's image, and it is the only one since the last
-        takeover.
-
-        The cluster is asked after the confirmation, so of two clones at least one sees the image of the other.
+        That is safe once another node holds `latest`, this sender's full copy of the file, and it is the only one
+        since the last takeover. The cluster is asked after the confirmation, so of two clones at least one sees the
+        copy of the other.
         """
 
         def is_alone() -> bool:
@@ -285,8 +284,8 @@ class Sender:
 
         If this disk is an old copy, an absent member may hold a later version under the prefix that the last takeover
         has established. The prefix is then derived from `_series` and from a member that holds `latest`. No process
-        uses it before that member holds its image, so that member knows of any later process. An earlier one has
-        ended with all its rows on record.
+        uses it before that member holds its full copy of the file, so that member knows of any later process. An
+        earlier one has ended with all its rows on record.
         """
         state, bridge = self._state, self._bridge
         # A leaf reports no lag, so asking its member would only delay the commit.
@@ -312,7 +311,7 @@ class Sender:
         )
 
     def _free_id(self, epochs: list[Epoch], image: ImageRecord) -> bytes:
-        """Return the first id for the keys of a new image record and its log that overwrites no row that is needed.
+        """Return the first id for the keys of a new full copy and its log that overwrites no needed row.
 
         An id that the same log has used earlier is free, because the indexes continue. That of the previous process
         is not, in case that process is still running on a clone.
@@ -325,8 +324,8 @@ class Sender:
     def _prepare_to_inherit(self, epoch: Epoch) -> PageCache | None:
         """Prepare to continue an earlier process's log, if that is safe, and return its cache of recent pages.
 
-        This finds the pages that have changed since `epoch`. The log cannot be continued if a record or an image that
-        was written later is missing on this node, because a copy may have applied it.
+        This finds the pages that have changed since `epoch`. The log cannot be continued if a record or a full copy
+        that was written later is missing on this node, because a receiver may have applied it.
         """
         file, head = self._file, epoch.head
         is_last = max(self._state.sent.items()) == (epoch.fence, head.end)

@@ -1,11 +1,11 @@
-"""What a sender remembers of its own writes, and where it keeps that.
+"""What `sql keep --send-only` (a sender) remembers of its own writes, and where it keeps that.
 
 The state is synced before each write. A record that it does not list was therefore written by another sender, by a
 clone of this machine, or by this machine before its disk was restored from an old copy.
 
-A sender has a directory in the peernode home, and creates nothing next to its database. If the *sidecar* file
-`FILE-peernode` is there already, from version 0.5 or from `sql recover --take-over`, the state stays in that file, in
-the format of 0.5.
+A sender has a directory in the peernode home, and creates nothing next to its database. If a state file is there
+already (the *sidecar*, such as `app.db-peernode` for `app.db`), from version 0.5 or from `sql recover --take-over`,
+the state stays in that file, in the format of 0.5.
 """
 
 from __future__ import annotations
@@ -47,19 +47,19 @@ class SenderState:
     term: int
     """The high bits of this sender's fencing tokens, which each takeover raises.
 
-    Images with a lower term are obsolete.
+    Versions with lower ones are obsolete.
     """
     sent: dict[int, int]
-    """For the fencing token of each image of this sender, how many log records may have been written."""
+    """For each fencing token that this sender has used, how many log records it may have written under it."""
     mark: FileMark | None = None
     """The file's identity and counters when it was last sent.
 
-    A state in `FILE-peernode` lacks them, and is itself restored along with its database.
+    A state that is kept next to the database lacks them, and is itself restored along with its database.
     """
     was_missing: bool = False
     """Whether the file has been missing since it was last sent, as on a volume that is mounted late.
 
-    A state in `FILE-peernode` lacks this.
+    A state that is kept next to the database lacks this.
     """
     is_refused: bool = False
     """Whether the file was found to be empty, or older than the cluster's version.
@@ -72,7 +72,7 @@ class SenderState:
     term_start: int = 0
     """The offset of this sender's first fencing token within `term`. It is 0 unless the terms are used up."""
     seen: dict[int, int] = field(default_factory=dict)
-    """For each image of a replaced sender, by its fencing token, how many log records were recovered or saved."""
+    """For each fencing token of a replaced sender, how many of its log records were recovered or saved."""
 
     @property
     def floor(self) -> int:
@@ -106,7 +106,7 @@ class SenderState:
         return fence in self.sent and fence >= self.floor
 
     def add_epoch(self, random_bits: int, stored: set[int]) -> int:
-        """Return the fencing token for a new image and log.
+        """Return the fencing token for a new full copy of the file and the log that follows it.
 
         Old tokens are forgotten unless they are still `stored`.
         """
@@ -118,7 +118,10 @@ class SenderState:
 
 
 class SenderFiles:
-    """The state, the saved versions and the temporary files of the sender of `database`, a resolved path."""
+    """The files that `sql keep --send-only` keeps for `database`: its state, saved versions and temporary files.
+
+    `database` is a resolved path.
+    """
 
     def __init__(self, database: Path) -> None:
         self._database, self._sidecar = database, sidecar_path(database)
@@ -127,7 +130,7 @@ class SenderFiles:
 
     @property
     def has_sidecar(self) -> bool:
-        """Whether the sender's state is kept next to the database, in `FILE-peernode`."""
+        """Whether the sender's state is kept next to the database, as `app.db-peernode` for `app.db`."""
         return os.access(self._sidecar, os.W_OK) and os.access(self._sidecar.parent, os.W_OK)
 
     def create_directory(self) -> None:
@@ -183,17 +186,17 @@ class SenderFiles:
             _write_state(self._state_path, _fields_of(state))
 
     def pass_on_series(self, state: SenderState, series: str) -> None:
-        """Record a clean exit with `state`, so that the next process may reuse the keys that `series` stands for.
+        """Record a clean exit, so that the next process may reuse this one's keys, which derive from the id `series`.
 
-        Without this record, it merely uses new keys.
+        Without this record, the next process merely uses new keys.
         """
         with suppress(OSError):
             (self.directory / "series").write_text(f"{_last_write(state)}\n{series}")
 
     def series_of(self, state: SenderState) -> str | None:
-        """Return the id under which the last process has chosen its keys, or None if they are not safe to reuse.
+        """Return the id from which the previous sender process derived its keys, or None if they are unsafe to reuse.
 
-        They are not if it has crashed, or if this disk was copied while it ran.
+        They are unsafe if that process has crashed, or if this disk was copied while it ran.
         """
         with suppress(OSError, ValueError):
             last_write, series = (self.directory / "series").read_text().splitlines()
@@ -201,9 +204,10 @@ class SenderFiles:
         return None
 
     def share_series(self, series: str, daemon_run: str) -> str:
-        """Return the id for keys of an earlier process under the same run of the daemon, or else record `series`.
+        """Return the id from which this process derives its keys, and record it for later processes.
 
-        That process may have crashed, but the daemon still has all of its rows, so this disk is no old copy.
+        That is the id of an earlier process if the daemon has not restarted since, and otherwise `series`. That
+        process may have crashed, but the daemon still has all of its rows, so this disk is no old copy.
         """
         path = self.directory / "run"
         with suppress(OSError, ValueError):
@@ -276,7 +280,10 @@ class SenderFiles:
 
 
 def write_sidecar(database: Path, state: SenderState) -> None:
-    """Store a sender's state in `FILE-peernode`, without the fields that version 0.5 rejects. Raises OSError."""
+    """Store the state of `sql keep --send-only` next to the database, in a file with the suffix `-peernode`.
+
+    The fields that version 0.5 rejects are left out. Raises OSError.
+    """
     fields = {name: it for name, it in _fields_of(state).items() if name not in ("mark", "was_missing")}
     _write_state(sidecar_path(database), fields)
 

@@ -1,12 +1,11 @@
 """The records in which `sql keep --send-only` stores a file, and their validation. This module does no I/O.
 
-An *epoch* is a base image (a full copy) and a log of the transactions that followed it. `image/ID` names the blob,
-and `log/ID/N` has changed pages. A record is written once, and the last one of a transaction describes the resulting
-version. An image and any unbroken beginning of its log are therefore a committed version, in whatever order the rows
-arrive.
+An *epoch* is a base image (a full copy) and a log of the transactions that followed it. Epochs are ordered by their
+*fence*, a fencing token that the sender chooses. `image/ID` names the blob, and `log/ID/N` has changed pages. A
+record is written once, and the last one of a transaction describes the resulting version. An image and any unbroken
+beginning of its log are therefore a committed version, in whatever order the rows arrive.
 
 After a restart, an epoch names the image of its predecessor again, and inherits that log as its first *segments*.
-Epochs are ordered by their *fence*, a fencing token that the sender chooses.
 
 A sender may lie, so the size of its image bounds everything that its records make a reader allocate or write.
 """
@@ -38,10 +37,10 @@ PAGE_SIZES = tuple(512 << it for it in range(8))
 ROW_OVERHEAD_BYTES = 256
 """About how many bytes a node stores for a log record besides its value."""
 RANDOM_BITS, TERM_SHIFT, FENCE_LIMIT = 24, 52, 1 << 63
-"""The bit layout of a sender's fencing token (fence), which orders its images and logs without a clock.
+"""The bit layout of a sender's fencing token (fence), which orders its full copies without a clock.
 
-From its highest bits down, a token has a term that each takeover raises, a counter of images, and a random number
-that distinguishes those of two clones.
+From its highest bits down, a token has a term that each takeover raises, a counter of full copies, and a random
+number that distinguishes those of two clones.
 """
 FENCE_CEILING = FENCE_LIMIT - (1 << 48)
 """Too few fencing tokens are left above this one, so a new sender first deletes versions with such tokens."""
@@ -68,9 +67,9 @@ class Segment(NamedTuple):
 
 
 class ImageRecord(NamedTuple):
-    """The description of a sender's full copy (base image), after the blob reference in `image/ID`.
+    """Describes a full copy of the database that `sql keep --send-only` has stored as a blob.
 
-    `totals` has each chunk's checksum.
+    It follows the blob reference in the key `image/ID`. `totals` has each chunk's checksum.
     """
 
     fence: int
@@ -172,7 +171,7 @@ def _integer(value: object, lowest: int, limit: int) -> int:
 
 
 def unpack_image(value: bytes) -> tuple[ImageRecord, FileHead, BaseImage] | None:
-    """Decode the value of `image/ID` into its record, its first version and its blob, or return None.
+    """Decode the key `image/ID`, which describes a full copy, into its record, version and blob, or return None.
 
     A version has the fencing token under which its log began, so a copy does not notice a restart of the sender.
     """
@@ -206,9 +205,9 @@ def record_key(epoch_id: bytes, index: int) -> bytes:
 
 
 def position_of(key: bytes, value: bytes) -> tuple[int, int] | None:
-    """Return the fencing token of a stored image or log record, and the log's length up to it.
+    """Return the fencing token in a stored value of `sql keep --send-only`, and the log's length up to that value.
 
-    Other keys give None.
+    The result is None unless the value is a log record, or describes a full copy of the database.
     """
     if key.startswith(IMAGE_PREFIX) and (image := unpack_image(value)):
         return image[0].fence, 0

@@ -32,7 +32,7 @@ class ImageUploader:
 
     @contextmanager
     def uploaded(self, blobs: Blobs, old: BaseImage | None) -> Iterator[BaseImage]:
-        """Try to upload the snapshot as a blob, and yield its record, which must be written within the block.
+        """Try to upload the database's snapshot as a blob, and yield its description, to be stored within the block.
 
         Raises NoSnapshot if the next snapshot needs another attempt.
         """
@@ -68,7 +68,10 @@ class ImageUploader:
         self._stored, self._has_failed = {}, False
 
     def _shared_chunks(self, blobs: Blobs, old: BaseImage | None, first_total: int) -> dict[int, Chunk]:
-        """Return the chunks of `old`, except a first one with another journal mode, which no checksum covers."""
+        """Return the reusable chunks of the earlier full copy `old`.
+
+        The first is left out if it has another journal mode, which no checksum covers.
+        """
         chunks = chunks_by_total(blobs, old)
         if old is not None and first_total in chunks:
             with closing(blobs.read(old.ref, [chunks[first_total]])) as contents:

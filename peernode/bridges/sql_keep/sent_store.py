@@ -1,12 +1,12 @@
 """Stores and reads the versions of a file of `sql keep --send-only`, in a keyspace without voters.
 
-An *epoch* is a base image (a full copy) with its log. Of those whose image this node holds, the one with the highest
-fencing token has the current version. It is presented as a head record, a base image and a page log, so that copies
-are fetched and updated exactly as with failover.
+An *epoch* is a full copy of the file (a base image) with the log of later changes. The current version is in the
+epoch with the highest fencing token whose image this node holds. `SentStore` offers it through the interface of
+`PageStore`, so that receivers fetch it exactly as with failover.
 
-A copy reads each record once. It keeps a resume point, `Bookmark`, instead of the pages that later records are
-relative to, because its file has those pages. If the result lacks the file checksum, the log is decoded from its
-start.
+A log record stores pages as differences from their earlier content. A receiver has that content in its own file, so
+it keeps only a resume point, `Bookmark`, and reads each record once. If the resulting file has the wrong checksum,
+the log is decoded from its start.
 """
 
 from __future__ import annotations
@@ -206,7 +206,7 @@ class SentStore(PageStore):
         return self._epochs
 
     def head(self, *, quorum: bool = False) -> FileHead | None:
-        """Return the current version. It `is_whole` unless this node has no complete base image (a full copy)."""
+        """Return the file's current version. Its `is_whole` is false if this node lacks a full copy to build on."""
         epochs = self.epochs()
         if whole := next(filter(self.has_image, epochs), None):
             return whole.head
@@ -233,9 +233,10 @@ class SentStore(PageStore):
         )
 
     def gap(self) -> str:
-        """Return a message if later versions cannot be applied because a log record or image is missing, or else "".
+        """Return a message if a missing log record or full copy keeps later versions from being applied, or else "".
 
-        A row before them is missing or damaged. The scan comes first, so that rows which arrive in order are no gap.
+        A damaged row counts as missing. The keys are scanned before the log is read, so that rows which arrive in
+        order meanwhile are no gap.
         """
         damaged, ends = list[bytes](), dict[int, int]()
         for item in self._node.scan(RECORD_PREFIX, keyspace=self._keyspace, damaged=damaged):
@@ -254,9 +255,9 @@ class SentStore(PageStore):
         return ""
 
     def lasting_gap(self, now_s: float) -> str:
-        """Return the result of `gap` if it was the same twice in a row, so that no record is merely late.
+        """Return a message if the same part of the log was missing twice in a row, and so is not merely late.
 
-        The searches are rate-limited.
+        Otherwise the result is "". The searches are rate-limited.
         """
         heads = [it.head for it in self._epochs]
         if now_s >= self._gap_due_s or (all(self._gaps) and heads != self._gap_heads):
@@ -265,9 +266,9 @@ class SentStore(PageStore):
         return self._gaps[0] if self._gaps[0] == self._gaps[1] else ""
 
     def look_for_gap(self, now_s: float) -> str:
-        """Return the result of `gap` if reading the whole log is cheap, overdue or suggested by a sample, or else "".
+        """Search the log for missing records, as `gap` does, if that is cheap, overdue or suggested by a sample.
 
-        The records before the copy's resume point are then verified too.
+        Otherwise return "". A search also verifies the records before the copy's resume point.
         """
         self._scanned_s = now_s if self._scanned_s is None else self._scanned_s
         is_due = now_s >= self._scanned_s + min(LONG_LOG_REST_RATIO * self.audit_rest_s, LONG_LOG_REST_S_MAX)
@@ -280,7 +281,7 @@ class SentStore(PageStore):
         return self.gap()
 
     def _has_unread_records(self) -> bool:
-        """Return whether a sample of keys shows records beyond the latest log's end, or a log without an image."""
+        """Return whether a sample of keys shows records past the latest log's end, or a log without a full copy."""
         latest, fences = self._epochs[0], {fence for it in self._epochs for fence in it.fences}
         if any(self._get_intact([latest.key(latest.records + it) for it in PROBED_OFFSETS])):
             return True
@@ -318,7 +319,10 @@ class SentStore(PageStore):
         return next((it for it in self._epochs if it.head.fence == head.fence), None)
 
     def awaits_image(self, head: FileHead) -> bool:
-        """Return whether a later version than `head` has been read. No watch tells when a missing image arrives."""
+        """Return whether a later version than `head` is known, whose full copy may still be on its way.
+
+        No watch tells when that copy arrives.
+        """
         return any(it.head != head for it in self._epochs[:1])
 
     def base(self, head: FileHead) -> BaseImage | None:
@@ -429,7 +433,7 @@ class SentStore(PageStore):
         return uplink is not None and uplink["member"] is None
 
     def is_held_elsewhere(self, epoch: Epoch) -> bool:
-        """Return whether another node has the record and the blob of an image, or there is no other node.
+        """Return whether another node has the full copy of `epoch`, both its key and its blob, or there is no other.
 
         A daemon before version 0.5 tells only whether all members have them. A leaf answers from the members'
         confirmations of its uploads, which count only once it has compared its keys with the member that it is
@@ -438,7 +442,7 @@ class SentStore(PageStore):
         return any(it.get("holders") or it["state"] == "synced" for it in self._copies(epoch))
 
     def holders(self, epoch: Epoch) -> list[str]:
-        """Return the other members that are known to have the record and the blob of an image."""
+        """Return the other members that are known to have the full copy of `epoch`, both its key and its blob."""
         return [name for it in self._copies(epoch) for name in it.get("holders", ())]
 
     def _copies(self, epoch: Epoch) -> list[dict[str, Any]]:
@@ -452,7 +456,7 @@ class SentStore(PageStore):
         self._node.put(key, value, keyspace=self._keyspace)
 
     def delete(self, is_obsolete: Callable[[int, int], bool]) -> None:
-        """Delete each image and log record for which `is_obsolete(fencing token, log position)` is true."""
+        """Delete each stored full copy and log record for which `is_obsolete(fencing token, log position)` holds."""
         kept = [it for it in self.epochs() if not is_obsolete(it.fence, it.records)]
         images, logs = {it.fence for it in kept}, {fence for it in kept for fence in it.fences}
 

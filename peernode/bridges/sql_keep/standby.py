@@ -40,7 +40,7 @@ AUDIT_INTERVAL_S = 1.0
 RECEIVED_AUDIT_RATIO = 30
 """A receive-only copy compares its pages this many times less often, because no application will write it."""
 BOOKMARK_LAG_RECORDS = 32
-"""A copy saves its position in the log to `FILE-peernode` if that spares the next start more records than this."""
+"""A copy saves its position in the log to its state file if that spares the next start more records than this."""
 MISMATCH_WARNING_S = 10.0
 """A problem is reported if the fetched pages still do not match the cluster's file checksum after this time."""
 
@@ -86,9 +86,9 @@ class LocalCopy:
         self._snapshots: list[FileSnapshot] = []
         """The published snapshot that the file last matched, and the next one if an update was in progress."""
         self._salt, self._frames = "", 0
-        """The salt and frame count of the WAL when `FILE-peernode` was last written."""
+        """The salt and frame count of the WAL when the copy's state file was last written."""
         self._is_checkpointed = False
-        """Whether the WAL frames that `FILE-peernode` counts are checkpointed, so the next commit resets the WAL."""
+        """Whether the WAL frames that the state file counts are checkpointed, so the next commit resets the WAL."""
         self.on_rejection: Callable[[Path, str], None] = lambda _saved, _problem: None
         """A callback for a file that had replaced the writer's, and was moved aside.
 
@@ -231,7 +231,7 @@ class LocalCopy:
         return save(file.read_file_page)
 
     def record_snapshots(self, *snapshots: FileSnapshot) -> None:
-        """Record in `FILE-peernode` which published snapshots the local file matches or is about to match."""
+        """Record, in a file next to the database, which published versions it matches or is about to match."""
         if list(snapshots) != self._snapshots:
             if self.file.salt not in ("", self._salt):
                 self.file.sync()  # `_fetch` recognizes a WAL that a power cut has shortened, but not an emptied one
@@ -307,9 +307,9 @@ class LocalCopy:
     def _would_go_back(self, head: FileHead) -> bool:
         """Return whether a sender's version `head` is older than the local file, and report a problem if that lasts.
 
-        It can be older if the deletes of an old base image and its log have arrived before the new image.
-        After a restore of the cluster, a new sender can also use lower fences than the lost one. Its report then
-        shows that no later version will arrive, so the file is saved and may be replaced.
+        It can be older if the deletes of an old full copy (base image) and its log have arrived before the new one.
+        After a restore of the cluster, a new sender can also use lower fencing tokens than the lost one. Its report
+        then shows that no later version will arrive, so the file is saved and may be replaced.
         """
         received = self._find_ancestor(head) if self._page_store.has_sender else None
         if (
@@ -333,7 +333,7 @@ class LocalCopy:
         return True
 
     def _save_received_state(self, head: FileHead) -> None:
-        """Save the file, and record it as earlier than any version."""
+        """Save a backup of the local file, and record it as older than any version, so that `head` may replace it."""
         file = self.file
         with file.snapshot() as read:
             saved = file.save_copy(read, len(file.checksums))
@@ -420,7 +420,7 @@ class LocalCopy:
 
     @property
     def _has_same_wal(self) -> bool:
-        """Whether the WAL has every commit since `FILE-peernode` was written.
+        """Whether the WAL has every commit since this copy's state was last saved next to the database.
 
         A reset adds 1 to the WAL's first salt.
         """
@@ -556,7 +556,7 @@ class LocalCopy:
         self._schema, self.at_ms = (head.fence, head.schema), head.at_ms
 
     def _record_received(self, store: SentStore, head: FileHead) -> None:
-        """Record in `FILE-peernode` that the copy has a sender's version.
+        """Record, in the state file next to the database, that the copy has a sender's version `head`.
 
         What was written before the update suffices, unless its position in the log is far behind.
         """
@@ -571,7 +571,7 @@ class LocalCopy:
             self._write_sidecar([head.snapshot], is_checkpointed=False)
 
     def _read_sidecar(self) -> bool:
-        """Load the copy's state from `FILE-peernode`.
+        """Load the copy's state from the file next to the database that has the suffix `-peernode`.
 
         Return whether the database was replicated in this keyspace before.
         """

@@ -30,7 +30,7 @@ from .sent_store import Epoch, SentStore
 
 
 class EpochStore(SentStore):
-    """A view of a sender's keyspace with only one image and its log, to read a version that is no longer current."""
+    """A view of a sender's keyspace with only one full copy and its log, to read a version that is not current."""
 
     def __init__(self, bridge: Bridge, epoch: Epoch) -> None:
         super().__init__(bridge.node, bridge.keyspace)
@@ -78,9 +78,8 @@ class StoredVersions:
     def find_last_change(self, epoch: Epoch, mark: FileMark | None) -> Trace:
         """Return whether the file still contains the last change that was sent, and so is not an older backup.
 
-        Earlier changes are tried while the later ones are overwritten.
-
-        The file has changed while no sender watched it. A restore in place leaves no trace in its inode.
+        This is for a file that has changed while no sender watched it, because a restore in place leaves no trace in
+        its inode. If all that a change wrote has been overwritten since, an earlier change is tried.
         """
         file, head = self._file, epoch.head
         with self.fetched(head, file.checksums) as patch:

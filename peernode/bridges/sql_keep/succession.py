@@ -161,9 +161,9 @@ class Succession:
         return True
 
     def report_orphans(self, latest: Epoch) -> None:
-        """Report and delete the log records of another sender that precede `latest`, and have lost their image.
+        """Report and delete another sender's log records that precede `latest`, and whose full copy is gone.
 
-        That sender has written them while this one, or its predecessor, was deleting the image and the rest of the
+        That sender has written them while this one, or its predecessor, was deleting that copy and the rest of the
         log.
         """
 
@@ -295,7 +295,10 @@ class Succession:
         return epoch.head.writer == self._bridge.name and state.has_forgotten(epoch.fence)
 
     def _adopt_state_of_old_cluster(self, epoch: Epoch) -> None:
-        """Reuse this sender's state for another cluster, if `epoch` shows that this is its restored backup."""
+        """Reuse the state that this sender has for another cluster, if this one was restored from its backup.
+
+        The stored log `epoch` shows whether it was.
+        """
         file, old = self._file, self._files.load()
         if old and (epoch.records <= old.sent.get(epoch.fence, -1) or self._may_be_from_backup(old, epoch)):
             vars(self.state).update(vars(old), of=self.state.of)
@@ -550,7 +553,7 @@ class Succession:
             self._report_saved(saved)
 
     def _disown(self, *fences: int) -> None:
-        """Treat the own logs with these fencing tokens as another sender's, so that they stay until saved."""
+        """Treat this sender's logs with these fencing tokens as another's, so that they stay until saved."""
         state = self.state
         state.begin_term(max([state.floor, *state.sent]))
         state.sent = {it: records for it, records in state.sent.items() if it not in fences}

@@ -249,9 +249,9 @@ class PageShipper:
 
 
 def with_base(head: FileHead, base: BaseImage) -> FileHead:
-    """Return `head` changed to build on a new base image (a full copy).
+    """Return the version `head`, changed to build on the new full copy `base`.
 
-    Its generation comes from `claims`, which never decreases.
+    The copy's generation also becomes the counter `claims`, which never decreases.
     """
     return head._replace(
         claims=base.generation,

@@ -3,8 +3,8 @@
 Leaves wait for their handshakes apart from members and remote clients, so a thousand that reconnect at once displace
 neither. They also have a limit of their own, and share the file descriptors with all other clients.
 
-A stolen leaf knows the members' addresses. Until its removal has reached every member, the thief can also forge its
-tags, status and answers, and make a resumed watch start over in a keyspace that the leaf may write.
+The thief of a leaf learns the members' addresses. Until the leaf's removal has reached every member, the thief can
+also forge its tags, status and answers, and make a resumed watch start over in a keyspace that the leaf may write.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ Chunks are shared within a keyspace, but a leaf may be granted only a part of it
 neither give access to it, nor reveal whether it exists. A leaf has to send every chunk that it cannot read, even if
 the member has it, and only blobs that it can read serve as the base of differences.
 
-The member remembers for an hour, in memory, which chunks a leaf has sent, so an upload resumes on the same member.
-Each user may transfer 20 MiB a second in each direction.
+The member remembers for `LEAF_BLOB_RESUME_S`, in memory, which chunks a leaf has sent, so an upload resumes on the
+same member. Each user may transfer `LEAF_BLOB_BYTES_PER_S` in each direction.
 """
 
 from __future__ import annotations

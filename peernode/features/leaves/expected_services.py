@@ -57,7 +57,10 @@ def _missing(
 
 
 def is_needed_by_leaves(api: Api, bridge: BridgeIdentity) -> bool:
-    """Whether a leaf may read what a member's bridge sends, or write what it receives, and no other does its job."""
+    """Whether a leaf depends on a member's `files` or `sql` command, and no other command does its job.
+
+    A leaf depends on it if it may read what the command sends, or write what the command receives.
+    """
     if bridge.kind == "reply":
         return False
     receives = bridge.role == RECEIVES

@@ -49,7 +49,7 @@ class LeafList(Params, frozen=True):
 
 
 class Outage(NamedTuple):
-    """An estimate of when a member's leaf links ended, for a member that stopped without recording it.
+    """An estimate of when a member's links to leaves ended, for a member that stopped without recording it.
 
     `last_seen_ms` is when the member was last heard, or 0. `known_ms` is how long its links are known to be gone.
     """
@@ -220,7 +220,7 @@ def _outages(api: Api) -> dict[NodeId, Outage]:
 
 
 def _totals_on_members(reports: Sequence[tuple[str, Report]]) -> dict[str, set[str]]:
-    """Return, by keyspace, the checksums that the sync processes (bridges) on members report.
+    """Return, by keyspace, the checksums that the `files` and `sql` commands on members report.
 
     One that is busy contributes "".
     """

@@ -101,10 +101,10 @@ class RequestForwarder(ChannelHandler):
             self._links.pop(link.peer, None)
 
     async def _forward_with_tags(self, link: LeafLink, requester: bytes, asked: PermitRequest) -> None:
-        """Add its tags to the permit request of a leaf of 0.5, once it has sent a summary on this link.
+        """Forward a 0.5 leaf's request for permission to start, adding the tags from its status report on this link.
 
-        It may have been restarted with other tags than those that have selected it. If the summary is late, the leaf
-        repeats its request.
+        The leaf may have been restarted with other tags than those that have selected it. If its report is late, the
+        leaf repeats its request.
         """
         with trio.move_on_after(RESEND_S):
             while not self._api.node.has_leaf_summary(link.id):  # noqa: ASYNC110
@@ -162,7 +162,7 @@ class RequestForwarder(ChannelHandler):
 
 
 class RequestReceiver(ChannelHandler):
-    """The leaf's end, which passes requests and the permits to start them to the core, and sends its answers."""
+    """The leaf's end, which passes requests and the permissions to start them to the core, and sends its answers."""
 
     def __init__(self, api: Api, channel: int) -> None:
         self._dispatch, self._board, self._channel = api.runtime.dispatch, SWITCHBOARD.get(api), channel

@@ -31,7 +31,7 @@ def enrolled_leaves(api: Api) -> Iterator[tuple[KnownLeaf, str, Mapping[str, str
 
 
 def tags_in(encoded_summary: bytes) -> dict[str, str] | None:
-    """Return the tags in a leaf's summary, or None if it may not have all of them."""
+    """Return the tags in a leaf's status report, or None if that is invalid or may lack some of them."""
     summary = decode_summary(encoded_summary)
     if summary is None or (summary.is_cut and len(msgspec.msgpack.encode(summary.tags)) > CUT_TAGS_BYTES_MIN):
         return None

@@ -1,4 +1,4 @@
-"""The summary that a leaf sends about itself: its version, tags, problems and the state of its bridges.
+"""A leaf's status report (*summary*): its version, tags, problems, and its `files` and `sql` commands.
 
 Each summary costs the leaf traffic, and the members a replicated write. It therefore has no counts or times, and is
 sent only when it has changed. A member treats it as untrusted text, of which it stores a bounded amount.
@@ -223,9 +223,10 @@ def bridge_reports(api: Api) -> Iterator[tuple[str, Report]]:
 
 
 def total_of(report: Report) -> str:
-    """Return the checksum in a bridge's report, which equal copies share, or "" if it has none.
+    """Return the checksum in the status report of a `files` or `sql` command, or "" if it has none.
 
-    The result for `sql keep --send-only` is "" too, because its checksum changes with each commit.
+    Equal copies have equal checksums. The result for `sql keep --send-only` is "" too, because its checksum changes
+    with each commit.
     """
     return "" if report.get("total") is None or report.get("role") == SENDS else _short(str(report["total"]))
 

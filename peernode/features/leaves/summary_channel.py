@@ -29,7 +29,10 @@ from .token_bucket import TokenBucket
 SUMMARY_CHECK_S = 2.0
 """How often each end of a leaf link checks whether the status that it has reported has changed."""
 QUIET_CHECKS_MAX = 4
-"""A leaf without problems runs its health checks only for one in this many status checks, unless a bridge changes."""
+"""A leaf without problems runs its health checks only for one in this many status checks.
+
+It runs them sooner if the state of a `files` or `sql` command changes.
+"""
 PATIENCE_S = (60.0, 3600.0)
 """How long a leaf stays with a member that reports trouble, at first and at most.
 

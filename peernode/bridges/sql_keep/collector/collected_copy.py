@@ -57,7 +57,7 @@ class Source(NamedTuple):
 class Outcome(NamedTuple):
     """The result of the last attempt to update a copy.
 
-    It holds while the copy's `changes` and `signature` are the same.
+    It is valid until the keyspace or the file changes, which the copy's `changes` and `signature` show.
     """
 
     pages: int = 0
@@ -186,7 +186,8 @@ class CollectedCopy:
     def take_turn(self, reach: Lane) -> None:
         """Make one attempt to bring the file up to date. This never raises.
 
-        `reach` is the slowest class of work that the calling worker serves. Slower work is left to another one.
+        `reach` is the slowest class of updates that the calling worker thread serves. A slower update is left to
+        another thread.
         """
         began_s, changes, was_open = time.monotonic(), self.changes, self.is_open
         self._reach, self._progress_s, self._is_postponed = reach, began_s, False

@@ -1,4 +1,4 @@
-"""Finds and rebuilds the states in a copy's history, whether or not `sql keep` and the daemon are running."""
+"""Finds and rebuilds the past states of a database copy, whether or not `sql keep` and the daemon are running."""
 
 from __future__ import annotations
 
@@ -29,10 +29,9 @@ Position = tuple[str, int]
 class State(NamedTuple):
     """A past state of a database copy, from its history.
 
-    The next one was published at `next_ms`, or else that is None.
-
-    `has_gap` means that the database may have had other states in between, or since. `precedes_eviction` means that
-    the history has dropped the next states. `pinned` is the directory with all pages, if the log cannot supply them.
+    `next_ms` is when the next state was published, or None. `has_gap` means that the database may have had other
+    states in between, or since. `precedes_eviction` means that the history has dropped the next states. `pinned` is
+    the directory with all pages, if the log cannot supply them.
     """
 
     mark: Mark

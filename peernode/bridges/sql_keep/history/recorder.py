@@ -1,4 +1,4 @@
-"""Writes the history of a copy. A failure to write it never stops the copy from being updated.
+"""Writes the undo log (history) of a database copy. A failure to write it never stops the copy's updates.
 
 A replaced page is normally saved as its difference from its successor. If a power cut took that record with it, every
 earlier state would lack the page. As in a rollback journal, the log is therefore synced before a page is replaced.
@@ -125,7 +125,7 @@ class HistoryRecorder:
                 segments.append(mark)
 
     def rule_out_gap(self, head: FileHead, page_store: PageStore) -> None:
-        """Prevent a false gap in the history if the page log shows that `head` is one commit after the file's state.
+        """Keep the history from showing missed states if the version `head` is just one commit after the file's.
 
         The positions alone suggest a gap after a failover, and when a commit fills several chunks of the log. The
         last logged state is therefore moved to the position just before `head`.
@@ -273,7 +273,7 @@ class HistoryRecorder:
         return self._opened
 
     def _repeat_mark(self, segments: SegmentLog) -> None:
-        """Log the file's current state again.
+        """Log the file's current state again, in the newest file (segment) of the undo log.
 
         A state must be kept for the full age after it has ended, and the segment that first recorded it may expire
         earlier.

@@ -1,4 +1,4 @@
-"""The records of a history, and their encoding in a segment file. This module does no I/O.
+"""The records of a database copy's undo log (its history), and their encoding. This module does no I/O.
 
 A record is `MAGIC`, the length and the CRC of its body, and the body in MessagePack. The CRC also covers the name of
 the segment, so that a page's content cannot pass for a record when a reader searches for the next one after damage.

@@ -1,8 +1,8 @@
-"""Stores the records of a history in a directory of append-only segment files, within an age and a size.
+"""Stores a database copy's undo log (its history) in append-only segment files, within an age and a size.
 
 A segment is named `START-AGE.undo`. START is its creation in microseconds of the history's `AgeClock`, and AGE is
-`--keep-history` in milliseconds, by which other bridges expire a history whose own bridge is gone. A
-subdirectory `START-AGE-OFFSET.pinned` has all pages of the state that was marked at that position, and expires when
+`--keep-history` in milliseconds, by which other `sql keep` processes expire a history whose own process is gone. A
+subdirectory `START-AGE-OFFSET.pinned` has all pages of the state that was logged at that position, and expires when
 that segment would, but not before a later state can be a day old.
 """
 
@@ -63,7 +63,10 @@ def read_segment(directory: Path, name: str) -> list[tuple[int, Record]]:
 
 
 def last_mark(directory: Path) -> Mark | None:
-    """Return the last state that a history has recorded, if the end of a segment has one. This reads little."""
+    """Return the last database state that an undo log has recorded, or None.
+
+    Only the end of each of its files is read.
+    """
     with suppress(OSError):
         for name, size in reversed(list_segments(directory).items()):
             with (directory / name).open("rb") as file:
@@ -82,14 +85,14 @@ def expire_others(own: Path) -> None:
 
 
 class EvictionListener(Protocol):
-    """Learns of the states that a `SegmentLog` is about to drop before they have expired."""
+    """Learns of the database states that an undo log is about to drop for lack of space, before they have expired."""
 
     def before_eviction(self, log: SegmentLog, surviving: list[str]) -> None:
         """Save what is needed before all segments of the undo log but `surviving` are dropped."""
 
 
 class SegmentLog:
-    """Appends to the history in `directory`, and drops what is older than `age_s`. Methods raise OSError.
+    """Appends to the undo log in `directory`, and drops what is older than `age_s`. Methods raise OSError.
 
     Without a `listener`, nothing saves a full copy of an old state, so the segments that reach back `PINNED_S` are
     dropped only by age.
@@ -149,7 +152,7 @@ class SegmentLog:
         self._clock.save()
 
     def evict(self, size: int) -> None:
-        """Drop the oldest segments that add up to at least `size` bytes."""
+        """Drop the oldest files of the undo log that add up to at least `size` bytes."""
         names, count = list(self.sizes), 0
         while size > 0 and count < len(names):
             size -= self.sizes[names[count]]
@@ -162,7 +165,7 @@ class SegmentLog:
         self._drop(names[:count])
 
     def reaches_back(self, names: list[str]) -> bool:
-        """Return whether these consecutive segments hold a state that is at least `PINNED_S` old."""
+        """Return whether these consecutive files of the undo log hold a state that is at least `PINNED_S` old."""
         return len(names) > 1 and start_s(names[1]) <= self.now_s() - PINNED_S
 
     def now_s(self) -> float:

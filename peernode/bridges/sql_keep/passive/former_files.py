@@ -24,9 +24,9 @@ from .lock_holders import RECHECK_S, holders_of, locked_descriptor
 from .probes import generation_of
 
 FORMER_FILES_MAX = 4
-"""Each costs a descriptor, and one is enough for the report."""
+"""The most replaced database files that are tracked. Each costs a descriptor, and one is enough for the report."""
 LOCK_LIST_READS = 3
-"""/proc/locks is read in pieces, and may omit a lock if others are released in between."""
+"""How often /proc/locks is read. It is read in pieces, and may omit a lock if others are released in between."""
 
 
 class FileId(NamedTuple):
@@ -80,7 +80,10 @@ class FormerFiles:
                 self._hidden.add(file)
 
     def note_commit(self) -> None:
-        """Note a commit to the current file. Nothing else shows that the holder of a hidden lock has moved on."""
+        """Record a commit to the current file, as evidence that the application has left the former ones.
+
+        Nothing else shows that for a lock that this process cannot see.
+        """
         self._hidden -= self._inherited
 
     def refresh(self) -> None:

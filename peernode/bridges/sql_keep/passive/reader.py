@@ -70,7 +70,7 @@ class PassiveFile:
         self.path, self.checksums, self.changed = path, PageChecksums(), PageSet()
         self.first_page, self.mode, self.has_snapshot = b"", 0, False
         self.obstacle: Obstacle | None = None
-        """Why the last `refresh` has failed. If it is None, the snapshot was current at that time."""
+        """Why the last attempt at a snapshot has failed. If it is None, the snapshot was current at that time."""
         self.mark: FileMark | None = None
         """The file's identity and counters at the last nonempty snapshot.
 
@@ -127,7 +127,7 @@ class PassiveFile:
 
     @property
     def awaits_pause(self) -> bool:
-        """Whether the next `refresh` would succeed if the writes paused for a moment."""
+        """Whether the next attempt at a snapshot would succeed if the application's writes paused for a moment."""
         return self.obstacle == Obstacle.BUSY and self._scan.has_credit
 
     def refresh(self) -> None:
@@ -147,7 +147,7 @@ class PassiveFile:
             self.former.refresh()
 
     def await_snapshot(self, timeout_s: float) -> bool:
-        """Call `refresh` until it succeeds or the time is up, at any cost in CPU time. Return whether it did."""
+        """Try to take a snapshot until that succeeds or the time is up, at any CPU cost. Return whether it did."""
         until_s = time.monotonic() + timeout_s
         while True:
             self.hurry()
@@ -157,7 +157,7 @@ class PassiveFile:
             time.sleep(RETRY_S)
 
     def hurry(self) -> None:
-        """Let the next `refresh` scan the file even if scans have used their share of the CPU."""
+        """Let the next attempt to take a snapshot scan the file, even if scans have used their share of the CPU."""
         self._scan.hurry()
 
     def read(self, number: int) -> bytes:
@@ -185,7 +185,7 @@ class PassiveFile:
         self._recent.clear()
 
     def audit(self) -> None:
-        """Read the next few pages, so that `refresh` finds changes that have left no trace in the timestamps."""
+        """Read the next few pages, so that a later snapshot finds changes that the timestamps do not show."""
         start = self._audited if self._audited < self.page_count else 0
         self._audited = min(start + AUDIT_BYTES // max(self.page_bytes, min(PAGE_SIZES)), self.page_count)
         with suppress(NoSnapshot, PermissionError):
@@ -293,7 +293,11 @@ class PassiveFile:
         self._follower, follower.written = follower, PageMap()
 
     def _scan_alone(self, database: OpenDatabase, stamp: Stamp, *, is_settled: bool, has_wal: bool) -> None:
-        """Take a snapshot from the database file alone, which was a committed state at some moment after `stamp`."""
+        """Take a snapshot by scanning the database file without a WAL.
+
+        The file is known to have held a committed state at some moment after it had the size, timestamps and header
+        in `stamp`.
+        """
         header, count = stamp.header, stamp.size // self._scan.page_bytes
         if header_word(header, CHANGE_COUNTER_OFFSET) == header_word(header, VALID_FOR_OFFSET):
             if header_word(header, PAGE_COUNT_OFFSET) > count:

@@ -89,7 +89,7 @@ class WalHolder:
 
     @property
     def is_active(self) -> bool:
-        """Whether a connection is held or a copy is being watched, so that `update` must be called often."""
+        """Whether `update` must be called often: the idle connection is open, or a `cp` may be running."""
         return self.is_holding or self._monitor.is_started
 
     @property
