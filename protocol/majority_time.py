@@ -80,12 +80,15 @@ class ConnectedClocks(NamedTuple):
 
     @property
     def median_ms(self) -> float:
-        """The median of the clocks' offsets, or the later of two. It is never before the earliest plausible one."""
+        """The median offset of the connected clocks, or the later of two middle ones.
+
+        It is never before the earliest clock that is not known to be behind.
+        """
         return max([self.offsets_ms[len(self.offsets_ms) // 2], *self.plausible_ms[:1]])
 
     @property
     def reached_ms(self) -> float:
-        """The latest time that more than half of these clocks have reached."""
+        """The latest time that more than half of the connected clocks have reached."""
         return self._reached_by(len(self.offsets_ms) // 2 + 1)
 
     @property

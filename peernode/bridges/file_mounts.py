@@ -29,12 +29,12 @@ class FileMount(NamedTuple):
 
     @property
     def view(self) -> Path:
-        """The path through which another process reaches the mount, if it is root or has the same user."""
+        """The path in /proc to the mounted file, which root and the mounting process's user can open."""
         return Path(f"/proc/{self.pid}/root{self.path}")
 
 
 class MountFinder:
-    """Finds the writable mounts of `file` in other directories than its own. Frequent calls are cheap."""
+    """Finds the processes that have bind-mounted `file` writably in another directory. Frequent calls are cheap."""
 
     def __init__(self, file: Path) -> None:
         self._file = file

@@ -53,7 +53,7 @@ class RefusedWrites:
                         node.delete(prefix + item.key, keyspace=REFUSED_KEYSPACE, if_version=item.version)
 
     def give_up_superseded(self, store: VersionStore) -> None:
-        """Delete the refused versions of files or rows that `store` has, or has replaced. This is rate-limited."""
+        """Delete the leaf's refused file or row versions that `store` has, or has replaced. This is rate-limited."""
         if (began_s := time.monotonic()) >= self._due_s:
             self.give_up(lambda batch: _superseded(store, batch))
             self._due_s = began_s + max(SWEEP_INTERVAL_S, SWEEP_REST * (time.monotonic() - began_s))

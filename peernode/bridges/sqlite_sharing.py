@@ -77,7 +77,7 @@ class SharingGuard:
         """The last database that was written together with this one, and when."""
 
     def close(self) -> None:
-        """Stop watching for other programs' accesses."""
+        """Stop watching for other programs' accesses to the database."""
         self._monitor.close()
 
     def refuse_hazards(self) -> None:
@@ -105,7 +105,10 @@ class SharingGuard:
             self._bridge.publish()
 
     def watch(self) -> None:
-        """Update the reported problems. Rate-limited, so call it in every iteration."""
+        """Update the reported problems with other programs' use of the database.
+
+        This is rate-limited, so call it in every iteration.
+        """
         index = self._files.get("-shm")
         is_shared = index is not None and is_read_locked(index, ATTACHED_BYTE)
         self._monitor.update(lacks_commits=lacks_commits(index), is_shared=is_shared)
@@ -212,7 +215,7 @@ class SharingGuard:
         self._sample_due_s = began_s + SAMPLE_S
 
     def _open(self, suffix: str) -> int | None:
-        """Return a descriptor of the file with this suffix, or None if there has never been a readable one."""
+        """Return a descriptor of the database's side file with this suffix, or None if it was never readable."""
         path, old = Path(f"{self._path}{suffix}"), self._files.get(suffix)
         with suppress(FileNotFoundError, PermissionError):
             if path.is_file() and (old is None or not os.path.samestat(path.stat(), os.fstat(old))):

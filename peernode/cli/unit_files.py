@@ -35,7 +35,7 @@ def ticket_file(name: str) -> Path:
 
 
 def install(name: str, unit: str, ticket: str | None) -> None:
-    """Save a unit and its ticket, and enable it. Raises `PeernodeError` or `OSError`."""
+    """Save a systemd unit and its join ticket, and enable it. Raises `PeernodeError` or `OSError`."""
     file = DIRECTORY / f"{name}.service"
     if ticket is not None and not isinstance(parsed := tickets.parse(ticket), tickets.Ticket):
         raise PeernodeError(parsed.message, code="invalid", hint=parsed.hint)
@@ -48,9 +48,10 @@ def install(name: str, unit: str, ticket: str | None) -> None:
 
 
 def start(name: str, wait_s: float, log: Callable[[str], None]) -> None:
-    """Restart a unit, and wait until its command runs. Raises `PeernodeError` if it fails, or is still waiting.
+    """Restart a systemd unit, and wait until its command runs.
 
-    If the command has not said why, the end of its journal goes to `log`. The unit stays installed in any case.
+    Raises `PeernodeError` if it fails, or is still waiting. If the command has not said why, the end of its journal
+    goes to `log`. The unit stays installed in any case.
     """
     began = f"@{time.time():.6f}"
     state = _await_start(name, time.monotonic() + wait_s)
@@ -74,7 +75,7 @@ def start(name: str, wait_s: float, log: Callable[[str], None]) -> None:
 
 
 def _await_start(name: str, deadline_s: float) -> dict[str, str]:
-    """Restart a unit. Return its properties once it runs or has failed, or when the deadline has passed."""
+    """Restart a systemd unit. Return its properties once it runs or has failed, or at the deadline."""
     try:
         _systemctl(name, "restart", f"{name}.service", timeout_s=deadline_s - time.monotonic())
     except subprocess.TimeoutExpired:  # systemd continues, and may still be stopping the previous command
@@ -116,7 +117,7 @@ def _journal(name: str, since: str) -> list[str]:
 
 
 def command_of(name: str) -> tuple[tuple[str, ...], str]:
-    """Return the arguments that a unit gives to peernode, or none if they are unknown, and its directory."""
+    """Return the arguments that a systemd unit gives to peernode, or none if unknown, and its working directory."""
     with suppress(FileNotFoundError):
         unit = (DIRECTORY / f"{name}.service").read_bytes().replace(b"%%", b"%")
         pattern = rb"(?ms)^ExecStart=[^\n]*? -m peernode ([^\n]*)$.*^WorkingDirectory=-?([^\n]*)"
@@ -128,7 +129,7 @@ def command_of(name: str) -> tuple[tuple[str, ...], str]:
 
 
 def uninstall(name: str) -> None:
-    """Stop and disable a unit, and remove it with its ticket. Raises `PeernodeError` or `OSError`."""
+    """Stop, disable and remove a systemd unit, with its join ticket. Raises `PeernodeError` or `OSError`."""
     file = DIRECTORY / f"{name}.service"
     if not os.path.lexists(file):
         raise NotFound(f"{file} does not exist", hint="give the same arguments as for --install, or --unit")

@@ -18,7 +18,7 @@ from .transport.resume_state import WatchResumeState
 
 
 class ThreadChannels(Channels, threading.local):
-    """Channels that are opened again, with the same arguments, in each thread that uses them."""
+    """Connections to the daemon, which each thread opens for itself with the same arguments."""
 
 
 class ThreadClient(Client):

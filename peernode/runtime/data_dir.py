@@ -11,7 +11,7 @@
     leaf            only on a leaf: the tickets that it has used, the current one last
     uplink/         only on a leaf: its key and certificate for the last ticket, and revocations
     losses          incidents of data loss, until an operator acknowledges them
-    own-bridges     the bridges that this node expects to be running
+    own-bridges     the `files`, `sql` and `reply` commands that this node expects to be running
     told-addresses  the addresses that this node has given to its leaves, with their times
     leases          since when each held lock is known (features/locks/lease_file.py)
     address         the port that the daemon last listened on

@@ -32,7 +32,7 @@ class StoreOwner(Protocol):
 
 
 class LocalStore:
-    """The root store. Its subclass `ShardStore` is this node's replica of a shard."""
+    """The node's root store, which has all unsharded keyspaces. The subclass `ShardStore` is a shard's replica."""
 
     is_shard = False
     _outcome_if_absent: Outcome | None = None

@@ -46,7 +46,7 @@ def child_environment() -> dict[str, str]:
 
 
 def report_stage(stage: Stage, *texts: str) -> None:
-    """Set the status line of a client command's unit, if it has one."""
+    """Set the status line of this command's systemd unit, if it has one."""
     if is_service():
         notify(STATUS=stage.line("; ".join(filter(None, texts))))
 

@@ -56,7 +56,7 @@ class UserCredential(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RowAuthor(msgspec.Struct, frozen=True, array_like=True):
-    """The node, Unix user and time of a change. These fields are not verified, so they allow no login."""
+    """The node, Unix user and time of a change to a user or a grant. They are unverified, and allow no login."""
 
     node: str = ""
     uid: int = 0

@@ -50,7 +50,7 @@ class Epochs:
         """The keyspaces whose first voters were chosen automatically rather than by an operator."""
 
     def apply_entry(self, key: bytes, value: bytes | None) -> None:
-        """Update the index with the value of a system keyspace key that starts with `INTERNAL_KEY_PREFIX`."""
+        """Update the index of voter sets (epochs) from an internal key of the system keyspace and its value."""
         voter_group, change = parse_epoch_key(key), decode(value)
         if len(key) == len(automatic_voters_key(0)) and value is not None:
             self._initially_automatic.add(int.from_bytes(key[len(INTERNAL_KEY_PREFIX) :], "big"))

@@ -32,7 +32,7 @@ from .store import CorruptRow, Origin, Store
 
 
 class ScanFilters(NamedTuple):
-    """What a scan must know about its receiver to select entries."""
+    """What a scan for a sync session must know about the receiving node to select entries."""
 
     includes_keyspace: Callable[[int], bool]
     """Returns whether the receiver stores a keyspace. A witness stores only a few."""
@@ -275,7 +275,7 @@ class ChunkBuilder:
         return self._skipped < SYNC_SCANNED_MAX
 
     def has_room(self, size: int, *, may_exceed: bool = False) -> bool:
-        """Return whether `size` more bytes may be added.
+        """Return whether `size` more bytes may be added to this chunk of a sync session.
 
         `may_exceed` means that they belong in one chunk with the previous entry, so a higher limit applies.
         """

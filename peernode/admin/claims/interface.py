@@ -114,7 +114,7 @@ class NodeClaims(ABC):
 
     @abstractmethod
     async def stop_verdict(self, own: OwnReports) -> StopVerdict:
-        """Judge whether all data stays available without this node, including the writes that `own` describes."""
+        """Judge whether all data stays available without this node, including its own latest writes, `own`."""
 
     @abstractmethod
     def copies_of(

@@ -523,8 +523,8 @@ class DirectoryMirror:
     def _examine(self, path: bytes, now_s: float, interrupted: list[bytes]) -> StatSignature | None:
         """Return a path's stat signature, and restart its debounce timer if the signature has changed.
 
-        Returns None if the path is ignored, unreadable, or suspended. If its record must be distrusted for
-        that reason, the path is added to `interrupted`.
+        Returns None if the path is ignored, unreadable, or suspended. If the path is ignored, so that what is
+        recorded about it may become outdated, the path is added to `interrupted`.
         """
         record = self._state_db.get(path)
         if path == RESUME_FILE or self._is_suspended(path):
@@ -644,7 +644,7 @@ class DirectoryMirror:
         }
 
     def _subtotals(self, asked: set[bytes]) -> dict[bytes, int]:
-        """Return the checksums of the `asked` subdirectories, except those with pending or skipped paths."""
+        """Return the checksums of the `asked` subdirectories, except those with paths that are not synced."""
         watcher, state_db = self._watcher, self._state_db
         if self._subdirectory or self._root.pause_reason or watcher.needs_full_scan:
             return {}

@@ -90,7 +90,7 @@ class StateDb:
             del self.records[path]
 
     def select_subdirectory(self, prefix: bytes) -> None:
-        """Forget all paths if they were recorded for another key prefix, so that none of them looks deleted."""
+        """Forget all recorded paths if another subdirectory was synced before, so that none looks deleted."""
         digest = int.from_bytes(blake2b(prefix, digest_size=7).digest()) if prefix else 0
         if self.meta.get("subdirectory", 0) != digest:
             self.set_meta("is_new", True)

@@ -25,7 +25,7 @@ def normal_subdirectory(text: str) -> str:
 
 
 def prefix_of(subdirectory: str) -> bytes:
-    """Return what the keys of a subdirectory begin with. That is nothing for "", the whole directory."""
+    """Return the key prefix of a subdirectory's files. It is empty for "", the whole directory."""
     return os.fsencode(subdirectory) + b"/" if subdirectory else b""
 
 

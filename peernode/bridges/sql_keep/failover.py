@@ -392,9 +392,10 @@ class SqliteFailover:
                 self._file.set_read_only()
 
     def _check_sharing(self) -> None:
-        """Close the file and raise SecondWal if another program uses a separate WAL, so that it can checkpoint.
+        """Close the file and raise SecondWal if another program uses a separate WAL.
 
-        A program that only holds a lock may be a reader, which is no reason to stop the command.
+        Closing it lets that program checkpoint. A program that only holds a lock may be a reader, which is no reason
+        to stop the command.
         """
         if self._command and not self._guard.mounts:
             return

@@ -133,7 +133,7 @@ class Sender:
 
     @property
     def problems(self) -> list[str]:
-        """Warnings for the operator that do not stop the sending."""
+        """Warnings for the operator that do not keep the database from being sent."""
         return self._succession.problems
 
     def rest(self, now_s: float) -> None:

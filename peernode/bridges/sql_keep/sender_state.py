@@ -156,7 +156,8 @@ class SenderFiles:
     def load_for(self, owner: str) -> SenderState | None:
         """Return the sender's state for `owner`, a cluster and keyspace, even if the database has been moved here.
 
-        A recovered file that has not been sent yet fits any node, because each leaf has a cluster id of its own.
+        The state of a recovered file that has not been sent yet is accepted for any cluster, because each leaf has a
+        cluster id of its own.
         """
         states = _read_state(self._state_path), (beside := _read_state(self._sidecar))
         if beside and not beside.sent and beside.of.partition(" ")[2] == owner.partition(" ")[2]:

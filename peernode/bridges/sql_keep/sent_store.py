@@ -213,7 +213,10 @@ class SentStore(PageStore):
         return epochs[0].head._replace(is_whole=False) if epochs else None
 
     def audit(self) -> bool:
-        """Read the known logs again, and forget those in which a record has changed. Return False if any has."""
+        """Read the stored logs of changed pages again, to find damage. Return False if a record has changed.
+
+        Such a log is forgotten, so that it is read from its start.
+        """
 
         def is_intact(epoch: Epoch) -> bool:
             values = self.values(epoch, 0, epoch.records)

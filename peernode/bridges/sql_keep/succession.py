@@ -179,7 +179,7 @@ class Succession:
             self._store.delete(lambda fence, _: fence in fences)
 
     def has_current_view(self) -> bool:
-        """Return whether this node has compared its keys with a member that it reaches, and lacks none."""
+        """Return whether this node has compared its keys with a member that it reaches, and lacks no write."""
         node = self._bridge.node
         if self._store.is_cut_off() or is_behind(node, allows_lag=True):
             return False
@@ -475,7 +475,7 @@ class Succession:
         return True
 
     def _keep_replaced_rows(self, version: Path) -> None:
-        """Keep the rows of a version that the file lacks. Sending does not wait for a file that is too busy."""
+        """Save the rows of a replaced version that the local file lacks, unless the file is too busy to be read."""
         try:
             rows = keep_replaced_rows(self._spool.hold_database(), version, self._files.temporary("rows"))
         except (NoSnapshot, OSError, sqlite3.Error) as error:
@@ -492,7 +492,10 @@ class Succession:
         self._bridge.log(f"{self._file.path.name} {event}; the version before that is in {kept}")
 
     def _intact_copy(self) -> Path | None:
-        """Return a temporary copy of the snapshot, or None if there is no room. Refuses a damaged snapshot."""
+        """Return a temporary copy of the database's snapshot, or None if there is no room.
+
+        Raises `SendingRefused` if the snapshot is damaged.
+        """
         total, began_s = self._file.checksums.total, time.monotonic()
         if self._damaged_total is None or (total != self._damaged_total and began_s >= self._check_due_s):
             if (copy := self._held_database()) is None:

@@ -155,7 +155,7 @@ class StagedRequest:
             self._run_batch()
 
     def __call__(self, outcome: Outcome) -> None:
-        """Receive the outcome of a batch."""
+        """Receive the results of one batch of members."""
         if isinstance(outcome, MemberResults):
             self._report_new(outcome)
             has_succeeded = all(

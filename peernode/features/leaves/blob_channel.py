@@ -46,7 +46,7 @@ class Ask(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The response to `Ask`: the encoded chunk, or why it is not served."""
+    """The response to a request for a blob's chunk on a leaf link: the encoded chunk, or why it is not served."""
 
     id: int
     encoded: Annotated[bytes, msgspec.Meta(max_length=2 * CHUNK_BYTES_MAX)]

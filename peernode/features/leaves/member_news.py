@@ -72,7 +72,7 @@ class NewsSender(ChannelHandler):
 
 
 class NewsReceiver(ChannelHandler):
-    """The leaf's end, which stores the members' addresses and revocations with the leaf's credential."""
+    """Receives the members' addresses and revocations on a leaf, and stores them with the leaf's credential."""
 
     def __init__(self, api: Api, channel: int) -> None:
         self._credential, self._channel = DIALER.get(api).credential, channel

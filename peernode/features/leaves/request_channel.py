@@ -51,7 +51,7 @@ TAG_CHANGE_INTERVAL_S, TAG_CHANGE_BURST = 30.0, 64
 
 
 class RequestForwarder(ChannelHandler):
-    """The member's end, which forwards requests to leaves, and their answers back.
+    """On a member: forwards requests to leaves, and their answers back to the requesters.
 
     It drops the messages beyond a leaf's rate limit, and the leaf repeats those that matter.
     """
@@ -162,7 +162,7 @@ class RequestForwarder(ChannelHandler):
 
 
 class RequestReceiver(ChannelHandler):
-    """The leaf's end, which passes requests and the permissions to start them to the core, and sends its answers."""
+    """On a leaf: passes requests and the permissions to start them to the core, and sends the answers."""
 
     def __init__(self, api: Api, channel: int) -> None:
         self._dispatch, self._board, self._channel = api.runtime.dispatch, SWITCHBOARD.get(api), channel

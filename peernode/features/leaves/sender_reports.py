@@ -163,7 +163,7 @@ def _keep(reports: dict[str, SenderReport], keyspace: str, report: SenderReport,
 
 
 class ReportReceiver(ChannelHandler):
-    """The member's end of the channel for reports of `sql keep --send-only`. It also serves them to other members."""
+    """On a member: receives the leaves' reports of `sql keep --send-only`, and serves them to other members."""
 
     def __init__(self, api: Api, channel: int) -> None:
         self._reports = SENDER_REPORTS.get(api)
@@ -180,7 +180,7 @@ class ReportReceiver(ChannelHandler):
 
 
 class ReportSender(ChannelHandler):
-    """The leaf's end of the channel for reports of `sql keep --send-only`."""
+    """On a leaf: sends its member the reports that `sql keep --send-only` has nothing unsent."""
 
     def __init__(self, api: Api, channel: int) -> None:
         SENDER_REPORTS.get(api).channel = channel

@@ -79,7 +79,7 @@ class Summary(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def selection(self) -> object:
-        """What decides which requests reach the leaf."""
+        """The parts of a leaf's status report that decide which requests reach the leaf."""
         return self.tags, self.topics, self.responders
 
 

@@ -58,7 +58,7 @@ UPLINK_NOTES = FeatureState(lambda api: UplinkNotes("", api.shared.started_s))
 
 
 class SummaryReceiver(ChannelHandler):
-    """The member's end, which receives the leaves' status reports and sends them a description of this member.
+    """On a member: receives the leaves' status reports, and sends them a description of this member.
 
     The description is the member's name, and on a second line why it may miss the other members' writes. A link that
     sends summaries at more than twice the allowed rate is closed, because a dropped summary would not be sent again.
@@ -109,7 +109,7 @@ class SummaryReceiver(ChannelHandler):
 
 
 class SummarySender(ChannelHandler):
-    """The leaf's end, which sends its status report, and closes the link if the member keeps reporting trouble.
+    """On a leaf: sends its status report, and closes the link if the member keeps reporting trouble.
 
     The first summary on a link is delayed, because it would otherwise describe only the reconnection.
     """

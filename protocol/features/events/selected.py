@@ -60,10 +60,10 @@ NOT_TAKEN = "the responder has not taken the request: it is busy or paused, or h
 class RequestMembers(Input, frozen=True):
     """Send a request to one batch of members. Answered by `MemberResults` or `RequestError`.
 
-    `total` is the number of members in all batches, which share the limit on the size of the results.
-    `progress_ref` also gets `MemberResults` with each result that is final before the end of the batch.
-    Those of the `members` that are in `leaves` are leaves. With `skips_away`, an absent member is not awaited.
-    A member runs the request only if it has all `tags`. One too old to confirm that is trusted, unless `unsure`.
+    `total` is the number of members in all batches, which share the limit on the size of the results. `progress_ref`
+    also gets `MemberResults` with each result that is final before the end of the batch. `leaves` says which of the
+    `members` are leaves. With `skips_away`, an absent member is not awaited. A member runs the request only if it has
+    all `tags`. A member whose version is too old to confirm that is trusted, unless it is in `unsure`.
     """
 
     ref: object

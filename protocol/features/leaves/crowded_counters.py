@@ -20,7 +20,10 @@ CROWDED_COUNTERS_MAX = 16
 
 
 class CrowdedCounters:
-    """The counters that uploads have most recently found at least half full, each with the key prefix of its rows."""
+    """Remembers the counters that leaves' uploads have recently brought near the limit of rows, for `health`.
+
+    They have at least half of `COUNTER_ROWS_MAX` rows. Each is stored with the key prefix of its rows.
+    """
 
     def __init__(self, replica: Replica, store: Store) -> None:
         self._replica, self._stored = replica, StoredState(CROWDED_META_KEY)

@@ -47,7 +47,7 @@ class StoreDamage:
 
     @property
     def is_doubtful(self) -> bool:
-        """Whether the store may have lost rows without knowing their keys."""
+        """Whether this member's store may have lost rows without knowing their keys."""
         root, lost = self._root, self._lost
         has_vanished = lost.vanished_rows.has_any or root.completeness.awaits_refetch
         has_unnamed = lost.has_more or any(keyspace in HIDDEN_KEYSPACES for keyspace, _ in lost.keys)

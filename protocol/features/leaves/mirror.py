@@ -33,7 +33,7 @@ ERASE_STEP_ROWS = 1024
 
 
 class MirrorState(msgspec.Struct):
-    """What a leaf stores about its grants and its progress. `names` has every keyspace that was ever granted."""
+    """What a leaf stores about its grants and its replication. `names` has every keyspace that was ever granted."""
 
     user: str = ""
     ranges: list[Range] = []

@@ -101,7 +101,7 @@ class Pages:
         self._summaries.clear()
 
     def invalidate(self, key: bytes) -> None:
-        """Forget the digests of the pages that hold rows of a user key."""
+        """Forget the cached digests of the pages that hold rows of this key, because it has changed."""
         if self._summaries:
             first, end = bisect_left(self._starts, (key,)), bisect_left(self._starts, (key + b"\0",))
             for start in self._starts[max(first - 1, 0) : end]:

@@ -138,7 +138,7 @@ class RefusedWrites:
                     self.remove(turn, refusal)
 
     def after(self, turn: Turn, key: bytes) -> tuple[list[Refusal], bytes | None]:
-        """Return the next batch of refused writes after a key, and the key to continue from, if any."""
+        """Return the next batch of a leaf's refused writes after a key, and the key to continue from, if any."""
         keys = list(self._store.records_after(REFUSED_RECORD, key, REVIEW_STEP_RECORDS))
         loaded = {key: self._load(key, self._root.time.time_ms(turn.now)) for key in keys}
         for stale in (key for key, refusal in loaded.items() if refusal is None):

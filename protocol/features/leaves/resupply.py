@@ -43,7 +43,7 @@ class Resupply:
         self._retries_all, self._retry_all_at_s = False, 0.0
 
     def begin(self, turn: Turn, horizons: Mapping[int, int] | None) -> None:
-        """Start over for a new link.
+        """Restart the search for rows to upload again, because the leaf has a new link.
 
         `horizons` has the member's newest purged delete by keyspace, or is None for version 0.5.
         """

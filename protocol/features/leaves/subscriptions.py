@@ -1,4 +1,4 @@
-"""Routes each committed row to the leaves that are granted its user key, and to no others."""
+"""Routes each committed row to the leaves that are granted the key to which it belongs, and to no others."""
 
 from __future__ import annotations
 

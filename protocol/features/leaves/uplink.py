@@ -265,7 +265,7 @@ class Uplink(Component):
         return [(*it, versions.staged_head(it), versions.max_seq_of(it)) for it in origins[-ORIGINS_MAX:]]
 
     def _proceed(self, turn: Turn) -> None:
-        """Handle the member's updates, and start any upload or comparison that is due and need not wait."""
+        """On a leaf: handle the member's updates, and start any upload or comparison of keys that is due."""
         while (connection := self._connection) is not None:
             rows = len(turn.rows)
             if connection.unchecked is not None and not self._awaited.is_pending:

@@ -32,9 +32,9 @@ LACKS_BLOB: Objection = Verdict.EARLY, ""
 
 
 class StagedPush(NamedTuple):
-    """A batch of uploads whose response waits for a commit.
+    """A leaf's batch of uploads, whose response waits until the member's commit is durable.
 
-    `lost` are its rows that have lost against this member's.
+    `lost` are its rows that have lost against later writes on this member.
     """
 
     commit_number: CommitNumber

@@ -48,7 +48,7 @@ class Lane(IntEnum):
 
 
 class Source(NamedTuple):
-    """The keyspace that a copy follows. Its `id` may change when it is dropped and created again."""
+    """The keyspace from which a database copy is updated. Its `id` may change if it is dropped and created again."""
 
     id: str
     has_sender: bool
@@ -241,7 +241,7 @@ class CollectedCopy:
         self._collection.bridge.log(f"{self.keyspace}: {text}")
 
     def _attempt(self) -> tuple[Outcome, str]:
-        """Return the outcome of an update, and what the copy still waits for, or ""."""
+        """Try to update the database copy. Return the outcome, and what the copy still waits for, or ""."""
         failed = self.outcome._replace(total=None, position=None, is_current=False, problems=(), signature=())
         try:
             return self._update()

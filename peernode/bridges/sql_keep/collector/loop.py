@@ -76,7 +76,7 @@ class Collector:
                             requests.reply(request, json.dumps(self._answer(request)).encode())
 
     def close(self) -> None:
-        """Stop the workers, and leave every copy as an ordinary, writable database if that ends in time."""
+        """Stop the worker threads, and turn each database copy into an ordinary, writable one if time allows."""
         for group in {*self._watches.values()}:
             group.close()
         if unclosed := self._workers.close(self._copies.values()):
@@ -101,7 +101,10 @@ class Collector:
                 self._waiting[name] = outcome, since_s if known is outcome else now_s
 
     def _survey(self) -> None:
-        """List the keyspaces, and start or stop copies to match. The daemon sends no notifications of new ones."""
+        """List the matching keyspaces, and start or stop database copies accordingly.
+
+        The daemon sends no notifications of new keyspaces.
+        """
         began_s, self._survey_due_s = time.monotonic(), -math.inf
         keyspaces = self._bridge.node.keyspaces()
         listed = {
@@ -187,7 +190,7 @@ class Collector:
             self._workers.request(copy)
 
     def _sweep(self) -> None:
-        """Check the next few files, and schedule an update of each that another program has changed."""
+        """Check the next few database copies, and schedule an update of each that another program has changed."""
         self._unswept = self._unswept or deque(self._copies.values())
         count = max(limits.SWEPT_COPIES_MIN, math.ceil(len(self._copies) * limits.TICK_S / limits.SWEEP_S))
         for copy in [self._unswept.popleft() for _ in range(min(count, len(self._unswept)))]:

@@ -215,7 +215,7 @@ class HistoryRecorder:
 
     @contextmanager
     def giving_way(self) -> Iterator[None]:
-        """If the block fails because the history's disk is full, free some of it for the next attempt.
+        """If the block fails because the undo log's disk is full, drop old states to make room for a retry.
 
         The history gives up nothing if the failure shows that all of it would not be enough.
         """
@@ -231,7 +231,7 @@ class HistoryRecorder:
             raise
 
     def _free(self, needed: int | None) -> None:
-        """Drop states until the disk has `needed` bytes free, or drop as little as possible if that is unknown."""
+        """Drop old states until the disk has `needed` bytes free, or as few as possible if that is unknown."""
         segments = self._segments()
         missing = 1 if needed is None else needed - disk_usage(self._directory).free
         if 0 < missing <= sum(segments.sizes.values()) + pinned_bytes(self._directory):

@@ -36,7 +36,7 @@ class FileScan:
         return time.monotonic() >= self._due_s
 
     def hurry(self) -> None:
-        """Let the next scan begin at once, however much time the earlier ones have taken."""
+        """Let the next scan of the database file begin at once, even if scans have used their share of the CPU."""
         self._due_s = 0.0
 
     def require_credit(self) -> None:

@@ -103,7 +103,10 @@ class FormerFiles:
         return lock_on(descriptor, SHARED_BYTES) != fcntl.F_UNLCK and not is_same_file(self._path, descriptor)
 
     def _may_be_in_use(self, file: FileId) -> bool:
-        """Ask the file itself if a name leads to its inode. Otherwise any lock on that inode counts."""
+        """Return whether a process may still have a replaced database file locked.
+
+        The file itself is tested if a name leads to its inode. Otherwise any lock on that inode counts.
+        """
         with suppress(OSError), os.scandir(self._path.parent) as entries:
             for entry in entries:
                 if entry.inode() == file.inode and entry.stat(follow_symlinks=False).st_dev == file.device:
@@ -124,7 +127,7 @@ class FormerFiles:
             os.close(descriptor)
 
     def _save(self) -> None:
-        """Update the record. It is not synced, because no lock outlasts a power cut."""
+        """Save the list of replaced database files. It is not synced, because no lock outlasts a power cut."""
         files = {*self._descriptors, *self._inherited, *filter(None, [self._current])}
         content = json.dumps([self._boot_id, sorted(files), sorted(self._hidden)])
         if self._record is not None and content != self._saved:

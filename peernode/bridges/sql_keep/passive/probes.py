@@ -62,7 +62,7 @@ def open_existing(path: Path | str) -> int | None:
 
 @contextmanager
 def opened(database: Path, suffix: str) -> Iterator[int | None]:
-    """Yield the descriptor of the database's name with a suffix such as `-wal`, or None if that file is missing."""
+    """Open a side file of the database, such as `-wal`, and yield its descriptor, or None if it is missing."""
     file = open_existing(f"{database}{suffix}")
     try:
         yield file

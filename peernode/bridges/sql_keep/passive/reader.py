@@ -356,7 +356,7 @@ class PassiveFile:
         end: WalEnd | None,
         counts_commits: bool = False,
     ) -> None:
-        """Make the next snapshot from the last one: it has `count` pages, and those in `found` have new checksums."""
+        """Record a new snapshot of `count` pages, which differs from the last one in the page checksums `found`."""
         assert self._open is not None
         if self._open.is_replaced:
             raise NoSnapshot

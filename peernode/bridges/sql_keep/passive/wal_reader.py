@@ -57,7 +57,7 @@ class WalBroken(NoSnapshot):
 
 
 class WalFile(NamedTuple):
-    """An open WAL."""
+    """An open write-ahead log (WAL) of SQLite, whose frames are read directly."""
 
     descriptor: int
     page_bytes: int
@@ -71,7 +71,7 @@ class WalFile(NamedTuple):
         return self.header(index, salt) is not None
 
     def has_tail(self, end: WalEnd) -> bool:
-        """Return whether the last frame of `end` is still there, and no frame after it has been cut in two."""
+        """Return whether the WAL still has the last frame of `end`, and no frame after it has been cut in two."""
         is_cut = (os.fstat(self.descriptor).st_size - HEADER_BYTES) % (FRAME_BYTES + self.page_bytes)
         return end.frames > 0 and self.has_frame(end.frames - 1, end.salt) and not is_cut
 
