@@ -116,11 +116,13 @@ def core() -> Source:
     return Source(path.read_text() for path in sorted(CORE.rglob("*.py")))
 
 
+@pytest.mark.slow
 def test_core_has_no_assignable_callback(core):
     """Only the named exceptions start with a placeholder, and each of them still does."""
     assert core.assignable_callbacks() == EXCEPTIONS
 
 
+@pytest.mark.slow
 def test_core_assigns_no_function_to_another_object(core):
     """No component or composition root replaces the behavior of an object that is already constructed."""
     assert core.late_assignments() == set()

@@ -97,6 +97,7 @@ def matches():
                 yield path, node.lineno, ast.unparse(node)
 
 
+@pytest.mark.slow
 def test_no_code_decides_by_the_wording_of_a_message():
     """Only the parser of released messages and the listed exceptions match text, and each exception is needed."""
     unused, broken = set(EXCEPTIONS), []

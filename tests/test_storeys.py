@@ -12,6 +12,8 @@ import subprocess
 import sys
 from collections import defaultdict
 
+import pytest
+
 from .test_style import ROOT, assert_none, code_lines, imported, matching_nodes, python_files, violation
 
 BASE = ("peernode/api", "peernode/runtime", "peernode/store", "peernode/net", "protocol")
@@ -24,6 +26,7 @@ TUNNEL_MODULES_MAX = 150
 """A program that connects with a ticket pays for each module, in memory and in the time that it takes to start."""
 
 
+@pytest.mark.slow
 def test_the_base_imports_no_feature() -> None:
     """Apart from the composition roots, no module of the base imports a feature, not even for its types."""
     exempt = {*python_files("protocol/features"), *(ROOT / name for name in COMPOSITION_ROOTS)}
@@ -36,6 +39,7 @@ def test_the_base_imports_no_feature() -> None:
     )
 
 
+@pytest.mark.slow
 def test_api_and_frontends_use_only_queries() -> None:
     """`api/` and `frontends/` read a store through its queries, and never through its components.
 
@@ -64,6 +68,7 @@ def test_the_api_is_short() -> None:
     assert sum(map(code_lines, python_files("peernode/api"))) < API_LINES_MAX
 
 
+@pytest.mark.slow
 def test_a_feature_keeps_its_own_limits() -> None:
     """No constant of `peernode/limits.py` is used by only one feature."""
     users = defaultdict(set)

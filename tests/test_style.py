@@ -179,6 +179,7 @@ def test_only_the_runtime_accesses_the_core() -> None:
 # The code
 
 
+@pytest.mark.slow
 def test_every_module_has_a_docstring() -> None:
     """The first statement of each Python file is a docstring."""
     assert_none(
@@ -202,6 +203,7 @@ def test_classes_named_in_docstrings_exist() -> None:
     assert_none(matching_nodes(names_missing_class, paths))
 
 
+@pytest.mark.slow
 def test_every_test_has_a_docstring() -> None:
     """Each test function has a docstring."""
 
@@ -248,6 +250,7 @@ def test_no_comment_marks_unfinished_work() -> None:
     assert_none(lines_with(marks, [path for path in files() if path.suffix in (".py", ".md", ".toml", "")]))
 
 
+@pytest.mark.slow
 def test_no_error_is_swallowed() -> None:
     """No bare `except`, and no `except Exception` (or BaseException) whose body does nothing."""
 
@@ -261,6 +264,7 @@ def test_no_error_is_swallowed() -> None:
     assert_none(matching_nodes(is_bad, python_files()))
 
 
+@pytest.mark.slow
 def test_tests_do_not_sleep() -> None:
     """Tests wait for conditions with a deadline. Only `tests/waiting.py` may sleep, between polls."""
 
@@ -272,6 +276,7 @@ def test_tests_do_not_sleep() -> None:
     assert_none(matching_nodes(is_bad, [path for path in python_files("tests") if path.name != "waiting.py"]))
 
 
+@pytest.mark.slow
 def test_no_test_asserts_a_speed() -> None:
     """No test or recipe puts an upper bound on real time. Simulators, whose time is virtual, may do so."""
     virtual = set(python_files("tests/sim", "tests/unit"))

@@ -20,6 +20,7 @@ from .kv.test_writes import linked, put_many, staged, versions
 
 def freed_bytes(fill: Callable[[], None], clear: Callable[[], None]) -> int:
     """Return how much of the memory that `fill` allocates is released by `clear`."""
+    gc.freeze()  # the collections below need not visit what earlier tests have cached
     tracemalloc.start()
     try:
         fill()
