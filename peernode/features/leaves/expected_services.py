@@ -10,9 +10,10 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 
 from peernode.protocol.access.rights import Level, Permission, Scope
+from peernode.protocol.access.rows import CredentialKind
 
 from ...api.api import Api
-from ...bridge_reports import RECEIVES, Report
+from ...bridge_reports import RECEIVES, Report, keeps
 from ..expected_bridges import EXPECTED_BRIDGES, BridgeIdentity
 from .problem_clock import Trouble
 from .site_problems import Site
@@ -24,7 +25,10 @@ REMEDY = "start one there, or remove its user's grant"
 def note_missing_services(api: Api, sites: Sequence[Site], reports: Sequence[tuple[str, Report]]) -> None:
     """Add a problem to each connected leaf for each grant of its user that none of that user's leaves uses."""
     directories = {report["keyspace"] for kind, report in reports if kind == "files"}
-    directories |= {it.keyspace for it in EXPECTED_BRIDGES.get(api).stopped() if it.kind == "files"}
+    expected, leaf_ids = EXPECTED_BRIDGES.get(api), {site.leaf.client for site in sites}
+    directories |= {
+        it.keyspace for it in expected.stopped() if it.kind == "files" and expected.has_ever_started(it)
+    }
     by_user = defaultdict[str, list[Site]](list)
     for site in sites:
         if not site.view["replaced"]:
@@ -33,8 +37,16 @@ def note_missing_services(api: Api, sites: Sequence[Site], reports: Sequence[tup
         summaries = [site.summary for site in group if site.summary]
         if summaries and not any(it.is_cut for it in summaries) and (user := api.node.users.user(name)):
             missing = sorted(set(_missing(user.rights.grants, summaries, directories)))
+            if not missing or _has_other_logins(api, name, leaf_ids):
+                continue
             for site in (site for site in group if site.leaf.is_connected):
                 site.server_troubles += (Trouble(f"it runs no {what}; {REMEDY}") for what in missing)
+
+
+def _has_other_logins(api: Api, user: str, leaf_ids: Collection[bytes]) -> bool:
+    """Return whether a user has a password or a remote client, for which its grants may be meant."""
+    credentials = (row.credential for row in api.node.users.effective_additions(user).values())
+    return any(it and it.kind is not CredentialKind.TICKET and it.id not in leaf_ids for it in credentials)
 
 
 def _missing(
@@ -67,7 +79,9 @@ def is_needed_by_leaves(api: Api, bridge: BridgeIdentity) -> bool:
     for kind, report in bridge_reports(api):
         is_other = (report["node"], report["place"]) != (api.node.config.name, bridge.place)
         only_receives = bool(report.get("receive_only")) or report.get("role") == RECEIVES
-        if is_other and (kind, report["keyspace"], only_receives) == (bridge.kind, bridge.keyspace, receives):
+        # Unlike `sql keep`, a `files` or `sql sync` that sends also receives.
+        has_role = only_receives == receives or (receives and kind != "keep")
+        if is_other and kind == bridge.kind and has_role and keeps(report, bridge.keyspace):
             return False
     level, pattern = Level.WRITE if receives else Level.READ, bridge.keyspace
     users = filter(None, map(api.node.users.user, {leaf.user for leaf in api.node.known_leaves(api.now())}))

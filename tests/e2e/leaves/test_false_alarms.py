@@ -1,0 +1,66 @@
+"""Setups in which no command is missing raise no alarm, on the member or for its leaves."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from peernode.bridge_reports import REPORTS_KEYSPACE
+
+from ...waiting import wait_until
+from ..harness.leaves import invite_leaf, values_of
+from .test_bridges import Fleet, fleet
+
+__all__ = ["fleet"]
+
+
+def site_problems(fleet: Fleet) -> list[str]:
+    """Return the problems of the only leaf, once it is current and has sent its summary."""
+
+    def reported() -> list[dict]:
+        leaves = json.loads(fleet.command("hub", "leaf", "list", "--json").stdout)
+        return [leaf for leaf in leaves if leaf["current"] and leaf["version"]]
+
+    return wait_until(reported)[0]["site_problems"]
+
+
+@pytest.mark.rotating
+@pytest.mark.parametrize("kind", ["files", "sql keep"])
+def test_a_second_copy_on_a_member_may_end(fleet: Fleet, tmp_path: Path, kind: str) -> None:
+    """A receive-only copy that was made by hand is not missed while a more general command still receives."""
+    fleet.leaf("shop", "write till/a", **{"till/a": "manual" if kind == "files" else "lww"})
+    (tmp_path / "all").mkdir()
+    general = ("-k", "till/a") if kind == "files" else ("-k", "till/*", "--receive-only")
+    fleet.start("hub", *kind.split(), tmp_path / "all", *general)
+    copy = fleet.start("hub", *kind.split(), tmp_path / "look", "-k", "till/a", "--receive-only")
+    expected = fleet.hub.directory / "own-bridges"
+    fleet.wait_for(
+        lambda: expected.exists() and [it[1] for _, it in json.loads(expected.read_text())] == [True] * 2
+    )
+    fleet.wait_for(lambda: str(tmp_path / "all") in str(values_of(fleet.hub, REPORTS_KEYSPACE)))
+    copy.stop()
+    with fleet.hub.connect() as owner:
+        assert owner.call("bridge.dismiss", place=str(tmp_path / "look")) == {"dismissed": []}
+
+
+@pytest.mark.rotating
+def test_grants_may_be_meant_for_other_logins(fleet: Fleet) -> None:
+    """A leaf need not use a grant of a user who also has a password or a remote client. A ticket is no login."""
+    fleet.leaf("shop")
+    invite_leaf(fleet.hub, "shop")
+    assert fleet.command("hub", "user", "grant", "shop", "read", "--topics", "news").returncode == 0
+    assert ["no responder for the topic news" in it for it in site_problems(fleet)] == [True]
+    assert fleet.command("hub", "user", "password", "shop").returncode == 0
+    assert site_problems(fleet) == []
+
+
+@pytest.mark.rotating
+def test_a_service_that_never_started_is_not_expected_of_leaves(fleet: Fleet) -> None:
+    """A `files` service that was given a keyspace of ordinary keys by mistake does not make that a directory."""
+    fleet.leaf("shop", "read prices", prices="lww")
+    bridge = {"kind": "files", "place": "/srv/prices", "keyspace": "prices", "role": "sends"}
+    with fleet.hub.connect() as service:
+        service.call("bridge.state", bridge=bridge, exit="the keyspace has the wrong policy", is_service=True)
+    assert site_problems(fleet) == []
