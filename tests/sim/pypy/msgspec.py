@@ -120,7 +120,10 @@ def struct_writer(kind: StructMeta) -> Write:
     )
 
     def write_array(value: Any, parts: list[bytes]) -> None:
-        write([*tag, *(getattr(value, name) for name in kind.__struct_fields__)], parts)
+        values = [(name, getattr(value, name)) for name in kind.__struct_fields__]
+        while values and values[-1] in omitted_defaults.items():
+            values.pop()
+        write([*tag, *(it for _, it in values)], parts)
 
     def write_map(value: Any, parts: list[bytes]) -> None:
         values = {name: getattr(value, name) for name in kind.__struct_fields__}
