@@ -10,7 +10,7 @@ import re
 import struct
 import sys
 from collections.abc import Callable, Iterable
-from dataclasses import MISSING, astuple, dataclass, field, fields, replace
+from dataclasses import MISSING, dataclass, field, fields, replace
 from enum import Enum
 from types import NoneType, SimpleNamespace, UnionType
 from typing import (
@@ -84,6 +84,11 @@ class StructMeta(type):
 
 class Struct(metaclass=StructMeta):
     pass
+
+
+def astuple(struct: Struct) -> tuple[Any, ...]:
+    """Return the values of a struct's fields. Unlike `dataclasses.astuple`, this leaves nested structs as they are."""
+    return tuple(getattr(struct, name) for name in type(struct).__struct_fields__)
 
 
 # Encoding
