@@ -122,7 +122,7 @@ def test_each_alert_fires_for_its_fault(daemons: Daemons, tmp_path: Path) -> Non
         fires("PeernodeUnhealthy", "a")
         a.daemon.kill()
         b.daemon.kill()
-        fires("PeernodeDown", "peernode", "job")
+        fires("PeernodeDown", "critical", "severity")  # it concerns no single node
 
     assert fired == set(re.findall(r"alert: (\w+)", (FILES / "alerts.yml").read_text()))
 
