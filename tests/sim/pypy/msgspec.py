@@ -87,7 +87,7 @@ class Struct(metaclass=StructMeta):
 
 
 def astuple(struct: Struct) -> tuple[Any, ...]:
-    """Return the values of a struct's fields. Unlike `dataclasses.astuple`, this leaves nested structs as they are."""
+    """Return the values of a struct's fields. Unlike `dataclasses.astuple`, this keeps nested structs whole."""
     return tuple(getattr(struct, name) for name in type(struct).__struct_fields__)
 
 
