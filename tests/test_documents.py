@@ -35,6 +35,7 @@ from peernode.protocol.wiring import build_registry
 
 from .reference.limits import with_unit
 from .reference.pages import PAGES
+from .test_style import assert_none, lines_with
 
 ROOT = Path(__file__).parents[1]
 SPECIFICATION = (ROOT / "protocol" / "README.md").read_text()
@@ -235,3 +236,10 @@ def example() -> dict[str, bytes | str]:
 def digest_of(table: MemberTable) -> bytes:
     table.note_change()
     return table.digest
+
+
+def test_pinned_dependencies_name_no_address() -> None:
+    """The lock files contain no URL or host, so the user chooses the package index."""
+    locks = sorted((ROOT / "bin").glob("requirements*.txt"))
+    assert locks
+    assert_none(lines_with(r"://|--(extra-)?index-url|--find-links|\b[a-z0-9-]+\.(com|org|net|io)\b", locks))

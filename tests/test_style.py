@@ -554,13 +554,6 @@ def test_unknown_command_or_option_is_detected(words: str, missing: str | None) 
 # The project
 
 
-def test_pinned_dependencies_name_no_address() -> None:
-    """The lock files contain no URL or host, so the user chooses the package index."""
-    locks = sorted((ROOT / "bin").glob("requirements*.txt"))
-    assert locks
-    assert_none(lines_with(r"://|--(extra-)?index-url|--find-links|\b[a-z0-9-]+\.(com|org|net|io)\b", locks))
-
-
 def test_no_local_paths_or_registry_hosts() -> None:
     """No file contains a machine-specific path or the host of a package registry."""
     assert_none(lines_with("|".join(map(re.escape, FORBIDDEN)), list(files())))

@@ -16,6 +16,8 @@ from peernode.service_keys import Registration
 from ..harness.patched_daemon import patched
 from .name_server import DOMAIN, ask, many, name_server, outcome, query
 
+pytestmark = pytest.mark.fast
+
 V6_TARGET = f"fd00{'0' * 27}7.addr.{DOMAIN}."
 WEB = [f"1 1 8000 127-0-0-1.addr.{DOMAIN}.", f"1 1 8001 127-0-0-1.addr.{DOMAIN}."]
 WEB += [f"1 1 8003 {V6_TARGET}", f"1 5 8002 10-0-0-4.addr.{DOMAIN}."]

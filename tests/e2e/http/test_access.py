@@ -111,7 +111,6 @@ def test_a_body_without_a_length_is_bounded_too(web: HttpClient) -> None:
     assert web.ask("PUT", "/v1/kv/large", iter([bytes(VALUE_BYTES_MAX)])).status == 200
 
 
-@pytest.mark.rotating
 def test_no_parameter_causes_a_server_error(web: HttpClient) -> None:
     """No odd value in a key, header or documented query parameter causes status 500."""
     random = Random(1)

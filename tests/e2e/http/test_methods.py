@@ -16,6 +16,8 @@ from peernode.protocol.limits import VALUE_BYTES_MAX
 from ...waiting import wait_until
 from .http_client import HttpClient
 
+pytestmark = pytest.mark.fast
+
 
 def test_bytes_are_text_or_base64_at_every_depth(web: HttpClient) -> None:
     """Text that resembles base64 stays text, and other bytes make the round trip in `_b64` fields."""

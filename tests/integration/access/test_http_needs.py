@@ -16,8 +16,6 @@ from ...e2e.http.http_client import HttpClient
 from ...e2e.http.route_examples import BANK, DRAFTS, prepare_example
 from .recording import RECORDING, recorded
 
-pytestmark = pytest.mark.slow
-
 PREFIX_GRANTS = (
     "write --keyspace default --prefix app/",
     f"write --keyspace {BANK} --prefix app/",

@@ -25,8 +25,6 @@ from ...e2e.redis.resp import RespClient
 from ...e2e.redis.servers import free_port
 from ...waiting import DEADLINE_S
 
-pytestmark = pytest.mark.slow
-
 NUMBERS = count()
 PEM = SERVER.key_pem.decode()
 SECRET_OPTIONS = {

@@ -14,8 +14,6 @@ from ...e2e.access.users import add_user, login_outcome
 from ...e2e.harness.daemons import daemons_in
 from ...waiting import DEADLINE_S, wait_until
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def daemon(tmp_path_factory):

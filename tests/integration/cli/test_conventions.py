@@ -17,8 +17,6 @@ from ...e2e.harness.shell import CommandResult, Shell
 from ...waiting import wait_until
 from .in_process import in_process_shell
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def cli(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shell]:

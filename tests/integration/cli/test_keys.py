@@ -13,8 +13,6 @@ from ...e2e.harness.shell import CommandResult, Shell
 from ...waiting import wait_until
 from .in_process import in_process_shell
 
-pytestmark = pytest.mark.slow
-
 NOT_UTF8 = b"\xff\xfe\x00"
 
 
