@@ -236,13 +236,8 @@ class SqliteFile:
         connection = self._connect()
         connection.execute("BEGIN")
         try:
-            try:
+            with self._noticing_damage():
                 connection.execute("PRAGMA schema_version").fetchall()
-            except sqlite3.DatabaseError as error:
-                if self._wal is not None and not isinstance(error, sqlite3.OperationalError):
-                    self.is_overwritten = True
-                self.check()
-                raise
             yield self._scan_changes()
         finally:
             connection.rollback()
@@ -279,7 +274,8 @@ class SqliteFile:
 
     def _copy_frames(self) -> None:
         self.refresh()
-        self._connect().execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+        with self._noticing_damage():
+            self._connect().execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
         with self.snapshot():
             pass
 
@@ -567,11 +563,23 @@ class SqliteFile:
         """Checkpoint and truncate the WAL, unless readers prevent it."""
         assert self._connection is not None
         self.check()
-        self._connection.executescript(
-            f"PRAGMA busy_timeout={CHECKPOINT_TIMEOUT_MS}; PRAGMA wal_checkpoint(TRUNCATE);"
-            f"PRAGMA busy_timeout={self.busy_timeout_s * 1000:.0f}"
-        )
+        with self._noticing_damage():
+            self._connection.executescript(
+                f"PRAGMA busy_timeout={CHECKPOINT_TIMEOUT_MS}; PRAGMA wal_checkpoint(TRUNCATE);"
+                f"PRAGMA busy_timeout={self.busy_timeout_s * 1000:.0f}"
+            )
         self._signature = self._current_signature()
+
+    @contextmanager
+    def _noticing_damage(self) -> Iterator[None]:
+        """Raise FileTampered if SQLite finds the file corrupt in WAL mode, as it does while `cp` overwrites it."""
+        try:
+            yield
+        except sqlite3.DatabaseError as error:
+            if self._wal is not None and not isinstance(error, sqlite3.OperationalError):
+                self.is_overwritten = True
+            self.check()
+            raise
 
     def _current_signature(self) -> tuple[int, int]:
         status = os.fstat(self._file)
