@@ -44,6 +44,8 @@ LEASE_GRACE_S = 0.25
 WATCHDOG_MESSAGE = struct.Struct("qd")
 POLL_S = 0.02
 PROC_DIR = Path("/proc")
+PID_LIMIT = 1 << 22
+"""Linux assigns pids in ascending order, and starts again at the latest here."""
 TAGS_VARIABLE = "PEERNODE_MARKS"
 """The environment variable with the tags of all process trees that a process belongs to. Trees can be nested."""
 TERMINATION_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -90,7 +92,9 @@ class ProcessTree:
         pids = set(known)  # a process stays in the tree when the signal has ended its parent
         while pids := running_pids(self.tag, self.pid, pids) - forbidden:
             is_overdue = boot_time_s() >= until_s
-            for pid in pids if is_overdue else pids - signalled:
+            # Parents come first, or a shell whose child has ended would go on to its next line.
+            due = pids if is_overdue else pids - signalled
+            for pid in sorted(due, key=lambda it: (it - (self.pid or 0)) % PID_LIMIT):
                 try:
                     os.kill(pid, signal.SIGKILL if is_overdue else signal.SIGTERM)
                 except ProcessLookupError:

@@ -138,3 +138,27 @@ def test_a_standby_asks_for_a_held_lock_only_after_it_has_changed():
         node.get.return_value.version = version
         assert failover._acquire() is None
     assert node.acquire.call_count == 2
+
+
+def test_a_file_that_is_overwritten_just_before_a_checkpoint_counts_as_tampered_with(tmp_path):
+    """SQLite then reports corruption, which must not end `sql keep`."""
+    path = tmp_path / "a.db"
+    write(path, "CREATE TABLE t (a); INSERT INTO t VALUES (zeroblob(3000000))")
+    with closing(SqliteFile(path)) as file:
+        file.use_wal()
+        file.refresh()
+        file._connection.set_trace_callback(
+            lambda sql: "wal_checkpoint" in sql and os.ftruncate(file._file, 0)
+        )
+        with pytest.raises(FileTampered):
+            file.set_read_only()
+
+
+def test_a_command_is_stopped_before_its_children(monkeypatch):
+    """Otherwise a shell would go on to its next line. The pids here have wrapped around."""
+    tree, signalled = child_command.ProcessTree(), []
+    tree.pid = 32_000
+    monkeypatch.setattr(child_command, "running_pids", lambda *_: {320, 32_000, 32_007, 400} - {*signalled})
+    monkeypatch.setattr(child_command.os, "kill", lambda pid, _: signalled.append(pid))
+    tree.terminate(60)
+    assert signalled == [32_000, 32_007, 320, 400]
