@@ -56,6 +56,8 @@ class FormerFiles:
         """The files that an earlier process has recorded, and for which this one has no descriptor."""
         self._hidden: set[FileId] = set()
         """The files whose lock /proc/locks does not list, because its holder is outside the sender's container."""
+        self._first_holders: dict[FileId, set[str]] = {}
+        """The pids that had locked each inherited file at the first search. Others lock a new file with its inode."""
         self._search_due_s, self._saved = -math.inf, ""
         with suppress(OSError):
             self._boot_id = BOOT_ID.read_text()
@@ -105,13 +107,14 @@ class FormerFiles:
     def _may_be_in_use(self, file: FileId) -> bool:
         """Return whether a process may still have a replaced database file locked.
 
-        The file itself is tested if a name leads to its inode. Otherwise any lock on that inode counts.
+        The file itself is tested if a name leads to its inode. Otherwise the locks on that inode decide.
         """
         with suppress(OSError), os.scandir(self._path.parent) as entries:
             for entry in entries:
                 if entry.inode() == file.inode and entry.stat(follow_symlinks=False).st_dev == file.device:
                     return self._is_used_as(Path(entry), file)
-        for pid in _listed_holders(file):
+        holders = _listed_holders(file)
+        for pid in holders & self._first_holders.setdefault(file, holders):
             try:
                 if (link := locked_descriptor(pid, file.inode)) is None or self._is_used_as(link, file):
                     return True

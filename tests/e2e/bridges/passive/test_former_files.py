@@ -62,6 +62,17 @@ def deny(*_):
     raise PermissionError
 
 
+def test_another_program_that_locks_the_reused_inode_is_not_reported(till, monkeypatch):
+    """The number of a deleted file is free once the application has closed it."""
+    monkeypatch.setattr(former_files, "locked_descriptor", deny)
+    till.replace("deleted")
+    till.restart()
+    assert till.is_reported()
+    till.application.disconnect()
+    monkeypatch.setattr(former_files, "_listed_holders", lambda _: {"1"})
+    assert not till.is_reported()
+
+
 @pytest.mark.parametrize("is_watched", [True, False])
 @pytest.mark.parametrize("is_other_user", [True, False])
 @pytest.mark.parametrize("way", ["deleted", "renamed", "moved"])
