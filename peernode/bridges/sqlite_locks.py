@@ -43,6 +43,12 @@ def is_read_locked(file: int, span: Span) -> bool:
     return lock_on(file, span) == fcntl.F_RDLCK
 
 
+def is_locked_from_outside(file: int, span: Span) -> bool:
+    """Return whether a process that this PID namespace does not show has locked these bytes."""
+    kind, *_, pid = _query(file, span)
+    return kind != fcntl.F_UNLCK and pid == 0
+
+
 def written_along(index: int) -> Path | None:
     """Return another database, with a rollback journal, that the current writer of this WAL is also writing.
 

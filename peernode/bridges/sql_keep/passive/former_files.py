@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from ....system.atomic_files import replace_file
 from ...age_clock import BOOT_ID
-from ...sqlite_locks import SHARED_BYTES, lock_on
+from ...sqlite_locks import SHARED_BYTES, is_locked_from_outside, lock_on
 from ..tamper_detection import is_same_file
 from .lock_holders import RECHECK_S, holders_of, locked_descriptor
 from .probes import generation_of
@@ -88,13 +88,18 @@ class FormerFiles:
         """
         self._hidden -= self._inherited
 
-    def refresh(self) -> None:
+    def refresh(self, current: int | None) -> None:
+        """Forget the files that are no longer in use. `current` is the descriptor of the file at `path`, if any."""
         for file in [file for file, it in self._descriptors.items() if not self._is_in_use(it)]:
             os.close(self._descriptors.pop(file))
-        if self._inherited and time.monotonic() >= self._search_due_s:
+        if time.monotonic() >= self._search_due_s:
             self._search_due_s = time.monotonic() + RECHECK_S
             self._inherited = set(filter(self._may_be_in_use, self._inherited - {self._current}))
-        self._hidden &= {*self._descriptors, *self._inherited}
+            if current is not None and self._current is not None:
+                self._hidden.discard(self._current)
+                if is_locked_from_outside(current, SHARED_BYTES):
+                    self._hidden.add(self._current)
+        self._hidden &= {*self._descriptors, *self._inherited, self._current}
         self._save()
 
     def close(self) -> None:

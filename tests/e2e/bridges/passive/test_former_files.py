@@ -2,6 +2,8 @@
 
 import json
 import shutil
+import subprocess
+import sys
 from contextlib import ExitStack, closing
 
 import pytest
@@ -9,10 +11,20 @@ import pytest
 from peernode.bridges.sql_keep.passive import former_files
 from peernode.bridges.sql_keep.passive.reader import PassiveFile
 
+from ..mounts import UNSHARE, can_mount
 from ..running import TIMEOUT_S
 from .application import SALE, SCHEMA, Application
 
 pytestmark = pytest.mark.fast
+CONTAINER = *UNSHARE, "--pid", "--fork", "--mount-proc"
+READ_ONCE = f"""
+import sys
+from pathlib import Path
+from peernode.bridges.sql_keep.passive.reader import PassiveFile
+file = PassiveFile(*map(Path, sys.argv[1:]))
+assert file.await_snapshot({TIMEOUT_S})
+print(file.former.are_in_use)
+"""
 
 
 class Till:
@@ -108,6 +120,25 @@ def test_a_hidden_lock_counts_until_the_new_file_is_written(till, monkeypatch):
     till.application.disconnect()
     till.application.open(till.path, SALE)
     assert not till.is_reported()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not can_mount(), reason="a container needs root")
+@pytest.mark.parametrize("is_connected", [True, False])
+@pytest.mark.parametrize("way", ["deleted", "moved"])
+def test_a_reader_in_a_container_notices_a_replacement_in_its_absence(till, way, is_connected):
+    """It cannot see the application's lock on the old file, and relies on having seen it before it stopped."""
+
+    def is_reported():
+        command = *CONTAINER, sys.executable, "-c", READ_ONCE, till.path, till.record
+        return subprocess.run(command, check=True, capture_output=True, text=True).stdout == "True\n"
+
+    assert not is_reported()
+    if not is_connected:
+        till.application.disconnect()
+    assert not is_reported()
+    till.replace(way)
+    assert is_reported() == is_connected
 
 
 @pytest.mark.parametrize("way", ["deleted", "renamed"])
