@@ -13,7 +13,7 @@ replay, so a node announces what a replay has brought (`EventHeads`), and a peer
 Until its first complete replay response, a node is *starting*. Replayed events then count as *past* events, which
 predate its subscribers: they are not delivered as new, and missing ones are not reported as lost. The responding
 peer may have started at the same time and have no history either. For a short grace period, the rule therefore
-still applies to publishers that started before this node.
+still applies to a publisher that started before this node, until it has replayed its history itself.
 """
 
 from __future__ import annotations
@@ -106,6 +106,8 @@ class ReorderBuffer:
         self._announce_at_s = inf
         self._is_starting = True
         self._grace_until_s = float("-inf")
+        self._known_histories: set[StreamId] = set()
+        """The streams that their own publishers have replayed in the grace period. Later events of them are new."""
         self.lost = 0
         """The number of events that were skipped because they could not be recovered."""
 
@@ -235,6 +237,8 @@ class ReorderBuffer:
             return
         self._finish_startup(turn)
         peer = self._links[link]
+        if self._predates_start(turn, peer):
+            self._known_histories.add(peer)
         if self._gaps.get(peer, inf) < self._requested_at_s.get(link, 0.0):
             # The gap predates our request, so even the author no longer has the events.
             self._skip_gap(turn, peer)
@@ -271,6 +275,8 @@ class ReorderBuffer:
 
     def _predates_start(self, turn: Turn, stream: StreamId) -> bool:
         """Return whether replayed events of this stream count as published before this node started."""
+        if stream in self._known_histories:
+            return False
         return self._is_starting or (turn.now.mono_s < self._grace_until_s and stream[1] < self._me[1])
 
     def _queue_query(self, turn: Turn, link: LinkId) -> None:

@@ -326,6 +326,23 @@ def test_nodes_starting_together_do_not_deliver_history_as_live() -> None:
     assert read_seqs(reader) == [8]
 
 
+@pytest.mark.parametrize(("evicted_seq", "seqs", "expected"), [(0, [1], [1]), (2, [3], ["lost 2", 3])])
+def test_events_after_the_publishers_own_replay_are_new(
+    evicted_seq: int, seqs: list[int], expected: list[int | str]
+) -> None:
+    """A node that has just started misses events of an older publisher, and gets them from another peer."""
+    ann, bob = Peer("ann", run=5), Peer("bob", run=5)
+    rig = Rig(run=10).start()
+    rig.join(bob)
+    rig.receive(bob, bob.envelope(ReplayResponse([], [], 0)))
+    reader = subscribe(rig)
+    rig.join(ann)
+    missed = [(bob.node_id, bob.run, number, EventBody("t", b"")) for number in seqs]
+    rig.receive(ann, ann.envelope(ReplayResponse([(bob.node_id, bob.run, evicted_seq)], missed, 0)))
+    rig.wait(10)
+    assert read_seqs(reader) == expected
+
+
 def test_missed_events_are_delivered_after_partition_heals() -> None:
     """An established node requests the events that it missed from each newly linked peer, page by page."""
     ann, bob = Peer("ann"), Peer("bob")
