@@ -479,11 +479,10 @@ def clock_drifts(bed: Testbed) -> Moments:
 
 
 def fast_clock(bed: Testbed, off_s: float = 0, drift: float = 0) -> Moments:
-    """No clock is synchronized, and that of c is fast. The other members stop and restart."""
+    """No clock is synchronized, and that of c is fast. The other members stop and restart. Then it is corrected."""
+    fast = Clock(bed.home, "c", off_s, drift)
     for name, node in bed.nodes.items():
-        node.prefix = (
-            Clock(bed.home, name, off_s, drift) if name == "c" else Clock(bed.home, name, 0)
-        ).prefix
+        node.prefix = (fast if name == "c" else Clock(bed.home, name, 0)).prefix
     bed.form()
     bed.insist("a", lambda it: it.put("session", "v", ttl=1800, keyspace="plain", acks=2))
     bed.stop("b")
@@ -497,6 +496,9 @@ def fast_clock(bed: Testbed, off_s: float = 0, drift: float = 0) -> Moments:
     bed.start("b")
     bed.write("abc")
     yield "b has restarted"
+    fast.synchronize()
+    bed.write("abc")
+    yield "the fast clock has just been corrected"
 
 
 @fault

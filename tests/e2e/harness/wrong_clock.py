@@ -18,9 +18,12 @@ clock_sync.is_synchronized = lambda: os.path.exists(offset_file + ".synchronized
 """
 DRIFTS = """
 began_ns = real_ns()
+def gained_s():
+    until_ns = os.stat(offset_file + ".synchronized").st_mtime_ns if clock_sync.is_synchronized() else real_ns()
+    return {drift} * max(0, until_ns - began_ns) / 1e9
 def drifting(read, ticks_per_s):
-    return lambda *clock: (it := read(*clock)) + type(it)({drift} * (real_ns() - began_ns) / 1e9 * ticks_per_s)
-time.time_ns = drifting(time.time_ns, 1e9)
+    return lambda *clock: (it := read(*clock)) + type(it)(gained_s() * ticks_per_s)
+time.time_ns = lambda fast=drifting(time_ns, 1e9): time_ns() if clock_sync.is_synchronized() else fast()
 time.clock_gettime, time.monotonic = drifting(time.clock_gettime, 1), drifting(time.monotonic, 1)
 """
 SHORT_HOLD = "from peernode.protocol import clock\nclock.JUMP_HOLD_S = 3"
@@ -30,7 +33,7 @@ class Clock:
     """The fake wall clock of one daemon. Its offset from real time is read from a file on every use.
 
     The daemon's kernel seems to call it synchronized only after `synchronize`, whatever the real one says. With
-    a `drift`, its wall clock and its monotonic clock run faster by that fraction.
+    a `drift`, its wall clock and its monotonic clock run faster by that fraction until then.
     """
 
     def __init__(self, directory: Path, name: str, off_s: float, drift: float = 0) -> None:
