@@ -39,7 +39,13 @@ class SqlStatusResponder:
     def __init__(self, bridge: Bridge) -> None:
         self._bridge, self._queue = bridge, deque[Event](maxlen=REQUESTS_MAX)
         self._requests = bridge.node.subscribe(TOPIC, answers=True)
-        threading.Thread(target=self._listen, daemon=True).start()
+        self._listener = threading.Thread(target=self._listen, daemon=True)
+        self._listener.start()
+
+    @property
+    def is_subscribed(self) -> bool:
+        """Whether requests can still arrive. The subscription ends if the daemon's data directory is lost."""
+        return self._listener.is_alive()
 
     def close(self) -> None:
         self._requests.close()
@@ -51,7 +57,7 @@ class SqlStatusResponder:
                 self._requests.reply(self._queue.popleft(), json.dumps(report()).encode())
 
     def _listen(self) -> None:
-        with suppress(PeernodeError):  # the subscription is closed, or the user has lost its login
+        with suppress(PeernodeError):  # the subscription is closed, or cannot be resumed
             for request in self._requests:
                 self._queue.append(request)
                 self._bridge.wake()

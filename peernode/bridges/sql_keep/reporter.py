@@ -73,7 +73,9 @@ class Reporter:
     def _respond(self, stored: Callable[[], Report], current: Callable[[], Report]) -> None:
         if isinstance(self._file, SqliteFile):
             restore_lock_file(self._file.path)
-        self._responder = self._responder or SqlStatusResponder(self._bridge)
+        if self._responder is None or not self._responder.is_subscribed:
+            self.close()
+            self._responder = SqlStatusResponder(self._bridge)
         self._bridge.report(stored)
         self._responder.respond(current)
 
