@@ -155,8 +155,11 @@ class InterruptedSwarm(FloorSwarm):
         if host is self.gone:
             return 0
         plain = self.hub.node.components.keyspaces.resolve(PLAIN).id
-        in_plain = sum(it.value is None and it.keyspace == plain for it in host.disk.entries.values())
-        return max(super().tombstones_on(host), in_plain)  # each keyspace retains its own
+        in_plain = [it for it in host.disk.entries.values() if it.value is None and it.keyspace == plain]
+        # Those of counters wait for an absent member, up to a limit: see kv/counters/stranded.py.
+        counters = sum(it.key.startswith(b"c") for it in in_plain)
+        waiting = min(counters, self.plan.tombstones_kept) if self.gone else 0
+        return max(super().tombstones_on(host), len(in_plain) - waiting)  # each keyspace retains its own
 
     def _check_survivors(self):
         self.heal()
