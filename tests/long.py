@@ -34,9 +34,9 @@ PARTS = {
     "pythons": Part("other Python builds and the oldest dependencies", ("tests/test_environments.py",)),
     "platforms": Part("ARM under emulation, a real systemd, and the Dockerfile", ("tests/platforms",)),
     "rotation": Part(
-        "the costly tests that take turns in CI",
+        "the costly tests and the variants that take turns in CI",
         ("-n", "3", "--dist", "loadfile", "--timeout", "900"),
-        mark="rotating and not sampled",
+        mark="(rotating or variant) and not sampled",
     ),
     "inputs": Part(
         "all examples of the property tests, and all seeds of tests outside the simulators",

@@ -51,7 +51,7 @@ def one_of(metafunc, variants):
     """Return one variant of a test, which `--sample` selects, or all in the long run and for a test that is named."""
     text, test = metafunc.config.getoption("sample"), metafunc.definition.nodeid
     if text == ALL or any(it.partition("[")[0] == test for it in metafunc.config.args):
-        return variants
+        return [pytest.param(it, marks=pytest.mark.variant) for it in variants]
     return [Random(f"{text} {test}").choice(variants)]
 
 
