@@ -43,7 +43,7 @@ def tools(downloads):
 def layers(downloads, tools, wheel, work_directory):
     """Return the layers of a disk on which peernode is installed for all users, with the manual's commands."""
     root = debian_root(downloads)
-    machine = Machine(work_directory / "installation", tools, [root])
+    machine = Machine(Path(tempfile.mkdtemp(dir=work_directory), "installation"), tools, [root])
     shutil.copy(wheel, shutil.copytree(dependency_wheels(downloads), machine.disk / "wheels"))
     try:
         machine.boot().run(command_in("Install for all users", "python3"))
