@@ -48,4 +48,4 @@ class CoreChannel(ChannelHandler):
 
     def _close(self, effect: CloseLeafLink) -> None:
         if (link := self._board.links.get(effect.link)) is not None:
-            link.close(effect.reason, effect.detail)
+            link.close(effect.reason, effect.detail, tells_peer=True)

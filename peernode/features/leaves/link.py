@@ -45,7 +45,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LinkEnd(msgspec.Struct, frozen=True, array_like=True):
-    """Why a link has ended, which is also the content of a CLOSE frame. A broken connection has no `reason`."""
+    """Why a link has ended, which is also the content of a CLOSE frame. Only a refusal has a `reason`."""
 
     reason: LeafCloseReason | None
     detail: Annotated[str, msgspec.Meta(max_length=DETAIL_CHARS_MAX)]
@@ -77,6 +77,7 @@ class LeafLink:
         self.cluster = b""
         """On a leaf, the id of the member's cluster."""
         self.end: LinkEnd | None = None
+        self._tells_peer = False
         self.ping_s = LEAF_PING_S[Network.METERED]
         self._compression: FrameCompression | None = None
         self._decoder, self._frames = FrameDecoder(), deque[tuple[FrameKind, bytes]]()
@@ -111,9 +112,14 @@ class LeafLink:
         elif not self._is_writing:
             self._write(self._next_part()[0] if on_sent is None else b"")
 
-    def close(self, reason: LeafCloseReason | None, detail: str) -> None:
-        """End the link. No further payload is sent or handled."""
-        self.end = self.end or LinkEnd(reason, detail[:DETAIL_CHARS_MAX])
+    def close(self, reason: LeafCloseReason | None, detail: str, *, tells_peer: bool = False) -> None:
+        """End the link. No further payload is sent or handled.
+
+        The other end is told why if there is a `reason`, or with `tells_peer`.
+        """
+        if self.end is None:
+            self.end = LinkEnd(reason, detail[:DETAIL_CHARS_MAX])
+            self._tells_peer = tells_peer or reason is not None
         self._queues.clear()
         self._reader.cancel()
         self._writer.cancel()
@@ -123,7 +129,7 @@ class LeafLink:
         self.close(None, "the daemon is stopping")
         assert self.end is not None
         await trio.lowlevel.cancel_shielded_checkpoint()  # the writer leaves the socket
-        last = frame(FrameKind.CLOSE, msgspec.msgpack.encode(self.end)) if self.end.reason else b""
+        last = frame(FrameKind.CLOSE, msgspec.msgpack.encode(self.end)) if self._tells_peer else b""
         await lingering_close(self.stream, last)
 
     def keep_alive(self, now_s: float, delay_s: float = 0.0) -> float:

@@ -293,7 +293,7 @@ class Gateway(Component):
                 session.ranges.all,
                 session.unreplicated,
             ):
-                raise LinkFault("the user's grants or their keyspaces have changed")
+                raise LinkFault("the user's grants or their keyspaces have changed", reason=None)
             session.user = user
 
     def _user_of(self, session: Session) -> User:

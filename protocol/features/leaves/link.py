@@ -134,10 +134,13 @@ class LeafCloseReason(StrEnum):
 
 
 class CloseLeafLink(Notification, frozen=True):
-    """Tell the other end the reason, and close the link. No `LeafLinkDown` needs to follow."""
+    """Tell the other end why, and close the link. No `LeafLinkDown` needs to follow.
+
+    Without a `reason`, the leaf has not been refused, and need not avoid this member.
+    """
 
     link: LinkId
-    reason: LeafCloseReason
+    reason: LeafCloseReason | None
     detail: str
 
 

@@ -30,7 +30,7 @@ Beyond this they are dropped, and the leaf compares all its keys again.
 class LinkFault(Exception):
     """Raised while serving a leaf, to close its link with a message and a reason."""
 
-    def __init__(self, detail: str, reason: LeafCloseReason = LeafCloseReason.UNAVAILABLE) -> None:
+    def __init__(self, detail: str, reason: LeafCloseReason | None = LeafCloseReason.UNAVAILABLE) -> None:
         super().__init__(detail)
         self.reason = reason
 

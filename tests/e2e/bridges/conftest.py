@@ -9,8 +9,9 @@ import pytest
 from ...sampling import one_of
 from ..harness.clusters import states
 from ..harness.daemons import daemons_in
-from ..harness.leaves import add_leaf, invite_leaf, values_of
+from ..harness.leaves import PROMPT_REDIAL, add_leaf, invite_leaf, values_of
 from ..harness.ordering import await_in_sync
+from ..harness.patched_daemon import patched
 from ..redis.servers import require_program
 from .postgres import INITDB, postgres
 from .running import NODES, Bridges, three_nodes, wait_for_value
@@ -42,7 +43,8 @@ def bridges(nodes, tmp_path):
 @pytest.fixture(scope="module")
 def leaf(nodes):
     with daemons_in(nodes.directory.parent) as daemons:
-        yield add_leaf(daemons, SimpleNamespace(connect=partial(nodes.connect, "n1")), "leaf")
+        hub = SimpleNamespace(connect=partial(nodes.connect, "n1"))
+        yield add_leaf(daemons, hub, "leaf", prefix=patched(PROMPT_REDIAL))  # each test changes its grants
 
 
 @pytest.fixture

@@ -9,6 +9,8 @@ from .daemons import Daemon, Daemons
 from .nat import Internet
 
 REFUSED = "local/refused"
+PROMPT_REDIAL = "from peernode.features.leaves import dialer\ndialer.HUB_REDIAL_S = 0.2"
+"""Code that shortens a leaf's pause between rounds of dials, but not that before a member which has refused it."""
 
 
 def invite_leaf(hub: Daemon, user: str, *grants: str) -> str:

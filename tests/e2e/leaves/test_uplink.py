@@ -14,7 +14,16 @@ from peernode.client import Client, PeernodeError
 from ...waiting import wait_until
 from ..harness.clusters import value
 from ..harness.daemons import Daemon, Daemons
-from ..harness.leaves import add_leaf, add_leaf_behind_nat, await_uplink, start_leaf, uplink_events
+from ..harness.leaves import (
+    PROMPT_REDIAL,
+    add_leaf,
+    add_leaf_behind_nat,
+    await_grants,
+    await_uplink,
+    grant_parameters,
+    start_leaf,
+    uplink_events,
+)
 from ..harness.nat import internet_in
 from ..harness.ordering import await_in_sync
 from ..harness.patched_daemon import patched
@@ -147,3 +156,15 @@ def test_a_full_counter_is_reported_at_both_ends(daemons: Daemons) -> None:
     leaf.kill()
     with start_leaf(leaf).connect() as site:
         assert cause in str(site.health()["reasons"])
+
+
+@pytest.mark.rotating
+def test_a_change_of_grants_is_no_refusal(daemons: Daemons) -> None:
+    """Each change ends the link. After refusals, the leaf would soon avoid its only member for minutes."""
+    hub = daemons("hub").start()
+    leaf = add_leaf(daemons, hub, "shop", prefix=patched(PROMPT_REDIAL))
+    with hub.connect() as owner:
+        for count in range(1, 11):
+            owner.call("user.grant", name="shop", **grant_parameters(f"read default {count}/"))
+            await_grants(leaf, count)
+    assert "grants or their keyspaces have changed" in leaf.log.read_text()
