@@ -158,7 +158,7 @@ def test_the_older_version_survives_a_member_that_dies_in_an_upload(fleet: Fleet
     fleet.bridges.pop().kill()
     member.kill()
     saved = fleet.command("hub", "backup", "--identity", fleet.directory / "hub.tar.gz")
-    add_leaf(fleet.daemons, fleet.hub, "shop", "write till")
+    values_of(add_leaf(fleet.daemons, fleet.hub, "shop", "write till"), "till")
     code, messages, sales = recover(fleet, "shop", "new.db")
     assert (code, sales) == (0, [(1,)]) and "has not arrived" in messages, (messages, saved)
     assert saved.returncode == 0 and "an earlier version" in saved.stdout + saved.stderr, saved
