@@ -103,9 +103,13 @@ class Ballast:
                 (self._directory / str(number)).symlink_to("x" * (3000 if self._has_no_inode_table else 1))
 
     def release(self) -> None:
-        self._large.unlink()
-        for file in self._directory.iterdir():
+        """Free the inodes, and then the blocks.
+
+        With room for data but not for metadata, btrfs accepts a write and fails its sync, which must stop a daemon.
+        """
+        for file in {*self._directory.iterdir()} - {self._large}:
             file.unlink()
+        self._large.unlink()
         run("sync", "--file-system", self._directory)
 
     @property
