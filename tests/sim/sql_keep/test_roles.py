@@ -26,6 +26,7 @@ from peernode.bridges.sql_keep.sent_store import Epoch, SentStore
 from peernode.bridges.sql_keep.standby import LocalCopy
 from peernode.bridges.sql_keep.stored_versions import StoredVersions
 from peernode.bridges.sql_keep.succession import Succession
+from peernode.bridges.sql_keep.tamper_detection import FileTampered
 
 from ..mutation import Seeded, after_init, caught_by, mutants_of, noop, scripts_of, wrap
 from . import scripts
@@ -83,7 +84,7 @@ def forged(name):
         for office in simulation.offices:
             try:
                 office.run()
-            except sqlite3.DatabaseError as error:
+            except (sqlite3.DatabaseError, FileTampered) as error:
                 raise AssertionError(f"committed: {error}") from None
             assert office.store.head().pages < 100, "bounded: a record has enlarged the file"
         simulation.check_copies(read(simulation.shop.path))
