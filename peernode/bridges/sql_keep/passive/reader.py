@@ -144,7 +144,7 @@ class PassiveFile:
         else:
             self.obstacle, self._failure, self.has_snapshot = None, None, True
         finally:
-            self.former.refresh(self._open and self._open.descriptor)
+            self.former.refresh(self._open.descriptor if self._open else None)
 
     def await_snapshot(self, timeout_s: float) -> bool:
         """Try to take a snapshot until that succeeds or the time is up, at any CPU cost. Return whether it did."""
