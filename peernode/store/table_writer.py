@@ -233,12 +233,13 @@ class TableWriter:
         """Execute a statement, and free SQLite's copies of its parameters if they are large.
 
         A cached statement keeps those copies until it is bound again, and the module sqlite3 has no call that clears
-        them. Zeros therefore replace them. The last parameter cannot be bound, so the statement does not run again.
+        them. NULLs therefore replace them; SQLite 3.54 keeps the memory if an integer does.
+        The last parameter cannot be bound, so the statement does not run again.
         """
         self._connection.execute(statement, parameters)
         if sum(map(length_hint, parameters)) > KEPT_BYTES_PER_PARAMETER * len(parameters) + KEPT_BYTES:
             with suppress(OverflowError):
-                self._connection.execute(statement, [0] * (len(parameters) - 1) + [1 << 64])
+                self._connection.execute(statement, [None] * (len(parameters) - 1) + [1 << 64])
 
     def _block(self, rows: list[Row], start: int, rows_max: int) -> list[Row]:
         """Return the rows for the next statement."""
