@@ -95,10 +95,15 @@ class FormerFiles:
         if time.monotonic() >= self._search_due_s:
             self._search_due_s = time.monotonic() + RECHECK_S
             self._inherited = set(filter(self._may_be_in_use, self._inherited - {self._current}))
-            if current is not None and self._current is not None:
-                self._hidden.discard(self._current)
-                if is_locked_from_outside(current, SHARED_BYTES):
-                    self._hidden.add(self._current)
+            self._hidden -= {
+                self._current
+            }  # only at intervals, or each short connection would rewrite the record
+        if (
+            current is not None
+            and self._current is not None
+            and is_locked_from_outside(current, SHARED_BYTES)
+        ):
+            self._hidden.add(self._current)
         self._hidden &= {*self._descriptors, *self._inherited, self._current}
         self._save()
 

@@ -1,6 +1,7 @@
 """A new reader finds a program that still writes to the file which an earlier reader has had open."""
 
 import json
+import math
 import shutil
 import subprocess
 import sys
@@ -120,6 +121,18 @@ def test_a_hidden_lock_counts_until_the_new_file_is_written(till, monkeypatch):
     till.application.disconnect()
     till.application.open(till.path, SALE)
     assert not till.is_reported()
+
+
+def test_a_hidden_lock_is_recorded_without_waiting_for_the_next_search(till, monkeypatch):
+    """An application outside the reader's container may connect just before the reader stops."""
+    monkeypatch.setattr(former_files, "RECHECK_S", math.inf)
+    monkeypatch.setattr(former_files, "_listed_holders", lambda _: set())
+    assert not till.is_reported()
+    monkeypatch.setattr(former_files, "is_locked_from_outside", lambda *_: True)
+    assert not till.is_reported()
+    till.replace("deleted")
+    till.restart()
+    assert till.is_reported()
 
 
 @pytest.mark.slow
