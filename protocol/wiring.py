@@ -176,7 +176,7 @@ class Components(StoreComponents):
             self.replica.retractions.add(member.node, member.record.voided)
         self._build_administration()
         self._build_consensus()
-        self._build_messaging()
+        self._build_messaging(now)
         self.sharding = Sharding(self, self.membership, self.keyspace_admin, rng)
         self._build_lifecycle(now)
         self._build_claims()
@@ -208,7 +208,7 @@ class Components(StoreComponents):
         self.primaries = Primaries(*shared, self.transactions)
         self.blobs = BlobRules(self, self.membership, self.transactions)
 
-    def _build_messaging(self) -> None:
+    def _build_messaging(self, now: Instant) -> None:
         config, me, cluster = self.config, self._me, self.cluster
         self.gossip = Gossip(config, me, cluster.needs_relay, cluster.is_known_run, self.membership.routes)
         self.courier = (UplinkCourier if config.is_leaf else Courier)(me[0], cluster)
@@ -220,7 +220,7 @@ class Components(StoreComponents):
         self.leaf_requests = LeafRequests(cluster, self.courier, issuer, self.deliveries)
         requests = RequestTracker(me, cluster, issuer)
         self.events = EventBus(
-            config, me, cluster, replay_buffer, requests, self.selected_requests, self.deliveries
+            config, me, cluster, replay_buffer, requests, self.selected_requests, self.deliveries, now.mono_s
         )
         self.invalidations = Invalidations(config, cluster, self.store)
         self.bulk_dials = bulk_dial.BulkDials(self.links)

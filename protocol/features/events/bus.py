@@ -104,6 +104,7 @@ class EventBus(Component):
         requests: RequestTracker,
         selected: SelectedRequests,
         deliveries: Deliveries,
+        started_s: float,
     ) -> None:
         self._config = config
         self._me = me
@@ -112,7 +113,7 @@ class EventBus(Component):
         self._selected = selected
         self._deliveries = deliveries
         self.replay_buffer = replay_buffer
-        self.reorder_buffer = ReorderBuffer(config, me, self.replay_buffer, cluster)
+        self.reorder_buffer = ReorderBuffer(config, me, self.replay_buffer, cluster, started_s)
         self._last_seq = 0
         self._unsent: list[BufferedEvent] = []
         """Events that were published in this turn."""
@@ -206,7 +207,7 @@ class EventBus(Component):
         if (error := self._check_publish(event)) is not None:
             turn.emit(Reply(event.ref, error))
             return
-        self._publish(event, is_request=False)
+        self._publish(turn, event, is_request=False)
         if event.acks:
             self._waiting.append(
                 WaitingPublisher(self._last_seq, event.ref, turn.now.mono_s + ACKS_WAIT_MS / 1000)
@@ -223,14 +224,13 @@ class EventBus(Component):
         if error is not None:
             turn.emit(Reply(request.ref, error))
             return
-        self._publish(request, is_request=True)
+        self._publish(turn, request, is_request=True)
         self.requests.collect_replies(turn, self._last_seq, request)
 
-    def _publish(self, event: Publish | PublishRequest, *, is_request: bool) -> None:
+    def _publish(self, turn: Turn, event: Publish | PublishRequest, *, is_request: bool) -> None:
         self._last_seq += 1
-        self._unsent.append(
-            BufferedEvent(*self._me, self._last_seq, EventBody(event.topic, event.data, is_request))
-        )
+        body = EventBody(event.topic, event.data, is_request)
+        self._unsent.append(BufferedEvent(*self._me, self._last_seq, body, published_s=turn.now.mono_s))
         self.reorder_buffer.add_local(self._unsent[-1])
 
     def publish_local(self, _: Turn, event: PublishLocal) -> None:
@@ -277,7 +277,11 @@ class EventBus(Component):
         self.on_events(turn, link.id, stream, events)
 
     def on_events(self, turn: Turn, link: LinkId, stream: StreamId, events: EventBatch) -> None:
-        self.reorder_buffer.receive(turn, stream, list(enumerate(events.events, events.first_seq)))
+        received = [
+            BufferedEvent(*stream, seq, body, published_s=turn.now.mono_s)
+            for seq, body in enumerate(events.events, events.first_seq)
+        ]
+        self.reorder_buffer.receive(turn, stream, received)
         if events.ack_from == self._me[0] and self._peers.get(link) == stream:
             self._acks_due[link] = None
 

@@ -96,11 +96,17 @@ class ReplayResponse(Payload, frozen=True):
 
     The first page has `evicted_seqs`: for each stream in which the requester lacks events, the sequence number up
     to which the sender no longer has any.
+
+    `ages_ms` has the time since the publication of each event that `evicted_seqs` names, and then of each of
+    `events`, or None if it is unknown. Nodes before version 0.6 send no ages.
     """
+
+    later_fields = 1
 
     evicted_seqs: StreamHeads
     events: list[tuple[Id32, Counter, Counter, EventBody]]
     next: Counter
+    ages_ms: list[Counter | None] = msgspec.field(default_factory=list)
 
 
 class EventHeads(Payload, frozen=True):

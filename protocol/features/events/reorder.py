@@ -14,6 +14,9 @@ Until its first complete replay response, a node is *starting*. Replayed events 
 predate its subscribers: they are not delivered as new, and missing ones are not reported as lost. The responding
 peer may have started at the same time and have no history either. For a short grace period, the rule therefore
 still applies to a publisher that started before this node, until it has replayed its history itself.
+
+A node may have had subscribers for hours before it reaches its first peer. A replay therefore states the age of
+each event, which needs no synchronized clocks, and an event that is younger than this process is never a past one.
 """
 
 from __future__ import annotations
@@ -48,11 +51,11 @@ class EventStreamState(msgspec.Struct):
     """
 
     head: int | None
-    out_of_order: dict[int, EventBody] = {}
+    out_of_order: dict[int, BufferedEvent] = {}
     past_seq: int = 0
-    """The highest sequence number that peers replayed to this node while it was starting."""
+    """The highest sequence number that peers replayed as history while this node was starting."""
     live_from: int = COUNTER_MAX
-    """The lowest sequence number that arrived live rather than by replay."""
+    """The lowest sequence number that is known to have been published since this node started."""
     evicted_seq: int = 0
     """The highest sequence number that a peer has had, but could no longer replay."""
 
@@ -76,16 +79,22 @@ class PendingReplay(msgspec.Struct, frozen=True):
 class ReorderBuffer:
     """Delivers each publisher's events to the replay buffer in order, and fetches missing events from peers.
 
-    `me` is this node's stream.
+    `me` is this node's stream, and `started_s` the monotonic time of its start.
     """
 
     def __init__(
-        self, config: Config, me: StreamId, replay_buffer: ReplayBuffer, cluster: ClusterView
+        self,
+        config: Config,
+        me: StreamId,
+        replay_buffer: ReplayBuffer,
+        cluster: ClusterView,
+        started_s: float,
     ) -> None:
         self._config = config
         self._me = me
         self._replay_buffer = replay_buffer
         self._cluster = cluster
+        self._started_s = started_s
         self._streams: dict[StreamId, EventStreamState] = {me: EventStreamState(0)}
         self._runs: dict[NodeId, list[int]] = {me[0]: [me[1]]}
         """The tracked runs of each author, oldest first."""
@@ -133,24 +142,19 @@ class ReorderBuffer:
         self._streams[self._me].head = event.seq
         self._replay_buffer.add(event)
 
-    def receive(
-        self, turn: Turn, stream: StreamId, events: list[tuple[int, EventBody]], *, is_replay: bool = False
-    ) -> None:
-        """Accept events of one stream, possibly out of order, and deliver those whose predecessors have arrived.
-
-        `is_replay` means that they come from a peer's replay buffer rather than by gossip.
-        """
-        state = self._track(turn, stream, events[0][0]) if events and stream != self._me else None
+    def receive(self, turn: Turn, stream: StreamId, events: list[BufferedEvent]) -> None:
+        """Accept events of one stream, possibly out of order, and deliver those whose predecessors have arrived."""
+        state = self._track(turn, stream, events[0].seq) if events and stream != self._me else None
         if state is None:
             return
-        for seq, body in events:
-            if seq > (state.head or 0) and seq not in state.out_of_order:
-                state.out_of_order[seq] = body
-                self._out_of_order_bytes += body.size
-        if not is_replay:
-            state.live_from = min(state.live_from, events[0][0])
-        elif self._predates_start(turn, stream):
-            state.past_seq = max(state.past_seq, events[-1][0])
+        for event in events:
+            if event.seq > (state.head or 0) and event.seq not in state.out_of_order:
+                state.out_of_order[event.seq] = event
+                self._out_of_order_bytes += event.size
+            if self._is_since_start(event.published_s):
+                state.live_from = min(state.live_from, event.seq)
+            elif self._predates_start(turn, stream):
+                state.past_seq = max(state.past_seq, event.seq)
         self._deliver(turn, stream, state)
         while self._out_of_order_bytes > REORDER_BUFFER_BYTES_MAX and state.out_of_order:
             self._skip_gap(turn, stream)
@@ -201,33 +205,40 @@ class ReorderBuffer:
         lacking = {s: peer_heads.get(s, 0) for s, head in self.heads.items() if head > peer_heads.get(s, 0)}
         replay_buffer, size = self._replay_buffer, 0
         events: list[tuple[bytes, int, int, EventBody]] = []
+        streams = [] if request.after else sorted(lacking)
+        evicted_seqs: list[Head] = [
+            (*stream, replay_buffer.evicted_seqs.get(stream, 0)) for stream in streams
+        ]
+        times_s = [replay_buffer.evicted_published_s.get(stream) for stream in streams]
         index = max(replay_buffer.first, request.after) if lacking else replay_buffer.end
         while index < replay_buffer.end and size < REPLAY_RESPONSE_BYTES_MAX:
             event = replay_buffer.at(index)
             index += 1
             if isinstance(event, BufferedEvent) and event.seq > lacking.get(event.stream, event.seq):
                 events.append((*event.stream, event.seq, event.body))
+                times_s.append(event.published_s)
                 size += event.size
-        evicted_seqs: list[Head] = []
-        if not request.after:
-            evicted_seqs = [
-                (*stream, replay_buffer.evicted_seqs.get(stream, 0)) for stream in sorted(lacking)
-            ]
-        turn.send((link,), ReplayResponse(evicted_seqs, events, index if index < replay_buffer.end else 0))
+        ages_ms = [_age_ms(published_s, turn.now.mono_s) for published_s in times_s]
+        turn.send(
+            (link,), ReplayResponse(evicted_seqs, events, index if index < replay_buffer.end else 0, ages_ms)
+        )
 
     def on_replay_response(self, turn: Turn, link: LinkId, response: ReplayResponse) -> None:
         """Process a page of replayed events, even if its request has timed out."""
+        times_s = (None if age_ms is None else turn.now.mono_s - age_ms / 1000 for age_ms in response.ages_ms)
         for author, run, evicted_seq in response.evicted_seqs:
             stream = (NodeId(author), run)
+            is_new = self._is_since_start(next(times_s, None)) and evicted_seq > 0
             if self._cluster.is_known_run(stream):
-                self._on_evicted(turn, stream, evicted_seq)
-        by_stream: dict[StreamId, list[tuple[int, EventBody]]] = {}
+                self._on_evicted(turn, stream, evicted_seq, is_new=is_new)
+        by_stream: dict[StreamId, list[BufferedEvent]] = {}
         for author, run, seq, body in response.events:
-            by_stream.setdefault((NodeId(author), run), []).append((seq, body))
+            event = BufferedEvent(NodeId(author), run, seq, body, published_s=next(times_s, None))
+            by_stream.setdefault(event.stream, []).append(event)
         for stream, events in by_stream.items():
             if self._cluster.is_known_run(stream):
                 old_head = self.head(stream)
-                self.receive(turn, stream, events, is_replay=True)
+                self.receive(turn, stream, events)
                 if self.head(stream) > old_head:
                     self._announce_later(turn, stream)
         if link not in self._links:
@@ -245,16 +256,18 @@ class ReorderBuffer:
         if self._pending is not None and self._pending.link == link:
             self._query_next_peer(turn)
 
-    def _on_evicted(self, turn: Turn, stream: StreamId, evicted_seq: int) -> None:
+    def _on_evicted(self, turn: Turn, stream: StreamId, evicted_seq: int, *, is_new: bool) -> None:
         """Record that a peer can no longer replay a stream's events up to `evicted_seq`.
 
-        The gap is tracked at once, because there may be no later event that would reveal it.
+        The gap is tracked at once, because there may be no later event that would reveal it. `is_new` means that
+        event `evicted_seq` was published since this node started. A starting node then misses at least that event,
+        and cannot tell how many of the earlier ones.
         """
         if self._predates_start(turn, stream):
-            self._start_after(turn, stream, evicted_seq)
-        elif (
-            evicted_seq > self.head(stream) and stream != self._me and (state := self._track(turn, stream, 1))
-        ):
+            self._start_after(turn, stream, evicted_seq - 1 if is_new else evicted_seq)
+            if not is_new:
+                return
+        if evicted_seq > self.head(stream) and stream != self._me and (state := self._track(turn, stream, 1)):
             state.evicted_seq = max(state.evicted_seq, evicted_seq)
             self._deliver(turn, stream, state)
 
@@ -273,8 +286,11 @@ class ReorderBuffer:
         for stream in [stream for stream, state in self._streams.items() if state.head is None]:
             self._skip_gap(turn, stream)
 
+    def _is_since_start(self, published_s: float | None) -> bool:
+        return published_s is not None and published_s >= self._started_s
+
     def _predates_start(self, turn: Turn, stream: StreamId) -> bool:
-        """Return whether replayed events of this stream count as published before this node started."""
+        """Return whether replayed events of this stream count as past events, unless their age shows otherwise."""
         if stream in self._known_histories:
             return False
         return self._is_starting or (turn.now.mono_s < self._grace_until_s and stream[1] < self._me[1])
@@ -339,10 +355,10 @@ class ReorderBuffer:
     def _deliver(self, turn: Turn, stream: StreamId, state: EventStreamState) -> None:
         """Move a stream's waiting events to the replay buffer, up to the first gap."""
         old_head = state.head
-        while state.head is not None and (body := state.out_of_order.pop(state.head + 1, None)) is not None:
+        while state.head is not None and (event := state.out_of_order.pop(state.head + 1, None)) is not None:
             state.head += 1
-            self._out_of_order_bytes -= body.size
-            self._replay_buffer.add(BufferedEvent(*stream, state.head, body, state.is_past(state.head)))
+            self._out_of_order_bytes -= event.size
+            self._replay_buffer.add(msgspec.structs.replace(event, is_past=state.is_past(event.seq)))
         if not state.has_gap:
             self._gaps.pop(stream, None)
         elif stream not in self._gaps or state.head != old_head:
@@ -385,7 +401,9 @@ class ReorderBuffer:
         return self._streams[stream]
 
     def _forget(self, stream: StreamId) -> None:
-        self._out_of_order_bytes -= sum(body.size for body in self._streams.pop(stream).out_of_order.values())
+        self._out_of_order_bytes -= sum(
+            event.size for event in self._streams.pop(stream).out_of_order.values()
+        )
         author, run = stream
         self._runs[author].remove(run)
         if not self._runs[author]:
@@ -393,3 +411,9 @@ class ReorderBuffer:
         self._gaps.pop(stream, None)
         self._unannounced.pop(stream, None)
         self._replay_buffer.evicted_seqs.pop(stream, None)
+        self._replay_buffer.evicted_published_s.pop(stream, None)
+
+
+def _age_ms(published_s: float | None, now_s: float) -> int | None:
+    """Return the age of an event within the bounds of a `ReplayResponse`, whatever age a peer has claimed for it."""
+    return None if published_s is None else min(max(0, int((now_s - published_s) * 1000)), COUNTER_MAX)

@@ -40,6 +40,8 @@ class BufferedEvent(msgspec.Struct, frozen=True, gc=False):
 
     Only responders that take permits receive such a request.
     """
+    published_s: float | None = None
+    """When the event was published, on this node's monotonic clock, if known. It is late by the time in transit."""
 
     @property
     def stream(self) -> StreamId:
@@ -84,6 +86,8 @@ class ReplayBuffer:
         """The index of the oldest entry that has not been evicted."""
         self.evicted_seqs: dict[StreamId, int] = {}
         """For each tracked stream, the sequence number up to which the buffer no longer has any events."""
+        self.evicted_published_s: dict[StreamId, float | None] = {}
+        """For each tracked stream, when the last event that was evicted had been published."""
         self.cursors: dict[EventCursor, None] = {}
         self.active: dict[EventCursor, None] = {}
         """The cursors that may have unread events. The others are idle, and skip events of other topics."""
@@ -138,6 +142,8 @@ class ReplayBuffer:
         self._bytes -= oldest.size
         if oldest.last > self.evicted_seqs.get(oldest.stream, oldest.last):
             self.evicted_seqs[oldest.stream] = oldest.last
+            if isinstance(oldest, BufferedEvent):
+                self.evicted_published_s[oldest.stream] = oldest.published_s
 
 
 class EventCursor:

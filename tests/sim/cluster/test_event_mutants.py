@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from peernode.protocol.features.events import reorder
 from peernode.protocol.features.events.bus import EventBus, Publish
 from peernode.protocol.features.events.reorder import ReorderBuffer
-from peernode.protocol.features.events.replay_buffer import BufferedEvent
 
 from ..mutation import caught_by, mutants_of, noop, wrap
 from .hosts import Plan
@@ -33,8 +33,8 @@ def delivers_out_of_order(patch):
     """Events are delivered as they arrive, without waiting for missing earlier ones."""
 
     def deliver(self, turn, stream, state):
-        for number, sent in state.out_of_order.items():
-            self._replay_buffer.add(BufferedEvent(*stream, number, sent))
+        for event in state.out_of_order.values():
+            self._replay_buffer.add(event)
         state.out_of_order.clear()
 
     patch.setattr(ReorderBuffer, "_deliver", deliver)
@@ -52,15 +52,21 @@ def skips_gaps_silently(patch):
     wrap(patch, ReorderBuffer, "_deliver", deliver)
 
 
+@caught_by(random_faults(), "E6")
+def replays_without_ages(patch):
+    """A starting node takes all replayed events for history, also those that were published since its start."""
+    patch.setattr(reorder, "_age_ms", noop)
+
+
 @caught_by(random_faults(), "E3")
 def ignores_publisher_restarts(patch):
     """A restarted publisher's events are dropped as duplicates until their numbers exceed the old ones."""
 
-    def receive(original, self, turn, stream, events, **options):
+    def receive(original, self, turn, stream, events):
         heads = [
             head for (author, run), head in self.heads.items() if author == stream[0] and run < stream[1]
         ]
-        original(self, turn, stream, [it for it in events if it[0] > max(heads, default=0)], **options)
+        original(self, turn, stream, [it for it in events if it.seq > max(heads, default=0)])
 
     wrap(patch, ReorderBuffer, "receive", receive)
 

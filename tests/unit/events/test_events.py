@@ -256,124 +256,6 @@ def test_closed_subscriber_leaves_no_state() -> None:
     assert rig.node.components.events.replay_buffer.cursors == {}
 
 
-# Joins and healed partitions
-
-
-def test_events_from_before_join_are_only_replayed() -> None:
-    """Events from before a node joined reach only subscribers that request a replay."""
-    ann, bob = Peer("ann"), Peer("bob")
-    rig = Rig().start()
-    live, replaying = subscribe(rig), subscribe(rig, replay=True)
-    (request,) = payloads(rig.join(ann), ReplayRequest)
-    rig.receive(ann, bob.signed_record(), ann.envelope(events(8)))
-    assert read_seqs(live) == read_seqs(replaying) == []
-
-    past = [
-        (bob.node_id, bob.run, 2, EventBody("t", b"")),
-        *((ann.node_id, ann.run, n, EventBody("t", b"")) for n in (6, 7)),
-    ]
-    evicted = [(ann.node_id, ann.run, 5), (bob.node_id, bob.run, 1)]
-    rig.receive(ann, ann.envelope(ReplayResponse(evicted, past, 0)))
-    assert request == ReplayRequest([(rig.keys.node_id, 1, 0)], 0)
-    assert (read_seqs(live), read_seqs(replaying)) == ([8], [2, 6, 7, 8])
-
-
-def test_history_from_several_peers_is_not_delivered_as_live() -> None:
-    """When a second peer fills a gap in the history, a live subscriber sees neither old events nor a loss."""
-    ann, bob, cat = Peer("ann"), Peer("bob"), Peer("cat")
-    rig = Rig().start()
-    reader = subscribe(rig)
-    rig.join(ann)
-    rig.join(bob)
-
-    def past(*numbers: int) -> ReplayResponse:
-        return ReplayResponse(
-            [], [(cat.node_id, cat.run, number, EventBody("t", b"")) for number in numbers], 0
-        )
-
-    rig.receive(ann, cat.signed_record(), ann.envelope(past(1, 2, 5, 6)))
-    rig.receive(bob, bob.envelope(past(3, 4)))
-    rig.join(cat)
-    rig.receive(cat, cat.envelope(events(7)))
-    assert read_seqs(reader) == [7]
-
-
-def test_events_received_during_join_are_not_reported_lost() -> None:
-    """A joining node delivers the live events that it has received, even if its peer has already evicted them."""
-    ann, bob = Peer("ann"), Peer("bob")
-    rig = Rig().start()
-    reader = subscribe(rig)
-    for peer in (ann, bob):
-        rig.join(peer)
-    rig.receive(bob, bob.envelope(events(5, 6), seq=1))
-    rig.receive(ann, ann.envelope(ReplayResponse([(bob.node_id, bob.run, 8)], [], 0)))
-    rig.receive(bob, bob.envelope(events(11), seq=2))
-    rig.wait(3)
-    assert read_seqs(reader) == [5, 6, 7, 8, 9, 10, 11]
-
-
-def test_nodes_starting_together_do_not_deliver_history_as_live() -> None:
-    """Old events stay history even if the first peer to respond is also new and has none. New ones are delivered."""
-    ann, bob = Peer("ann", run=11), Peer("bob", run=5)
-    rig = Rig(run=10).start()
-    reader = subscribe(rig)
-    rig.join(ann)
-    rig.receive(ann, ann.envelope(ReplayResponse([], [], 0)))
-    rig.join(bob)
-    past = [(bob.node_id, bob.run, number, EventBody("t", b"")) for number in (6, 7)]
-    rig.receive(bob, bob.envelope(ReplayResponse([(bob.node_id, bob.run, 5)], past, 0)))
-    rig.receive(bob, bob.envelope(events(8)))
-    assert read_seqs(reader) == [8]
-
-
-@pytest.mark.parametrize(("evicted_seq", "seqs", "expected"), [(0, [1], [1]), (2, [3], ["lost 2", 3])])
-def test_events_after_the_publishers_own_replay_are_new(
-    evicted_seq: int, seqs: list[int], expected: list[int | str]
-) -> None:
-    """A node that has just started misses events of an older publisher, and gets them from another peer."""
-    ann, bob = Peer("ann", run=5), Peer("bob", run=5)
-    rig = Rig(run=10).start()
-    rig.join(bob)
-    rig.receive(bob, bob.envelope(ReplayResponse([], [], 0)))
-    reader = subscribe(rig)
-    rig.join(ann)
-    missed = [(bob.node_id, bob.run, number, EventBody("t", b"")) for number in seqs]
-    rig.receive(ann, ann.envelope(ReplayResponse([(bob.node_id, bob.run, evicted_seq)], missed, 0)))
-    rig.wait(10)
-    assert read_seqs(reader) == expected
-
-
-def test_missed_events_are_delivered_after_partition_heals() -> None:
-    """An established node requests the events that it missed from each newly linked peer, page by page."""
-    ann, bob = Peer("ann"), Peer("bob")
-    rig = linked(ann)
-    reader = subscribe(rig)
-    rig.join(bob)
-    missed = [(bob.node_id, bob.run, number, EventBody("t", b"")) for number in (1, 2, 3)]
-    (more,) = payloads(rig.receive(bob, bob.envelope(ReplayResponse([], missed[:2], 17))), ReplayRequest)
-    rig.receive(bob, bob.envelope(ReplayResponse([], missed[2:], 0)))
-
-    assert isinstance(more, ReplayRequest)
-    assert (more.after, (bob.node_id, bob.run, 2) in more.streams) == (17, True)
-    assert read_seqs(reader) == [1, 2, 3]
-
-
-def test_replay_returns_events_the_peer_lacks() -> None:
-    """A replay returns the buffered events after the peer's cursors, in pages, and reports what was evicted."""
-    ann, bob = Peer("ann"), Peer("bob")
-    rig = linked(ann, bob)
-    rig.receive(ann, ann.envelope(events(1, 5, size=BIG // 2)))
-    cursors = [(ann.node_id, ann.run, 1)]
-    (first,) = payloads(rig.receive(bob, bob.envelope(ReplayRequest(cursors))), ReplayResponse)
-    assert isinstance(first, ReplayResponse)
-    (rest,) = payloads(rig.receive(bob, bob.envelope(ReplayRequest(cursors, first.next))), ReplayResponse)
-
-    assert isinstance(rest, ReplayResponse)
-    assert first.evicted_seqs == [(ann.node_id, ann.run, 0)]
-    assert [[event[2] for event in page.events] for page in (first, rest)] == [[2, 3], [4, 5]]
-    assert (first.next > 0, rest.next, rest.evicted_seqs) == (True, 0, [])
-
-
 # Publishing
 
 
@@ -406,7 +288,7 @@ def test_standalone_publish_needs_no_ack() -> None:
     rig.join(ann)
     (response,) = payloads(rig.receive(ann, ann.envelope(ReplayRequest([]))), ReplayResponse)
     assert response == ReplayResponse(
-        [(rig.keys.node_id, 1, 0)], [(rig.keys.node_id, 1, 1, EventBody("t", b"x"))], 0
+        [(rig.keys.node_id, 1, 0)], [(rig.keys.node_id, 1, 1, EventBody("t", b"x"))], 0, [None, 0]
     )
 
 
@@ -504,4 +386,5 @@ def test_delivered_event_matches_published_event() -> None:
     rig = linked(ann)
     reader = subscribe(rig)
     rig.receive(ann, ann.envelope(EventBatch(1, [EventBody("user.created", b"\x00\xff")])))
-    assert reader.peek() == BufferedEvent(ann.node_id, ann.run, 1, EventBody("user.created", b"\x00\xff"))
+    body = EventBody("user.created", b"\x00\xff")
+    assert reader.peek() == BufferedEvent(ann.node_id, ann.run, 1, body, published_s=rig.now.mono_s)

@@ -5,6 +5,8 @@
 - E3: events published after the faults have stopped reach every subscriber
 - E4: a publish is acknowledged only when another member has the event
 - E5: a node gives up on no event while it is connected to the publisher and the publisher still has the event
+- E6: the events that a subscriber gets from a publisher begin with the first one since it subscribed, or with a
+  notice of loss
 
 For each invariant, test_event_mutants.py has a mutant that violates it.
 """
@@ -35,10 +37,16 @@ REPLAY_S = 3.0
 
 
 class Subscriber:
-    """One event subscriber, which exists for as long as its node's process runs."""
+    """One event subscriber, which exists for as long as its node's process runs.
 
-    def __init__(self, name: str, node: Node, can_replay: Callable[[Stream], bool]) -> None:
+    `earlier` is the number of events that each stream had when it subscribed.
+    """
+
+    def __init__(
+        self, name: str, node: Node, earlier: Counter[Stream], can_replay: Callable[[Stream], bool]
+    ) -> None:
         self.name, self._can_replay = name, can_replay
+        self._earlier = earlier.copy()
         self.last_received: dict[Stream, int] = {}
         self.reported_lost = 0
         """The number of events that the node has reported to this subscriber as lost."""
@@ -54,6 +62,12 @@ class Subscriber:
             if event is None:
                 return
             self._reader.advance()
+            if event.stream not in self.last_received:
+                first = self._earlier[event.stream] + 1
+                require(
+                    event.seq <= first or self.reported_lost > 0,
+                    f"E6: {self.name} begins with {event.seq}, but subscribed before {first}",
+                )
             last = self.last_received.get(event.stream, event.seq - 1)
             require(event.seq > last, f"E1: {self.name} receives {event.seq} after {last}")
             self._missed += event.seq - last - 1
@@ -75,6 +89,8 @@ class Subscribers:
         self._random = Random(f"events {swarm.seed}")
         self._by_host: dict[str, tuple[Subscriber, Subscriber]] = {}
         self._published: Counter[Stream] = Counter()
+        self._heads: Counter[Stream] = Counter()
+        """For each publisher's stream, the highest event number, whether or not it was acknowledged."""
         self._replicated: Counter[Stream] = Counter()
         """For each publisher's stream, the highest event number that any other member has received."""
 
@@ -82,8 +98,8 @@ class Subscribers:
         """Create the fast and the slow subscriber for a node that has just started."""
         assert host.node is not None
         self._by_host[host.name] = (
-            Subscriber(host.name, host.node, partial(self._can_reach_publisher, host)),
-            Subscriber(f"{host.name}, slow,", host.node, lambda _: False),
+            Subscriber(host.name, host.node, self._heads, partial(self._can_reach_publisher, host)),
+            Subscriber(f"{host.name}, slow,", host.node, self._heads, lambda _: False),
         )
 
     def _can_reach_publisher(self, host: Host, stream: Stream) -> bool:
@@ -99,6 +115,7 @@ class Subscribers:
         quick.read(1000)
         slow.read(self._random.choice((0, 0, 1, 5)))
         for stream, head in host.node.components.events.reorder_buffer.heads.items():
+            self._heads[stream] = max(self._heads[stream], head)
             if stream[0] != host.keys.node_id:
                 self._replicated[stream] = max(self._replicated[stream], head)
 
