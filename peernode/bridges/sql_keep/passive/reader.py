@@ -230,6 +230,8 @@ class PassiveFile:
                 self._scanned = None
             if wal is not None and end is not None and end.frames:
                 self._scan_with_wal(database, wal, end)
+            elif Stamp.of(database.descriptor) != stamp:  # a checkpoint may just have emptied the WAL
+                raise NoSnapshot
             elif stamp != self._whole or self._doubted:
                 self._scan_alone(database, stamp, is_settled=is_settled, has_wal=wal is not None)
 

@@ -499,6 +499,33 @@ def test_script(script):
     script()
 
 
+@pytest.mark.parametrize("was_read", [False, True])
+@pytest.mark.parametrize("ending", ["checkpoint", "disconnect"])
+def test_a_wal_that_is_emptied_after_the_file_was_examined(ending, was_read):
+    """The file's earlier state, which the reader has cached, does not pass for the last commit."""
+
+    @scripted(WAL)
+    def script(scene):
+        def empty_the_wal(find, finder, wal):
+            if ending == "checkpoint":
+                scene.app.run("PRAGMA wal_checkpoint(TRUNCATE)")
+                return find(finder, wal)
+            scene.app.disconnect()
+            return find(finder, None)
+
+        scene.expect_current()
+        scene.app.run(transaction(REPRICE))
+        if was_read:
+            scene.expect_current()
+        with pytest.MonkeyPatch.context() as patch:
+            wrap(patch, WalEndFinder, "find", empty_the_wal)
+            scene.expect(Obstacle.BUSY)
+        scene.app = scene.start()
+        scene.expect_current()
+
+    script()
+
+
 @pytest.mark.rotating
 @pytest.mark.parametrize("mutant", MUTANTS, ids=str)
 def test_mutant_is_caught(mutant):
