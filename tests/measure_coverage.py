@@ -16,7 +16,7 @@ PERCENT_MIN = 85
 
 
 def measure(directory):
-    """Run the tests, and return their exit code and seq_ranges.py's report for each file."""
+    """Run the tests, and return their exit code and coverage.py's report for each file."""
     report, env = directory / "report.json", os.environ | {"COVERAGE_FILE": str(directory / "data")}
     coverage = [sys.executable, "-P", "-m", "coverage"]
     pytest = ["pytest", "-q", "--tier", "fast", "-n", "3", "--dist", "loadfile", "--timeout", "600"]
