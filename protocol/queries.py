@@ -260,6 +260,10 @@ class NodeQueries:
         """Why this node's list of users may lack a removal, or None if logins can rely on it."""
         return self._components.login_gate.error
 
+    @property
+    def login_delays(self) -> list[str]:
+        return self._components.login_gate.delays
+
     def stored_revocations(self) -> Iterable[bytes]:
         """Return the signatures of the revocations that are durable on this node."""
         return self._components.store.records(REVOCATION_RECORD)

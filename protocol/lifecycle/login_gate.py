@@ -41,6 +41,13 @@ class LoginGate(Component):
         return self._keyspaces.completeness.outdated_error or (JUST_STARTED if is_early else None)
 
     @property
+    def delays(self) -> list[str]:
+        """Why users cannot log in yet after a restart. It is empty if they can, or if the cluster has none."""
+        if self.error == JUST_STARTED and self._keyspaces.users.rows:
+            return ["this node has just started, and refuses logins until it has heard from its peers"]
+        return []
+
+    @property
     def deadline_s(self) -> float:
         return self._write_gate.timeout_at_s if self._is_starting else inf
 

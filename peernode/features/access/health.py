@@ -16,9 +16,11 @@ from ...responses import NodeFinding
 
 
 def check_health(api: Api) -> Iterator[NodeFinding]:
-    """Report exposed secrets, damaged access rows, and members that lack the `--require-user` of others."""
+    """Report exposed secrets, suspended logins, and members that lack the `--require-user` of others."""
     node = api.node
     yield from check_secrets(api)
+    for text in node.login_delays:
+        yield problem("clients", f"{node.config.name} logins", text, "try again in a moment", is_public=True)
     if node.users.damaged:
         remedy = (
             "connect a member that holds the row, which repairs it automatically; "

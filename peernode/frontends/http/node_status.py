@@ -44,6 +44,8 @@ async def readyz(api: Api, request: HttpRequest) -> HttpResponse:
     errors = [WITNESS_ERROR] if node.config.is_witness else []
     errors += filter(None, [api.store.queries.new_origin_error])
     reasons = [f"{error.message}; {error.hint}" for error in errors] + CLAIMS.get(api).unready_reasons()
+    if node.config.requires_user:
+        reasons += node.login_delays
     if "reads" in request.query:
         reasons += node.claims.unreadable_reasons(has_started=api.runtime.disk.committer is not None)
     elif full_reason := api.runtime.disk.measure().full_reason:
