@@ -73,6 +73,7 @@ def cross_compile(downloads, root, name, packages):
     sources = packages.parent / "sources"
     pip("download", "--no-deps", f"--no-binary={name}", "--dest", sources, f"{name}=={PINS[name]}")
     with tarfile.open(sources / f"{name}-{PINS[name]}.tar.gz") as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.12 warns without one
         archive.extractall(sources)
     project, tools = sources / f"{name}-{PINS[name]}", cross_compiler(downloads)
     source = project / COMPILED[name]

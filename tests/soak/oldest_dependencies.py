@@ -4,7 +4,7 @@
 
 It installs them and this checkout in a new virtual environment, and runs the demo and some CLI and store tests.
 SQLite comes from conda-forge, which requires micromamba and a C compiler. `--sqlite here` uses the system's SQLite
-instead.
+instead. Python comes from there too, unless this one is of the oldest supported version.
 """
 
 from __future__ import annotations
@@ -57,11 +57,34 @@ def install(directory: Path) -> Path:
     tools = [it for it in project["optional-dependencies"]["test"] if re.split(">=", it)[0] in TEST_TOOLS]
     constraints = directory / "constraints.txt"
     constraints.write_text("\n".join(pin_to_minimum(project["dependencies"])) + "\n")
-    run(sys.executable, "-m", "venv", directory / "venv")
+    run(
+        oldest_python(directory, project["requires-python"].removeprefix(">=")),
+        "-m",
+        "venv",
+        directory / "venv",
+    )
     python = directory / "venv" / "bin" / "python"
     compiles = "--compile" if sys.dont_write_bytecode else "--no-compile"  # most of it is never imported
     run(python, "-m", "pip", "install", "--quiet", compiles, "--constraint", constraints, ROOT, *tools)
     return python
+
+
+def oldest_python(directory: Path, version: str) -> Path:
+    """Return a Python of the oldest supported version, because the oldest packages do not build for newer ones."""
+    if sys.version.startswith(f"{version}."):
+        return Path(sys.executable)
+    run(
+        "micromamba",
+        "create",
+        "-q",
+        "-y",
+        "-p",
+        directory / "python",
+        "-c",
+        "conda-forge",
+        f"python={version}",
+    )
+    return directory / "python/bin/python"
 
 
 def old_sqlite(directory: Path) -> str:

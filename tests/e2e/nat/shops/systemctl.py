@@ -10,6 +10,7 @@ exits stays down, and no timer fires. It knows `enable`, `disable`, `restart` an
 
 from __future__ import annotations
 
+import ctypes
 import os
 import re
 import select
@@ -24,6 +25,7 @@ from pathlib import Path
 
 WORD = re.compile(r'"([^"]*)"|(\S+)')
 ESCAPE = re.compile(r"\\x(..)")
+SYS_PIDFD_OPEN = 434
 WITH_OWN_PID = ("/bin/sh", "-c", 'SYSTEMD_EXEC_PID=$$ exec "$0" "$@"')
 
 
@@ -64,7 +66,7 @@ class Unit:
                 stderr=log,
                 start_new_session=True,
             )
-            exit_event = os.pidfd_open(process.pid)
+            exit_event = open_pidfd(process.pid)
             self._pid.write_text(f"{process.pid} {start_time(process.pid) or 0}")
             while notifies:
                 if not (notice := self._receive(notices, exit_event)):
@@ -100,8 +102,8 @@ class Unit:
     def stop(self, signal_number: int) -> None:
         if pid := self.pid:
             with suppress(ProcessLookupError):
-                exit_event = os.pidfd_open(pid)
-                signal.pidfd_send_signal(exit_event, signal_number)
+                exit_event = open_pidfd(pid)
+                os.kill(pid, signal_number)
                 select.select([exit_event], [], [])
 
     def _words(self, setting: str) -> list[str]:
@@ -111,6 +113,13 @@ class Unit:
     def _file_variables(self) -> list[str]:
         file = Path(self._settings.get("EnvironmentFile", "").removeprefix("-"))
         return shlex.split(file.read_text()) if file.is_file() else []
+
+
+def open_pidfd(pid: int) -> int:
+    """Do what `os.pidfd_open` does, which conda-forge's builds of Python lack."""
+    if (descriptor := ctypes.CDLL(None, use_errno=True).syscall(SYS_PIDFD_OPEN, pid, 0)) < 0:
+        raise OSError(ctypes.get_errno(), "pidfd_open")
+    return descriptor
 
 
 def start_time(pid: int) -> int | None:
