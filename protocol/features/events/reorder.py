@@ -16,7 +16,8 @@ peer may have started at the same time and have no history either. For a short g
 still applies to a publisher that started before this node, until it has replayed its history itself.
 
 A node may have had subscribers for hours before it reaches its first peer. A replay therefore states the age of
-each event, which needs no synchronized clocks, and an event that is younger than this process is never a past one.
+each event, which needs no synchronized clocks, and an event that is younger than this process is new, unless it is
+a request.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from __future__ import annotations
 from math import inf
 
 import msgspec
+from msgspec.structs import replace
 
 from ...config import Config
 from ...core.turn import Turn
@@ -58,6 +60,10 @@ class EventStreamState(msgspec.Struct):
     """The lowest sequence number that is known to have been published since this node started."""
     evicted_seq: int = 0
     """The highest sequence number that a peer has had, but could no longer replay."""
+    last_evicted: tuple[int, float | None] = (0, None)
+    """The number of the latest event that a peer has evicted, past events included, and when it was published."""
+    joined_seq: int = 0
+    """The sequence number at which this node met the stream while it was starting, or 0."""
 
     @property
     def has_gap(self) -> bool:
@@ -153,7 +159,7 @@ class ReorderBuffer:
                 self._out_of_order_bytes += event.size
             if self._is_since_start(event.published_s):
                 state.live_from = min(state.live_from, event.seq)
-            elif self._predates_start(turn, stream):
+            elif event.seq < state.joined_seq or self._predates_start(turn, stream):
                 state.past_seq = max(state.past_seq, event.seq)
         self._deliver(turn, stream, state)
         while self._out_of_order_bytes > REORDER_BUFFER_BYTES_MAX and state.out_of_order:
@@ -227,14 +233,16 @@ class ReorderBuffer:
         """Process a page of replayed events, even if its request has timed out."""
         times_s = (None if age_ms is None else turn.now.mono_s - age_ms / 1000 for age_ms in response.ages_ms)
         for author, run, evicted_seq in response.evicted_seqs:
-            stream = (NodeId(author), run)
-            is_new = self._is_since_start(next(times_s, None)) and evicted_seq > 0
+            stream, published_s = (NodeId(author), run), next(times_s, None)
             if self._cluster.is_known_run(stream):
-                self._on_evicted(turn, stream, evicted_seq, is_new=is_new)
+                self._on_evicted(turn, stream, evicted_seq, published_s)
         by_stream: dict[StreamId, list[BufferedEvent]] = {}
         for author, run, seq, body in response.events:
-            event = BufferedEvent(NodeId(author), run, seq, body, published_s=next(times_s, None))
-            by_stream.setdefault(event.stream, []).append(event)
+            stream = (NodeId(author), run)
+            # A request may have ended, which a responder that takes no permits would not notice.
+            is_past = body.is_request and self._predates_start(turn, stream)
+            event = BufferedEvent(*stream, seq, body, is_past, published_s=next(times_s, None))
+            by_stream.setdefault(stream, []).append(event)
         for stream, events in by_stream.items():
             if self._cluster.is_known_run(stream):
                 old_head = self.head(stream)
@@ -256,20 +264,24 @@ class ReorderBuffer:
         if self._pending is not None and self._pending.link == link:
             self._query_next_peer(turn)
 
-    def _on_evicted(self, turn: Turn, stream: StreamId, evicted_seq: int, *, is_new: bool) -> None:
-        """Record that a peer can no longer replay a stream's events up to `evicted_seq`.
+    def _on_evicted(self, turn: Turn, stream: StreamId, evicted_seq: int, published_s: float | None) -> None:
+        """Record that a peer can no longer replay a stream's events up to `evicted_seq`, published at `published_s`.
 
-        The gap is tracked at once, because there may be no later event that would reveal it. `is_new` means that
-        event `evicted_seq` was published since this node started. A starting node then misses at least that event,
-        and cannot tell how many of the earlier ones.
+        A stream without a starting point begins after that event, or at the first one received if that is earlier.
+        If the event is younger than this process, it is missing, and it is unknown how many earlier ones are too.
+        A gap is tracked at once, because there may be no later event that would reveal it.
         """
-        if self._predates_start(turn, stream):
-            self._start_after(turn, stream, evicted_seq - 1 if is_new else evicted_seq)
-            if not is_new:
-                return
-        if evicted_seq > self.head(stream) and stream != self._me and (state := self._track(turn, stream, 1)):
+        is_new = evicted_seq > 0 and self._is_since_start(published_s)
+        first = evicted_seq if is_new else evicted_seq + 1
+        if stream == self._me or (state := self._track(turn, stream, first)) is None:
+            return
+        if evicted_seq >= state.last_evicted[0]:
+            state.last_evicted = evicted_seq, published_s
+        if is_new or not (state.head is None or self._predates_start(turn, stream)):
             state.evicted_seq = max(state.evicted_seq, evicted_seq)
-            self._deliver(turn, stream, state)
+        if state.head is None:
+            self._skip_to(stream, state, min([first, *state.out_of_order]) - 1)
+        self._deliver(turn, stream, state)
 
     def _announce_later(self, turn: Turn, stream: StreamId) -> None:
         """Announce a stream's present head once gossip has had the time to bring the same events to the peers."""
@@ -277,14 +289,9 @@ class ReorderBuffer:
         self._announce_at_s = min(self._announce_at_s, turn.now.mono_s + self._config.event_gap_s)
 
     def _finish_startup(self, turn: Turn) -> None:
-        """Leave the starting state, in which replayed events count as history rather than as new events.
-
-        Streams without a starting point begin at their first received event.
-        """
+        """Leave the starting state, in which replayed events count as history rather than as new events."""
         if self._is_starting:
             self._is_starting, self._grace_until_s = False, turn.now.mono_s + self._config.write_gate_s
-        for stream in [stream for stream, state in self._streams.items() if state.head is None]:
-            self._skip_gap(turn, stream)
 
     def _is_since_start(self, published_s: float | None) -> bool:
         return published_s is not None and published_s >= self._started_s
@@ -341,7 +348,10 @@ class ReorderBuffer:
         """Give up the first gap of a stream, and resume delivery after it."""
         state = self._streams[stream]
         if state.has_gap:
-            self._skip_to(stream, state, min(state.out_of_order, default=state.evicted_seq + 1) - 1)
+            last = min(state.out_of_order, default=state.evicted_seq + 1) - 1
+            if state.head is None and last > state.past_seq:  # no peer has shown that it predates this node
+                self._skip_to(stream, state, last - 1)
+            self._skip_to(stream, state, last)
             self._deliver(turn, stream, state)
             self._announce_later(turn, stream)
 
@@ -349,7 +359,9 @@ class ReorderBuffer:
         first, is_past = (state.head or 0) + 1, state.head is None or state.is_past(last)
         if last >= first:
             self.lost += 0 if is_past else last - first + 1
-            self._replay_buffer.add(EventGap(*stream, first, last, is_past))
+            evicted_seq, published_s = state.last_evicted
+            published_s = published_s if evicted_seq == last else None
+            self._replay_buffer.add(EventGap(*stream, first, last, is_past, published_s))
         state.head = last
 
     def _deliver(self, turn: Turn, stream: StreamId, state: EventStreamState) -> None:
@@ -358,23 +370,13 @@ class ReorderBuffer:
         while state.head is not None and (event := state.out_of_order.pop(state.head + 1, None)) is not None:
             state.head += 1
             self._out_of_order_bytes -= event.size
-            self._replay_buffer.add(msgspec.structs.replace(event, is_past=state.is_past(event.seq)))
+            self._replay_buffer.add(replace(event, is_past=True) if state.is_past(event.seq) else event)
         if not state.has_gap:
             self._gaps.pop(stream, None)
         elif stream not in self._gaps or state.head != old_head:
             self._gaps[stream] = turn.now.mono_s
 
     # Streams
-
-    def _start_after(self, turn: Turn, stream: StreamId, evicted_seq: int) -> None:
-        """Set the starting point of a stream that has none, given that a peer has no events up to `evicted_seq`.
-
-        The stream starts after `evicted_seq`, or at the first event already received if that is earlier.
-        """
-        state = self._track(turn, stream, evicted_seq + 1)
-        if state is not None and state.head is None:
-            self._skip_to(stream, state, min([evicted_seq, *(seq - 1 for seq in state.out_of_order)]))
-            self._deliver(turn, stream, state)
 
     def _track(self, turn: Turn, stream: StreamId, first: int) -> EventStreamState | None:
         """Return the state of a stream, creating it if necessary.
@@ -395,8 +397,9 @@ class ReorderBuffer:
             self._forget(next(other for other in self._streams if other != self._me))
         self._replay_buffer.evicted_seqs[stream] = 0
         self._runs[stream[0]] = sorted([*self._runs.get(stream[0], []), stream[1]])
-        self._streams[stream] = EventStreamState(
-            None if first > 1 and self._predates_start(turn, stream) else 0
+        has_history = first > 1 and self._predates_start(turn, stream)
+        self._streams[stream] = (
+            EventStreamState(None, joined_seq=first) if has_history else EventStreamState(0)
         )
         return self._streams[stream]
 

@@ -69,6 +69,8 @@ class EventGap(msgspec.Struct, frozen=True, gc=False):
     first: int
     last: int
     is_past: bool = False
+    published_s: float | None = None
+    """When event `last` was published, on this node's monotonic clock, if known."""
     size: int = EVENT_OVERHEAD_BYTES
 
     @property
@@ -119,7 +121,7 @@ class ReplayBuffer:
         self._bytes += entry.size
         self.event_count += isinstance(entry, BufferedEvent)
         if isinstance(entry, EventGap) and entry.first <= self.evicted_seqs.get(entry.stream, -1) + 1:
-            self.evicted_seqs[entry.stream] = entry.last
+            self._note_evicted(entry)
         while self._bytes > REPLAY_BUFFER_BYTES_MAX:
             self._drop_oldest()
 
@@ -141,9 +143,11 @@ class ReplayBuffer:
         self.first += 1
         self._bytes -= oldest.size
         if oldest.last > self.evicted_seqs.get(oldest.stream, oldest.last):
-            self.evicted_seqs[oldest.stream] = oldest.last
-            if isinstance(oldest, BufferedEvent):
-                self.evicted_published_s[oldest.stream] = oldest.published_s
+            self._note_evicted(oldest)
+
+    def _note_evicted(self, entry: BufferedEvent | EventGap) -> None:
+        self.evicted_seqs[entry.stream] = entry.last
+        self.evicted_published_s[entry.stream] = entry.published_s
 
 
 class EventCursor:

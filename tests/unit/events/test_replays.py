@@ -146,6 +146,52 @@ def test_a_replay_states_the_age_of_the_last_evicted_event() -> None:
     assert (response.evicted_seqs, response.ages_ms) == ([(ann.node_id, ann.run, 1)], [500, 0])
 
 
+@pytest.mark.parametrize("age_ms", [1000, 90_000])
+def test_the_age_of_an_event_that_never_arrived_is_passed_on(age_ms) -> None:
+    """Whether or not this node has missed the event, a peer that started earlier may have."""
+    ann, bob = Peer("ann", run=5), Peer("bob", run=5)
+    rig = Rig(run=10).start()
+    rig.wait(60)
+    rig.join(ann)
+    rig.receive(ann, ann.envelope(ReplayResponse([(ann.node_id, ann.run, 5)], [], 0, [age_ms])))
+    rig.wait(10)
+    rig.join(bob)
+    (response,) = payloads(rig.receive(bob, bob.envelope(ReplayRequest([]))), ReplayResponse)
+    assert (response.evicted_seqs, response.ages_ms) == ([(ann.node_id, ann.run, 5)], [age_ms + 10_000])
+
+
+@pytest.mark.parametrize(("is_replayed", "expected"), [(True, [2, 3]), (False, ["lost 1", 3])])
+def test_a_peer_that_lacks_a_stream_does_not_decide_where_it_starts(is_replayed, expected) -> None:
+    """Event 1 predates the node, and event 3 overtakes event 2."""
+    ann, bob = Peer("ann", run=5), Peer("bob", run=5)
+    rig = Rig(run=10).start()
+    reader = subscribe(rig)
+    for peer in (ann, bob):
+        rig.join(peer)
+    rig.receive(bob, bob.envelope(events(3)))
+    rig.receive(ann, ann.envelope(ReplayResponse([], [], 0)))
+    rig.wait(2.5)
+    if is_replayed:
+        missed = [(bob.node_id, bob.run, number, EventBody("t", b"")) for number in (1, 2)]
+        rig.receive(
+            bob, bob.envelope(ReplayResponse([(bob.node_id, bob.run, 0)], missed, 0, [None, 9000, 2000]))
+        )
+    rig.wait(10)
+    assert read_seqs(reader) == expected
+
+
+def test_a_node_that_starts_offline_hands_out_no_replayed_request() -> None:
+    """The request was made since the start, but its timeout may have passed."""
+    ann = Peer("ann", run=5)
+    rig = Rig(run=10).start()
+    responder = subscribe(rig, is_responder=True)
+    rig.wait(60)
+    rig.join(ann)
+    request = ann.node_id, ann.run, 1, EventBody("t", b"", is_request=True)
+    rig.receive(ann, ann.envelope(ReplayResponse([], [request], 0, [30_000])))
+    assert read_seqs(responder) == []
+
+
 def test_missed_events_are_delivered_after_partition_heals() -> None:
     """An established node requests the events that it missed from each newly linked peer, page by page."""
     ann, bob = Peer("ann"), Peer("bob")
