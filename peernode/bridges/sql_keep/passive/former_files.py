@@ -95,9 +95,8 @@ class FormerFiles:
         if time.monotonic() >= self._search_due_s:
             self._search_due_s = time.monotonic() + RECHECK_S
             self._inherited = set(filter(self._may_be_in_use, self._inherited - {self._current}))
-            self._hidden -= {
-                self._current
-            }  # only at intervals, or each short connection would rewrite the record
+            # A lock is forgotten only at intervals, or each short connection would rewrite the record.
+            self._hidden -= {self._current}
         if (
             current is not None
             and self._current is not None
