@@ -98,7 +98,7 @@ class RemoteSubscribers:
     # Incoming announcements
 
     def on_announcement(self, event: BufferedEvent) -> None:
-        if event.node == self._api.node.node_id:
+        if event.node == self._api.node.node_id or event.run < self._runs.get(event.node, 0):
             return
         try:
             announcement = _decoder.decode(event.body.data)
