@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from peernode.protocol.access.directory import DAMAGED_USERS
 from peernode.protocol.errors import RequestError
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.network_profile import Network
@@ -43,6 +44,8 @@ async def readyz(api: Api, request: HttpRequest) -> HttpResponse:
     node = api.node
     errors = [WITNESS_ERROR] if node.config.is_witness else []
     errors += filter(None, [api.store.queries.new_origin_error])
+    if node.config.requires_user and node.users.damaged:
+        errors.append(DAMAGED_USERS)
     reasons = [f"{error.message}; {error.hint}" for error in errors] + CLAIMS.get(api).unready_reasons()
     if node.config.requires_user:
         reasons += node.login_delays

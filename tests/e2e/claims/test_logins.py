@@ -3,6 +3,8 @@
 import pytest
 
 from ...waiting import wait_until
+from ..access.test_revocation_holds import corrupt_removal
+from ..access.users import PATIENT
 from .rows import form_with_tls_and_users
 
 CLAIMS = {
@@ -20,5 +22,21 @@ def test_users_can_log_in_once_the_claim_is_made(bed, claim):
     bed.stop("c")
     bed.start("c")
     wait_until(lambda: CLAIMS[claim](bed), what="the claim")
+    with bed.connect_as_user("c") as client:
+        assert {it.key.decode() for it in client.scan()} == bed.truth.keys("default")
+
+
+@pytest.mark.rotating
+def test_a_damaged_list_of_users_makes_a_node_unready_until_it_is_repaired(bed):
+    form_with_tls_and_users(bed)
+    bed.call("c", "user.add", name="former")
+    bed.call("c", "user.remove", name="former", **PATIENT)
+    bed.stop(bed.nodes)
+    corrupt_removal(bed.nodes["c"].daemon)
+    bed.start("c")
+    assert "list of users is damaged" in str(bed.call("c", "node.health")["reasons"])
+    assert not bed.nodes["c"].is_ready()
+    bed.start("ab")
+    bed.await_ready("c")
     with bed.connect_as_user("c") as client:
         assert {it.key.decode() for it in client.scan()} == bed.truth.keys("default")
