@@ -180,6 +180,9 @@ REPLAY_RESPONSE_BYTES_MAX = 256 * 1024
 """One response to a member that requests events that it missed. The member sends another request for the rest."""
 REPLAY_PEERS_MAX = 8
 """Members that are asked for a missing event, starting with its publisher, before the event is given up."""
+EVENT_OLD_RUNS_MAX = 32
+"""Earlier processes of publishers whose events a node replays to its peers, besides the last two of each publisher.
+Each lengthens the id of a server-sent event, which must fit into an HTTP header."""
 PUBLISHERS_WAITING_MAX = 10_000
 """Events whose publishers wait for another member to acknowledge them. A further one fails with `overloaded`."""
 REQUESTS_OUTGOING_MAX = 1000

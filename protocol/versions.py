@@ -168,5 +168,7 @@ COUNTER_COMPANIONS_SINCE = 9
 """The protocol version from which a counter's delete travels with the rows that cancel its increments."""
 LEASE_GRACE_SINCE = 9
 """The protocol version from which a node allows for slewed clocks before it takes a lock over."""
+OLD_RUNS_SINCE = 9
+"""The protocol version from which a node accepts replayed events of a publisher that has restarted twice since."""
 HELD_TIME_SINCE = 9
 """The protocol version from which nodes remember the time that a majority of clocks has confirmed, and pass it on."""

@@ -30,6 +30,7 @@ from msgspec.structs import replace
 from ...config import Config
 from ...core.turn import Turn
 from ...limits import (
+    EVENT_OLD_RUNS_MAX,
     GOSSIP_STREAMS_MAX,
     REORDER_BUFFER_BYTES_MAX,
     REPLAY_PEERS_MAX,
@@ -37,12 +38,13 @@ from ...limits import (
 )
 from ...membership.cluster_view import ClusterView
 from ...types import LinkId, NodeId
+from ...versions import OLD_RUNS_SINCE
 from ...wire.fields import COUNTER_MAX, Head
 from .messages import EventBody, EventHeads, ReplayRequest, ReplayResponse
 from .replay_buffer import BufferedEvent, EventGap, ReplayBuffer, StreamId
 
 RUNS_PER_AUTHOR = 2
-"""How many runs of each publisher are tracked. Events from before its last restart may still be in flight."""
+"""How many of each publisher's latest runs are always tracked. The ones before them are its *old* runs."""
 
 
 class EventStreamState(msgspec.Struct):
@@ -209,6 +211,9 @@ class ReorderBuffer:
         """Send a peer one page of the buffered events that it lacks, in buffer order."""
         peer_heads = {(NodeId(author), run): head for author, run, head in request.streams}
         lacking = {s: peer_heads.get(s, 0) for s, head in self.heads.items() if head > peer_heads.get(s, 0)}
+        if link in self._links and self._cluster.is_below(self._links[link][0], OLD_RUNS_SINCE):
+            # The peer would drop the events of old runs, and be sent them again after each request.
+            lacking = {s: head for s, head in lacking.items() if s[1] in self._runs[s[0]][-RUNS_PER_AUTHOR:]}
         replay_buffer, size = self._replay_buffer, 0
         events: list[tuple[bytes, int, int, EventBody]] = []
         streams = [] if request.after else sorted(lacking)
@@ -381,18 +386,13 @@ class ReorderBuffer:
     def _track(self, turn: Turn, stream: StreamId, first: int) -> EventStreamState | None:
         """Return the state of a stream, creating it if necessary.
 
-        Returns None for a run that is older than the author's tracked runs, or for a later run of this node.
+        Returns None for a run that is too old to be tracked, or for a later run of this node.
         """
         if stream in self._streams:
             self._streams[stream] = self._streams.pop(stream)  # keep the streams in LRU order
             return self._streams[stream]
         if stream[0] == self._me[0] and stream[1] > self._me[1]:
             return None  # a later run of this node exists, so the current run is about to end
-        runs = self._runs.get(stream[0], [])
-        if len(runs) == RUNS_PER_AUTHOR:
-            if stream[1] < runs[0]:
-                return None
-            self._forget((stream[0], runs[0]))
         if len(self._streams) >= GOSSIP_STREAMS_MAX:
             self._forget(next(other for other in self._streams if other != self._me))
         self._replay_buffer.evicted_seqs[stream] = 0
@@ -401,7 +401,22 @@ class ReorderBuffer:
         self._streams[stream] = (
             EventStreamState(None, joined_seq=first) if has_history else EventStreamState(0)
         )
-        return self._streams[stream]
+        if len(self._runs[stream[0]]) > RUNS_PER_AUTHOR:
+            self._limit_old_runs()
+        return self._streams.get(stream)
+
+    def _limit_old_runs(self) -> None:
+        """If too many runs precede the last two of their publishers, forget the one that was superseded first.
+
+        A forgotten run that a peer replays again is still the first in this order, so nothing is delivered twice.
+        """
+        old = [
+            (successor, author, run)
+            for author, runs in self._runs.items()
+            for run, successor in zip(runs, runs[RUNS_PER_AUTHOR:], strict=False)
+        ]
+        if len(old) > EVENT_OLD_RUNS_MAX:
+            self._forget(min(old)[1:])
 
     def _forget(self, stream: StreamId) -> None:
         self._out_of_order_bytes -= sum(

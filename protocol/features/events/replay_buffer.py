@@ -177,6 +177,8 @@ class EventCursor:
         self._buffer, self._matches, self.is_responder, self.prefix = buffer, matches, is_responder, prefix
         self.takes_permits = takes_permits
         self._resumes, self._received = received is not None, received or {}
+        self._first_runs = dict(sorted(self._received, reverse=True))
+        """The earliest run of each publisher that `received` lists."""
         self._replays, self._includes_past = replay, replay or self._resumes
         self.index = buffer.first if self._includes_past else buffer.end
         self.lost = 0
@@ -235,15 +237,24 @@ class EventCursor:
             return False
         if event.offer_seq and not self.takes_permits:
             return False
-        if self._received and 0 < event.seq <= self._received.get(event.stream, 0):
+        if self._received and 0 < event.seq <= self._position(event.stream):
             return False
         return self._matches(event)
+
+    def _position(self, stream: StreamId) -> int:
+        """Return the sequence number after which a resumed subscription continues in a stream.
+
+        The buffer may hold events of runs that the node had stopped tracking before the subscription began.
+        """
+        author, run = stream
+        is_outdated = run < self._first_runs.get(author, 0) and stream not in self._buffer.evicted_seqs
+        return COUNTER_MAX if is_outdated and not self._replays else self._received.get(stream, 0)
 
     def _count_lost(self, gap: EventGap) -> None:
         """Count a gap's events as lost. A gap from before this node started counts only if the cursor resumes."""
         if gap.is_past and self._starts_fresh(gap.stream):
             return
-        lost = max(0, gap.last - max(gap.first - 1, self._received.get(gap.stream, 0)))
+        lost = max(0, gap.last - max(gap.first - 1, self._position(gap.stream)))
         self.lost = min(COUNTER_MAX, self.lost + lost)
         if self._resumes:
             self._received[gap.stream] = max(gap.last, self._received.get(gap.stream, 0))

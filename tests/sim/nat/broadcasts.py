@@ -11,7 +11,6 @@ from functools import partial
 from itertools import count
 
 from peernode.protocol.features.events.bus import Publish
-from peernode.protocol.features.events.reorder import RUNS_PER_AUTHOR
 from peernode.protocol.features.events.replay_buffer import EventCursor
 from peernode.protocol.invalidation import Invalidate
 from peernode.protocol.outcomes import Published
@@ -39,8 +38,6 @@ class Broadcasts:
     def __init__(self, swarm):
         self._swarm, self._numbers = swarm, count()
         self._clients = {}
-        self._authors = {}
-        """The host and boot count of each subject's author."""
 
     def on_boot(self, host):
         cursor = EventCursor(host.node.queries.replay_buffer, lambda event: event.body.topic == TOPIC)
@@ -59,7 +56,6 @@ class Broadcasts:
         if host.node is None or host.is_paused:
             return
         subject = b"%b/%d" % (host.name.encode(), next(self._numbers))
-        self._authors[subject] = host, host.boot_count
         for name, client in self._running():
             client.has_started |= any(
                 self._swarm.views.connected_for_s(name, other, self._swarm.now) > STARTED_S
@@ -76,7 +72,7 @@ class Broadcasts:
             while (event := client.cursor.peek()) is not None:
                 client.events.add(event.body.data)
                 client.cursor.advance()
-        events = set(filter(self._is_recent, set().union(*(client.events for _, client in clients))))
+        events = set().union(*(client.events for _, client in clients))
         invalidated = set().union(*(client.invalidated for _, client in clients))
         problems = []
         for name, client in clients:
@@ -90,11 +86,6 @@ class Broadcasts:
         for _, client in self._running():
             if client.has_started and isinstance(outcome, Published):
                 client.due_events.add(subject)
-
-    def _is_recent(self, subject):
-        """Return whether an event is from one of the runs of its author that nodes keep track of."""
-        author, boot_count = self._authors[subject]
-        return author.boot_count - boot_count < RUNS_PER_AUTHOR
 
     def _running(self):
         return [(name, it) for name, it in self._clients.items() if self._swarm.hosts[name].node is not None]

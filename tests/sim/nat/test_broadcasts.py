@@ -14,7 +14,7 @@ import pytest
 
 from peernode.protocol.core.effects import Halt, Invalidated
 from peernode.protocol.core.turn import Turn
-from peernode.protocol.features.events import replay_buffer
+from peernode.protocol.features.events import reorder, replay_buffer
 from peernode.protocol.features.events.bus import Publish
 from peernode.protocol.features.events.reorder import EventStreamState, ReorderBuffer
 from peernode.protocol.features.events.replay_buffer import EventCursor
@@ -146,6 +146,21 @@ def evicted_events_are_counted():
         require(not read(cursor) and cursor.lost and is_skipped, "B1: the loss is not reported")
 
 
+def events_survive_their_author():
+    """The author publishes an event and restarts, four times, while the receiver is offline."""
+    swarm = Sites()
+    cursor, paths = subscribe(swarm.receiver), swarm.cut_off(swarm.receiver)
+    for _ in range(4):
+        swarm.handle(swarm.author, Publish(noop, "news", b"", acks=0))
+        swarm.advance(SPREAD_S)
+        swarm.crash(swarm.author)
+        swarm.boot(swarm.author)
+    swarm.unblock(*paths)
+    swarm.until(lambda: swarm.receiver.node.components.links, 120.0, "the site does not return")
+    swarm.advance(SPREAD_S)
+    require((received := read(cursor)) == [1] * 4, f"B1: {received} arrive")
+
+
 def invalidation_arrives(outage, **layout):
     swarm = Sites(**layout)
     swarm.invalidated.clear()
@@ -234,6 +249,7 @@ def test_broadcast_reaches_every_member(scenario, outage, is_chain):
     [
         pytest.param(partial(events_arrive, "author", count=400), id="backlog"),
         evicted_events_are_counted,
+        events_survive_their_author,
         invalidation_survives_its_author,
         live_member_returns,
         lasting_difference_backs_off,
@@ -266,6 +282,12 @@ def forgets_unsent_invalidations(patch):
 def keeps_replays_to_itself(patch):
     """A node does not announce the events that a replay has brought."""
     patch.setattr(ReorderBuffer, "_announce_later", noop)
+
+
+@caught_by(events_survive_their_author, "B1")
+def forgets_old_runs(patch):
+    """A node replays only the last two runs of a publisher."""
+    patch.setattr(reorder, "EVENT_OLD_RUNS_MAX", 0)
 
 
 @caught_by(evicted_events_are_counted, "B1")

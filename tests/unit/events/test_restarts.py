@@ -1,0 +1,80 @@
+"""Tests of the events of a publisher that restarts several times."""
+
+import pytest
+
+from peernode.protocol.features.events.messages import EventBody, ReplayRequest, ReplayResponse
+from peernode.protocol.limits import EVENT_OLD_RUNS_MAX
+
+from ..fixtures.node import Peer, payloads
+from .test_events import events, linked, read_seqs, subscribe
+
+TOO_MANY = range(100, 110 + EVENT_OLD_RUNS_MAX)
+
+
+def replay(rig, peer, runs):
+    """Let a peer replay one event of each of its runs."""
+    missed = [(peer.node_id, run, 1, EventBody("t", b"")) for run in runs]
+    rig.receive(peer, peer.envelope(ReplayResponse([], missed, 0)))
+
+
+def replayed_runs(rig, requester, author):
+    (response,) = payloads(rig.receive(requester, requester.envelope(ReplayRequest([]))), ReplayResponse)
+    return [run for node, run, _, _ in response.events if node == author.node_id]
+
+
+def test_events_of_old_runs_arrive_after_those_of_new_ones():
+    ann = Peer("ann")
+    rig = linked(ann)
+    reader = subscribe(rig)
+    replay(rig, ann, [40, 30, 10, 20])
+    assert read_seqs(reader) == [1] * 4
+
+
+@pytest.mark.parametrize(("version", "expected"), [(9, [10, 20, 30, 40]), (8, [30, 40])])
+def test_old_runs_are_replayed_to_peers_that_keep_them(version, expected):
+    ann, bob = Peer("ann"), Peer("bob")
+    rig = linked(ann)
+    rig.link(bob)
+    rig.receive(bob, bob.signed_record(protocol_max=version))
+    replay(rig, ann, [10, 20, 30, 40])
+    assert replayed_runs(rig, bob, ann) == expected
+
+
+def test_a_forgotten_run_is_not_delivered_again():
+    ann, bob = Peer("ann"), Peer("bob")
+    rig = linked(ann, bob)
+    replay(rig, ann, TOO_MANY)
+    replay(rig, bob, TOO_MANY)
+    reader = subscribe(rig)
+    replay(rig, ann, TOO_MANY)
+    replay(rig, bob, reversed(TOO_MANY))
+    assert read_seqs(reader) == []
+    assert len(rig.node.queries.event_heads) == 1 + 2 * 2 + EVENT_OLD_RUNS_MAX
+
+
+def test_a_long_run_is_kept_if_it_has_just_ended():
+    """Ann has run since before all of Bob's restarts."""
+    ann, bob = Peer("ann"), Peer("bob")
+    rig = linked(ann, bob)
+    replay(rig, bob, TOO_MANY)
+    replay(rig, ann, [10, 900, 1000])
+    assert replayed_runs(rig, bob, ann) == [10, 900, 1000]
+
+
+def test_a_resumed_subscription_gets_no_events_from_before_its_start():
+    """The buffer still has events of forgotten runs, which the subscriber's position cannot list."""
+    ann = Peer("ann")
+    rig = linked(ann)
+    replay(rig, ann, TOO_MANY)
+    position = dict(rig.node.queries.event_heads)
+    rig.receive(ann, ann.envelope(events(1, 2)))
+    assert read_seqs(subscribe(rig, received=position)) == [1, 2]
+
+
+def test_a_resumed_subscription_gets_the_forgotten_runs_that_it_has_missed():
+    ann = Peer("ann")
+    rig = linked(ann)
+    replay(rig, ann, [10])
+    position = dict(rig.node.queries.event_heads)
+    replay(rig, ann, TOO_MANY)
+    assert read_seqs(subscribe(rig, received=position)) == [1] * len(TOO_MANY)
