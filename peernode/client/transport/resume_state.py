@@ -18,7 +18,7 @@ from ..permits import ResponderState
 RUNS_MAX = 4
 """How many runs (starts) of a publishing node keep a cursor.
 
-Members buffer the events of two runs per node, and two nodes may share a name.
+The daemon skips the runs before those that a client lists, if it lists two. Two nodes may share a name.
 """
 
 EventStreamId = tuple[str, int]
@@ -104,11 +104,11 @@ class EventResumeState:
 
     def _advance(self, stream: EventStreamId, seq: int) -> None:
         cursors = self._cursors = self._cursors or {}
-        if stream not in cursors:
+        is_new, cursors[stream] = stream not in cursors, seq
+        if is_new:
             runs = sorted(run for origin, run in cursors if origin == stream[0])
-            for run in runs[: 1 - RUNS_MAX]:
+            for run in runs[:-RUNS_MAX]:
                 del cursors[stream[0], run]
-        cursors[stream] = seq
         self._replay_remaining -= 1
         if self._replay_heads and (seq > self._replay_heads.get(stream, 0) or self._replay_remaining <= 0):
             # The replay is over.

@@ -41,10 +41,7 @@ from ...types import LinkId, NodeId
 from ...versions import OLD_RUNS_SINCE
 from ...wire.fields import COUNTER_MAX, Head
 from .messages import EventBody, EventHeads, ReplayRequest, ReplayResponse
-from .replay_buffer import BufferedEvent, EventGap, ReplayBuffer, StreamId
-
-RUNS_PER_AUTHOR = 2
-"""How many of each publisher's latest runs are always tracked. The ones before them are its *old* runs."""
+from .replay_buffer import RUNS_PER_AUTHOR, BufferedEvent, EventGap, ReplayBuffer, StreamId
 
 
 class EventStreamState(msgspec.Struct):
@@ -213,7 +210,7 @@ class ReorderBuffer:
         lacking = {s: peer_heads.get(s, 0) for s, head in self.heads.items() if head > peer_heads.get(s, 0)}
         if link in self._links and self._cluster.is_below(self._links[link][0], OLD_RUNS_SINCE):
             # The peer would drop the events of old runs, and be sent them again after each request.
-            lacking = {s: head for s, head in lacking.items() if s[1] in self._runs[s[0]][-RUNS_PER_AUTHOR:]}
+            lacking = {stream: head for stream, head in lacking.items() if not self._is_old(stream)}
         replay_buffer, size = self._replay_buffer, 0
         events: list[tuple[bytes, int, int, EventBody]] = []
         streams = [] if request.after else sorted(lacking)
@@ -303,6 +300,8 @@ class ReorderBuffer:
 
     def _predates_start(self, turn: Turn, stream: StreamId) -> bool:
         """Return whether replayed events of this stream count as past events, unless their age shows otherwise."""
+        if self._is_old(stream):
+            return True
         if stream in self._known_histories:
             return False
         return self._is_starting or (turn.now.mono_s < self._grace_until_s and stream[1] < self._me[1])
@@ -404,6 +403,11 @@ class ReorderBuffer:
         if len(self._runs[stream[0]]) > RUNS_PER_AUTHOR:
             self._limit_old_runs()
         return self._streams.get(stream)
+
+    def _is_old(self, stream: StreamId) -> bool:
+        """Return whether a run precedes the last two of its publisher."""
+        runs = self._runs.get(stream[0], [])
+        return len(runs) >= RUNS_PER_AUTHOR and stream[1] < runs[-RUNS_PER_AUTHOR]
 
     def _limit_old_runs(self) -> None:
         """If too many runs precede the last two of their publishers, forget the one that was superseded first.

@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from ...limits import EVENT_OVERHEAD_BYTES, REPLAY_BUFFER_BYTES_MAX
+from ...limits import EVENT_OLD_RUNS_MAX, EVENT_OVERHEAD_BYTES, REPLAY_BUFFER_BYTES_MAX
 from ...prefix_index import PrefixIndex
 from ...types import NodeId
 from ...wire.fields import COUNTER_MAX
@@ -21,6 +21,9 @@ from .messages import EventBody
 
 StreamId = tuple[NodeId, int]
 """(author, run): identifies the events of one start of one node, which are numbered consecutively."""
+
+RUNS_PER_AUTHOR = 2
+"""How many of each publisher's latest runs are always tracked. The ones before them are its *old* runs."""
 
 
 class BufferedEvent(msgspec.Struct, frozen=True, gc=False):
@@ -177,8 +180,10 @@ class EventCursor:
         self._buffer, self._matches, self.is_responder, self.prefix = buffer, matches, is_responder, prefix
         self.takes_permits = takes_permits
         self._resumes, self._received = received is not None, received or {}
-        self._first_runs = dict(sorted(self._received, reverse=True))
-        """The earliest run of each publisher that `received` lists."""
+        self._listed: dict[NodeId, list[StreamId]] = {}
+        """The streams of each publisher that `received` lists, oldest first."""
+        for stream in sorted(self._received):
+            self._listed.setdefault(stream[0], []).append(stream)
         self._replays, self._includes_past = replay, replay or self._resumes
         self.index = buffer.first if self._includes_past else buffer.end
         self.lost = 0
@@ -244,11 +249,15 @@ class EventCursor:
     def _position(self, stream: StreamId) -> int:
         """Return the sequence number after which a resumed subscription continues in a stream.
 
-        The buffer may hold events of runs that the node had stopped tracking before the subscription began.
+        Nodes and clients forget a publisher's earliest runs, but never the last two. A run before all that the
+        subscriber lists is therefore behind it, if this node has forgotten that run or knows two of the listed ones.
         """
-        author, run = stream
-        is_outdated = run < self._first_runs.get(author, 0) and stream not in self._buffer.evicted_seqs
-        return COUNTER_MAX if is_outdated and not self._replays else self._received.get(stream, 0)
+        listed, tracked = self._listed.get(stream[0]), self._buffer.evicted_seqs
+        if not listed or stream >= listed[0]:
+            return self._received.get(stream, 0)
+        known = sum(it in tracked for it in listed[-EVENT_OLD_RUNS_MAX:])
+        is_behind = stream not in tracked or known >= RUNS_PER_AUTHOR
+        return COUNTER_MAX if is_behind else self._received.get(stream, 0)
 
     def _count_lost(self, gap: EventGap) -> None:
         """Count a gap's events as lost. A gap from before this node started counts only if the cursor resumes."""

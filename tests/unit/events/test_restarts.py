@@ -2,6 +2,8 @@
 
 import pytest
 
+from peernode.client.answers import Notice
+from peernode.client.transport.resume_state import EventResumeState
 from peernode.protocol.features.events.messages import EventBody, ReplayRequest, ReplayResponse
 from peernode.protocol.limits import EVENT_OLD_RUNS_MAX
 
@@ -11,10 +13,10 @@ from .test_events import events, linked, read_seqs, subscribe
 TOO_MANY = range(100, 110 + EVENT_OLD_RUNS_MAX)
 
 
-def replay(rig, peer, runs):
+def replay(rig, peer, runs, age_ms=0):
     """Let a peer replay one event of each of its runs."""
     missed = [(peer.node_id, run, 1, EventBody("t", b"")) for run in runs]
-    rig.receive(peer, peer.envelope(ReplayResponse([], missed, 0)))
+    rig.receive(peer, peer.envelope(ReplayResponse([], missed, 0, [age_ms] * len(missed))))
 
 
 def replayed_runs(rig, requester, author):
@@ -78,3 +80,40 @@ def test_a_resumed_subscription_gets_the_forgotten_runs_that_it_has_missed():
     position = dict(rig.node.queries.event_heads)
     replay(rig, ann, TOO_MANY)
     assert read_seqs(subscribe(rig, received=position)) == [1] * len(TOO_MANY)
+
+
+def test_old_runs_from_before_the_start_are_history_however_late_they_arrive():
+    """A first peer of version 0.5 supplies only the last two runs."""
+    ann = Peer("ann")
+    rig = linked(ann)
+    replay(rig, ann, [30, 40])
+    rig.wait(2.5)
+    reader = subscribe(rig)
+    replay(rig, ann, [10, 20], age_ms=60_000)
+    assert read_seqs(reader) == []
+    assert read_seqs(subscribe(rig, replay=True)) == [1] * 4
+
+
+@pytest.mark.parametrize("is_replay", [False, True])
+@pytest.mark.parametrize("runs", [[1, 2, 3, 4, 5, 6], [6, 1, 2, 3, 4, 5], [3, 4, 5, 6, 1, 2]])
+def test_the_python_client_resumes_without_duplicates(runs, is_replay):
+    """It remembers fewer runs than the node does."""
+    ann, client = Peer("ann"), EventResumeState("*", False, None)
+    rig = linked(ann)
+    replay(rig, ann, runs)
+    for run in runs:
+        event = {"topic": "t", "data": b"", "id": "", "origin": "ann", "run": run, "seq": 1}
+        client.on_notification(Notice("event", event))
+    position = {(ann.node_id, run): seq for _, run, seq in client.places}
+    rig.receive(ann, ann.envelope(events(1, 2)))
+    assert read_seqs(subscribe(rig, received=position, replay=is_replay)) == [1, 2]
+
+
+def test_the_runs_of_a_namesake_hide_no_events():
+    """A client lists runs by name, so each is attributed to both nodes of that name."""
+    ann, namesake = Peer("ann", run=5), Peer("bob")
+    rig = linked(ann, namesake)
+    replay(rig, namesake, [10, 20])
+    reader = subscribe(rig, received={(it.node_id, run): 1 for it in (ann, namesake) for run in (10, 20)})
+    rig.receive(ann, ann.envelope(events(1, 2)))
+    assert read_seqs(reader) == [1, 2]
