@@ -7,6 +7,7 @@ routes writes to it, polling.py decides when it is polled, and staleness.py boun
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -50,6 +51,9 @@ from .messages import (
 from .polling import PrimaryPoller
 from .staleness import Staleness
 from .unicast import Unicast
+
+if TYPE_CHECKING:
+    from ...links.peer import PeerLink
 
 
 class Primaries(Component):
@@ -252,8 +256,12 @@ class Primaries(Component):
         self.failover.on_commit_failed()
         self._is_idle = False
 
+    def on_link_up(self, turn: Turn, link: PeerLink) -> None:
+        if self._router.has_writes:  # the link may replace another, whose messages in flight are lost
+            self._router.reroute(turn, link.peer)
+
     def on_peer_lost(self, turn: Turn, node: NodeId) -> None:
-        self._router.on_peer_lost(turn, node)
+        self._router.reroute(turn, node)
         self._is_idle = False
 
     def end_turn(self, turn: Turn) -> None:
@@ -298,6 +306,8 @@ class Primaries(Component):
         if self._write_gate.try_open(turn):
             self._is_idle = False
             self._router.on_forward_write(turn, sender, request)
+        else:  # this node may become the primary again, and the sender must then repeat the write
+            self._unicast.send(turn, sender, ForwardResult(request.write_id, "moved"))
 
 
 def no_primary_policy_error(name: str, policy: str) -> RequestError:

@@ -167,8 +167,8 @@ class WriteRouter:
             if routed.assigned_to != self._leases.own.node:
                 self._route(turn, routed)
 
-    def on_peer_lost(self, turn: Turn, node: NodeId) -> None:
-        """Reroute the writes sent to a disconnected node, which may or may not have executed them."""
+    def reroute(self, turn: Turn, node: NodeId) -> None:
+        """Reroute the writes sent to a node on a link that has closed. It may or may not have executed them."""
         for routed in self._pending.values():
             if routed.assigned_to == node:
                 self._unassign(routed)
