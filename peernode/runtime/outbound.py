@@ -187,16 +187,16 @@ class OutboundConnector:
         backend is gone.
         """
         address, stalled = effect.address, self.stalled_dials
-        failed = self._failed_handshakes.get(address)
-        if not effect.knock_s or (failed is None and not stalled.is_stalled(address)):
+        failed, was_stalled = self._failed_handshakes.get(address), stalled.is_stalled(address)
+        if not effect.knock_s or (failed is None and not was_stalled):
             return None
         on_socket = partial(self._owner.inject_faults, peer=effect.node, dialled=address)
         try:
             sock = await connect(address, effect.timeout_s, on_socket)
         except DialError as error:
-            if error.outcome is DialOutcome.REFUSED or not stalled.is_stalled(address):
+            if error.outcome is DialOutcome.REFUSED or not (was_stalled or stalled.is_stalled(address)):
                 raise
-            return None  # the listen backlog of a paused hub is full
+            return None  # the listen backlog of a paused hub was full, and it may have resumed since
         with sock:
             answer = await knock(sock, self._keys.cluster_id, 2 * self._node.config.connect_timeout_max_s)
             if answer is None:
