@@ -181,7 +181,9 @@ class EventBus(Component):
     def _notify_subscribers(self, turn: Turn) -> None:
         for index in range(max(self._notified_index, self.replay_buffer.first), self.replay_buffer.end):
             event = self.replay_buffer.at(index)
-            if isinstance(event, BufferedEvent) and event.body.is_request and event.seq and not event.is_past:
+            if not isinstance(event, BufferedEvent) or not event.body.is_request:
+                continue
+            if event.seq and not (event.is_past or event.may_have_ended):
                 self._hand_out(turn, event)
         self._notified_index = self.replay_buffer.end
         turn.emit(NewEvents())

@@ -16,8 +16,7 @@ peer may have started at the same time and have no history either. For a short g
 still applies to a publisher that started before this node, until it has replayed its history itself.
 
 A node may have had subscribers for hours before it reaches its first peer. A replay therefore states the age of
-each event, which needs no synchronized clocks, and an event that is younger than this process is new, unless it is
-a request.
+each event, which needs no synchronized clocks, and an event that is younger than this process is new.
 """
 
 from __future__ import annotations
@@ -241,9 +240,10 @@ class ReorderBuffer:
         by_stream: dict[StreamId, list[BufferedEvent]] = {}
         for author, run, seq, body in response.events:
             stream = (NodeId(author), run)
-            # A request may have ended, which a responder that takes no permits would not notice.
-            is_past = body.is_request and self._predates_start(turn, stream)
-            event = BufferedEvent(*stream, seq, body, is_past, published_s=next(times_s, None))
+            may_have_ended = body.is_request and self._predates_start(turn, stream)
+            event = BufferedEvent(
+                *stream, seq, body, published_s=next(times_s, None), may_have_ended=may_have_ended
+            )
             by_stream.setdefault(stream, []).append(event)
         for stream, events in by_stream.items():
             if self._cluster.is_known_run(stream):

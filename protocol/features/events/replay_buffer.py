@@ -45,6 +45,9 @@ class BufferedEvent(msgspec.Struct, frozen=True, gc=False):
     """
     published_s: float | None = None
     """When the event was published, on this node's monotonic clock, if known. It is late by the time in transit."""
+    may_have_ended: bool = False
+    """Whether this is a request that came with a peer's history. Responders treat it as a past event, because those
+    that take no permits would not notice that it has ended."""
 
     @property
     def stream(self) -> StreamId:
@@ -238,7 +241,8 @@ class EventCursor:
 
     def accepts(self, event: BufferedEvent) -> bool:
         """Return whether this event should be delivered to the subscriber."""
-        if (event.is_past and not self._includes_past) or (self.is_responder and not event.body.is_request):
+        is_past = event.is_past or (self.is_responder and event.may_have_ended)
+        if (is_past and not self._includes_past) or (self.is_responder and not event.body.is_request):
             return False
         if event.offer_seq and not self.takes_permits:
             return False

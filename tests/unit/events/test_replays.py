@@ -181,15 +181,15 @@ def test_a_peer_that_lacks_a_stream_does_not_decide_where_it_starts(is_replayed,
 
 
 def test_a_node_that_starts_offline_hands_out_no_replayed_request() -> None:
-    """The request was made since the start, but its timeout may have passed."""
+    """The request was made since the start, but its timeout may have passed. Subscribers still see it."""
     ann = Peer("ann", run=5)
     rig = Rig(run=10).start()
-    responder = subscribe(rig, is_responder=True)
+    responder, reader = subscribe(rig, is_responder=True), subscribe(rig)
     rig.wait(60)
     rig.join(ann)
     request = ann.node_id, ann.run, 1, EventBody("t", b"", is_request=True)
     rig.receive(ann, ann.envelope(ReplayResponse([], [request], 0, [30_000])))
-    assert read_seqs(responder) == []
+    assert (read_seqs(responder), read_seqs(reader)) == ([], [1])
 
 
 def test_missed_events_are_delivered_after_partition_heals() -> None:
