@@ -116,7 +116,9 @@ class Administrator:
     def enlarge(self, bridge: BridgeProcess) -> None:
         large = self._schedule.roots[bridge.node] / "large"
         with self._schedule.users_paused():
-            large.write_bytes(bytes(300_000))
+            outside = large.parent.with_name("large")  # the bridge would replicate it while it is still small
+            outside.write_bytes(bytes(300_000))
+            outside.rename(large)
             self._schedule.check_status()
             large.unlink()
 
@@ -151,7 +153,7 @@ def play(bridges: Bridges, seed: int) -> str:
     schedule = Schedule(bridges, rng := Random(seed))
     with mount_namespace() if can_mount() else nullcontext() as namespace:
         administrator = Administrator(schedule, rng, namespace)
-        schedule.start(namespace.prefix if namespace else ())
+        schedule.start(namespace.prefix if namespace else (), ("--max-file-size", "250KiB"))
         administrator.prepare()
         summary = schedule.run(rng, 5.0, administrator.actions)
         administrator.check(files_of(schedule.roots["n1"]))

@@ -172,9 +172,11 @@ class Schedule:
             root.mkdir()
             (root / "stays").write_bytes(text_of(b"stays"))
 
-    def start(self, prefix: tuple[str, ...] = ()) -> None:
+    def start(self, prefix: tuple[str, ...] = (), options: tuple[str, ...] = ()) -> None:
         for node, root in self.roots.items():
-            self.bridges.start(node, "files", root, changes=("crashes", "takes_turns"), prefix=prefix)
+            self.bridges.start(
+                node, "files", root, *options, changes=("crashes", "takes_turns"), prefix=prefix
+            )
 
     @contextmanager
     def users_paused(self) -> Iterator[None]:
