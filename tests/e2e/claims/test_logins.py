@@ -28,6 +28,7 @@ def test_users_can_log_in_once_the_claim_is_made(bed, claim):
 
 @pytest.mark.rotating
 def test_a_damaged_list_of_users_makes_a_node_unready_until_it_is_repaired(bed):
+    """With `--require-user`, the node serves no client until a peer has replaced the damaged row."""
     form_with_tls_and_users(bed)
     bed.call("c", "user.add", name="former")
     bed.call("c", "user.remove", name="former", **PATIENT)

@@ -45,6 +45,7 @@ def replace_links(swarm, host):
 @pytest.mark.rotating
 @pytest.mark.parametrize("name", REQUESTS)
 def test_links_are_replaced_during_a_request(name):
+    """Each kind of request succeeds, at whichever step its node's links are replaced."""
     policy, request = REQUESTS[name]
     swarm = FloorSwarm(0, "v v v n", faults_s=0).form(policy)
     client = swarm.hosts["n4"]

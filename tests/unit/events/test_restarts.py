@@ -25,6 +25,7 @@ def replayed_runs(rig, requester, author):
 
 
 def test_events_of_old_runs_arrive_after_those_of_new_ones():
+    """A subscriber gets the events of all runs, in whichever order peers replay them."""
     ann = Peer("ann")
     rig = linked(ann)
     reader = subscribe(rig)
@@ -34,6 +35,7 @@ def test_events_of_old_runs_arrive_after_those_of_new_ones():
 
 @pytest.mark.parametrize(("version", "expected"), [(9, [10, 20, 30, 40]), (8, [30, 40])])
 def test_old_runs_are_replayed_to_peers_that_keep_them(version, expected):
+    """A peer of version 0.5 is sent only the last two runs of a publisher."""
     ann, bob = Peer("ann"), Peer("bob")
     rig = linked(ann)
     rig.link(bob)
@@ -43,6 +45,7 @@ def test_old_runs_are_replayed_to_peers_that_keep_them(version, expected):
 
 
 def test_a_forgotten_run_is_not_delivered_again():
+    """The number of tracked runs is bounded, and a repeated replay causes no duplicates."""
     ann, bob = Peer("ann"), Peer("bob")
     rig = linked(ann, bob)
     replay(rig, ann, TOO_MANY)
@@ -74,6 +77,7 @@ def test_a_resumed_subscription_gets_no_events_from_before_its_start():
 
 
 def test_a_resumed_subscription_gets_the_forgotten_runs_that_it_has_missed():
+    """Buffered events after its position arrive, even if the node no longer tracks their runs."""
     ann = Peer("ann")
     rig = linked(ann)
     replay(rig, ann, [10])
