@@ -15,10 +15,10 @@ from ..calls import requests
 from ..calls.requests import Bytes, RpcRequest
 from ..permits import ResponderState
 
-RUNS_MAX = 4
-"""How many runs (starts) of a publishing node keep a cursor.
+RUNS_MAX = 40
+"""For how many runs (starts) of each publishing node a subscription remembers its position.
 
-The daemon skips the runs before those that a client lists, if it lists two. Two nodes may share a name.
+It exceeds the number that a daemon tracks, so no further events can arrive from a run that is dropped.
 """
 
 EventStreamId = tuple[str, int]
@@ -104,7 +104,10 @@ class EventResumeState:
 
     def _advance(self, stream: EventStreamId, seq: int) -> None:
         cursors = self._cursors = self._cursors or {}
-        is_new, cursors[stream] = stream not in cursors, seq
+        is_new = stream not in cursors
+        if is_new and all(origin != stream[0] for origin, _ in (*cursors, *self._replay_heads)):
+            cursors[stream[0], 0] = 0  # no earlier run of this publisher has been read
+        cursors[stream] = seq
         if is_new:
             runs = sorted(run for origin, run in cursors if origin == stream[0])
             for run in runs[:-RUNS_MAX]:

@@ -253,8 +253,9 @@ class EventCursor:
     def _position(self, stream: StreamId) -> int:
         """Return the sequence number after which a resumed subscription continues in a stream.
 
-        Nodes and clients forget a publisher's earliest runs, but never the last two. A run before all that the
-        subscriber lists is therefore behind it, if this node has forgotten that run or knows two of the listed ones.
+        A position omits the earliest runs (starts) of a publisher that has restarted often. A run that precedes all
+        listed ones therefore counts as read, if this node no longer tracks it or tracks two of the listed ones. A
+        subscriber that has not read the earlier runs says so by listing run 0.
         """
         listed, tracked = self._listed.get(stream[0]), self._buffer.evicted_seqs
         if not listed or stream >= listed[0]:

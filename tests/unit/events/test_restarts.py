@@ -4,6 +4,7 @@ import pytest
 
 from peernode.client.answers import Notice
 from peernode.client.transport.resume_state import EventResumeState
+from peernode.frontends.http.streams import PublisherCursors
 from peernode.protocol.features.events.messages import EventBody, ReplayRequest, ReplayResponse
 from peernode.protocol.limits import EVENT_OLD_RUNS_MAX
 
@@ -22,6 +23,28 @@ def replay(rig, peer, runs, age_ms=0):
 def replayed_runs(rig, requester, author):
     (response,) = payloads(rig.receive(requester, requester.envelope(ReplayRequest([]))), ReplayResponse)
     return [run for node, run, _, _ in response.events if node == author.node_id]
+
+
+def event_of(run):
+    return {"topic": "t", "data": b"", "id": "", "origin": "ann", "run": run, "seq": 1}
+
+
+def python_position(heard, runs):
+    """Return the position of a Python subscriber that began at `heard`, and read one event of each of Ann's runs."""
+    client = EventResumeState("*", False, None)
+    client.on_subscribed({"heard": heard})
+    for run in runs:
+        client.on_notification(Notice("event", event_of(run)))
+    return client.places
+
+
+def http_position(heard, runs):
+    """Return the position of an HTTP subscriber that began at `heard`, and read one event of each of Ann's runs."""
+    cursors = PublisherCursors()
+    cursors.advance(heard)
+    for run in runs:
+        list(cursors.format_event("event", event_of(run)))
+    return PublisherCursors().resume(cursors.token)
 
 
 def test_events_of_old_runs_arrive_after_those_of_new_ones():
@@ -99,18 +122,36 @@ def test_old_runs_from_before_the_start_are_history_however_late_they_arrive():
 
 
 @pytest.mark.parametrize("is_replay", [False, True])
-@pytest.mark.parametrize("runs", [[1, 2, 3, 4, 5, 6], [6, 1, 2, 3, 4, 5], [3, 4, 5, 6, 1, 2]])
+@pytest.mark.parametrize("runs", [[1, 2, 3, 4, 5, 6], [6, 1, 2, 3, 4, 5], [3, 4, 5, 6, 1, 2], TOO_MANY])
 def test_the_python_client_resumes_without_duplicates(runs, is_replay):
-    """It remembers fewer runs than the node does."""
-    ann, client = Peer("ann"), EventResumeState("*", False, None)
+    """That holds in any order of runs, and for more runs than it remembers."""
+    ann = Peer("ann")
     rig = linked(ann)
     replay(rig, ann, runs)
-    for run in runs:
-        event = {"topic": "t", "data": b"", "id": "", "origin": "ann", "run": run, "seq": 1}
-        client.on_notification(Notice("event", event))
-    position = {(ann.node_id, run): seq for _, run, seq in client.places}
+    position = {(ann.node_id, run): seq for _, run, seq in python_position([], runs)}
     rig.receive(ann, ann.envelope(events(1, 2)))
     assert read_seqs(subscribe(rig, received=position, replay=is_replay)) == [1, 2]
+
+
+def test_a_client_of_the_last_release_resumes_without_duplicates():
+    """It lists only the last four runs of a publisher."""
+    ann = Peer("ann")
+    rig = linked(ann)
+    replay(rig, ann, range(1, 7))
+    rig.receive(ann, ann.envelope(events(1, 2)))
+    assert read_seqs(subscribe(rig, received={(ann.node_id, run): 1 for run in range(3, 7)})) == [1, 2]
+
+
+@pytest.mark.parametrize("position_after", [python_position, http_position])
+@pytest.mark.parametrize("before", [[], [1]])
+@pytest.mark.parametrize("read", [[4], [4, 5], range(4, 12)])
+def test_a_resumed_subscription_gets_earlier_runs_that_arrive_late(position_after, before, read):
+    """After a partition, the subscriber disconnects between the events of later runs and those of earlier ones."""
+    ann = Peer("ann")
+    rig = linked(ann)
+    replay(rig, ann, [*before, *read, 2, 3])
+    position = position_after([("ann", run, 1) for run in before], read)
+    assert read_seqs(subscribe(rig, received={(ann.node_id, run): seq for _, run, seq in position})) == [1, 1]
 
 
 def test_the_runs_of_a_namesake_hide_no_events():
