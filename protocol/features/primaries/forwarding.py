@@ -62,7 +62,7 @@ FAILED_CHECK = RequestError(
 )
 PRIMARY_TIMED_OUT = RequestError(
     "unknown_outcome",
-    "the keyspace's primary received the write, but did not respond in time",
+    "the write was sent to the keyspace's primary, which did not respond in time",
     "a retry with the same request_id is safe",
     retryable=True,
 )
