@@ -94,6 +94,8 @@ class EventResumeState:
             self._lost += params["lost"]
             return None
         event = Event(**{name: params[name] for name in Event._fields if name in params}, lost=self._lost)
+        if heard := params.get("heard"):
+            self._cursors = (self._cursors or {}) | {(origin, run): seq for origin, run, seq in heard}
         if event.seq:
             self._advance((event.origin, event.run), event.seq)
         self._lost = 0

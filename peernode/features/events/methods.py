@@ -8,6 +8,7 @@ a `lagged` notification only if events were evicted before it read them.
 from __future__ import annotations
 
 from base64 import b64decode, b64encode
+from collections.abc import Mapping
 from functools import partial
 from typing import Annotated, Literal, TypedDict
 
@@ -191,9 +192,7 @@ def start_subscription(
     subscribers.event_readers[reader] = subscription
     subscription.on_drained = partial(send_events, api, subscription, reader)
     subscription.on_close = partial(unsubscribe, api, subscription)
-    heads = api.node.event_heads
-    cursors = [(name_of(api, node), run, head) for (node, run), head in heads.items()]
-    respond({"subscription": subscription.id, "heard": cursors})
+    respond({"subscription": subscription.id, "heard": named_cursors(api, api.node.event_heads)})
     if reader.takes_permits:
         sink.notify("responding", {"subscription": subscription.id}, always=True)
     send_events(api, subscription, reader)
@@ -258,6 +257,11 @@ def reply(
     api.dispatch(Respond(on_outcome, reader, request, data, params.error or ""))
 
 
+def named_cursors(api: Api, seqs: Mapping[StreamId, int]) -> list[StreamCursor]:
+    """Convert a map from (node id, run) to seq into a client's event cursors, which use node names."""
+    return [(name_of(api, node), run, seq) for (node, run), seq in seqs.items()]
+
+
 def resolve_cursors(api: Api, cursors: list[StreamCursor]) -> dict[StreamId, int]:
     """Convert a client's event cursors, which use node names, into a map from (node id, run) to seq.
 
@@ -286,12 +290,15 @@ def send_events(api: Api, subscription: Subscription, reader: EventCursor) -> No
         payload = event_view(api, event)
         if reader.is_responder:
             payload["request"] = f"{subscription.id}-{node_text(event.node)}-{event.run}-{event.seq}"
+        elif reader.withheld:
+            payload["heard"] = named_cursors(api, reader.withheld)
         if (claim := api.node.claim_of(event, reader) if reader.takes_permits else None) is not None:
             encoded = b64encode(msgspec.msgpack.encode((event.node, claim))).decode()
             payload |= {"request": f"{payload['request']}.{encoded}", "needs_permit": True}
         is_due = claim is not None or not reader.takes_permits
         if is_due and not subscription.try_notify("event", **payload):
             return
+        reader.withheld.clear()
         reader.advance()
 
 

@@ -131,11 +131,14 @@ class PublisherCursors:
         if method == "lagged":
             yield format_message(None, "lagged", {"lost": payload["lost"]})
             return
+        self.advance(payload.get("heard", ()))
         if all(origin != payload["origin"] for origin, _ in self._heads):
             self.advance([(payload["origin"], 0, 0)])  # no earlier run of this publisher has been read
         self.advance([(payload["origin"], payload["run"], payload["seq"])])
         yield format_message(
-            self.token, None, {name: it for name, it in payload.items() if name != "subscription"}
+            self.token,
+            None,
+            {name: it for name, it in payload.items() if name not in ("subscription", "heard")},
         )
 
 

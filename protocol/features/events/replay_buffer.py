@@ -194,6 +194,11 @@ class EventCursor:
 
         The caller resets this after notifying the subscriber.
         """
+        self.withheld: dict[StreamId, int] = {}
+        """For each stream, the last event that was passed over because it predates this node's start.
+
+        The caller clears this after notifying the subscriber, which would otherwise get these events on resuming.
+        """
         if self._resumes:
             for (node, run), evicted_seq in buffer.evicted_seqs.items():
                 if not self._starts_fresh((node, run)):
@@ -224,6 +229,8 @@ class EventCursor:
                 self._count_lost(entry)
             elif self.accepts(entry):
                 return entry
+            if entry.is_past and not self._includes_past:
+                self.withheld[entry.stream] = entry.last
             self.index += 1
         del self._buffer.active[self]
         return None

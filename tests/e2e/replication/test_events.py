@@ -170,6 +170,32 @@ def test_subscriber_resumes_on_another_node(cluster: LocalCluster) -> None:
             assert events.hear(0) is None
 
 
+@pytest.mark.slow
+def test_subscriber_from_before_the_first_link_resumes_without_history(tmp_path, monkeypatch):
+    """Its node learns of earlier events only after the subscription has begun."""
+    monkeypatch.setenv("PEERNODE_HOME", str(tmp_path))
+    local = LocalCluster()
+    try:
+        local.up(3)
+        local.partition([["n1"]])
+        with local.connect("n2") as publisher:
+            publisher.publish("news", "history")
+        local.restart(["n1"])
+        with local.connect("n1") as client:
+            with client.subscribe("news") as events, client.subscribe("news", replay=True) as replay:
+                local.heal()
+                assert replay.hear(DEADLINE_S).data == b"history"
+                client.publish("news", "read")
+                while events.hear(DEADLINE_S).data != b"read":
+                    pass
+                position = events.places
+            client.publish("news", "missed")
+            with client.subscribe("news", resume=position) as events:
+                assert events.hear(DEADLINE_S).data == b"missed"
+    finally:
+        local.down(purge=True)
+
+
 @pytest.mark.rotating
 @pytest.mark.parametrize(("count", "is_too_much"), [(16, False), (50, True)])
 def test_slow_subscriber_loses_only_evicted_events(
