@@ -23,7 +23,7 @@ from shlex import quote
 import pytest
 
 ALL = "all"
-ROTATION = 8
+ROTATION = 12
 
 
 def pytest_addoption(parser):
