@@ -96,7 +96,8 @@ def test_backup_copied_over_a_live_database_is_saved_and_not_used(bridges, role)
     for count, (tool, restore) in enumerate(RESTORES.items(), 1):
         written = writer_of(*both)
         expected.append(tool)
-        write(written, f"INSERT INTO t VALUES ('{tool}'); CREATE TABLE {tool} AS SELECT randomblob(9000)")
+        # The row is committed last, so a file that has it has no transaction left to apply.
+        write(written, f"CREATE TABLE {tool} AS SELECT randomblob(9000); INSERT INTO t VALUES ('{tool}')")
         wait_for_values(one, *expected), wait_for_values(two, *expected)
         if tool == "dd":  # otherwise the WAL hides every page that dd changes
             write(written, "PRAGMA wal_checkpoint(TRUNCATE)")
