@@ -71,10 +71,10 @@ def test_a_member_misses_an_ended_bridge_only_if_a_leaf_needs_it(fleet: Fleet, t
         "copy": ("files", "-k", "shared", "--receive-only"),
         "tills": ("sql", "keep", "-k", "till/*", "--receive-only"),
     }
-    for name, words in commands.items():
+    for started, (name, words) in enumerate(commands.items(), 1):
         (tmp_path / name).mkdir()
         fleet.start("hub", *words, tmp_path / name)
-    await_reports(fleet.hub, len(commands))
+        await_reports(fleet.hub, started)  # problems are listed in the order in which the commands connected
     for ended, bridge in enumerate(fleet.bridges, 1):
         bridge.process.send_signal(signal.SIGTERM)
         bridge.process.wait()
