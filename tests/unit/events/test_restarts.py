@@ -47,6 +47,15 @@ def http_position(heard, runs):
     return PublisherCursors().resume(cursors.token)
 
 
+def test_the_id_of_an_http_event_covers_the_events_that_were_passed_over():
+    """A notification lists the events that predate the node. They count as read, and the list is not sent."""
+    cursors, passed_over = PublisherCursors(), ("bob", 5, 7)
+    (message,) = cursors.format_event("event", event_of(10) | {"heard": [passed_over]})
+    fields = dict(line.split(": ", 1) for line in message.decode().strip().splitlines())
+    assert passed_over in PublisherCursors().resume(fields["id"])
+    assert "heard" not in fields["data"]
+
+
 def test_events_of_old_runs_arrive_after_those_of_new_ones():
     """A subscriber gets the events of all runs, in whichever order peers replay them."""
     ann = Peer("ann")
