@@ -11,7 +11,6 @@ import os
 import sqlite3
 import time
 from array import array
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -37,10 +36,17 @@ from .page_checksums import (
     page_checksum,
     with_header,
 )
-from .page_collections import PageMap, PageSet, sample_of
+from .page_collections import PageMap, PageSet
 from .page_patch import PagePatch
 from .raw_file_writer import create, remove_logs, rename
-from .tamper_detection import QUIET_S, FileTampered, TruncationTripwire, is_same_file, lstat_or_none
+from .tamper_detection import (
+    QUIET_S,
+    FileTampered,
+    RecentChanges,
+    TruncationTripwire,
+    is_same_file,
+    lstat_or_none,
+)
 from .transfer import ProgressListener, copy_reader, ignore_progress, with_progress
 from .wal import DatabaseBusy, WalFiles, WalIndexHeader, has_wal, prevent_checkpoint_on_close
 
@@ -54,8 +60,6 @@ WAL_FRAMES_MAX = 1000
 
 This is SQLite's default for `wal_autocheckpoint`.
 """
-SAMPLE_PAGES = 128
-"""After a checkpoint, this many recently changed pages and this many others are compared with their checksums."""
 AUDIT_PAGES = 256
 """The number of pages that one call of `SqliteFile.audit` verifies against their checksums."""
 
@@ -89,12 +93,13 @@ class SqliteFile:
         """Whether the content of the open file was changed without SQLite."""
         self._checkpointed = 0
         """How many WAL frames had been checkpointed into the database file at the last snapshot."""
+        self._signed_progress = b"", 0
+        """The WAL's salt and checkpointed frames as of `_signature`. Only a further checkpoint explains a write."""
         self._committed_s = self._checkpoint_due_s = 0.0
         """The earliest time for the next `checkpoint`. `_committed_s` is when a snapshot last found a commit."""
         self.reread_count = 0
         """How often all pages had to be read again, because the WAL was reset before its commits were read."""
-        self._recent: dict[int, None] = {}
-        """The most recently changed pages. An older backup is most likely to differ in these."""
+        self._recent = RecentChanges()
         self._audited = 0
         self.cache = KernelCache(self._file)
         self._chunks = ChunkReader(self._file)
@@ -465,6 +470,7 @@ class SqliteFile:
             self._wal = WalFiles(self.path, size)
         wal, before = self._wal, self._last_index
         now, checkpointed = wal.read_index() if wal else (None, 0)
+        progress = now.salt if now else b"", checkpointed
         written = wal.pages_written(before, now) if wal and before and now else None
         if wal and now:
             if not now.is_valid:
@@ -484,12 +490,9 @@ class SqliteFile:
             return os.pread(self._file, size, (number - 1) * size).ljust(size, b"\0")
 
         if wal and before and now and written is not None and signature != self._signature:
-            is_checkpoint = (now.salt, checkpointed) != (
-                before.salt,
-                self._checkpointed,
-            ) or wal.checkpoint_goal > checkpointed
+            is_checkpoint = progress != self._signed_progress or wal.checkpoint_goal > checkpointed
             suspects = (
-                sample_of(len(self.checksums), SAMPLE_PAGES, self._recent)
+                self._recent.sample(len(self.checksums))
                 if is_checkpoint
                 else range(1, len(self.checksums) + 1)
             )
@@ -516,7 +519,8 @@ class SqliteFile:
         self.changed.update(checksums)
         if now != before:
             self._committed_s = time.monotonic()
-        self._last_index, self._checkpointed, self._signature = now, checkpointed, signature
+        self._last_index, self._checkpointed = now, checkpointed
+        self._signature, self._signed_progress = signature, progress
         return read
 
     def _reading(self, numbers: PageSet | range, page_bytes: int) -> Iterable[int]:
@@ -525,7 +529,7 @@ class SqliteFile:
     def _record_pages(self, first_page: bytes, checksums: PageMap, count: int) -> None:
         self.first_page, self.page_count = first_page, count
         self.checksums.update(checksums, count)
-        self._recent = dict.fromkeys(deque(chain(self._recent, checksums), SAMPLE_PAGES))
+        self._recent.add(checksums)
 
     def _commit(
         self,
@@ -554,21 +558,33 @@ class SqliteFile:
             numbers = array("I", (it for it in checksums if 1 < it <= count))
             written = with_progress(numbers, len(numbers), self.page_bytes, "writing", self.on_progress)
             self._last_index = self._wal.commit(end, ((it, read(it)) for it in written), first_page, count)
-        self._record_pages(first_page, checksums, count)
         self._frames = self._frames if end.frames else PageMap()
         self._frames.update(zip(chain(numbers, [1]), count_from(end.frames)))
-        self._checkpoint()
-
-    def _checkpoint(self) -> None:
-        """Checkpoint and truncate the WAL, unless readers prevent it."""
-        assert self._connection is not None
+        last_changed = self._recent.latest(count, self._frames)
+        self._record_pages(first_page, checksums, count)
         self.check()
+        is_trusted = self._signature == self._current_signature() and self._checkpoint(last_changed)
+        index, checkpointed = self._wal.read_index()
+        self._signed_progress = index.salt, checkpointed
+        if not is_trusted:
+            self._signature = 0, 0  # the next snapshot verifies all pages
+
+    def _checkpoint(self, last_changed: list[int]) -> bool:
+        """Checkpoint and truncate the WAL, unless readers prevent it.
+
+        Returns False if another program may have written to the file meanwhile. The modification time cannot show
+        that, so the header and the pages `last_changed`, which the WAL does not hold, are verified.
+        """
+        assert self._connection is not None and self._wal is not None
         with self._noticing_damage():
             self._connection.executescript(
                 f"PRAGMA busy_timeout={CHECKPOINT_TIMEOUT_MS}; PRAGMA wal_checkpoint(TRUNCATE);"
                 f"PRAGMA busy_timeout={self.busy_timeout_s * 1000:.0f}"
             )
         self._signature = self._current_signature()
+        index, checkpointed = self._wal.read_index()
+        has_header = checkpointed < index.frames or self.read_file_page(1) == self.first_page
+        return has_header and all(map(self.read_page, last_changed))
 
     @contextmanager
     def _noticing_damage(self) -> Iterator[None]:

@@ -87,9 +87,3 @@ class PageMap:
                 blocks[block] = bytearray(BLOCK_PAGES), array("Q", [0]) * BLOCK_PAGES
             flags, values = blocks[block]
             flags[number % BLOCK_PAGES], values[number % BLOCK_PAGES] = 1, value
-
-
-def sample_of(count: int, size: int, recent: Iterable[int]) -> PageSet:
-    """Return about `size` evenly spread pages of a file with `count` pages, its last page, and the `recent` ones."""
-    spread = range(1, count + 1, max(1, count // size))
-    return PageSet(it for it in (*spread, *recent, count) if 0 < it <= count)

@@ -10,9 +10,13 @@ import errno
 import mmap
 import os
 import time
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from itertools import chain, islice
 from pathlib import Path
+
+from .page_collections import PageMap, PageSet
 
 SUFFIXES = ("", "-wal", "-shm", "-journal")
 """The name suffixes of the files that make up one SQLite database."""
@@ -20,6 +24,10 @@ QUIET_S = 0.3
 """A program is assumed to have finished with a file that has not changed for this long."""
 QUIET_WAIT_S = 5.0
 """The maximum time to wait for a database's files to stop changing."""
+SAMPLE_PAGES = 128
+"""After the application's checkpoint, a writer verifies this many recently changed pages and this many others."""
+LAST_CHANGED_PAGES = 16
+"""How many of the most recently changed pages a standby or a sender verifies after a checkpoint."""
 
 
 class FileTampered(Exception):
@@ -56,6 +64,30 @@ class TruncationTripwire:
             if error.errno != errno.EFAULT:
                 raise
             return True
+
+
+class RecentChanges:
+    """The most recently changed pages of a database, in which an older backup is most likely to differ.
+
+    They are verified after a checkpoint, because the file's modification time then shows no other write.
+    """
+
+    def __init__(self) -> None:
+        self._numbers: deque[int] = deque()
+
+    def add(self, numbers: Iterable[int]) -> None:
+        if added := dict.fromkeys(deque(numbers, SAMPLE_PAGES)):
+            self._numbers = deque(chain((it for it in self._numbers if it not in added), added), SAMPLE_PAGES)
+
+    def latest(self, count: int, excluded: PageMap) -> list[int]:
+        """Return the last changed pages of a file with `count` pages, apart from the `excluded` ones."""
+        kept = (it for it in reversed(self._numbers) if it <= count and it not in excluded)
+        return list(islice(kept, LAST_CHANGED_PAGES))
+
+    def sample(self, count: int) -> PageSet:
+        """Return the recently changed pages of a file with `count` pages, its last one, and evenly spread ones."""
+        spread = range(1, count + 1, max(1, count // SAMPLE_PAGES))
+        return PageSet(it for it in (*spread, *self._numbers, count) if 0 < it <= count)
 
 
 class QuietPeriod:

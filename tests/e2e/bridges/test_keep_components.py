@@ -18,7 +18,7 @@ from peernode.bridges.sql_keep.tamper_detection import FileTampered
 from peernode.bridges.sql_keep.wal import checksum, running_checksums
 from peernode.client import Conflict
 
-from .keep import RESTORES, back_up, rows, write
+from .keep import rows, write
 
 pytestmark = pytest.mark.fast
 
@@ -50,28 +50,6 @@ def test_a_chunk_is_verified_by_page_unless_it_is_unchanged_since_the_first_pass
             os.pwrite(file._file, b"damage", damaged.start * file.page_bytes + 100)
             with pytest.raises(FileTampered):
                 file.verified_range(damaged, lambda it: file.verified(it, read(it)))
-
-
-def test_the_audit_finds_a_backup_that_was_written_during_a_replicated_transaction(tmp_path):
-    """`dd` does not truncate the file, and the standby's own checkpoint hides its modification time."""
-    source, standby = tmp_path / "source.db", tmp_path / "standby.db"
-    write(source, "CREATE TABLE t (a); PRAGMA journal_mode=WAL")
-    backup = back_up(source, tmp_path / "backup")
-    write(source, "INSERT INTO t VALUES (1)")
-    back_up(source, standby)
-    write(source, "CREATE TABLE u (a)")
-    with closing(SqliteFile(source)) as one, closing(SqliteFile(standby)) as two, one.snapshot() as read:
-
-        def read_and_restore(number):
-            if number > 1:
-                RESTORES["dd"](backup, standby)
-            return read(number)
-
-        two.refresh()
-        changed = PageMap((it, one.checksums.get(it)) for it in (1, 3))
-        two.apply_pages(changed, read_and_restore, 3, is_new_schema=True)
-        with pytest.raises(FileTampered, match="overwritten"):
-            two.audit()
 
 
 @pytest.mark.rotating

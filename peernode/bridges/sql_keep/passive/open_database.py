@@ -14,7 +14,7 @@ from ..page_checksums import CHANGE_COUNTER_OFFSET, flags_of
 from ..tamper_detection import TruncationTripwire, is_same_file
 from .obstacles import NoSnapshot, Obstacle
 from .probes import HEADER_BYTES, Stamp, generation_of, is_recent, open_existing, opened
-from .wal_reader import WalEnd, WalEndFinder, WalFile
+from .wal_reader import CheckpointProgress, WalEnd, WalEndFinder, WalFile
 
 WAL_READ_VERSION = b"\2"
 
@@ -28,6 +28,8 @@ class OpenDatabase:
         self.generation, self.wal_ends = generation_of(descriptor), WalEndFinder(path, descriptor)
         self._dot_file: tuple[int, int] | None = None
         """The ctime of `FILE.lock`, and the database's change counter when that ctime was first seen."""
+        self._polled: tuple[CheckpointProgress | None, int] = None, 0
+        """The progress of checkpoints and the file's modification time at the last `poll_foreign_write`."""
 
     @classmethod
     def open(cls, path: Path) -> OpenDatabase | None:
@@ -88,6 +90,16 @@ class OpenDatabase:
         if end is None:
             self._check_lock(wal and wal.descriptor)
         return end
+
+    def poll_foreign_write(self, end: WalEnd) -> bool:
+        """Return whether the file was modified since the last call, although the WAL index shows no checkpoint."""
+        if end.commits is None:
+            return False
+        last_progress, last_ns = self._polled
+        with opened(self._path, "-shm") as index:
+            self._polled = _, mtime_ns = CheckpointProgress.of(index), os.fstat(self.descriptor).st_mtime_ns
+            progress = CheckpointProgress.of(index)  # a checkpoint may have begun in between
+        return mtime_ns != last_ns and progress == last_progress and progress.copied >= progress.goal
 
     @property
     def _has_dot_file(self) -> bool:

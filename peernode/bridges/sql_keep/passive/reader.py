@@ -6,15 +6,19 @@ It therefore needs a pause. Right after a write, the next one could leave the st
 to agree with a second one.
 
 With a WAL, checkpoints may change the file during a scan, but only in pages that are in the WAL. A scan counts if all
-frames have been read meanwhile, and they take precedence. From then on, reading new frames suffices.
+frames have been read meanwhile, and they take precedence. From then on, reading new frames suffices, unless
+a program such as `dd` writes to the file. All pages are therefore verified after a write that no checkpoint explains,
+and the most recently changed ones after each reset of the WAL.
 """
 
 from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from heapq import nlargest
+from itertools import chain, islice
 from pathlib import Path
 
 from .. import page_checksums
@@ -31,6 +35,7 @@ from ..page_checksums import (
 )
 from ..page_collections import PageMap, PageSet
 from ..sent_format import PAGE_SIZES
+from ..tamper_detection import LAST_CHANGED_PAGES
 from ..transfer import ProgressListener, ignore_progress
 from ..wal import FRAME_BYTES
 from .file_mark import FileMark
@@ -55,6 +60,8 @@ For a larger one, waiting until the timestamp is old enough takes less time.
 RETRY_S = 0.01
 AUDIT_BYTES = 256 << 10
 """The size of the pages that one call of `PassiveFile.audit` verifies against their checksums."""
+VERIFIED_BYTES = 8 << 20
+"""The size of the pages that one snapshot verifies, after a write to the file that no checkpoint explains."""
 
 
 class PassiveFile:
@@ -97,6 +104,8 @@ class PassiveFile:
 
         A later commit must explain that.
         """
+        self._unverified: Iterator[int] = iter(())
+        """The pages that remain to be verified after a write to the file that no checkpoint explains."""
         self._is_replaced, self._has_missed_writes, self._audited = False, False, 0
         self._is_renamed = False
         """Whether `is_suspect` was set because another file was renamed into place."""
@@ -220,8 +229,11 @@ class PassiveFile:
         is_settled = stamp.is_settled
         with database.wal(page_checksums.page_bytes_of(stamp.header)) as wal:
             end = database.find_last_commit(stamp, wal, is_known=stamp == self._whole and not self._doubted)
+            if end is not None and database.poll_foreign_write(end):
+                self._unverified = iter(range(1, self.page_count + 1))
             if self._follower is not None and self._follow(self._follower, wal, end, stamp):
                 return
+            self._unverified = iter(())
             if not _is_header(stamp.header):
                 raise NoSnapshot(Obstacle.NO_DATABASE)
             if page_checksums.page_bytes_of(stamp.header) != self._scan.page_bytes:
@@ -258,19 +270,32 @@ class PassiveFile:
 
     def _follow(self, follower: WalFollower, wal: WalFile | None, end: WalEnd | None, stamp: Stamp) -> bool:
         """Update the snapshot from the WAL's new commits. Return False if the file has to be scanned instead."""
-        self._follower = None
+        self._follower, frames = None, follower.frames
         try:
             follower.advance(wal, end)
         except WalBroken:
             return False
-        written, follower.written = follower.written, PageMap()
+        written = follower.written
         if 0 < self._doubted <= follower.page_count and self._doubted not in written:
             self._is_replaced = True
             return False
+        self._follower, self._doubted = follower, 0
+        self._verify(follower, PageMap() if frames is follower.frames else frames)
         if written:
             self._accept(written, follower.first_page or self.first_page, follower.page_count, stamp, end)
-        self._follower, self._doubted = follower, 0
+            follower.written = PageMap()
         return True
+
+    def _verify(self, follower: WalFollower, checkpointed: PageMap) -> None:
+        """Raise NoSnapshot if a page that may have been overwritten without SQLite differs from the last snapshot.
+
+        If the WAL has just been reset, `checkpointed` has the index of the latest frame of each page that it held.
+        """
+        kept = ((index, number) for number, index in checkpointed.items() if number not in follower.written)
+        last_changed = (number for _, number in nlargest(LAST_CHANGED_PAGES, kept))
+        for number in chain(last_changed, islice(self._unverified, VERIFIED_BYTES // self.page_bytes)):
+            if number <= min(self.page_count, follower.page_count) and number not in follower.written:
+                self._read_from_disk(number)
 
     def _scan_with_wal(self, database: OpenDatabase, wal: WalFile, end: WalEnd) -> None:
         follower = WalFollower(self._recent, self.on_progress)

@@ -27,7 +27,7 @@ from .recent_pages import RecentPages
 INDEX_READS_MAX = 3
 """How often the header of the WAL index is read before giving up, if writers keep changing it."""
 CHECKPOINT = struct.Struct("=32x8s56xI28xI")
-"""The layout of these fields of the WAL index: the salt, the checkpointed frames, and the last checkpoint's goal."""
+"""The layout of the fields of `CheckpointProgress` in the WAL index."""
 OUTDATED_NS = 2_000_000_000
 """A WAL without connections may belong to another file if the database was written this much later.
 
@@ -50,6 +50,22 @@ class WalEnd(NamedTuple):
     def seal(self) -> bytes:
         """The salt and running checksum of the last frame, which identify the WAL's content up to it."""
         return self.salt + CHECKSUM.pack(*self.checksums)
+
+
+class CheckpointProgress(NamedTuple):
+    """How many frames of the WAL with `salt` are in the database file, and how many the last checkpoint aimed for.
+
+    A checkpoint sets `goal` before its first write to that file, and `copied` after its last.
+    """
+
+    salt: bytes
+    copied: int
+    goal: int
+
+    @classmethod
+    def of(cls, index: int | None) -> CheckpointProgress:
+        header = b"" if index is None else os.pread(index, CHECKPOINT.size, 0)
+        return cls(*CHECKPOINT.unpack(header.ljust(CHECKPOINT.size, b"\0")))
 
 
 class WalBroken(NoSnapshot):
@@ -165,8 +181,7 @@ class WalEndFinder:
         if all(is_copied(*it) for it in latest.items() if it[0] <= pages):
             return None
         with opened(self._path, "-shm") as file:
-            header = b"" if file is None else os.pread(file, CHECKPOINT.size, 0)
-        salt, copied, goal = CHECKPOINT.unpack(header.ljust(CHECKPOINT.size, b"\0"))
+            salt, copied, goal = CheckpointProgress.of(file)
         first = min((it for it in latest.items() if copied <= it[1] < goal), default=None)
         return end if salt == end.salt and first and is_copied(*first) else Obstacle.FOREIGN_WAL
 

@@ -351,42 +351,6 @@ def overwritten_pages(scene):
         assert b"".join(map(spool.hold(pages), pages)) == content[4096:], "committed: a page is too new"
 
 
-def damage(scene):
-    with scene.path.open("r+b") as file:
-        os.pwrite(file.fileno(), b"damage", 20 * 4096 + 4000)
-
-
-def expect_suspicion(scene):
-    scene.file.audit()
-    wait_until(lambda: scene.file.await_snapshot(0))
-    assert scene.file.is_suspect, "noticed: a change without SQLite counts as a commit"
-
-
-@scripted()
-def damage_with_a_journal(scene):
-    scene.expect_current()
-    damage(scene)
-    expect_suspicion(scene)
-
-
-@scripted(f"{WAL}; {SALE}")
-def damage_beside_a_wal(scene):
-    scene.expect_current()
-    damage(scene)
-    expect_suspicion(scene)
-
-
-@scripted(WAL)
-def damage_between_connections(scene):
-    for _ in range(2):
-        scene.app.open(scene.path, SALE)
-        scene.app.disconnect()
-        scene.look()
-    assert not scene.file.is_suspect
-    damage(scene)
-    expect_suspicion(scene)
-
-
 @caught_by(commit_within_a_scan, "committed")
 @caught_by(checkpoint_within_a_scan, "committed")
 def never_validates_a_scan(patch):
@@ -470,12 +434,6 @@ def does_not_verify_pages(patch):
     )
 
 
-@caught_by(damage_beside_a_wal, "noticed")
-def never_audits(patch):
-    """Only the WAL is read."""
-    patch.setattr(PassiveFile, "audit", noop)
-
-
 MUTANTS = mutants_of(__name__)
 OTHERS = (
     reader_that_may_not_write_the_index,
@@ -484,8 +442,6 @@ OTHERS = (
     checkpointed_wal_after_a_crash,
     killed_in_a_late_checkpoint,
     outdated_wal_after_a_recovery,
-    damage_with_a_journal,
-    damage_between_connections,
     lock_lost_by_a_copy,
     lock_directory_of_the_application,
     exclusive_lock_without_a_write,

@@ -1,0 +1,134 @@
+"""A sender notices writes to its file that bypass SQLite and do not truncate it."""
+
+import os
+
+import pytest
+
+from peernode.bridges.sql_keep.passive import reader
+from peernode.bridges.sql_keep.passive.obstacles import Obstacle
+from peernode.bridges.sql_keep.passive.open_database import OpenDatabase
+from peernode.bridges.sql_keep.passive.reader import PassiveFile
+
+from ....sim.mutation import caught_by, mutants_of, noop, scripts_of, wrap
+from ....waiting import wait_until
+from .application import REPRICE, SALE, transaction
+from .test_reader import WAL, scripted
+
+pytestmark = pytest.mark.fast
+
+
+def damage(scene):
+    with scene.path.open("r+b") as file:
+        os.pwrite(file.fileno(), b"damage", 20 * 4096 + 4000)
+
+
+def expect_suspicion(scene):
+    scene.file.audit()
+    wait_until(lambda: scene.file.await_snapshot(0))
+    assert scene.file.is_suspect, "noticed: a change without SQLite counts as a commit"
+
+
+@scripted()
+def damage_with_a_journal(scene):
+    scene.expect_current()
+    damage(scene)
+    expect_suspicion(scene)
+
+
+@scripted(f"{WAL}; {SALE}")
+def damage_beside_a_wal(scene):
+    """Like a fault of the disk, it leaves the modification time as it was."""
+    scene.expect_current()
+    before = scene.path.stat()
+    damage(scene)
+    os.utime(scene.path, ns=(before.st_atime_ns, before.st_mtime_ns))
+    expect_suspicion(scene)
+
+
+def restore_in_place(scene, since_backup, afterwards="SELECT 1"):
+    """Write a backup over the open database as `dd conv=notrunc` does, and expect suspicion without an audit."""
+    backup = scene.path.read_bytes()
+    scene.app.run(f"{transaction('UPDATE sale SET cents = 0 WHERE id = 700')}; {since_backup}")
+    scene.expect_current()
+    with scene.path.open("r+b") as file:
+        file.write(backup)
+    scene.app.run(afterwards)
+    wait_until(lambda: scene.file.await_snapshot(0))
+    assert scene.file.is_suspect, "noticed: the WAL is followed on top of a restored backup"
+
+
+@scripted(WAL)
+def restored_beside_a_wal(scene):
+    """The reader has never seen a change of the page in which the backup differs."""
+    restore_in_place(scene, f"PRAGMA wal_checkpoint; {SALE}")
+
+
+@scripted(WAL)
+def restored_before_a_reset(scene):
+    """The WAL has every page in which the backup differs, until the next commit resets it."""
+    restore_in_place(scene, "PRAGMA wal_checkpoint", "PRAGMA user_version=1")
+
+
+@scripted(f"{WAL}; {SALE}")
+def touched_beside_a_wal(scene):
+    """A commit and its checkpoint come while the pages are compared. Neither that nor `touch` is suspect."""
+    scene.expect_current()
+    scene.path.touch()
+    scene.app.run(SALE)
+    scripts = [f"{transaction(REPRICE)}; PRAGMA wal_checkpoint"]
+    wrap(
+        scene.patch,
+        PassiveFile,
+        "_read_from_disk",
+        lambda read, *it: (scripts and scene.app.run(scripts.pop()), read(*it))[1],
+    )
+    scene.expect(Obstacle.BUSY)
+    scene.expect_current()
+    assert scene.scans == 1
+
+
+@scripted(WAL)
+def damage_between_connections(scene):
+    for _ in range(2):
+        scene.app.open(scene.path, SALE)
+        scene.app.disconnect()
+        scene.look()
+    assert not scene.file.is_suspect
+    damage(scene)
+    expect_suspicion(scene)
+
+
+@caught_by(damage_beside_a_wal, "noticed")
+def never_audits(patch):
+    """Only the WAL is read."""
+    patch.setattr(PassiveFile, "audit", noop)
+
+
+@caught_by(restored_beside_a_wal, "noticed")
+def takes_any_write_for_a_checkpoint(patch):
+    """The modification time of a file with a WAL is ignored."""
+    patch.setattr(OpenDatabase, "poll_foreign_write", noop)
+
+
+@caught_by(restored_before_a_reset, "noticed")
+def trusts_checkpoints(patch):
+    """The pages of a WAL that was reset are assumed to be in the file."""
+    patch.setattr(reader, "LAST_CHANGED_PAGES", 0)
+
+
+MUTANTS = mutants_of(__name__)
+OTHERS = (touched_beside_a_wal, damage_with_a_journal, damage_between_connections)
+
+
+@pytest.mark.rotating
+@pytest.mark.parametrize("script", [*scripts_of(MUTANTS), *OTHERS], ids=lambda it: it.__name__)
+def test_script(script):
+    """The file is suspect if, and only if, something other than a transaction has changed it."""
+    script()
+
+
+@pytest.mark.rotating
+@pytest.mark.parametrize("mutant", MUTANTS, ids=str)
+def test_mutant_is_caught(mutant):
+    """Each mutant fails the check that is meant to catch it."""
+    mutant.assert_caught()
