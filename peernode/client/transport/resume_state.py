@@ -25,6 +25,13 @@ EventStreamId = tuple[str, int]
 """(origin, run): identifies the events that one node publishes between a start and the next restart."""
 
 
+def drop_earliest_runs(cursors: dict[EventStreamId, int], publisher: str) -> None:
+    """Remove all but the last `RUNS_MAX` runs (starts) of `publisher` from the position of a subscription."""
+    runs = sorted(run for origin, run in cursors if origin == publisher)
+    for run in runs[:-RUNS_MAX]:
+        del cursors[publisher, run]
+
+
 class ResumeState(Protocol):
     """The position of one subscription, from which it resumes after a reconnect."""
 
@@ -111,9 +118,7 @@ class EventResumeState:
             cursors[stream[0], 0] = 0  # no earlier run of this publisher has been read
         cursors[stream] = seq
         if is_new:
-            runs = sorted(run for origin, run in cursors if origin == stream[0])
-            for run in runs[:-RUNS_MAX]:
-                del cursors[stream[0], run]
+            drop_earliest_runs(cursors, stream[0])
         self._replay_remaining -= 1
         if self._replay_heads and (seq > self._replay_heads.get(stream, 0) or self._replay_remaining <= 0):
             # The replay is over.

@@ -21,6 +21,7 @@ from peernode.protocol.tokens.watch import RESYNC_TOKEN, is_sharded_token
 from ...api.access.control import Login
 from ...api.api import Api, FeatureState
 from ...api.subscriptions import NotificationSink, is_large
+from ...client.transport.resume_state import drop_earliest_runs
 from ...features.events.methods import StreamCursor
 from ...limits import (
     HTTP_HEAD_BYTES_MAX,
@@ -135,6 +136,7 @@ class PublisherCursors:
         if all(origin != payload["origin"] for origin, _ in self._heads):
             self.advance([(payload["origin"], 0, 0)])  # no earlier run of this publisher has been read
         self.advance([(payload["origin"], payload["run"], payload["seq"])])
+        drop_earliest_runs(self._heads, payload["origin"])
         yield format_message(
             self.token,
             None,

@@ -17,6 +17,9 @@ still applies to a publisher that started before this node, until it has replaye
 
 A node may have had subscribers for hours before it reaches its first peer. A replay therefore states the age of
 each event, which needs no synchronized clocks, and an event that is younger than this process is new.
+
+A node tracks a bounded number of its publishers' earlier runs (starts). Of those that it has forgotten, a replay
+lists the one with the latest event as evicted, so that a peer which has missed that event reports a loss.
 """
 
 from __future__ import annotations
@@ -53,7 +56,7 @@ class EventStreamState(msgspec.Struct):
     head: int | None
     out_of_order: dict[int, BufferedEvent] = {}
     past_seq: int = 0
-    """The highest sequence number that peers replayed as history while this node was starting."""
+    """The highest sequence number that peers have shown to predate this node's start."""
     live_from: int = COUNTER_MAX
     """The lowest sequence number that is known to have been published since this node started."""
     evicted_seq: int = 0
@@ -62,6 +65,8 @@ class EventStreamState(msgspec.Struct):
     """The number of the latest event that a peer has evicted, past events included, and when it was published."""
     joined_seq: int = 0
     """The sequence number at which this node met the stream while it was starting, or 0."""
+    published_s: float | None = None
+    """When event `head` was published, if known."""
 
     @property
     def has_gap(self) -> bool:
@@ -71,6 +76,14 @@ class EventStreamState(msgspec.Struct):
     def is_past(self, seq: int) -> bool:
         """Return whether event `seq` predates this node's start, and thus its subscribers."""
         return seq <= self.past_seq and seq < self.live_from
+
+
+class ForgottenRun(msgspec.Struct, frozen=True):
+    """The last event of a stream that this node no longer tracks, and when it was published."""
+
+    stream: StreamId
+    seq: int
+    published_s: float
 
 
 class PendingReplay(msgspec.Struct, frozen=True):
@@ -102,6 +115,7 @@ class ReorderBuffer:
         self._streams: dict[StreamId, EventStreamState] = {me: EventStreamState(0)}
         self._runs: dict[NodeId, list[int]] = {me[0]: [me[1]]}
         """The tracked runs of each author, oldest first."""
+        self._last_forgotten: ForgottenRun | None = None
         replay_buffer.evicted_seqs[me] = 0
         self._gaps: dict[StreamId, float] = {}
         """For each stream with missing events, the time since which it has made no progress."""
@@ -207,9 +221,11 @@ class ReorderBuffer:
         """Send a peer one page of the buffered events that it lacks, in buffer order."""
         peer_heads = {(NodeId(author), run): head for author, run, head in request.streams}
         lacking = {s: peer_heads.get(s, 0) for s, head in self.heads.items() if head > peer_heads.get(s, 0)}
+        forgotten = None if request.after or len(lacking) >= GOSSIP_STREAMS_MAX else self._last_forgotten
         if link in self._links and self._cluster.is_below(self._links[link][0], OLD_RUNS_SINCE):
             # The peer would drop the events of old runs, and be sent them again after each request.
             lacking = {stream: head for stream, head in lacking.items() if not self._is_old(stream)}
+            forgotten = None
         replay_buffer, size = self._replay_buffer, 0
         events: list[tuple[bytes, int, int, EventBody]] = []
         streams = [] if request.after else sorted(lacking)
@@ -217,6 +233,9 @@ class ReorderBuffer:
             (*stream, replay_buffer.evicted_seqs.get(stream, 0)) for stream in streams
         ]
         times_s = [replay_buffer.evicted_published_s.get(stream) for stream in streams]
+        if forgotten is not None:  # it comes first, because the other runs may leave the peer no room for it
+            evicted_seqs.insert(0, (*forgotten.stream, forgotten.seq))
+            times_s.insert(0, forgotten.published_s)
         index = max(replay_buffer.first, request.after) if lacking else replay_buffer.end
         while index < replay_buffer.end and size < REPLAY_RESPONSE_BYTES_MAX:
             event = replay_buffer.at(index)
@@ -279,6 +298,8 @@ class ReorderBuffer:
             return
         if evicted_seq >= state.last_evicted[0]:
             state.last_evicted = evicted_seq, published_s
+        if published_s is not None and not is_new:
+            state.past_seq = max(state.past_seq, evicted_seq)
         if is_new or not (state.head is None or self._predates_start(turn, stream)):
             state.evicted_seq = max(state.evicted_seq, evicted_seq)
         if state.head is None:
@@ -364,15 +385,15 @@ class ReorderBuffer:
         if last >= first:
             self.lost += 0 if is_past else last - first + 1
             evicted_seq, published_s = state.last_evicted
-            published_s = published_s if evicted_seq == last else None
-            self._replay_buffer.add(EventGap(*stream, first, last, is_past, published_s))
+            state.published_s = published_s if evicted_seq == last else None
+            self._replay_buffer.add(EventGap(*stream, first, last, is_past, state.published_s))
         state.head = last
 
     def _deliver(self, turn: Turn, stream: StreamId, state: EventStreamState) -> None:
         """Move a stream's waiting events to the replay buffer, up to the first gap."""
         old_head = state.head
         while state.head is not None and (event := state.out_of_order.pop(state.head + 1, None)) is not None:
-            state.head += 1
+            state.head, state.published_s = event.seq, event.published_s
             self._out_of_order_bytes -= event.size
             self._replay_buffer.add(replace(event, is_past=True) if state.is_past(event.seq) else event)
         if not state.has_gap:
@@ -393,7 +414,7 @@ class ReorderBuffer:
         if stream[0] == self._me[0] and stream[1] > self._me[1]:
             return None  # a later run of this node exists, so the current run is about to end
         if len(self._streams) >= GOSSIP_STREAMS_MAX:
-            self._forget(next(other for other in self._streams if other != self._me))
+            self._forget(turn, next(other for other in self._streams if other != self._me))
         self._replay_buffer.evicted_seqs[stream] = 0
         self._runs[stream[0]] = sorted([*self._runs.get(stream[0], []), stream[1]])
         has_history = first > 1 and self._predates_start(turn, stream)
@@ -401,7 +422,7 @@ class ReorderBuffer:
             EventStreamState(None, joined_seq=first) if has_history else EventStreamState(0)
         )
         if len(self._runs[stream[0]]) > RUNS_PER_AUTHOR:
-            self._limit_old_runs()
+            self._limit_old_runs(turn)
         return self._streams.get(stream)
 
     def _is_old(self, stream: StreamId) -> bool:
@@ -409,7 +430,7 @@ class ReorderBuffer:
         runs = self._runs.get(stream[0], [])
         return len(runs) >= RUNS_PER_AUTHOR and stream[1] < runs[-RUNS_PER_AUTHOR]
 
-    def _limit_old_runs(self) -> None:
+    def _limit_old_runs(self, turn: Turn) -> None:
         """If too many runs precede the last two of their publishers, forget the one that was superseded first.
 
         A forgotten run that a peer replays again is still the first in this order, so nothing is delivered twice.
@@ -420,12 +441,17 @@ class ReorderBuffer:
             for run, successor in zip(runs, runs[RUNS_PER_AUTHOR:], strict=False)
         ]
         if len(old) > EVENT_OLD_RUNS_MAX:
-            self._forget(min(old)[1:])
+            state = self._streams[stream := min(old)[1:]]
+            self._forget(turn, stream)
+            latest_s = self._last_forgotten.published_s if self._last_forgotten else -inf
+            if state.head and state.published_s is not None and state.published_s >= latest_s:
+                self._last_forgotten = ForgottenRun(stream, state.head, state.published_s)
 
-    def _forget(self, stream: StreamId) -> None:
-        self._out_of_order_bytes -= sum(
-            event.size for event in self._streams.pop(stream).out_of_order.values()
-        )
+    def _forget(self, turn: Turn, stream: StreamId) -> None:
+        """Stop tracking a stream, after delivering its waiting events and reporting the missing ones as lost."""
+        while self._streams[stream].has_gap:
+            self._skip_gap(turn, stream)
+        del self._streams[stream]
         author, run = stream
         self._runs[author].remove(run)
         if not self._runs[author]:

@@ -146,11 +146,11 @@ def evicted_events_are_counted():
         require(not read(cursor) and cursor.lost and is_skipped, "B1: the loss is not reported")
 
 
-def events_survive_their_author():
-    """The author publishes an event and restarts, four times, while the receiver is offline."""
+def miss_restarts(count):
+    """Return the cursor of a receiver that was offline while the author published and restarted, `count` times."""
     swarm = Sites()
     cursor, paths = subscribe(swarm.receiver), swarm.cut_off(swarm.receiver)
-    for _ in range(4):
+    for _ in range(count):
         swarm.handle(swarm.author, Publish(noop, "news", b"", acks=0))
         swarm.advance(SPREAD_S)
         swarm.crash(swarm.author)
@@ -158,7 +158,18 @@ def events_survive_their_author():
     swarm.unblock(*paths)
     swarm.until(lambda: swarm.receiver.node.components.links, 120.0, "the site does not return")
     swarm.advance(SPREAD_S)
-    require((received := read(cursor)) == [1] * 4, f"B1: {received} arrive")
+    return cursor
+
+
+def events_survive_their_author():
+    require((received := read(miss_restarts(4))) == [1] * 4, f"B1: {received} arrive")
+
+
+def forgotten_runs_are_reported():
+    """The author has restarted more often than its peers keep track of."""
+    with planted(lambda patch: patch.setattr(reorder, "EVENT_OLD_RUNS_MAX", 1)):
+        cursor = miss_restarts(4)
+        require((told := (read(cursor), cursor.lost)) == ([1] * 3, 1), f"B1: the subscriber is told {told}")
 
 
 def invalidation_arrives(outage, **layout):
@@ -250,6 +261,7 @@ def test_broadcast_reaches_every_member(scenario, outage, is_chain):
         pytest.param(partial(events_arrive, "author", count=400), id="backlog"),
         evicted_events_are_counted,
         events_survive_their_author,
+        forgotten_runs_are_reported,
         invalidation_survives_its_author,
         live_member_returns,
         lasting_difference_backs_off,
@@ -288,6 +300,12 @@ def keeps_replays_to_itself(patch):
 def forgets_old_runs(patch):
     """A node replays only the last two runs of a publisher."""
     patch.setattr(reorder, "EVENT_OLD_RUNS_MAX", 0)
+
+
+@caught_by(forgotten_runs_are_reported, "B1")
+def forgets_runs_silently(patch):
+    """A replay does not mention the runs that its sender no longer tracks."""
+    patch.setattr(ReorderBuffer, "_last_forgotten", property(noop, noop), raising=False)
 
 
 @caught_by(evicted_events_are_counted, "B1")

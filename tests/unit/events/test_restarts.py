@@ -6,6 +6,7 @@ from peernode.client.answers import Notice
 from peernode.client.transport.resume_state import EventResumeState
 from peernode.frontends.http.streams import PublisherCursors
 from peernode.protocol.features.events.messages import EventBody, ReplayRequest, ReplayResponse
+from peernode.protocol.features.events.replay_buffer import RUNS_PER_AUTHOR
 from peernode.protocol.limits import EVENT_OLD_RUNS_MAX
 
 from ..fixtures.node import Peer, payloads
@@ -89,6 +90,47 @@ def test_a_forgotten_run_is_not_delivered_again():
     assert len(rig.node.queries.event_heads) == 1 + 2 * 2 + EVENT_OLD_RUNS_MAX
 
 
+def catch_up(rig, source, peer):
+    """Pass `rig` the replay with which `source` answers its position, as if it came from `peer`."""
+    request = ReplayRequest([(*stream, head) for stream, head in rig.node.queries.event_heads.items()])
+    (response,) = payloads(source.receive(peer, peer.envelope(request)), ReplayResponse)
+    rig.receive(peer, peer.envelope(response))
+
+
+@pytest.mark.parametrize(
+    ("seen", "age_ms", "lost"), [(0, 0, 1), (3, 0, 1), (8, 0, 0), (len(TOO_MANY), 0, 0), (0, 60_000, 0)]
+)
+def test_a_forgotten_run_is_reported_once_to_those_who_missed_it(seen, age_ms, lost):
+    """The first eight runs are forgotten. They are no loss for a node that has seen them, or has started later."""
+    ann = Peer("ann")
+    source, rig = linked(ann), linked(ann)
+    replay(source, ann, TOO_MANY, age_ms)
+    replay(rig, ann, TOO_MANY[:seen])
+    reader = subscribe(rig)
+    catch_up(rig, source, ann)
+    assert [it for it in read_seqs(reader) if it != 1] == ["lost 1"] * lost
+    catch_up(rig, source, ann)
+    assert read_seqs(reader) == []
+
+
+def test_a_run_with_a_gap_is_settled_before_it_is_forgotten():
+    """The events that waited behind the gap are delivered, and the missing ones are counted."""
+    ann = Peer("ann")
+    rig = linked(ann)
+    reader = subscribe(rig)
+    received = [(ann.node_id, 10, seq, EventBody("t", b"")) for seq in (1, 3, 6)]
+    rig.receive(ann, ann.envelope(ReplayResponse([], received, 0, [0] * 3)))
+    replay(rig, ann, TOO_MANY)
+    assert [it for it in read_seqs(reader) if it != 1] == ["lost 1", 3, "lost 2", 6]
+
+
+@pytest.mark.parametrize("position_after", [python_position, http_position])
+def test_a_position_does_not_grow_with_restarts(position_after):
+    """It still lists every run that a daemon tracks. An HTTP client has to send it in a header."""
+    size = len(position_after([], range(1, 100)))
+    assert len(position_after([], range(1, 200))) == size > EVENT_OLD_RUNS_MAX + RUNS_PER_AUTHOR
+
+
 def test_a_long_run_is_kept_if_it_has_just_ended():
     """Ann has run since before all of Bob's restarts."""
     ann, bob = Peer("ann"), Peer("bob")
@@ -130,14 +172,15 @@ def test_old_runs_from_before_the_start_are_history_however_late_they_arrive():
     assert read_seqs(subscribe(rig, replay=True)) == [1] * 4
 
 
+@pytest.mark.parametrize("position_after", [python_position, http_position])
 @pytest.mark.parametrize("is_replay", [False, True])
 @pytest.mark.parametrize("runs", [[1, 2, 3, 4, 5, 6], [6, 1, 2, 3, 4, 5], [3, 4, 5, 6, 1, 2], TOO_MANY])
-def test_the_python_client_resumes_without_duplicates(runs, is_replay):
+def test_a_client_resumes_without_duplicates(runs, is_replay, position_after):
     """That holds in any order of runs, and for more runs than it remembers."""
     ann = Peer("ann")
     rig = linked(ann)
     replay(rig, ann, runs)
-    position = {(ann.node_id, run): seq for _, run, seq in python_position([], runs)}
+    position = {(ann.node_id, run): seq for _, run, seq in position_after([], runs)}
     rig.receive(ann, ann.envelope(events(1, 2)))
     assert read_seqs(subscribe(rig, received=position, replay=is_replay)) == [1, 2]
 
