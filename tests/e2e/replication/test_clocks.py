@@ -41,6 +41,7 @@ def cluster(daemons: Daemons, tmp_path: Path, *off_s: float) -> tuple[list[Daemo
         nodes.append(daemons(name).start(*seed, prefix=clock.prefix))
     for node in nodes:
         wait_until(lambda n=node: sum(m["state"] == "alive" for m in members(n)) == len(nodes))
+    daemons.await_links()  # gossip shows a member as alive before there is a link to it
     return nodes, clocks
 
 
