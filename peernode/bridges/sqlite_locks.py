@@ -24,6 +24,8 @@ ATTACHED_BYTE: Span = 128, 1
 """Each connection in WAL mode has a read lock on this byte of the -shm file."""
 WAL_WRITE_BYTE: Span = 120, 1
 """A connection in WAL mode locks this byte of the -shm file during a write transaction."""
+CHECKPOINT_BYTE: Span = 121, 1
+"""A connection in WAL mode locks this byte of the -shm file during a checkpoint."""
 FLOCK = struct.Struct("hhqqi0q")
 WRITE_LOCK_LINE = re.compile(r"^lock:.* POSIX +ADVISORY +WRITE .* (\d+) (\d+)$", re.MULTILINE)
 """A lock in /proc/PID/fdinfo/FD, with its first and its last byte."""

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from ...sqlite_locks import RESERVED_BYTE, SHARED_BYTES, lock_on
+from ...sqlite_locks import CHECKPOINT_BYTE, RESERVED_BYTE, SHARED_BYTES, lock_on
 from ..page_checksums import CHANGE_COUNTER_OFFSET, flags_of
 from ..tamper_detection import TruncationTripwire, is_same_file
 from .obstacles import NoSnapshot, Obstacle
@@ -98,8 +98,9 @@ class OpenDatabase:
         last_progress, last_ns = self._polled
         with opened(self._path, "-shm") as index:
             self._polled = _, mtime_ns = CheckpointProgress.of(index), os.fstat(self.descriptor).st_mtime_ns
-            progress = CheckpointProgress.of(index)  # a checkpoint may have begun in between
-        return mtime_ns != last_ns and progress == last_progress and progress.copied >= progress.goal
+            if mtime_ns == last_ns or index is None or lock_on(index, CHECKPOINT_BYTE) != fcntl.F_UNLCK:
+                return False
+            return CheckpointProgress.of(index) == last_progress  # a checkpoint may just have ended
 
     @property
     def _has_dot_file(self) -> bool:

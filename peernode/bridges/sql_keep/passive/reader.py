@@ -62,6 +62,10 @@ AUDIT_BYTES = 256 << 10
 """The size of the pages that one call of `PassiveFile.audit` verifies against their checksums."""
 VERIFIED_BYTES = 8 << 20
 """The size of the pages that one snapshot verifies, after a write to the file that no checkpoint explains."""
+VERIFYING_SHARE = 0.1
+"""The largest fraction of the time that is spent on verifying pages, since `touch` looks like such a write too."""
+OVERWRITE_PAUSE_S = 2.0
+"""A file that has been overwritten without SQLite is read again once such writes have paused for this long."""
 
 
 class PassiveFile:
@@ -104,8 +108,11 @@ class PassiveFile:
 
         A later commit must explain that.
         """
-        self._unverified: Iterator[int] = iter(())
-        """The pages that remain to be verified after a write to the file that no checkpoint explains."""
+        self._unverified = 0
+        """How many pages remain to be verified after a write to the file that no checkpoint explains."""
+        self._verifying_due_s = self._overwrite_ends_s = 0.0
+        self._empty_salt = b""
+        """The salt of the WAL if that was in use and empty at the last snapshot, so it has all commits since."""
         self._is_replaced, self._has_missed_writes, self._audited = False, False, 0
         self._is_renamed = False
         """Whether `is_suspect` was set because another file was renamed into place."""
@@ -195,11 +202,16 @@ class PassiveFile:
 
     def audit(self) -> None:
         """Read the next few pages, so that a later snapshot finds changes that the timestamps do not show."""
-        start = self._audited if self._audited < self.page_count else 0
-        self._audited = min(start + AUDIT_BYTES // max(self.page_bytes, min(PAGE_SIZES)), self.page_count)
         with suppress(NoSnapshot, PermissionError):
-            for number in range(start + 1, self._audited + 1):
+            for number in self._next_pages(AUDIT_BYTES):
                 self._read_from_disk(number)
+
+    def _next_pages(self, size: int) -> Iterator[int]:
+        """Yield the numbers of the next `size` bytes of pages to verify. After the last page comes the first."""
+        for _ in range(min(size // max(self.page_bytes, min(PAGE_SIZES)), self.page_count)):
+            self._audited = self._audited + 1 if self._audited < self.page_count else 1
+            self._unverified = max(0, self._unverified - 1)
+            yield self._audited
 
     def sync(self) -> None:
         """Make the snapshot survive a power cut, whatever the application's setting of `synchronous`."""
@@ -230,10 +242,12 @@ class PassiveFile:
         with database.wal(page_checksums.page_bytes_of(stamp.header)) as wal:
             end = database.find_last_commit(stamp, wal, is_known=stamp == self._whole and not self._doubted)
             if end is not None and database.poll_foreign_write(end):
-                self._unverified = iter(range(1, self.page_count + 1))
+                self._unverified = self.page_count
+                self._overwrite_ends_s = time.monotonic() + OVERWRITE_PAUSE_S
             if self._follower is not None and self._follow(self._follower, wal, end, stamp):
                 return
-            self._unverified = iter(())
+            self._unverified = 0
+            self._await_end_of_overwrite()
             if not _is_header(stamp.header):
                 raise NoSnapshot(Obstacle.NO_DATABASE)
             if page_checksums.page_bytes_of(stamp.header) != self._scan.page_bytes:
@@ -245,7 +259,14 @@ class PassiveFile:
             elif Stamp.of(database.descriptor) != stamp:  # a checkpoint may just have emptied the WAL
                 raise NoSnapshot
             elif stamp != self._whole or self._doubted:
-                self._scan_alone(database, stamp, is_settled=is_settled, has_wal=wal is not None)
+                self._scan_alone(database, stamp, end, is_settled=is_settled, has_wal=wal is not None)
+            # Until its first commit, every new WAL index has a salt of zeros.
+            self._empty_salt = end.salt if end and not end.frames and any(end.salt) else b""
+
+    def _await_end_of_overwrite(self) -> None:
+        """Raise NoSnapshot while a program may still be writing a backup over the file, which is torn until then."""
+        if self._is_replaced and time.monotonic() < self._overwrite_ends_s:
+            raise NoSnapshot
 
     def _open_again(self) -> OpenDatabase | None:
         self._open = database = OpenDatabase.open(self.path)
@@ -293,9 +314,13 @@ class PassiveFile:
         """
         kept = ((index, number) for number, index in checkpointed.items() if number not in follower.written)
         last_changed = (number for _, number in nlargest(LAST_CHANGED_PAGES, kept))
-        for number in chain(last_changed, islice(self._unverified, VERIFIED_BYTES // self.page_bytes)):
+        began_s = time.monotonic()
+        due = self._unverified if began_s >= self._verifying_due_s else 0
+        for number in chain(last_changed, islice(self._next_pages(VERIFIED_BYTES), due)):
             if number <= min(self.page_count, follower.page_count) and number not in follower.written:
                 self._read_from_disk(number)
+        if due:
+            self._verifying_due_s = began_s + (time.monotonic() - began_s) / VERIFYING_SHARE
 
     def _scan_with_wal(self, database: OpenDatabase, wal: WalFile, end: WalEnd) -> None:
         follower = WalFollower(self._recent, self.on_progress)
@@ -313,13 +338,17 @@ class PassiveFile:
             self._scanned = None
             self._scan.run(database.descriptor, follow, self._recent, self.on_progress)
         found = self._scanned_changes(follower.page_count)
+        if end.salt == self._empty_salt:
+            self._is_replaced |= any(it <= self.page_count and it not in follower.written for it in found)
         found.update(follower.written.items())
         self._accept(
             found, follower.first_page or self._scan.first_page, follower.page_count, stamp, follower.end
         )
-        self._follower, follower.written = follower, PageMap()
+        self._follower, follower.written, self._had_visible_wal = follower, PageMap(), True
 
-    def _scan_alone(self, database: OpenDatabase, stamp: Stamp, *, is_settled: bool, has_wal: bool) -> None:
+    def _scan_alone(
+        self, database: OpenDatabase, stamp: Stamp, end: WalEnd | None, *, is_settled: bool, has_wal: bool
+    ) -> None:
         """Take a snapshot by scanning the database file without a WAL.
 
         The file is known to have held a committed state at some moment after it had the size, timestamps and header
@@ -340,8 +369,10 @@ class PassiveFile:
         earlier = self.checksums.total if self.first_page else None
         if stamp != self._scanned:
             self._scan_still_file(database, stamp, is_settled)
-        self._is_replaced = self._is_replaced or stamp == self._whole
-        self._accept(self._scanned_changes(count), self._scan.first_page, count, stamp, None, counts_commits)
+        found = self._scanned_changes(count)
+        if found and (stamp == self._whole or (end and end.salt == self._empty_salt)):
+            self._is_replaced = True  # there has been no commit
+        self._accept(found, self._scan.first_page, count, stamp, None, counts_commits)
         self._scanned = self._whole = stamp if is_settled else None
         if earlier not in (None, self.checksums.total):
             self.is_suspect = self.is_suspect or (
@@ -387,6 +418,7 @@ class PassiveFile:
         assert self._open is not None
         if self._open.is_replaced:
             raise NoSnapshot
+        self._await_end_of_overwrite()
         # SQLite never writes the page that holds its lock bytes.
         unwritten = (it for it in range(self.page_count + 1, count + 1) if it not in found)
         found.update([(it, page_checksum(it, bytes(len(first_page)))) for it in unwritten])

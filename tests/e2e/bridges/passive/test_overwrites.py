@@ -7,6 +7,7 @@ import pytest
 from peernode.bridges.sql_keep.passive import reader
 from peernode.bridges.sql_keep.passive.obstacles import Obstacle
 from peernode.bridges.sql_keep.passive.open_database import OpenDatabase
+from peernode.bridges.sql_keep.passive.probes import is_recent
 from peernode.bridges.sql_keep.passive.reader import PassiveFile
 
 from ....sim.mutation import caught_by, mutants_of, noop, scripts_of, wrap
@@ -45,14 +46,17 @@ def damage_beside_a_wal(scene):
     expect_suspicion(scene)
 
 
-def restore_in_place(scene, since_backup, afterwards="SELECT 1"):
+def restore_in_place(scene, since_backup, afterwards="", prepare=noop):
     """Write a backup over the open database as `dd conv=notrunc` does, and expect suspicion without an audit."""
     backup = scene.path.read_bytes()
     scene.app.run(f"{transaction('UPDATE sale SET cents = 0 WHERE id = 700')}; {since_backup}")
     scene.expect_current()
+    prepare()
+    scene.look()
     with scene.path.open("r+b") as file:
         file.write(backup)
-    scene.app.run(afterwards)
+    if afterwards:
+        scene.app.run(afterwards)
     wait_until(lambda: scene.file.await_snapshot(0))
     assert scene.file.is_suspect, "noticed: the WAL is followed on top of a restored backup"
 
@@ -67,6 +71,46 @@ def restored_beside_a_wal(scene):
 def restored_before_a_reset(scene):
     """The WAL has every page in which the backup differs, until the next commit resets it."""
     restore_in_place(scene, "PRAGMA wal_checkpoint", "PRAGMA user_version=1")
+
+
+@scripted(WAL)
+def restored_beside_an_empty_wal(scene):
+    restore_in_place(scene, "PRAGMA wal_checkpoint(TRUNCATE)")
+
+
+@scripted(WAL)
+def restored_before_the_first_commit_in_a_wal(scene):
+    restore_in_place(scene, "PRAGMA wal_checkpoint(TRUNCATE)", "PRAGMA user_version=1")
+
+
+@scripted(WAL)
+def restored_after_the_application_has_ended(scene):
+    def end():
+        scene.app.disconnect()
+        wait_until(lambda: not is_recent(scene.path.parent.stat().st_ctime_ns, is_coarse=False))
+
+    restore_in_place(scene, "", prepare=end)
+
+
+@scripted(WAL)
+def restored_after_a_crash(scene):
+    """Rebuilding the WAL index has left it like that of a running checkpoint."""
+
+    def restart():
+        scene.app.kill()
+        scene.start().run(SALE)
+
+    restore_in_place(scene, f"PRAGMA wal_checkpoint; {SALE}", prepare=restart)
+
+
+@scripted(f"{WAL}; {SALE}")
+def restored_slowly(scene):
+    """No snapshot is taken of the torn file. Each would be saved in turn, and displace the last good version."""
+    scene.expect_current()
+    scene.patch.setattr(reader, "OVERWRITE_PAUSE_S", 3600)
+    damage(scene)
+    for _ in range(3):
+        assert not scene.file.await_snapshot(0), "committed: a file was read while it was overwritten"
 
 
 @scripted(f"{WAL}; {SALE}")
@@ -116,8 +160,22 @@ def trusts_checkpoints(patch):
     patch.setattr(reader, "LAST_CHANGED_PAGES", 0)
 
 
+@caught_by(restored_slowly, "committed")
+def reads_amid_an_overwrite(patch):
+    """The file is scanned as soon as one page differs."""
+    patch.setattr(PassiveFile, "_await_end_of_overwrite", noop)
+
+
 MUTANTS = mutants_of(__name__)
-OTHERS = (touched_beside_a_wal, damage_with_a_journal, damage_between_connections)
+OTHERS = (
+    restored_beside_an_empty_wal,
+    restored_before_the_first_commit_in_a_wal,
+    restored_after_the_application_has_ended,
+    restored_after_a_crash,
+    touched_beside_a_wal,
+    damage_with_a_journal,
+    damage_between_connections,
+)
 
 
 @pytest.mark.rotating

@@ -96,6 +96,7 @@ def scripted(setup=""):
             with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
                 patch.setattr(file_scan, "VALIDATED_BLOCKS", 1)
                 patch.setattr(reader, "LASTING_S", 0)
+                patch.setattr(reader, "OVERWRITE_PAUSE_S", 0)
                 script(Scene(stack, patch, setup))
 
         scenario.__name__ = script.__name__
