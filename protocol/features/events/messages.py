@@ -95,18 +95,20 @@ class ReplayResponse(Payload, frozen=True):
     """One page of the response to a `ReplayRequest`. `next` is 0 in the last page.
 
     The first page has `evicted_seqs`: for each stream in which the requester lacks events, the sequence number up
-    to which the sender no longer has any.
+    to which the sender no longer has any. It also has `forgotten`: each author's last event in the runs that the
+    sender no longer tracks.
 
-    `ages_ms` has the time since the publication of each event that `evicted_seqs` names, and then of each of
-    `events`, or None if it is unknown. Nodes before version 0.6 send no ages.
+    `ages_ms` has the time since the publication of each event in `evicted_seqs`, `events` and `forgotten`, in that
+    order, or None if it is unknown. Nodes before version 0.6 send neither ages nor `forgotten`.
     """
 
-    later_fields = 1
+    later_fields = 2
 
     evicted_seqs: StreamHeads
     events: list[tuple[Id32, Counter, Counter, EventBody]]
     next: Counter
     ages_ms: list[Counter | None] = msgspec.field(default_factory=list)
+    forgotten: StreamHeads = msgspec.field(default_factory=list)
 
 
 class EventHeads(Payload, frozen=True):

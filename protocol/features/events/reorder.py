@@ -18,8 +18,8 @@ still applies to a publisher that started before this node, until it has replaye
 A node may have had subscribers for hours before it reaches its first peer. A replay therefore states the age of
 each event, which needs no synchronized clocks, and an event that is younger than this process is new.
 
-A node tracks a bounded number of its publishers' earlier runs (starts). Of those that it has forgotten, a replay
-lists the one with the latest event as evicted, so that a peer which has missed that event reports a loss.
+A node tracks a bounded number of its publishers' earlier runs (starts). Of the others, it remembers each
+publisher's last event, and names that in replays. A node that was running and has missed that event reports a loss.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class EventStreamState(msgspec.Struct):
     head: int | None
     out_of_order: dict[int, BufferedEvent] = {}
     past_seq: int = 0
-    """The highest sequence number that peers have shown to predate this node's start."""
+    """The highest sequence number that peers replayed as history while this node was starting."""
     live_from: int = COUNTER_MAX
     """The lowest sequence number that is known to have been published since this node started."""
     evicted_seq: int = 0
@@ -76,14 +76,6 @@ class EventStreamState(msgspec.Struct):
     def is_past(self, seq: int) -> bool:
         """Return whether event `seq` predates this node's start, and thus its subscribers."""
         return seq <= self.past_seq and seq < self.live_from
-
-
-class ForgottenRun(msgspec.Struct, frozen=True):
-    """The last event of a stream that this node no longer tracks, and when it was published."""
-
-    stream: StreamId
-    seq: int
-    published_s: float
 
 
 class PendingReplay(msgspec.Struct, frozen=True):
@@ -115,7 +107,8 @@ class ReorderBuffer:
         self._streams: dict[StreamId, EventStreamState] = {me: EventStreamState(0)}
         self._runs: dict[NodeId, list[int]] = {me[0]: [me[1]]}
         """The tracked runs of each author, oldest first."""
-        self._last_forgotten: ForgottenRun | None = None
+        self._forgotten: dict[NodeId, tuple[Head, float | None]] = {}
+        """The last event of each author's runs that are too old to be tracked, and when it was published."""
         replay_buffer.evicted_seqs[me] = 0
         self._gaps: dict[StreamId, float] = {}
         """For each stream with missing events, the time since which it has made no progress."""
@@ -162,8 +155,10 @@ class ReorderBuffer:
 
     def receive(self, turn: Turn, stream: StreamId, events: list[BufferedEvent]) -> None:
         """Accept events of one stream, possibly out of order, and deliver those whose predecessors have arrived."""
-        state = self._track(turn, stream, events[0].seq) if events and stream != self._me else None
-        if state is None:
+        if not events or stream == self._me:
+            return
+        if (state := self._track(turn, stream, events[0].seq)) is None:
+            self._on_untracked(stream, events[-1].seq, events[-1].published_s)
             return
         for event in events:
             if event.seq > (state.head or 0) and event.seq not in state.out_of_order:
@@ -221,11 +216,11 @@ class ReorderBuffer:
         """Send a peer one page of the buffered events that it lacks, in buffer order."""
         peer_heads = {(NodeId(author), run): head for author, run, head in request.streams}
         lacking = {s: peer_heads.get(s, 0) for s, head in self.heads.items() if head > peer_heads.get(s, 0)}
-        forgotten = None if request.after or len(lacking) >= GOSSIP_STREAMS_MAX else self._last_forgotten
+        forgotten = [] if request.after else list(self._forgotten.values())
         if link in self._links and self._cluster.is_below(self._links[link][0], OLD_RUNS_SINCE):
             # The peer would drop the events of old runs, and be sent them again after each request.
             lacking = {stream: head for stream, head in lacking.items() if not self._is_old(stream)}
-            forgotten = None
+            forgotten = []
         replay_buffer, size = self._replay_buffer, 0
         events: list[tuple[bytes, int, int, EventBody]] = []
         streams = [] if request.after else sorted(lacking)
@@ -233,9 +228,6 @@ class ReorderBuffer:
             (*stream, replay_buffer.evicted_seqs.get(stream, 0)) for stream in streams
         ]
         times_s = [replay_buffer.evicted_published_s.get(stream) for stream in streams]
-        if forgotten is not None:  # it comes first, because the other runs may leave the peer no room for it
-            evicted_seqs.insert(0, (*forgotten.stream, forgotten.seq))
-            times_s.insert(0, forgotten.published_s)
         index = max(replay_buffer.first, request.after) if lacking else replay_buffer.end
         while index < replay_buffer.end and size < REPLAY_RESPONSE_BYTES_MAX:
             event = replay_buffer.at(index)
@@ -244,9 +236,11 @@ class ReorderBuffer:
                 events.append((*event.stream, event.seq, event.body))
                 times_s.append(event.published_s)
                 size += event.size
+        times_s += (published_s for _, published_s in forgotten)
         ages_ms = [_age_ms(published_s, turn.now.mono_s) for published_s in times_s]
+        next_index = index if index < replay_buffer.end else 0
         turn.send(
-            (link,), ReplayResponse(evicted_seqs, events, index if index < replay_buffer.end else 0, ages_ms)
+            (link,), ReplayResponse(evicted_seqs, events, next_index, ages_ms, [it for it, _ in forgotten])
         )
 
     def on_replay_response(self, turn: Turn, link: LinkId, response: ReplayResponse) -> None:
@@ -264,6 +258,11 @@ class ReorderBuffer:
                 *stream, seq, body, published_s=next(times_s, None), may_have_ended=may_have_ended
             )
             by_stream.setdefault(stream, []).append(event)
+        for (author, run, seq), published_s in zip(response.forgotten, times_s, strict=False):
+            if self._is_since_start(published_s) and self._cluster.is_known_run(
+                stream := (NodeId(author), run)
+            ):
+                self._on_evicted(turn, stream, seq, published_s)
         for stream, events in by_stream.items():
             if self._cluster.is_known_run(stream):
                 old_head = self.head(stream)
@@ -295,11 +294,10 @@ class ReorderBuffer:
         is_new = evicted_seq > 0 and self._is_since_start(published_s)
         first = evicted_seq if is_new else evicted_seq + 1
         if stream == self._me or (state := self._track(turn, stream, first)) is None:
+            self._on_untracked(stream, evicted_seq, published_s)
             return
         if evicted_seq >= state.last_evicted[0]:
             state.last_evicted = evicted_seq, published_s
-        if published_s is not None and not is_new:
-            state.past_seq = max(state.past_seq, evicted_seq)
         if is_new or not (state.head is None or self._predates_start(turn, stream)):
             state.evicted_seq = max(state.evicted_seq, evicted_seq)
         if state.head is None:
@@ -443,9 +441,21 @@ class ReorderBuffer:
         if len(old) > EVENT_OLD_RUNS_MAX:
             state = self._streams[stream := min(old)[1:]]
             self._forget(turn, stream)
-            latest_s = self._last_forgotten.published_s if self._last_forgotten else -inf
-            if state.head and state.published_s is not None and state.published_s >= latest_s:
-                self._last_forgotten = ForgottenRun(stream, state.head, state.published_s)
+            self._note_forgotten(stream, state.head or 0, state.published_s)
+
+    def _on_untracked(self, stream: StreamId, seq: int, published_s: float | None) -> None:
+        """Report an event of a run that is too old to track as lost, unless it was seen or predates this node."""
+        is_unseen = stream[0] != self._me[0] and self._note_forgotten(stream, seq, published_s)
+        if is_unseen and self._is_since_start(published_s):
+            self.lost += 1
+            self._replay_buffer.add(EventGap(*stream, seq, seq))
+
+    def _note_forgotten(self, stream: StreamId, seq: int, published_s: float | None) -> bool:
+        """Remember an event if it is the last of its author's untracked runs, and return whether it is."""
+        known = self._forgotten.get(stream[0])
+        if is_latest := seq > 0 and (known is None or known[0] < (*stream, seq)):
+            self._forgotten[stream[0]] = (*stream, seq), published_s
+        return is_latest
 
     def _forget(self, turn: Turn, stream: StreamId) -> None:
         """Stop tracking a stream, after delivering its waiting events and reporting the missing ones as lost."""
@@ -456,6 +466,7 @@ class ReorderBuffer:
         self._runs[author].remove(run)
         if not self._runs[author]:
             del self._runs[author]
+            self._forgotten.pop(author, None)
         self._gaps.pop(stream, None)
         self._unannounced.pop(stream, None)
         self._replay_buffer.evicted_seqs.pop(stream, None)

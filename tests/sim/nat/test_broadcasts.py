@@ -305,7 +305,7 @@ def forgets_old_runs(patch):
 @caught_by(forgotten_runs_are_reported, "B1")
 def forgets_runs_silently(patch):
     """A replay does not mention the runs that its sender no longer tracks."""
-    patch.setattr(ReorderBuffer, "_last_forgotten", property(noop, noop), raising=False)
+    patch.setattr(ReorderBuffer, "_note_forgotten", noop)
 
 
 @caught_by(evicted_events_are_counted, "B1")

@@ -113,6 +113,26 @@ def test_a_forgotten_run_is_reported_once_to_those_who_missed_it(seen, age_ms, l
     assert read_seqs(reader) == []
 
 
+def test_a_forgotten_run_is_no_loss_after_a_restart_of_the_subscribers_node():
+    """The subscriber's position lacks the events of other topics."""
+    ann = Peer("ann")
+    source, restarted = linked(ann), linked(ann)
+    replay(source, ann, TOO_MANY, age_ms=60_000)
+    catch_up(restarted, source, ann)
+    assert set(read_seqs(subscribe(restarted, received={(ann.node_id, 0): 0}))) == {1}
+
+
+def test_a_late_run_that_finds_no_room_is_reported_once():
+    """Bob has restarted often on this side of a partition, after Ann's restarts on the other."""
+    ann, bob = Peer("ann"), Peer("bob")
+    rig = linked(ann, bob)
+    replay(rig, bob, TOO_MANY)
+    reader = subscribe(rig)
+    replay(rig, ann, [30, 20, 10])
+    replay(rig, ann, [30, 20, 10])
+    assert read_seqs(reader) == [1, 1, "lost 1"]
+
+
 def test_a_run_with_a_gap_is_settled_before_it_is_forgotten():
     """The events that waited behind the gap are delivered, and the missing ones are counted."""
     ann = Peer("ann")
