@@ -13,11 +13,13 @@ from peernode.bridges import child_command
 from peernode.bridges.sql_keep.base_image import chunk_ranges
 from peernode.bridges.sql_keep.database import SqliteFile
 from peernode.bridges.sql_keep.failover import SqliteFailover
+from peernode.bridges.sql_keep.history.reader import open_history
 from peernode.bridges.sql_keep.page_collections import PageMap, PageSet
 from peernode.bridges.sql_keep.tamper_detection import FileTampered
 from peernode.bridges.sql_keep.wal import checksum, running_checksums
 from peernode.client import Conflict
 
+from ...sim.mutation import noop, wrap
 from .keep import rows, write
 
 pytestmark = pytest.mark.fast
@@ -162,3 +164,24 @@ def test_a_command_is_stopped_before_its_children(monkeypatch):
     monkeypatch.setattr(child_command.os, "kill", lambda pid, _: signalled.append(pid))
     tree.terminate(60)
     assert signalled == [32_000, 32_007, 320, 400]
+
+
+@pytest.mark.parametrize("step", ["_connect", "_scan_changes"])
+@pytest.mark.parametrize("is_back", [False, True])
+def test_the_history_opens_while_its_copy_is_replaced(tmp_path, monkeypatch, step, is_back):
+    """A copy is deleted and written again if the page size changes. `sql history` may just be opening it."""
+    path, successor = tmp_path / "a.db", tmp_path / "b.db"
+    write(path, "CREATE TABLE t (a); PRAGMA journal_mode=WAL")
+    write(successor, "CREATE TABLE t (a); CREATE TABLE u (a); PRAGMA journal_mode=WAL")
+
+    def replace(run, file):
+        monkeypatch.undo()
+        for it in list(tmp_path.glob("a.db*")):
+            it.unlink()
+        if is_back:
+            successor.rename(path)
+        return run(file)
+
+    wrap(monkeypatch, SqliteFile, step, replace)
+    with open_history(path, noop) as reader:
+        assert len(reader._checksums) == (3 if is_back else 0)

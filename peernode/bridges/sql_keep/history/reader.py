@@ -17,6 +17,7 @@ from ...history_space import GAP_MS_MIN
 from ..database import SqliteFile
 from ..page_checksums import FileHead, PageChecksums, PageReader, page_checksum
 from ..page_collections import PageSet
+from ..tamper_detection import FileTampered
 from ..transfer import ProgressListener
 from ..wal import write_all
 from .records import Mark, ReplacedPages, difference
@@ -62,14 +63,23 @@ def open_history(database: Path, listener: ProgressListener) -> Iterator[History
     settled = max(list_segments(directory).items(), default=("", 0))
     with closing(SqliteFile(database)) as file, ExitStack() as stack:
         file.on_progress = listener
-        read: PageReader = file.read_page
         try:
-            if database.exists():
-                read = stack.enter_context(file.snapshot())
-        except sqlite3.DatabaseError as error:
-            if isinstance(error, sqlite3.OperationalError):
-                raise
+            read = _snapshot(file, stack)
+        except (FileNotFoundError, FileTampered, sqlite3.OperationalError):
+            file.close()  # `sql keep` may just have replaced the file, as it does for a new page size
+            read = _snapshot(file, stack)
         yield HistoryReader(directory, file.checksums, read, settled)
+
+
+def _snapshot(file: SqliteFile, stack: ExitStack) -> PageReader:
+    """Return a reader for a snapshot that lasts as long as `stack`. A missing or corrupt file has no pages."""
+    try:
+        if file.path.exists():
+            return stack.enter_context(file.snapshot())
+    except sqlite3.DatabaseError as error:
+        if isinstance(error, sqlite3.OperationalError):
+            raise
+    return file.read_page
 
 
 class HistoryReader:
