@@ -94,7 +94,10 @@ class SqliteFile:
         self._checkpointed = 0
         """How many WAL frames had been checkpointed into the database file at the last snapshot."""
         self._signed_progress = b"", 0
-        """The WAL's salt and checkpointed frames as of `_signature`. Only a further checkpoint explains a write."""
+        """The WAL's salt and its number of checkpointed frames when the file's modification time was last noted.
+
+        If that time changes while these do not, a program has written to the file without SQLite.
+        """
         self._committed_s = self._checkpoint_due_s = 0.0
         """The earliest time for the next `checkpoint`. `_committed_s` is when a snapshot last found a commit."""
         self.reread_count = 0

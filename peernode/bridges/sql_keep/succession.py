@@ -131,7 +131,8 @@ class Succession:
         Raises `SendingRefused` if it may not.
         """
         self._check_rivals(epochs)
-        if not ((self.is_admitted and not self._file.is_suspect) or self._admit(epochs)):
+        is_trusted = self.is_admitted and not (self._file.is_suspect or self._file.may_be_overwritten)
+        if not (is_trusted or self._admit(epochs)):
             return False
         if self.state.floor >= FENCE_LIMIT:
             self._reclaim_fences(epochs)
@@ -343,7 +344,8 @@ class Succession:
             file.sync()
             state.is_refused, state.was_missing, state.mark = False, False, file.mark
             self.save_state()
-        self.is_admitted, file.is_suspect, file.was_swapped = bool(epochs), False, False
+        self.is_admitted = bool(epochs)
+        file.is_suspect = file.may_be_overwritten = file.was_swapped = False
         self._may_have_lost_state, self._is_starting = not epochs, False
         return True
 
@@ -367,7 +369,7 @@ class Succession:
             raise self._refusal(f"{file.path.name} is missing, empty or older than the cluster's version")
         is_foreign = epoch.records > state.sent.get(epoch.fence, -1)  # `_save_unseen` looks after those
         if is_foreign or state.saved_total == head.total:
-            if file.is_suspect:
+            if file.is_suspect or file.may_be_overwritten:
                 self._intact_copy()
         elif not (is_old or file.is_suspect or (sign := self._sign_of_age(epoch)) is Sign.GONE_BACK):
             self._check_unwatched_changes(epoch, is_smaller=sign is Sign.SMALLER)
@@ -453,25 +455,27 @@ class Succession:
     def _keep_as_precaution(
         self, head: FileHead, store: SentStore | None = None, *, is_doubtful: bool, is_smaller: bool = False
     ) -> bool:
-        """Save the version that precedes changes made while no sender ran. Return False if there is no room for it.
+        """Save the version that precedes changes that no sender has watched. Return False if there is no room.
 
         If the file `is_doubtful` and lacks a row of that version, this is reported as a problem. If the file
-        `is_smaller`, as after an ordinary delete, the report ends by itself.
+        `is_smaller`, as after an ordinary delete, the report ends by itself. A file that may have been overwritten is
+        compared too, but its rows may have been updated.
         """
+        is_compared = is_doubtful or self._file.may_be_overwritten
         has_room = disk_usage(self._files.directory).free > PRECAUTION_ROOM * head.pages * head.page_bytes
         has_room &= not is_smaller or self._files.has_place(self.state)
-        copy = self._intact_copy() if has_room and is_doubtful else None
+        copy = self._intact_copy() if has_room and is_compared else None
         if not (has_room and (version := self.versions.write(head, store))):
-            if is_doubtful:
+            if is_compared:
                 self._files.note_unsaved()
             return False
-        if is_doubtful and not (copy and has_all_rows(copy, version)):
+        if is_compared and not (copy and has_all_rows(copy, version, allows_updates=not is_doubtful)):
             self.state.saved_total = head.total
             self._report_saved(version, is_larger=is_smaller)
         else:
             if not is_doubtful:
                 self._keep_replaced_rows(version)
-            self._keep_previous(version, "has changed while it was not being sent")
+            self._keep_previous(version, "has changes that no sender has watched")
         return True
 
     def _keep_replaced_rows(self, version: Path) -> None:
@@ -483,7 +487,7 @@ class Succession:
             return
         if rows:
             self._bridge.log(
-                f"rows of {self._file.path.name} were changed or removed while it was not being sent; "
+                f"rows of {self._file.path.name} were changed or removed while no sender watched; "
                 f"if a backup was restored, {rows} has those that it lacked"
             )
 

@@ -91,16 +91,34 @@ class OpenDatabase:
             self._check_lock(wal and wal.descriptor)
         return end
 
-    def poll_foreign_write(self, end: WalEnd) -> bool:
+    def poll_foreign_write(self, wal: WalFile | None, end: WalEnd) -> bool:
         """Return whether the file was modified since the last call, although the WAL index shows no checkpoint."""
-        if end.commits is None:
+        if wal is None or end.commits is None:
             return False
         last_progress, last_ns = self._polled
         with opened(self._path, "-shm") as index:
-            self._polled = _, mtime_ns = CheckpointProgress.of(index), os.fstat(self.descriptor).st_mtime_ns
-            if mtime_ns == last_ns or index is None or lock_on(index, CHECKPOINT_BYTE) != fcntl.F_UNLCK:
+            progress, mtime_ns = self._progress_at_rest(index), os.fstat(self.descriptor).st_mtime_ns
+            self._polled = progress, mtime_ns
+            if mtime_ns == last_ns or progress is None or progress != last_progress:
                 return False
-            return CheckpointProgress.of(index) == last_progress  # a checkpoint may just have ended
+            if not any(progress.salt) and mtime_ns <= os.fstat(wal.descriptor).st_mtime_ns:
+                return False  # all new indexes look alike, so an earlier WAL may have been checkpointed
+            # A checkpoint may have begun meanwhile, also of a WAL that has replaced this one.
+            return self._progress_at_rest(index) == progress and os.fstat(wal.descriptor).st_nlink > 0
+
+    def _progress_at_rest(self, index: int | None) -> CheckpointProgress | None:
+        """Return what the WAL index says about checkpoints, or None if one may be running.
+
+        When the last connection closes, its checkpoint locks the database instead of the index.
+        """
+        if index is None:
+            return None
+        progress = CheckpointProgress.of(index)
+        if progress.copied >= progress.goal:
+            return progress
+        is_closing = lock_on(self.descriptor, SHARED_BYTES) == fcntl.F_WRLCK
+        is_running = is_closing or lock_on(index, CHECKPOINT_BYTE) != fcntl.F_UNLCK
+        return None if is_running or CheckpointProgress.of(index) != progress else progress
 
     @property
     def _has_dot_file(self) -> bool:

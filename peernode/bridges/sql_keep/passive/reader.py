@@ -8,7 +8,8 @@ to agree with a second one.
 With a WAL, checkpoints may change the file during a scan, but only in pages that are in the WAL. A scan counts if all
 frames have been read meanwhile, and they take precedence. From then on, reading new frames suffices, unless
 a program such as `dd` writes to the file. All pages are therefore verified after a write that no checkpoint explains,
-and the most recently changed ones after each reset of the WAL.
+and the most recently changed ones after each reset of the WAL. If the WAL is emptied or deleted before that ends, the
+caller has to compare rows instead.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from heapq import nlargest
-from itertools import chain, islice
+from itertools import chain
 from pathlib import Path
 
 from .. import page_checksums
@@ -43,7 +44,7 @@ from .file_scan import FileScan
 from .former_files import FormerFiles
 from .obstacles import NoSnapshot, Obstacle
 from .open_database import OpenDatabase
-from .probes import HEADER_BYTES, Stamp, opened, sync
+from .probes import HEADER_BYTES, Stamp, is_recent, opened, sync
 from .recent_pages import RecentPages
 from .wal_reader import WalBroken, WalEnd, WalFile, WalFollower
 
@@ -89,6 +90,11 @@ class PassiveFile:
         """
         self.is_suspect = False
         """Whether something other than a transaction has changed the file. The caller resets it."""
+        self.may_be_overwritten = False
+        """Whether pages were changed either by a write without SQLite, or by a checkpoint of unseen commits.
+
+        The caller resets it.
+        """
         self.was_swapped = False
         """Whether the file was replaced by a rename amid transactions that no snapshot has shown.
 
@@ -110,9 +116,11 @@ class PassiveFile:
         """
         self._unverified = 0
         """How many pages remain to be verified after a write to the file that no checkpoint explains."""
+        self._has_unknown_base = False
+        """Whether such a write may have changed pages on which the next snapshot builds."""
         self._verifying_due_s = self._overwrite_ends_s = 0.0
-        self._empty_salt = b""
-        """The salt of the WAL if that was in use and empty at the last snapshot, so it has all commits since."""
+        self._empty_wal: bytes | int | None = None
+        """The identity of the WAL if that was in use and empty at the last snapshot, so it has all commits since."""
         self._is_replaced, self._has_missed_writes, self._audited = False, False, 0
         self._is_renamed = False
         """Whether `is_suspect` was set because another file was renamed into place."""
@@ -203,15 +211,15 @@ class PassiveFile:
     def audit(self) -> None:
         """Read the next few pages, so that a later snapshot finds changes that the timestamps do not show."""
         with suppress(NoSnapshot, PermissionError):
-            for number in self._next_pages(AUDIT_BYTES):
+            for number in self._next_pages(AUDIT_BYTES, self.page_count):
                 self._read_from_disk(number)
 
-    def _next_pages(self, size: int) -> Iterator[int]:
-        """Yield the numbers of the next `size` bytes of pages to verify. After the last page comes the first."""
-        for _ in range(min(size // max(self.page_bytes, min(PAGE_SIZES)), self.page_count)):
+    def _next_pages(self, size: int, count: int) -> Iterator[int]:
+        """Yield the numbers of the next pages to verify, at most `size` bytes or `count` pages, in a cycle."""
+        for _ in range(min(size // max(self.page_bytes, min(PAGE_SIZES)), count)):
             self._audited = self._audited + 1 if self._audited < self.page_count else 1
-            self._unverified = max(0, self._unverified - 1)
             yield self._audited
+            self._unverified = max(0, self._unverified - 1)
 
     def sync(self) -> None:
         """Make the snapshot survive a power cut, whatever the application's setting of `synchronous`."""
@@ -241,12 +249,11 @@ class PassiveFile:
         is_settled = stamp.is_settled
         with database.wal(page_checksums.page_bytes_of(stamp.header)) as wal:
             end = database.find_last_commit(stamp, wal, is_known=stamp == self._whole and not self._doubted)
-            if end is not None and database.poll_foreign_write(end):
+            if end is not None and database.poll_foreign_write(wal, end):
                 self._unverified = self.page_count
                 self._overwrite_ends_s = time.monotonic() + OVERWRITE_PAUSE_S
             if self._follower is not None and self._follow(self._follower, wal, end, stamp):
                 return
-            self._unverified = 0
             self._await_end_of_overwrite()
             if not _is_header(stamp.header):
                 raise NoSnapshot(Obstacle.NO_DATABASE)
@@ -254,14 +261,14 @@ class PassiveFile:
                 self._scan, self._scanned = FileScan(page_checksums.page_bytes_of(stamp.header)), None
             if self._doubted:
                 self._scanned = None
+            empty_wal = _identify_empty_wal(wal, end)
             if wal is not None and end is not None and end.frames:
                 self._scan_with_wal(database, wal, end)
             elif Stamp.of(database.descriptor) != stamp:  # a checkpoint may just have emptied the WAL
                 raise NoSnapshot
             elif stamp != self._whole or self._doubted:
-                self._scan_alone(database, stamp, end, is_settled=is_settled, has_wal=wal is not None)
-            # Until its first commit, every new WAL index has a salt of zeros.
-            self._empty_salt = end.salt if end and not end.frames and any(end.salt) else b""
+                self._scan_alone(database, stamp, empty_wal, is_settled=is_settled, has_wal=wal is not None)
+            self._empty_wal, self._unverified = empty_wal, 0
 
     def _await_end_of_overwrite(self) -> None:
         """Raise NoSnapshot while a program may still be writing a backup over the file, which is torn until then."""
@@ -292,6 +299,7 @@ class PassiveFile:
     def _follow(self, follower: WalFollower, wal: WalFile | None, end: WalEnd | None, stamp: Stamp) -> bool:
         """Update the snapshot from the WAL's new commits. Return False if the file has to be scanned instead."""
         self._follower, frames = None, follower.frames
+        logged = PageSet(frames if self._unverified else ())
         try:
             follower.advance(wal, end)
         except WalBroken:
@@ -301,11 +309,24 @@ class PassiveFile:
             self._is_replaced = True
             return False
         self._follower, self._doubted = follower, 0
-        self._verify(follower, PageMap() if frames is follower.frames else frames)
+        is_reset = frames is not follower.frames
+        if self._unverified:
+            self._has_unknown_base |= any(
+                self._is_unknown_in_file(*it) for it in written.items() if is_reset or it[0] not in logged
+            )
+        self._verify(follower, frames if is_reset else PageMap())
         if written:
             self._accept(written, follower.first_page or self.first_page, follower.page_count, stamp, end)
             follower.written = PageMap()
         return True
+
+    def _is_unknown_in_file(self, number: int, committed: int) -> bool:
+        """Return whether a page of the file has neither the last snapshot's checksum nor the newly `committed` one.
+
+        The commit may then have continued an overwritten page, which the WAL hides from now on.
+        """
+        known = self.checksums.get(number), committed
+        return number <= self.page_count and page_checksum(number, self._read_from_file(number)) not in known
 
     def _verify(self, follower: WalFollower, checkpointed: PageMap) -> None:
         """Raise NoSnapshot if a page that may have been overwritten without SQLite differs from the last snapshot.
@@ -316,7 +337,7 @@ class PassiveFile:
         last_changed = (number for _, number in nlargest(LAST_CHANGED_PAGES, kept))
         began_s = time.monotonic()
         due = self._unverified if began_s >= self._verifying_due_s else 0
-        for number in chain(last_changed, islice(self._next_pages(VERIFIED_BYTES), due)):
+        for number in chain(last_changed, self._next_pages(VERIFIED_BYTES, due)):
             if number <= min(self.page_count, follower.page_count) and number not in follower.written:
                 self._read_from_disk(number)
         if due:
@@ -338,8 +359,9 @@ class PassiveFile:
             self._scanned = None
             self._scan.run(database.descriptor, follow, self._recent, self.on_progress)
         found = self._scanned_changes(follower.page_count)
-        if end.salt == self._empty_salt:
+        if end.salt == self._empty_wal:
             self._is_replaced |= any(it <= self.page_count and it not in follower.written for it in found)
+        self._has_unknown_base |= self._unverified > 0 and any(it <= self.page_count for it in found)
         found.update(follower.written.items())
         self._accept(
             found, follower.first_page or self._scan.first_page, follower.page_count, stamp, follower.end
@@ -347,7 +369,13 @@ class PassiveFile:
         self._follower, follower.written, self._had_visible_wal = follower, PageMap(), True
 
     def _scan_alone(
-        self, database: OpenDatabase, stamp: Stamp, end: WalEnd | None, *, is_settled: bool, has_wal: bool
+        self,
+        database: OpenDatabase,
+        stamp: Stamp,
+        empty_wal: bytes | int | None,
+        *,
+        is_settled: bool,
+        has_wal: bool,
     ) -> None:
         """Take a snapshot by scanning the database file without a WAL.
 
@@ -370,8 +398,9 @@ class PassiveFile:
         if stamp != self._scanned:
             self._scan_still_file(database, stamp, is_settled)
         found = self._scanned_changes(count)
-        if found and (stamp == self._whole or (end and end.salt == self._empty_salt)):
+        if found and (stamp == self._whole or (empty_wal and empty_wal == self._empty_wal)):
             self._is_replaced = True  # there has been no commit
+        self._has_unknown_base |= self._unverified > 0 and bool(found)
         self._accept(found, self._scan.first_page, count, stamp, None, counts_commits)
         self._scanned = self._whole = stamp if is_settled else None
         if earlier not in (None, self.checksums.total):
@@ -452,7 +481,8 @@ class PassiveFile:
         self.was_swapped |= self._is_renamed and counter > 1
         self.first_page, self.mark = first_page, mark
         self.mode = os.fstat(self._open.descriptor).st_mode & PERMISSIONS
-        self._is_replaced, self._doubted, self._whole = False, 0, None
+        self.may_be_overwritten |= self._has_unknown_base
+        self._is_replaced, self._has_unknown_base, self._doubted, self._whole = False, False, 0, None
 
     def _read_from_disk(self, number: int) -> bytes:
         if self._open is None:
@@ -463,11 +493,29 @@ class PassiveFile:
                 page = wal.page(index).ljust(size, b"\0") if wal else bytes(size)
             if page_checksum(number, page) == expected:
                 return page
-        page = os.pread(self._open.descriptor, size, (number - 1) * size).ljust(size, b"\0")
+        page = self._read_from_file(number)
         if page_checksum(number, page) != expected:
             self._doubted = number
             raise NoSnapshot
         return page
+
+    def _read_from_file(self, number: int) -> bytes:
+        assert self._open is not None
+        size = self.page_bytes
+        return os.pread(self._open.descriptor, size, (number - 1) * size).ljust(size, b"\0")
+
+
+def _identify_empty_wal(wal: WalFile | None, end: WalEnd | None) -> bytes | int | None:
+    """Return a value by which an empty WAL differs from every later one, or None if there is no such value.
+
+    That is its salt. A new WAL has none until its first commit, so its modification time serves instead.
+    """
+    if wal is None or end is None or end.frames:
+        return None
+    if any(end.salt):
+        return end.salt
+    status = os.fstat(wal.descriptor)
+    return None if status.st_size or is_recent(status.st_mtime_ns) else status.st_mtime_ns
 
 
 def _is_header(header: bytes) -> bool:

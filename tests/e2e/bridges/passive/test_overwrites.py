@@ -93,6 +93,46 @@ def restored_after_the_application_has_ended(scene):
 
 
 @scripted(WAL)
+def restored_beside_a_connection_that_has_only_read(scene):
+    """Its WAL has no salt yet."""
+
+    def reconnect():
+        scene.app.disconnect()
+        scene.app.open(scene.path, "SELECT count(*) FROM sale")
+        wait_until(lambda: not is_recent(scene.path.with_name("till.db-wal").stat().st_mtime_ns))
+
+    restore_in_place(scene, "", prepare=reconnect)
+
+
+@scripted(WAL)
+def commits_between_connections_that_have_only_read(scene):
+    """The file changes between two WAL indexes that look alike."""
+    for _ in range(3):
+        scene.app.run(SALE)
+        scene.app.disconnect()
+        scene.app.open(scene.path, "SELECT count(*) FROM sale")
+        scene.expect_current()
+
+
+@scripted(f"{WAL}; {SALE}")
+def connections_within_a_poll(scene):
+    """The reader has opened an index that is then deleted, and the checkpoint of the next WAL changes the file."""
+    scene.app.run("PRAGMA wal_checkpoint")
+    scene.expect_current()
+    scripts = [SALE]
+
+    def reconnect(read, *arguments):
+        if scripts:
+            scene.app.disconnect()
+            scene.app.open(scene.path, f"{scripts.pop()}; PRAGMA wal_checkpoint(TRUNCATE)")
+        return read(*arguments)
+
+    wrap(scene.patch, OpenDatabase, "_progress_at_rest", reconnect)
+    scene.file.refresh()
+    scene.expect_current()
+
+
+@scripted(WAL)
 def restored_after_a_crash(scene):
     """Rebuilding the WAL index has left it like that of a running checkpoint."""
 
@@ -171,6 +211,9 @@ OTHERS = (
     restored_beside_an_empty_wal,
     restored_before_the_first_commit_in_a_wal,
     restored_after_the_application_has_ended,
+    restored_beside_a_connection_that_has_only_read,
+    commits_between_connections_that_have_only_read,
+    connections_within_a_poll,
     restored_after_a_crash,
     touched_beside_a_wal,
     damage_with_a_journal,
