@@ -493,10 +493,9 @@ class SqliteFile:
             return os.pread(self._file, size, (number - 1) * size).ljust(size, b"\0")
 
         if wal and before and now and written is not None and signature != self._signature:
-            is_checkpoint = progress != self._signed_progress or wal.checkpoint_goal > checkpointed
             suspects = (
                 self._recent.sample(len(self.checksums))
-                if is_checkpoint
+                if wal.has_checkpoint_since(*self._signed_progress)
                 else range(1, len(self.checksums) + 1)
             )
             for number in self._reading(suspects, size):

@@ -19,7 +19,15 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple
 
-from ..sqlite_locks import ATTACHED_BYTE, SHARED_BYTES, WAL_WRITE_BYTE, is_read_locked, packed_lock
+from ..sqlite_locks import (
+    ATTACHED_BYTE,
+    CHECKPOINT_BYTE,
+    SHARED_BYTES,
+    WAL_WRITE_BYTE,
+    is_read_locked,
+    lock_on,
+    packed_lock,
+)
 from .file_permissions import copy_owner
 from .page_collections import PageSet
 from .tamper_detection import is_same_file, lstat_or_none
@@ -34,7 +42,7 @@ INDEX = struct.Struct("=8xI??2xIIII8s8x")
 INDEX_FIELDS = struct.Struct("=I4xI??HIIII8s")
 """All fields of the WAL-index header except its checksum."""
 NATIVE_WORD = struct.Struct("=I")
-FIRST_READ_MARK, WRITE_LOCK, CHECKPOINT_GOAL, INDEX_HEADER_BYTES = 104, WAL_WRITE_BYTE[0], 128, 136
+FIRST_READ_MARK, WRITE_LOCK, INDEX_HEADER_BYTES = 104, WAL_WRITE_BYTE[0], 136
 """Byte offsets in the WAL index (the -shm file)."""
 BLOCK_BYTES, BLOCK_FRAMES, BLOCK_SLOTS, HASH_FACTOR = 32768, 4096, 8192, 383
 """The index consists of blocks. Each has the page numbers of its frames, followed by a hash table of them."""
@@ -97,10 +105,12 @@ class WalFiles:
     def is_replaced(self) -> bool:
         return not all(map(is_same_file, self._paths, (self._log, self._index)))
 
-    @property
-    def checkpoint_goal(self) -> int:
-        """The number of frames that the latest checkpoint has set out to copy into the database file."""
-        return int(NATIVE_WORD.unpack(os.pread(self._index, 4, CHECKPOINT_GOAL).ljust(4, b"\0"))[0])
+    def has_checkpoint_since(self, salt: bytes, checkpointed: int) -> bool:
+        """Return whether a checkpoint is running, or has run since the WAL had this salt and checkpointed frames."""
+        if lock_on(self._index, CHECKPOINT_BYTE) != fcntl.F_UNLCK:
+            return True
+        header, copied = self.read_index()
+        return (header.salt, copied) != (salt, checkpointed)
 
     def unlink(self) -> None:
         """Delete the -wal and -shm files, so that SQLite cannot apply them to a new database at the same path."""

@@ -11,6 +11,7 @@ from peernode.bridges.sql_keep.tamper_detection import FileTampered
 
 from ...sim.mutation import wrap
 from .keep import RESTORES, back_up, write
+from .passive.application import Application
 
 pytestmark = pytest.mark.fast
 
@@ -95,6 +96,18 @@ def test_an_overwrite_right_after_the_checkpoint(pair):
     pair.replicate()
     pair.restore()
     pair.expect_alarm()
+
+
+def test_an_overwrite_after_a_crash(pair):
+    """Rebuilding the WAL index has left it like that of a running checkpoint."""
+    pair.standby.close()
+    with closing(Application()) as application:
+        application.open(pair.standby.path, "INSERT INTO u VALUES (1)")
+        application.kill()
+    with closing(SqliteFile(pair.standby.path)) as pair.standby:
+        pair.standby.refresh()
+        pair.restore()
+        pair.expect_alarm()
 
 
 @pytest.mark.parametrize("has_reader", [False, True])
