@@ -138,6 +138,10 @@ class ExpectedBridges:
                 failing[bridge] = failures[-1][1]
         return failing
 
+    def has_failed(self, bridge: BridgeIdentity) -> bool:
+        """Return whether a command's last exit since the daemon started was an error or a crash."""
+        return bridge in self._failures
+
     def has_ever_started(self, bridge: BridgeIdentity) -> bool:
         return self._expected.get(bridge, Expectation()).has_ever_started
 

@@ -34,7 +34,10 @@ SILENT = "it has not confirmed that all its changes are sent"
 HAS_STOPPED = "it has stopped ({why}){loss}; start it, or dismiss it with: peernode health --seen"
 MAY_HOLD_CHANGES = ", and may have changes that the keyspace {keyspace!r} lacks"
 RETURN_S = 15.0
-"""How long after its start a member stays healthy without its `files` and `sql` commands, which may be restarting."""
+"""How long after its start a member stays healthy without its `files` and `sql` commands, which may be restarting.
+
+That does not apply to a command that has failed since.
+"""
 TOO_OLD = "it is older than 0.6, and cannot tell whether all its changes are sent; restart it"
 
 
@@ -126,9 +129,10 @@ def dismiss(api: Api, params: BridgeDismiss, respond: Responder[Dismissed]) -> N
 
 def stopped_bridge_problems(api: Api) -> Iterator[NodeFinding]:
     """Yield a finding for each expected `files`, `sql` or `reply` command that has stopped, or keeps failing."""
-    is_leaf = api.node.config.is_leaf
-    if is_leaf or api.uptime_ms >= 1000 * RETURN_S:
-        for bridge, why in EXPECTED_BRIDGES.get(api).failing(counts_loops=is_leaf).items():
+    is_leaf, expected = api.node.config.is_leaf, EXPECTED_BRIDGES.get(api)
+    is_overdue = is_leaf or api.uptime_ms >= 1000 * RETURN_S
+    for bridge, why in expected.failing(counts_loops=is_leaf).items():
+        if is_overdue or expected.has_failed(bridge):
             yield bridge_problem(bridge.command, HAS_STOPPED.format(why=why, loss=""))
 
 

@@ -47,6 +47,20 @@ def test_a_responder_hides_its_unit_and_is_dismissed_by_its_name(install, daemon
 
 
 @pytest.mark.rotating
+def test_a_member_that_has_just_started_reports_a_failure(daemons: Daemons):
+    """The time that it allows for commands to return excuses only their absence."""
+    endless_grace = patched("import peernode.admin.claims.bridges as it; it.RETURN_S = 1e9")
+    node = daemons("a").start(prefix=endless_grace)
+    bridge = {"kind": "reply", "place": "shop", "keyspace": "", "role": "replies"}
+    with node.connect() as client:
+        client.call("bridge.state", bridge=bridge, exit="no such program", is_service=True)
+        assert "it has stopped (no such program)" in str(client.health()["reasons"])
+    node.terminate()
+    with node.start(prefix=endless_grace).connect() as client:
+        assert "shop" in expected_commands(daemons) and client.health()["reasons"] == []
+
+
+@pytest.mark.rotating
 def test_a_leaf_forgets_a_responder_that_a_person_has_ended(daemons: Daemons):
     """`kill` and a closed terminal count like Ctrl-C, and the process still ends with that signal."""
     start_leaf(leaf := daemons("box"), "--ticket", invite_leaf(daemons("hub").start(), "north"))
