@@ -154,6 +154,8 @@ class ExpectedBridges:
         bridge, has_started, before = connection.identity, connection.has_started, self.running.get(sink)
         self.running[sink] = connection
         self._not_back.discard(bridge)
+        if before is None and has_started and bridge.kind != "reply":  # `reply` has no phase of starting
+            self._note_reconnection(bridge)
         is_known = self.has_ever_started(bridge)
         # Keeping the reason until the bridge works saves a crash loop two writes to the disk in each round.
         why = self._failures[bridge][-1][1] if bridge in self._failures and not has_started else ""
@@ -198,6 +200,13 @@ class ExpectedBridges:
     def _note_close(self, sink: NotificationSink) -> None:
         if (connection := self.running.pop(sink, None)) is not None:
             self._note_failure(connection.identity, KILLED)
+
+    def _note_reconnection(self, bridge: BridgeIdentity) -> None:
+        """Stop counting a command's last lost connection as a crash, because the same process has returned."""
+        if (failures := self._failures.get(bridge)) and failures[-1][1] == KILLED:
+            failures.pop()
+            if not failures:
+                del self._failures[bridge]
 
     def _note_failure(self, bridge: BridgeIdentity, why: str) -> None:
         if bridge in self._expected:

@@ -82,3 +82,16 @@ def test_a_crash_loop_is_one_lasting_problem() -> None:
     assert node.expected.failing(counts_loops=True) == {DOCS: "it has failed"}
     node.now_s += 2
     assert not node.expected.failing(counts_loops=True)
+
+
+def test_a_bridge_that_reconnects_has_not_crashed():
+    """It drops its connection after each timeout, as when its leaf waits for a silent member."""
+    node = Node()
+    for _ in range(3):
+        node.expected.note_running(
+            sink := NotificationSink(lambda *_: None), BridgeConnection(DOCS, True, 0, "")
+        )
+        sink.close()
+        assert list(node.expected.failing(counts_loops=True)) == [DOCS]
+    node.expected.note_running(NotificationSink(lambda *_: None), BridgeConnection(DOCS, True, 0, ""))
+    assert not node.expected.failing(counts_loops=True)
