@@ -5,10 +5,13 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+from itertools import count
 from pathlib import Path
 from random import Random
 
 import pytest
+
+from peernode.bridges.sql_keep.sent_format import IMAGE_PREFIX
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemon
@@ -72,6 +75,18 @@ class Chain:
         self.shop.start_bridges(bridges, self.leaf, "--send-only")
         self.office.start_bridges(bridges, bridges.hub, "--receive-only")
         self.await_items()
+        self._await_lasting_keys()
+
+    def _await_lasting_keys(self) -> None:
+        """Commit until the sender uses the keys of its term. Before that, it needs answers from the hub."""
+        versions = count(1)
+
+        def has_lasting_keys() -> bool:
+            query(self.shop.till, f"PRAGMA user_version={(version := next(versions))}")
+            self.fleet.wait_for(lambda: query(self.office.till, "PRAGMA user_version") == [(version,)])
+            return any(it.startswith(f"{IMAGE_PREFIX.decode()}t") for it in values_of(self.leaf, "till"))
+
+        self.fleet.wait_for(has_lasting_keys)
 
     def sell(self, **items: bytes | None) -> None:
         self.shop.change(**items)
