@@ -95,7 +95,7 @@ class ExpectedBridges:
         self._expected: dict[BridgeIdentity, Expectation] = {}
         """What is remembered about each command, the oldest first."""
         self._failures: dict[BridgeIdentity, deque[tuple[float, str]]] = {}
-        """When and why each command has last failed, in this run of the daemon."""
+        """When and why each command has last failed, in this run of the daemon. A lost connection has no reason."""
         self._is_saved = True
         with suppress(OSError, msgspec.DecodeError):
             self._expected = dict(
@@ -135,7 +135,7 @@ class ExpectedBridges:
                 and bridge not in stopped
                 and (bridge not in started or (counts_loops and self._is_looping(failures)))
             ):
-                failing[bridge] = failures[-1][1]
+                failing[bridge] = failures[-1][1] or KILLED
         return failing
 
     def has_failed(self, bridge: BridgeIdentity) -> bool:
@@ -158,7 +158,9 @@ class ExpectedBridges:
             self._note_reconnection(bridge)
         is_known = self.has_ever_started(bridge)
         # Keeping the reason until the bridge works saves a crash loop two writes to the disk in each round.
-        why = self._failures[bridge][-1][1] if bridge in self._failures and not has_started else ""
+        why = (
+            (self._failures[bridge][-1][1] or KILLED) if bridge in self._failures and not has_started else ""
+        )
         self._remember(bridge, Expectation(why, is_known or has_started))
         sink.call_on_close(BridgeConnection, lambda: self._note_close(sink))
         if has_started and not (before and before.has_started):
@@ -199,11 +201,11 @@ class ExpectedBridges:
 
     def _note_close(self, sink: NotificationSink) -> None:
         if (connection := self.running.pop(sink, None)) is not None:
-            self._note_failure(connection.identity, KILLED)
+            self._note_failure(connection.identity, "")
 
     def _note_reconnection(self, bridge: BridgeIdentity) -> None:
         """Stop counting a command's last lost connection as a crash, because the same process has returned."""
-        if (failures := self._failures.get(bridge)) and failures[-1][1] == KILLED:
+        if (failures := self._failures.get(bridge)) and not failures[-1][1]:
             failures.pop()
             if not failures:
                 del self._failures[bridge]
