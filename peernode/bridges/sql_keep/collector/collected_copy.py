@@ -57,7 +57,8 @@ class Source(NamedTuple):
 class Outcome(NamedTuple):
     """The result of the last attempt to update a copy.
 
-    It is valid until the keyspace or the file changes, which the copy's `changes` and `signature` show.
+    It is valid until the keyspace or the file changes. To detect that, compare `changes` and `signature` with their
+    current values in the `CollectedCopy`.
     """
 
     pages: int = 0
@@ -84,7 +85,7 @@ class Collection:
 
     @property
     def has_directory(self) -> bool:
-        """Whether the command's path still names the directory that it has locked."""
+        """Whether the path DIR of `sql keep DIR` still names the directory that the command locked at its start."""
         with suppress(OSError):
             return os.path.samestat(self._directory, Path(self.bridge.location).stat())
         return False
@@ -118,9 +119,9 @@ class Collection:
         return None
 
     def claim_expiry(self) -> bool:
-        """Return whether the caller should now expire the undo logs of stopped `sql keep` commands.
+        """Return whether the caller should now delete expired states from the undo logs of all other databases.
 
-        This is rarely true.
+        Their `sql keep` commands may have stopped. Only one caller in each `AUDIT_INTERVAL_S` gets True.
         """
         with self._lock:
             if is_due := time.monotonic() >= self._expiry_due_s:
@@ -149,7 +150,7 @@ class CollectedCopy:
         self.outcome = Outcome()
         self.transfer: Transfer | None = None
         self.due_s, self.rest_until_s = math.inf, -math.inf
-        """The earliest time for the copy's next update. `due_s` is when one is needed even without a change."""
+        """No update of the copy starts before `rest_until_s`, and one is due at `due_s` even without a change."""
         self._resources = ExitStack()
         self._opened: tuple[Source, LocalCopy, PageStore] | None = None
         self._file = os.path.realpath(path)
@@ -157,13 +158,16 @@ class CollectedCopy:
         self._slow_turns = 0
         self._postponable: Activity = "receiving"
         self._is_postponed = False
-        """Whether the running update has turned out to be long, and must be repeated by a worker for slow ones."""
+        """Whether the running update was cancelled as too long, to be repeated by a worker for slow updates."""
         self._state = self._gap = self._suspected_gap = ""
         self._audit_due_s = time.monotonic() + random.uniform(0, limits.AUDIT_INTERVAL_S)
         self._search_allowed_s = self._progress_s = -math.inf
         self._wants_gap_search = False
         self._searched: tuple[FileHead | None, float] = None, -math.inf
-        """The version at the last search for missing log records, and the earliest time to search in another."""
+        """The database version at the last search for missing log records, and the earliest time for the next search.
+
+        That time applies only if the version has changed since.
+        """
         self._behind_since_s = math.inf
 
     @property
@@ -223,7 +227,8 @@ class CollectedCopy:
     def wait(self, timeout_s: float) -> None:
         """Sleep while pages are missing, or raise TransferCancelled if waiting would not help.
 
-        It helps only with failover. A version from `--send-only` is complete when it appears, or is wrong.
+        Waiting helps only in a keyspace with failover, where pages may arrive after their version. A version from
+        `sql keep --send-only` is either complete when it appears, or invalid.
         """
         if self.source is None or self.source.has_sender:
             raise TransferCancelled

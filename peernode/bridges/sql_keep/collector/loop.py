@@ -239,7 +239,10 @@ class Collector:
         return {it: hint for it, size in zip(names, sizes, strict=True) if size <= limits.TROUBLED_BYTES_MAX}
 
     def _answer(self, request: Event) -> Report:
-        """Answer `sql status` with the report and, if it asks for them, the copies after a given keyspace."""
+        """Return the reply to `sql status`: the status report and, on request, one page of the list of copies.
+
+        The page starts after the keyspace that the request names.
+        """
         answer = self._report() | {"place": self._bridge.location}
         del answer["troubled"]  # the copies need the room
         if not request.data.startswith(COPIES_AFTER):

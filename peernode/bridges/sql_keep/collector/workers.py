@@ -54,9 +54,10 @@ class Workers:
             return copy in self._running or any(copy in queue for queue in self._waiting.values())
 
     def close(self, copies: Iterable[CollectedCopy] = ()) -> list[CollectedCopy]:
-        """Begin no more updates, wait for the running ones, and close `copies`. Return those that took too long.
+        """Shut the thread pool down, close the database `copies`, and return those that were not closed in time.
 
-        They are left as a kill would leave them, and their threads do not keep the process from exiting.
+        No further update begins, and the running ones are awaited first. The returned copies are left as if the
+        process had been killed, and their threads do not keep the process from exiting.
         """
         with self._condition:
             self._is_closed = True

@@ -29,7 +29,10 @@ from .records import Record, ReplacedPages, encode
 from .segments import SEGMENT_BYTES, SegmentLog, list_pinned, list_segments, start_s
 
 RETRY_S = 600.0
-"""How long after a failure no full copy of an old state is saved, because each attempt may read the whole file."""
+"""The delay before retrying a failed attempt to save a full copy of an old database state.
+
+Each attempt may read the whole file.
+"""
 LOSS_REPORTED_S = 86400
 TEMPORARY_NAME = "pinning"
 
@@ -39,7 +42,8 @@ class StatePinner:
 
     The history is kept for `age_s`. `now_ms` reads the clock that dates the arrival of states.
 
-    A loss is recorded as an empty file `TIME-.loss`, which needs no space and outlasts a restart.
+    If the day-old state is lost for lack of space, an empty file `TIME-.loss` records that. Such a file needs no
+    space and outlasts a restart.
     """
 
     def __init__(self, file: SqliteFile, age_s: float, now_ms: Callable[[], int]) -> None:
@@ -62,7 +66,10 @@ class StatePinner:
             self._record_loss(log)
 
     def prune(self, log: SegmentLog) -> None:
-        """Delete the full copies of old states that do not fit on the disk even alone, and an incomplete one."""
+        """Delete full copies of old states, newest first, until the rest would fit on the disk without the undo log.
+
+        A partly written copy is deleted too.
+        """
         shutil.rmtree(log.directory / TEMPORARY_NAME, ignore_errors=True)
         while (size := pinned_bytes(log.directory)) and size > self._bytes_max(log):
             self.drop_newest(log)
@@ -81,8 +88,9 @@ class StatePinner:
     def _pin_if_needed(self, log: SegmentLog, surviving: list[str], pinned: list[Path], old_ms: int) -> None:
         """Save a full copy of the newest state that had arrived by `old_ms`, unless it stays in the log.
 
-        Without such a state, the oldest one will be the first to qualify. If a pinned state qualifies already, its
-        successor is the newest state, so that the next one is needed only in a day.
+        If no state is that old, the oldest one is chosen, because it will be the first to reach that age. But if an
+        old enough full copy exists already (`pinned`), the newest state is chosen, so that the next full copy is
+        needed only in a day.
         """
         reader = HistoryReader(log.directory, self._file.checksums, self._file.read_page, ("", 0))
         chosen = None
@@ -106,7 +114,7 @@ class StatePinner:
     def _records(self, reader: HistoryReader, state: State, directory: Path) -> Iterator[Record]:
         """Yield the records for a full copy of `state`: its description, then all pages.
 
-        Raises OSError if they differ.
+        Raises OSError if the pages do not match the state's checksum.
         """
         mark, total = state.mark, 0
         yield mark

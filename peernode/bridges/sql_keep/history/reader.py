@@ -30,9 +30,9 @@ Position = tuple[str, int]
 class State(NamedTuple):
     """A past state of a database copy, from its history.
 
-    `next_ms` is when the next state was published, or None. `has_gap` means that the database may have had other
-    states in between, or since. `precedes_eviction` means that the history has dropped the next states. `pinned` is
-    the directory with all pages, if the log cannot supply them.
+    `next_ms` is when the next state was published, or None. `has_gap` means that the database may have had unrecorded
+    states before the next one or, for the newest state, since. `precedes_eviction` means that the history has dropped
+    the next states. `pinned` is the directory with a full copy of the state, if the undo log cannot supply its pages.
     """
 
     mark: Mark
@@ -113,7 +113,7 @@ class HistoryReader:
             later = mark
 
     def logged_states(self) -> Iterator[State]:
-        """Yield the states in the undo log, newest first, ignoring those that are saved as full copies."""
+        """Yield the states in the undo log, newest first, without consulting the full copies of old states."""
         later: State | None = None
         for mark, position, is_recoverable in self._marks():
             if later is None:
@@ -143,7 +143,11 @@ class HistoryReader:
         return best.get(True), None if last is best.get(True) else last
 
     def last_arrived(self, before_ms: int) -> tuple[State | None, State | None]:
-        """Like `last_before`, but by when this copy received each state, so that no writer's clock matters."""
+        """Return the last recoverable state received before `before_ms`, and the last lost one if that is later.
+
+        Either may be None. Unlike `last_before`, this uses the time at which the database copy received each state,
+        so that no writer's clock matters.
+        """
         lost = None
         for state in self.states():
             if state.mark.arrived_ms < before_ms:
@@ -241,7 +245,10 @@ def pinned_mark(directory: Path) -> Mark | None:
 
 
 def is_gap(mark: Mark, following: Mark | FileHead) -> bool:
-    """Return whether the database may have had other states between these two, for a notable time."""
+    """Return whether the history may have missed database states between the states `mark` and `following`.
+
+    States that are less than `GAP_MS_MIN` apart never count as having a gap.
+    """
     return not is_next(mark, following) and abs(following.at_ms - mark.at_ms) >= GAP_MS_MIN
 
 

@@ -43,9 +43,12 @@ EXPIRE_OTHERS_INTERVAL_S = 600.0
 RECORD_BYTES = 256 << 10
 """The uncompressed size of the pages in one record of the undo log."""
 IMAGE_STEP_RECORDS = 32
-"""How many records of a file's full copy a new writer saves in one `step`, while it publishes nothing."""
+"""How many records of a full copy of the database one `HistoryRecorder.step` adds to the undo log.
+
+This applies after the node has become the writer, which publishes nothing during a step.
+"""
 IMAGE_FILE_BYTES_MAX = 32 << 20
-"""The largest file of which the history saves a full copy at once, while an update or a failover waits."""
+"""The largest database that is copied whole into the undo log in one go, while an update or a failover waits."""
 WHOLE_INTERVAL_PAGES = 256
 """After this many replaced pages, a small change is logged as whole pages instead of differences.
 
@@ -78,11 +81,14 @@ class HistoryRecorder:
         self.problem = self.loss = self._last_logged = ""
         self._epoch_end_s = self._next_prune_s = self._next_expiry_s = self._replaced_s = -math.inf
         self._epoch_pages = 0
-        """The file's page count when the current period of `EPOCH_S` began. Earlier states need no later page."""
+        """The file's page count when the current period of `EPOCH_S` began.
+
+        The states from before that period need no page with a higher number.
+        """
         self._synced = PageSet()
         """The pages that were saved whole and synced in the current period of `EPOCH_S`."""
         self._last_replaced = PageSet()
-        """The pages of the last change, if it was small. It was logged at `_replaced_s`."""
+        """The pages that the last update replaced, if they fit into one record. They were logged at `_replaced_s`."""
         self.pages_since_image = 0
         """How many pages were replaced since the last full copy of the file.
 
@@ -177,13 +183,13 @@ class HistoryRecorder:
         self._save(numbers, self._records(numbers), numbers)
 
     def detach(self) -> None:
-        """Save a full copy of the file, because it is about to be changed or removed without this history."""
+        """Save all pages of the database in the undo log, before the file is removed or gets unlogged changes."""
         self._continue_image()
         if self._current_mark() is not None:
             self.save_image()
 
     def prepare_for_writes(self) -> None:
-        """Save a full copy of the file before it becomes the writer's, whose changes are not logged.
+        """Save all pages of the database in the undo log before this node becomes the writer, which logs no changes.
 
         A large file is saved by the next calls of `step`.
         """
@@ -215,9 +221,10 @@ class HistoryRecorder:
 
     @contextmanager
     def giving_way(self) -> Iterator[None]:
-        """If the block fails because the undo log's disk is full, drop old states to make room for a retry.
+        """Return a context manager that drops old states from the history if its block fails on the same, full disk.
 
-        The history gives up nothing if the failure shows that all of it would not be enough.
+        That makes room for a retry, and the error is still raised. Nothing is dropped if the error shows that
+        deleting the whole history would not free enough space.
         """
         try:
             yield
@@ -323,9 +330,9 @@ class HistoryRecorder:
             pass
 
     def _saving(self, numbers: PageSet, records: Iterable[ReplacedPages], whole: PageSet) -> Iterator[None]:
-        """Log `records`, which hold the pages `numbers`, and yield after each.
+        """Append `records`, which hold the pages `numbers`, to the undo log, and yield after each.
 
-        The pages in `whole` are saved in full.
+        `whole` lists those of the pages that the records hold in full, and not as differences.
         """
         if not self._age_s:
             return
@@ -369,9 +376,9 @@ class HistoryRecorder:
                 yield packed(differences, checksums)._replace(bases=[changed.get(it) or 0 for it in pages])
 
     def _batches(self, numbers: PageSet) -> Iterator[tuple[dict[int, bytes], list[int]]]:
-        """Yield the pages `numbers` with their checksums, in batches of one record.
+        """Yield the pages `numbers` with their checksums, in batches that each fit into one record of the undo log.
 
-        Pages that are gone are skipped.
+        Pages that the file no longer has are skipped.
         """
         file = self._file
         remaining = with_progress(numbers, len(numbers), file.page_bytes, "reading", file.on_progress)

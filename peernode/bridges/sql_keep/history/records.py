@@ -24,8 +24,9 @@ PREFIX = struct.Struct(">4sII")
 class Mark(NamedTuple):
     """The undo log's record of a state that the copy has had. All fields but the last two are as in `FileHead`.
 
-    `at_ms` is what the writer claims. `arrived_ms` is when the copy reached the state, by the clock of its own node.
-    Version 0.5 did not record that, so its marks have `at_ms` there, and `has_arrival` is false.
+    `at_ms` is when the state was published, according to the writer. `arrived_ms` is when the copy reached the state,
+    by the clock of its own node. Version 0.5 did not record that time, so in its records `arrived_ms` equals `at_ms`,
+    and `has_arrival` is false.
     """
 
     at_ms: int
@@ -42,7 +43,8 @@ class Mark(NamedTuple):
 class ReplacedPages(NamedTuple):
     """The undo log's record of pages that an update has replaced. `content` is their compressed concatenation.
 
-    With `bases`, each page is stored as its XOR with the page that replaced it, which has that checksum.
+    If `bases` is set, each page is stored as its XOR with the page that replaced it, and `bases` has the checksums of
+    those replacements.
     """
 
     numbers: list[int]

@@ -152,7 +152,11 @@ class SegmentLog:
         self._clock.save()
 
     def evict(self, size: int) -> None:
-        """Drop the oldest files of the undo log that add up to at least `size` bytes."""
+        """Drop the oldest files of the undo log that add up to at least `size` bytes.
+
+        Without a listener, the files that are needed for a state of the age `PINNED_S` are kept, so less may be
+        dropped.
+        """
         names, count = list(self.sizes), 0
         while size > 0 and count < len(names):
             size -= self.sizes[names[count]]
