@@ -1,4 +1,4 @@
-"""Tells a database that SQLite has updated from one that was replaced, for example by a restore."""
+"""Distinguishes a database file that SQLite has updated from one that was replaced, for example by a restore."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class FileMark(NamedTuple):
     ctime_ns: int
     wal_frames: int = 0
     wal_seal: str = ""
-    """The salt and the running checksum of the last of `wal_frames`, in hex."""
+    """The salt and the running checksum of the WAL's last committed frame, in hex, or "" if it had no such frame."""
 
     def is_same_file(self, other: FileMark) -> bool:
         return (self.inode, self.generation) == (other.inode, other.generation)

@@ -24,7 +24,10 @@ CREDIT_S_MAX = 20.0
 
 
 class FileScan:
-    """The checksum that each page of the file had when it was last read. An abandoned scan keeps its work."""
+    """Scans a database file, and keeps the checksum that each page had when it was last read.
+
+    The checksums from an abandoned scan are kept too, so the next scan need not compute them again.
+    """
 
     def __init__(self, page_bytes: int) -> None:
         self.page_bytes, self.checksums, self.first_page = page_bytes, array("Q"), b""
@@ -49,7 +52,7 @@ class FileScan:
     ) -> bool:
         """Read the file, update its page checksums, and add the changed pages to `recent`.
 
-        Return whether there were any.
+        Return whether the file's content has changed since it was last read.
 
         `validate` is called now and then, and after the last read. It raises NoSnapshot to abandon the scan.
         """

@@ -26,7 +26,10 @@ from .probes import generation_of
 FORMER_FILES_MAX = 4
 """The most replaced database files that are tracked. Each costs a descriptor, and one is enough for the report."""
 LOCK_LIST_READS = 3
-"""How often /proc/locks is read. It is read in pieces, and may omit a lock if others are released in between."""
+"""The most times that /proc/locks is read to find the holders of a file's lock.
+
+The list is read in pieces, and may omit a lock if others are released in between.
+"""
 
 
 class FileId(NamedTuple):
@@ -43,9 +46,10 @@ class FileId(NamedTuple):
 
 
 class FormerFiles:
-    """The files that `path` has named earlier, for as long as another process has them locked.
+    """Tracks database files that were moved, deleted or replaced at `path`, while another process has them locked.
 
-    They are stored in `record`, along with the current file, which may be replaced while no sender runs.
+    Their identities are stored in the file `record`. So is that of the current database file, which may be replaced
+    while no sender runs.
     """
 
     def __init__(self, path: Path, record: Path | None) -> None:
@@ -53,11 +57,14 @@ class FormerFiles:
         self._current: FileId | None = None
         self._descriptors: dict[FileId, int] = {}
         self._inherited: set[FileId] = set()
-        """The files that an earlier process has recorded, and for which this one has no descriptor."""
+        """The database files that an earlier sender process has recorded, and that this one does not have open."""
         self._hidden: set[FileId] = set()
         """The files whose lock /proc/locks does not list, because its holder is outside the sender's container."""
         self._first_holders: dict[FileId, set[str]] = {}
-        """The pids that had locked each inherited file at the first search. Others lock a new file with its inode."""
+        """For each file that an earlier sender process has recorded, the pids that had it locked at the first check.
+
+        Any other process that locks the same inode is taken to use a new file.
+        """
         self._search_due_s, self._saved = -math.inf, ""
         with suppress(OSError):
             self._boot_id = BOOT_ID.read_text()
@@ -82,9 +89,9 @@ class FormerFiles:
                 self._hidden.add(file)
 
     def note_commit(self) -> None:
-        """Record a commit to the current file, as evidence that the application has left the former ones.
+        """Record a commit to the current database file, as evidence that the application has left the replaced files.
 
-        Nothing else shows that for a lock that this process cannot see.
+        There is no other evidence if the application's lock is invisible to this process, as from another container.
         """
         self._hidden -= self._inherited
 
@@ -116,7 +123,8 @@ class FormerFiles:
     def _may_be_in_use(self, file: FileId) -> bool:
         """Return whether a process may still have a replaced database file locked.
 
-        The file itself is tested if a name leads to its inode. Otherwise the locks on that inode decide.
+        If the file is still in the database's directory under some name, it is opened and its lock is tested.
+        Otherwise the locks that /proc/locks lists for its inode decide.
         """
         with suppress(OSError), os.scandir(self._path.parent) as entries:
             for entry in entries:

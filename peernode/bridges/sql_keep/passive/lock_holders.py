@@ -1,6 +1,6 @@
-"""Tells read-only connections to a database from those that keep its WAL in another directory.
+"""Distinguishes read-only connections to a database from those that keep its WAL in another directory.
 
-Both kinds lock the database without locking its index. Only the first kind has the database's own WAL open, which
+Both kinds lock the database without locking its WAL index. Only the first kind has the database's own WAL open, which
 /proc shows to root and to the user of the connection. See proc(5).
 """
 

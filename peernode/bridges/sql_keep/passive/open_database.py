@@ -58,7 +58,7 @@ class OpenDatabase:
 
     @property
     def is_in_use(self) -> bool:
-        """Whether a lock or a journal shows that a connection may be keeping the database to itself."""
+        """Whether a SQLite connection may be using the database, as shown by a lock or a rollback journal."""
         return (
             lock_on(self.descriptor, SHARED_BYTES) != fcntl.F_UNLCK
             or self._has_dot_file
@@ -71,9 +71,10 @@ class OpenDatabase:
             yield None if descriptor is None else WalFile(descriptor, page_bytes)
 
     def find_last_commit(self, stamp: Stamp, wal: WalFile | None, *, is_known: bool = False) -> WalEnd | None:
-        """Return the end of the WAL, or None if the file has the last commit. Raises NoSnapshot.
+        """Return the position of the last commit in the WAL, or None if the database file itself has that commit.
 
         `is_known` means that the file was found to be a committed state before, and has not been written since.
+        Raises NoSnapshot.
         """
         with opened(self._path, "-journal") as journal:
             if not is_same_file(self._path, self.descriptor):  # the logs may be those of its successor
@@ -122,9 +123,10 @@ class OpenDatabase:
 
     @property
     def _has_dot_file(self) -> bool:
-        """Whether the directory exists with which the `unix-dotfile` VFS locks a database.
+        """Whether the database is locked by SQLite's `unix-dotfile` VFS, which creates the directory `FILE.lock`.
 
-        The change counter rises at most once under one such lock. Otherwise, the directory has another purpose.
+        The database's change counter rises at most once under one such lock. If it has risen further, the directory
+        has another purpose, and is ignored.
         """
         with suppress(OSError):
             if stat.S_ISDIR((status := Path(f"{self._path}.lock").lstat()).st_mode):

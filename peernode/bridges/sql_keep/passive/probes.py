@@ -46,12 +46,15 @@ class Stamp(NamedTuple):
 
 
 def is_recent(timestamp_ns: int, *, is_coarse: bool = True) -> bool:
-    """Return whether a change from now on could still get this timestamp."""
+    """Return whether a file timestamp is so recent that another write could still get the same timestamp."""
     return abs(time.time_ns() - timestamp_ns) <= SETTLE_NS + is_coarse * COARSE_SETTLE_NS
 
 
 def open_existing(path: Path | str) -> int | None:
-    """Open a file for reading, or return None if it is missing. Its owner and root preserve the access time."""
+    """Open a file for reading, and return its descriptor, or None if the file is missing.
+
+    Reads leave its access time unchanged if this process runs as the file's owner or as root.
+    """
     flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
     with suppress(FileNotFoundError):
         with suppress(PermissionError):
@@ -72,7 +75,7 @@ def opened(database: Path, suffix: str) -> Iterator[int | None]:
 
 
 def generation_of(file: int) -> int:
-    """Return the number that tells files apart which have had the same inode, or 0 if the file system has none."""
+    """Return a file's inode generation, which changes when an inode is reused, or 0 if the file system has none."""
     with suppress(OSError):
         return int(struct.unpack_from("I", fcntl.ioctl(file, FS_IOC_GETVERSION, bytes(8)))[0])
     return 0

@@ -1,15 +1,15 @@
 """Takes snapshots of a database: committed states, of which only the page checksums are kept.
 
-With a rollback journal, or an empty WAL, the file is a committed state whenever no writer is active in it. A scan
-counts if that was so at its start, and the file's *stamp* (its size, timestamps and header) is unchanged at its end.
-It therefore needs a pause. Right after a write, the next one could leave the stamp as it is, so a scan then also has
-to agree with a second one.
+With a rollback journal, or an empty WAL, the file is a committed state whenever no writer is active in it. A scan of
+the file is valid if no writer was active at its start, and the file's *stamp* (its size, timestamps and header) is
+unchanged at its end. It therefore needs a pause in the writes. Right after a write, the next write could leave the
+stamp as it is, so a scan then also has to agree with a second scan.
 
-With a WAL, checkpoints may change the file during a scan, but only in pages that are in the WAL. A scan counts if all
-frames have been read meanwhile, and they take precedence. From then on, reading new frames suffices, unless
-a program such as `dd` writes to the file. All pages are therefore verified after a write that no checkpoint explains,
-and the most recently changed ones after each reset of the WAL. If the WAL is emptied or deleted before that ends, the
-caller has to compare rows instead.
+With a WAL, checkpoints may change the file during a scan, but only in pages that are in the WAL. A scan is valid if
+all frames have been read meanwhile, and they take precedence. From then on, reading new frames suffices, unless a
+program such as `dd` writes to the file. All pages are therefore verified after a write that no checkpoint explains,
+and the most recently changed ones after each reset of the WAL. If the WAL is emptied or deleted before that
+verification ends, the caller has to compare table rows instead.
 """
 
 from __future__ import annotations
@@ -49,9 +49,9 @@ from .recent_pages import RecentPages
 from .wal_reader import WalBroken, WalEnd, WalFile, WalFollower
 
 LASTING_S = 1.0
-"""How long reading must fail before the reason is reported, or the file counts as gone.
+"""How long reading the database must fail before the reason is reported, or a missing file counts as deleted.
 
-Until then it is just busy.
+Until then, the database is reported as busy.
 """
 SCANNED_TWICE_BYTES_MAX = 16 << 20
 """The largest file that is scanned twice right after a write, to detect another write with the same timestamp.
@@ -62,9 +62,12 @@ RETRY_S = 0.01
 AUDIT_BYTES = 256 << 10
 """The size of the pages that one call of `PassiveFile.audit` verifies against their checksums."""
 VERIFIED_BYTES = 8 << 20
-"""The size of the pages that one snapshot verifies, after a write to the file that no checkpoint explains."""
+"""The most bytes of pages verified per snapshot, after a write to the database file that no checkpoint explains."""
 VERIFYING_SHARE = 0.1
-"""The largest fraction of the time that is spent on verifying pages, since `touch` looks like such a write too."""
+"""The largest fraction of the time that is spent on verifying pages after a write that no checkpoint explains.
+
+The limit is needed because a mere `touch` of the database looks like such a write too.
+"""
 OVERWRITE_PAUSE_S = 2.0
 """A file that has been overwritten without SQLite is read again once such writes have paused for this long."""
 
@@ -75,18 +78,18 @@ class PassiveFile:
     A missing or empty file is a snapshot without pages.
 
     `changed` accumulates the numbers of the pages that differed between snapshots, until `forget_changes`.
-    `former_record` is the file in which `FormerFiles` outlast this process.
+    `former_record` is the file in which `FormerFiles` lists replaced database files for the next process.
     """
 
     def __init__(self, path: Path, former_record: Path | None = None) -> None:
         self.path, self.checksums, self.changed = path, PageChecksums(), PageSet()
         self.first_page, self.mode, self.has_snapshot = b"", 0, False
         self.obstacle: Obstacle | None = None
-        """Why the last attempt at a snapshot has failed. If it is None, the snapshot was current at that time."""
+        """Why the last attempt to take a snapshot has failed, or None if it has succeeded."""
         self.mark: FileMark | None = None
         """The file's identity and counters at the last nonempty snapshot.
 
-        The caller may set those of an earlier process.
+        The caller may set this to the value that an earlier process has saved.
         """
         self.is_suspect = False
         """Whether something other than a transaction has changed the file. The caller resets it."""
@@ -96,9 +99,10 @@ class PassiveFile:
         The caller resets it.
         """
         self.was_swapped = False
-        """Whether the file was replaced by a rename amid transactions that no snapshot has shown.
+        """Whether another file was renamed over the database while the application was writing to it.
 
-        The caller resets it.
+        The replaced file had writes that no snapshot has shown, or the new one has commits already. The caller resets
+        this flag.
         """
         self.on_progress: ProgressListener = ignore_progress
         self.former = FormerFiles(path, former_record)
@@ -106,21 +110,24 @@ class PassiveFile:
         self._scan, self._recent = FileScan(0), RecentPages()
         self._follower: WalFollower | None = None
         self._scanned: Stamp | None = None
-        """The file's size, timestamps and header at which it had the checksums in `_scan`."""
+        """The database file's size, timestamps and header at the time when its pages had the checksums in `_scan`."""
         self._whole: Stamp | None = None
-        """The file's size, timestamps and header at which it equaled the last snapshot without its WAL."""
+        """The database file's size, timestamps and header when it held the last snapshot alone, without a WAL."""
         self._doubted = 0
-        """The number of a page that did not match its checksum on the disk, or 0.
+        """The number of a page whose content on the disk did not match the snapshot's checksum, or 0.
 
-        A later commit must explain that.
+        Unless a later commit has written that page, the file is scanned again.
         """
         self._unverified = 0
         """How many pages remain to be verified after a write to the file that no checkpoint explains."""
         self._has_unknown_base = False
-        """Whether such a write may have changed pages on which the next snapshot builds."""
+        """Whether a write that no checkpoint explains may have changed pages on which the next snapshot builds."""
         self._verifying_due_s = self._overwrite_ends_s = 0.0
         self._empty_wal: bytes | int | None = None
-        """The identity of the WAL if that was in use and empty at the last snapshot, so it has all commits since."""
+        """The salt or modification time of the WAL if it was in use and empty at the last snapshot, or None.
+
+        A WAL that still has this identity holds every commit since that snapshot.
+        """
         self._is_replaced, self._has_missed_writes, self._audited = False, False, 0
         self._is_renamed = False
         """Whether `is_suspect` was set because another file was renamed into place."""
@@ -191,9 +198,9 @@ class PassiveFile:
         return self._recent.get(self.checksums.get(number) or 0) or self._read_from_disk(number)
 
     def wal_explains(self, mark: FileMark, differing: Iterable[int]) -> bool | None:
-        """Return whether the WAL's commits since the state `mark` have written all the `differing` pages.
+        """Return whether the WAL continues from the earlier snapshot `mark`, and holds all the `differing` pages.
 
-        Returns None if the WAL is no longer the one of that time.
+        Returns None if the WAL has been reset or replaced since, or if `mark` has no WAL position.
         """
         follower, seal = self._follower, bytes.fromhex(mark.wal_seal)
         if not (self._open and seal and follower and follower.end and seal.startswith(follower.end.salt)):
@@ -323,7 +330,8 @@ class PassiveFile:
     def _is_unknown_in_file(self, number: int, committed: int) -> bool:
         """Return whether a page of the file has neither the last snapshot's checksum nor the newly `committed` one.
 
-        The commit may then have continued an overwritten page, which the WAL hides from now on.
+        The page may then have been overwritten without SQLite, and the commit may build on that content. The WAL's
+        version of the page hides this from now on.
         """
         known = self.checksums.get(number), committed
         return number <= self.page_count and page_checksum(number, self._read_from_file(number)) not in known

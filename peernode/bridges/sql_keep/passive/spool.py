@@ -85,9 +85,10 @@ class Spool:
 
 
 def check_room(directory: Path, size: int, task: str) -> None:
-    """Raise OSError unless the application, which may share the disk, has room left after `size` more bytes.
+    """Raise OSError if writing `size` more bytes would leave too little disk space for the application.
 
-    It keeps an eighth of the disk or else `size`, up to `KEPT_FILE_FREE_BYTES_MIN`.
+    The space that must remain is an eighth of the disk or `size`, whichever is larger, but no more than
+    `KEPT_FILE_FREE_BYTES_MIN`.
     """
     disk = disk_usage(directory)
     needed = size + min(max(size, disk.total // 8), KEPT_FILE_FREE_BYTES_MIN)
@@ -98,7 +99,10 @@ def check_room(directory: Path, size: int, task: str) -> None:
 
 
 class SparingPatch(PagePatch):
-    """A `PagePatch` that compares a sender's file with a stored version, and leaves the application disk space."""
+    """The fetched pages of a stored version, for comparing that version with a sender's file.
+
+    This `PagePatch` raises OSError if its temporary data would leave too little disk space for the application.
+    """
 
     def __init__(self, local: PageChecksums, path: Path) -> None:
         super().__init__(local, path, is_for_copy=False)

@@ -32,9 +32,16 @@ from ..wal import DatabaseBusy, WalFiles, prevent_checkpoint_on_close
 from .probes import HEADER_BYTES, opened
 
 WATCHED_AFTER_S, HELD_AFTER_S = 5.0, 20.0
-"""How long reads must have failed before the sender counts the application's connections, and before it opens one."""
+"""How long snapshots must keep failing before the sender takes each step to preserve the WAL.
+
+After `WATCHED_AFTER_S`, it counts the application's connections. After `HELD_AFTER_S`, it may open an idle connection
+of its own, which keeps SQLite from deleting the WAL.
+"""
 CONNECTIONS_MIN = 5
-"""How many closed connections show that the application uses short ones, and has its WAL next to the file."""
+"""How many connections the application must have closed before the sender opens one to preserve the WAL.
+
+They show that the application uses short connections, and has its WAL next to the database file.
+"""
 PAUSE_S = 0.5
 """The time without a commit after which the sender closes the connection that keeps the WAL in existence."""
 PATIENCE_S = 30.0
@@ -46,7 +53,7 @@ It is twice SQLite's default. An application with more relies on closing the dat
 """
 POLL_S, CREATED_NAMES_MAX = 0.02, 64
 WAL_ADOPTED = 3
-"""The exit code of the process that holds the idle connection, if a replacement file has used its WAL."""
+"""The exit code of the process that keeps the WAL open, if a file that replaced the database has used that WAL."""
 
 
 class WalHolder:
@@ -59,7 +66,10 @@ class WalHolder:
         self._process: subprocess.Popen[bytes] | None = None
         self._has_told = False
         self._was_replaced = False
-        """Whether the application has used the connection's WAL with another file, which can damage that file."""
+        """Whether the database was replaced, and the new file has used the WAL that the idle connection kept open.
+
+        That can damage the new file.
+        """
         self._monitor = AccessMonitor(path, reads_wal=True)
 
     def close(self) -> None:

@@ -1,7 +1,7 @@
 """Follows the commits in the write-ahead log (WAL) of a database, without being one of its connections.
 
 A connection would hold a read mark, which keeps SQLite from resetting the WAL and overwriting it from the start.
-Without one, frames count only if the first of them still has its salt after all have been read.
+Without a read mark, a range of frames is valid only if the first of them still has its salt after all have been read.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from .probes import Stamp, opened
 from .recent_pages import RecentPages
 
 INDEX_READS_MAX = 3
-"""How often the header of the WAL index is read before giving up, if writers keep changing it."""
+"""The most attempts to read a consistent header from the WAL index, which writers may be changing."""
 CHECKPOINT = struct.Struct("=32x8s56xI28xI")
 """The layout of the fields of `CheckpointProgress` in the WAL index."""
 OUTDATED_NS = 2_000_000_000
@@ -79,7 +79,10 @@ class WalFile(NamedTuple):
     page_bytes: int
 
     def header(self, index: int, salt: bytes) -> tuple[int, int] | None:
-        """Return a frame's page number and, if it ends a commit, the page count. Return None if it lacks `salt`."""
+        """Return a frame's page number and the database's page count, or None if the frame does not have `salt`.
+
+        The page count is 0 unless the frame ends a commit.
+        """
         header = os.pread(self.descriptor, FRAME.size, self._offset(index))
         return FRAME.unpack(header)[:2] if header[8:] == salt else None
 
@@ -92,7 +95,7 @@ class WalFile(NamedTuple):
         return end.frames > 0 and self.has_frame(end.frames - 1, end.salt) and not is_cut
 
     def headers(self, salt: bytes, begin: int) -> Iterator[tuple[int, int]]:
-        """Yield what `header` returns for the frames from `begin` on, as long as they have `salt`."""
+        """Yield the page number and page count of each frame from `begin` on, as long as the frames have `salt`."""
         for index in count(begin):
             if (header := self.header(index, salt)) is None:
                 return
@@ -122,12 +125,18 @@ class WalEndFinder:
         self._verified: WalEnd | None = None
         """The last commit that the checksums of the frames have confirmed."""
         self._unindexed: tuple[tuple[Stamp, Stamp, bool], WalEnd | Obstacle | None] | None = None
-        """The cached result for a WAL without an index, with the file states and the lock that it holds for."""
+        """The cached result of `_find_without_index`, with the key for which it is valid.
+
+        The key is the `Stamp` of the database, that of its WAL, and whether the database was locked exclusively.
+        """
         self.owns_index = False
         """Whether the WAL index is known to be that of this file, and not of one that it has replaced."""
 
     def find(self, wal: WalFile | None) -> WalEnd | None:
-        """Return the end of the WAL, or None if the database file is whole by itself. Raises NoSnapshot."""
+        """Return the position of the last commit in the WAL, or None if the database file is complete without a WAL.
+
+        Raises NoSnapshot.
+        """
         with opened(self._path, "-shm") as index:
             lock = lock_on(self._file, SHARED_BYTES)
             users = fcntl.F_UNLCK if index is None else lock_on(index, ATTACHED_BYTE)
@@ -147,9 +156,10 @@ class WalEndFinder:
         return self._find_without_index(wal, lock == fcntl.F_WRLCK)
 
     def _find_without_index(self, wal: WalFile, is_locked: bool) -> WalEnd | None:
-        """Examine the WAL of a connection with `locking_mode=EXCLUSIVE`, or one that no writer has open.
+        """Find the last commit in a WAL whose index is not in use, or return None if the database file needs no WAL.
 
-        After a crash, the file may have been written with another WAL.
+        Such a WAL belongs to a connection with `locking_mode=EXCLUSIVE`, or no writer has it open. After a crash, the
+        database may have been written with another WAL. Raises NoSnapshot if this WAL may not belong to it.
         """
         key = file_stamp, wal_stamp, _ = Stamp.of(self._file), Stamp.of(wal.descriptor), is_locked
         if self._unindexed is not None and self._unindexed[0] == key:
@@ -165,10 +175,11 @@ class WalEndFinder:
         return result
 
     def _judge_outdated(self, wal: WalFile, end: WalEnd) -> WalEnd | Obstacle | None:
-        """Return the end of a WAL that is much older than its database, None if it is obsolete, or an `Obstacle`.
+        """Decide whether a WAL that is much older than its database file still belongs to that file.
 
-        A checkpoint explains its age if it is complete. It also does if the index shows it as begun, and the file has
-        its first page, because it writes them in ascending order.
+        Return None if a checkpoint has copied all its pages, which makes the WAL obsolete. Return `end` if a
+        checkpoint was interrupted: the WAL index shows it as begun, and the file has the lowest of its pages, which a
+        checkpoint writes first. Otherwise return `Obstacle.FOREIGN_WAL`.
         """
         latest, pages = PageMap(), 0
         for index, (number, pages_after) in zip(range(end.frames), wal.headers(end.salt, 0), strict=False):

@@ -1,7 +1,7 @@
-"""Decides when a sender looks at its database: soon after inotify(7) has reported a write, and rarely otherwise.
+"""Decides when a sender checks its database: soon after inotify(7) has reported a write, and rarely otherwise.
 
 An event is only a hint. SQLite writes a commit to the WAL, syncs it, and only then publishes it in the WAL index,
-which is mapped into memory and so causes no event. Nor does releasing a lock. The looks therefore continue after an
+which is mapped into memory and so causes no event. Nor does releasing a lock. The checks therefore continue after an
 event, with pauses that double. The longest pause also covers what inotify never reports, such as a new mount.
 """
 
@@ -20,7 +20,10 @@ from ...inotify_listener import ENTRY_EVENTS, InotifyListener
 from ..tamper_detection import SUFFIXES
 
 PAUSE_RANGE_S = 0.05, 0.5
-"""The pause between two checks of a database: if it is being written or cannot be watched, and if it is idle."""
+"""The shortest and longest pause between two checks of a database for new commits.
+
+The shortest applies while the database is being written or cannot be watched, and the longest while it is idle.
+"""
 FILE_EVENTS = flags.MODIFY | flags.ATTRIB | flags.DONT_FOLLOW
 DIRECTORY_EVENTS = ENTRY_EVENTS | flags.MOVE_SELF | flags.ONLYDIR
 
@@ -36,9 +39,9 @@ class WriteWatcher:
         self._wake = wake
         self._masks = {str(path.parent): DIRECTORY_EVENTS, str(path): FILE_EVENTS, f"{path}-wal": FILE_EVENTS}
         self._names = {"", *(path.name + suffix for suffix in SUFFIXES)}
-        """The file names in the inotify events that matter.
+        """The names of the database and its side files, by which inotify events are filtered.
 
-        An overflow, and an event of a watched file itself, have "".
+        The empty name matches a queue overflow, and an event of a watched file itself.
         """
         self._watches: set[int] = set()
         self._active_s = time.monotonic()
