@@ -73,12 +73,19 @@ AUDIT_INTERVAL_S = 5.0
 AUDIT_REST_RATIO = 10
 """The pause after a sender has verified its stored log, in multiples of `SentStore.audit_rest_s`.
 
-It spares a small machine.
+The longer pause limits the CPU load on a small machine.
 """
 SETTLED_REST_S, CUT_OFF_REST_S = 30.0, 2.0
-"""How long an idle sender waits between checks of its keyspace: if all is confirmed, and if it reaches no member."""
+"""How long a sender with nothing to send waits between checks of its keyspace.
+
+`SETTLED_REST_S` applies once another node has confirmed its latest full copy of the database, and `CUT_OFF_REST_S`
+while its node reaches no other member.
+"""
 IMAGE_COST_RATIO = 4
-"""A large change is sent as a new full copy instead of a log, if that costs at most this many times its size."""
+"""The cost ratio up to which a large change is sent as a new full copy of the database, instead of as log records.
+
+It is the size of the chunks that the full copy would have to upload, divided by the size of the changed pages.
+"""
 
 
 @dataclass
@@ -109,7 +116,10 @@ class Sender:
         self._log: OpenLog | None = None
         self._take_private_ids()
         self._series = self._files.series_of(self._state) or self._id_prefix.decode()
-        """An id that successive sender processes share, if none has crashed or the daemon has kept running."""
+        """An id from which reusable key prefixes are derived.
+
+        Successive sender processes share it if none of them has crashed, or if the daemon has kept running.
+        """
         self._verified: Epoch | None = None
         """The last full copy and log of an earlier process that were found complete."""
         self._audit_due_s = -math.inf
@@ -117,14 +127,11 @@ class Sender:
         self._question_due_s, self._question_delay_s = -math.inf, 0.0
         self._published: Commit | FileHead | None = None
         self._step_s = self._matched_s = -math.inf
-        """When the last `step` began that found the file equal to `_published`.
-
-        `_step_s` is when the current one began.
-        """
+        """The start times of the current `step` (`_step_s`), and of the last one that found the file fully sent."""
         self.due_s = -math.inf
         """When `step` must be called next, if neither the file nor the keyspace changes.
 
-        Until then, `rest` suffices.
+        Until then, it is enough to call `rest` after each read of the file.
         """
 
     def close(self) -> None:
@@ -144,7 +151,7 @@ class Sender:
             self._matched_s = self._step_s  # also while the daemon is down
 
     def step(self, now_s: float) -> str:
-        """Send the file's last snapshot to the cluster. Return what that waits for, or "" if the cluster has it.
+        """Send the file's last snapshot to the cluster. Return "" if it is stored, or else what sending waits for.
 
         Raises SendingRefused, NoSnapshot and the errors of the disk and the daemon. It is safe to call again after
         any of them.
@@ -208,10 +215,10 @@ class Sender:
         return epoch is self._verified
 
     def _delete_obsolete(self, latest: Epoch, now_s: float) -> None:
-        """Delete the older full copies of the file, and their logs, once another node holds that of `latest`.
+        """Delete the older full copies of the file, and their logs, once another node holds the `latest` one.
 
-        That includes those that a member has refused from this leaf. Those from before a takeover stay while a member
-        is away that may hold later records of them.
+        On a leaf, obsolete writes that a member has refused are discarded too. The versions from before a takeover
+        are kept while a member is unreachable that may hold later log records of them.
         """
         if self._confirmed_fence == latest.fence or now_s < self._question_due_s:
             return
@@ -267,9 +274,9 @@ class Sender:
     def _adopt_lasting_ids(self, latest: Epoch) -> None:
         """Switch from random keys to keys that later processes reuse, so that tombstones do not accumulate.
 
-        That is safe once another node holds `latest`, this sender's full copy of the file, and it is the only one
-        since the last takeover. The cluster is asked after the confirmation, so of two clones at least one sees the
-        copy of the other.
+        That is safe once another node holds `latest`, this sender's full copy of the file, and no other full copy
+        exists since the last takeover. The keyspace is checked after that node's confirmation, so if the sender's
+        machine was cloned, at least one of the two senders sees the full copy of the other.
         """
 
         def is_alone() -> bool:
@@ -282,10 +289,12 @@ class Sender:
     def _lasting_prefix(self, latest: Epoch) -> bytes | None:
         """Return a reusable key prefix under which no member holds unknown rows, or None if that cannot be told yet.
 
-        If this disk is an old copy, an absent member may hold a later version under the prefix that the last takeover
-        has established. The prefix is then derived from `_series` and from a member that holds `latest`. No process
-        uses it before that member holds its full copy of the file, so that member knows of any later process. An
-        earlier one has ended with all its rows on record.
+        Normally the prefix depends only on the last takeover. But if this disk was restored from an old copy, an
+        unreachable member may hold a later version under that prefix. While a member is unreachable, the prefix is
+        therefore derived from `_series` and from the name of a member that holds `latest`. No sender process uses
+        that prefix before the member holds the process's full copy of the file, so the member knows of any later
+        process that has used it. Any earlier process with the same `_series` has ended with all its rows accounted
+        for.
         """
         state, bridge = self._state, self._bridge
         # A leaf reports no lag, so asking its member would only delay the commit.
@@ -313,8 +322,9 @@ class Sender:
     def _free_id(self, epochs: list[Epoch], image: ImageRecord) -> bytes:
         """Return the first id for the keys of a new full copy and its log that overwrites no needed row.
 
-        An id that the same log has used earlier is free, because the indexes continue. That of the previous process
-        is not, in case that process is still running on a clone.
+        An id that an earlier part of the same log has used is free, because the record indexes in the keys keep
+        rising. The id of the previous sender process is not free, in case that process is still running on a clone of
+        this machine.
         """
         earlier = {it.fence for it in image.inherited[:-2]}
         taken = {it.id for it in epochs}

@@ -37,9 +37,9 @@ class SenderReport(NamedTuple):
 
 
 def latest_reports(node: Client) -> dict[str, SenderReport]:
-    """Return the latest report of each keyspace's `sql keep --send-only` that it had nothing unsent.
+    """Return, by keyspace, the latest report from a `sql keep --send-only` that it had no unsent changes.
 
-    There are none before version 0.6, or without the permission to read them.
+    The result is empty if the daemon is older than version 0.6, or if the client may not read the reports.
     """
     with suppress(PeernodeError):
         return {
@@ -52,15 +52,21 @@ def latest_reports(node: Client) -> dict[str, SenderReport]:
 
 
 class RecentReports:
-    """The `latest_reports`, which are requested at most once in `REPORT_INTERVAL_S`, for any number of threads."""
+    """A thread-safe cache of the senders' reports that they have no unsent changes.
+
+    It asks the daemon at most once in `REPORT_INTERVAL_S`.
+    """
 
     def __init__(self, node: Client) -> None:
         self._node, self._asking = node, threading.Lock()
         self._answer: tuple[float, dict[str, SenderReport]] = -math.inf, {}
-        """The boot time of the last request, and its result."""
+        """When the reports were last requested, in seconds since boot, and those reports by keyspace."""
 
     def confirms(self, keyspace: str, head: FileHead, since_s: float) -> bool:
-        """Return whether the sender of `head` has had no later version at some boot time after `since_s`."""
+        """Return whether the sender has reported that it had no later version than `head` at a time after `since_s`.
+
+        `since_s` is in seconds since boot.
+        """
         if boot_time_s() >= self._answer[0] + REPORT_INTERVAL_S and self._asking.acquire(blocking=False):
             try:
                 self._answer = boot_time_s(), latest_reports(self._node)

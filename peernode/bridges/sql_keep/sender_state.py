@@ -32,9 +32,15 @@ SECTOR_BYTES = 512
 SAVED_NAME_CHARS_MAX = 50
 TEMPORARY_PREFIX = ".temporary-"
 LARGER_SUFFIX = "-larger"
-"""The suffix of a saved version whose only sign of being newer than the file that replaced it was its size."""
+"""The file name suffix for a replaced database version that was saved only because it was larger.
+
+Nothing else suggested that it was newer than the file that replaced it.
+"""
 NOTICE_S = 86_400
-"""How long a warning lasts about a saved version with `LARGER_SUFFIX`, or about one that could not be saved."""
+"""How long the operator is warned about a replaced database version that may have been newer than the sent file.
+
+This applies to a version that could not be saved, or was saved only because it was larger (`LARGER_SUFFIX`).
+"""
 TAKEOVERS_LEFT_MIN = 256
 """How many further takeovers must remain possible. Near the highest fencing token, a takeover skips fewer tokens."""
 
@@ -54,17 +60,18 @@ class SenderState:
     mark: FileMark | None = None
     """The file's identity and counters when it was last sent.
 
-    A state that is kept next to the database lacks them, and is itself restored along with its database.
+    They are not stored if the sender's state file is next to the database. Such a state file is itself restored along
+    with its database.
     """
     was_missing: bool = False
     """Whether the file has been missing since it was last sent, as on a volume that is mounted late.
 
-    A state that is kept next to the database lacks this.
+    This flag is not stored if the sender's state file is next to the database.
     """
     is_refused: bool = False
-    """Whether the file was found to be empty, or older than the cluster's version.
+    """Whether sending was refused because the file was empty, or older than the cluster's version.
 
-    Later writes must not hide that.
+    The flag is stored so that later writes to the file cannot hide the problem.
     """
     saved_total: int | None = None
     """The checksum of the last version from the cluster that was saved as a local file."""
@@ -90,7 +97,10 @@ class SenderState:
         self.term, self.term_start = divmod(floor if fence < FENCE_CEILING else FENCE_LIMIT, 1 << TERM_SHIFT)
 
     def has_seen(self, fence: int, records: int) -> bool:
-        """Return whether this sender has written, recovered or saved this many records of the log with this token."""
+        """Return whether this sender has written, recovered or saved the first `records` records of a log.
+
+        `fence` is the fencing token of that log.
+        """
         return records <= max(self.sent.get(fence, -1), self.seen.get(fence, -1))
 
     def may_replace(self, fence: int, records: int) -> bool:
@@ -108,7 +118,8 @@ class SenderState:
     def add_epoch(self, random_bits: int, stored: set[int]) -> int:
         """Return the fencing token for a new full copy of the file and the log that follows it.
 
-        Old tokens are forgotten unless they are still `stored`.
+        Of the earlier tokens, this sender remembers only the latest `WRITER_TERMS_KEPT`, and those in `stored`, which
+        the keyspace still has.
         """
         fence = (max([self.floor, *self.sent]) >> RANDOM_BITS) + 1 << RANDOM_BITS | random_bits
         kept = stored.union(sorted(self.sent)[-WRITER_TERMS_KEPT:])
@@ -207,8 +218,9 @@ class SenderFiles:
     def share_series(self, series: str, daemon_run: str) -> str:
         """Return the id from which this process derives its keys, and record it for later processes.
 
-        That is the id of an earlier process if the daemon has not restarted since, and otherwise `series`. That
-        process may have crashed, but the daemon still has all of its rows, so this disk is no old copy.
+        If the daemon has not restarted since an earlier sender process recorded its id, that id is returned, and
+        otherwise `series`. The earlier process may have crashed, but the daemon still has all of its rows, so this
+        disk was not restored from an old copy.
         """
         path = self.directory / "run"
         with suppress(OSError, ValueError):
@@ -220,7 +232,10 @@ class SenderFiles:
         return series
 
     def saved_paths(self, state: SenderState) -> list[Path]:
-        """Return the saved versions that the operator has not removed. Version 0.5 put them next to the database."""
+        """Return the paths of the replaced database versions that this sender has saved, and that still exist.
+
+        Version 0.5 saved them next to the database.
+        """
         places = self.directory, self._database.parent
         return [path for name in state.saved_names for it in places if os.access(path := it / name, os.F_OK)]
 
@@ -230,7 +245,7 @@ class SenderFiles:
 
     @property
     def has_unsaved(self) -> bool:
-        """Whether the file has replaced a possibly newer version that could not be saved, within `NOTICE_S`."""
+        """Whether, in the last `NOTICE_S`, the sender has replaced a possibly newer version without saving it."""
         return _is_recent(self.directory / "unsaved")
 
     def note_unsaved(self) -> None:
@@ -238,12 +253,12 @@ class SenderFiles:
 
     @property
     def former_record(self) -> Path:
-        """The list of the files that the database's path has named, and that a program may still have open."""
+        """The path of the file that lists the database's current and replaced inodes that may still be in use."""
         return self.directory / "inodes"
 
     @property
     def previous_path(self) -> Path:
-        """Where the last replaced version is kept as a precaution, if the file may not descend from it."""
+        """The path at which the last replaced version is saved, in case the sent file does not derive from it."""
         return self.directory / "previous.db"
 
     def has_place(self, state: SenderState) -> bool:
@@ -290,7 +305,7 @@ def write_sidecar(database: Path, state: SenderState) -> None:
 
 
 def successor_state(cluster_id: str, keyspace: str, head: FileHead, fence: int = 0) -> SenderState:
-    """Return the state of a file that was recovered from the version `head`, and takes over from its sender.
+    """Return the sender state with which a database recovered from the version `head` takes over from its old sender.
 
     `fence` is the highest fencing token in the keyspace, which may belong to a restart or to an unfinished upload.
     """
@@ -317,7 +332,8 @@ def _is_recent(path: Path) -> bool:
 def _fields_of(state: SenderState) -> dict[str, object]:
     """Return a sender's state in its stored form.
 
-    Version 0.5 rejects new fields, so two of them are kept in `sent`, under keys below 1.
+    Version 0.5 rejects unknown fields, so two newer ones are stored inside `sent`: `term_start` under the key 0, and
+    `seen` under negated fencing tokens.
     """
     extras = {-fence: records for fence, records in state.seen.items()}
     extras |= {0: state.term_start} if state.term_start else {}
@@ -340,7 +356,11 @@ def _read_state(path: Path) -> SenderState | None:
 
 
 def _write_state(path: Path, fields: dict[str, object]) -> None:
-    """Replace a file durably. Usually only one sector changes, which is overwritten with one sync instead of two."""
+    """Write the sender's state `fields` to `path` as JSON, atomically and durably.
+
+    Usually only one disk sector changes. It is then overwritten in place, which takes one sync instead of the two
+    that replacing the file needs.
+    """
     content = json.dumps(fields).encode()
     content += b" " * (-len(content) % SECTOR_BYTES)
     with suppress(FileNotFoundError), path.open("r+b", buffering=0) as file:

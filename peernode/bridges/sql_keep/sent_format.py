@@ -96,9 +96,9 @@ class LogRecord(NamedTuple):
 class Bookmark(NamedTuple):
     """A copy's resume point in a sender's log, so that it need not read the first `records` again.
 
-    `fence` is the fencing token of the log's versions. The last record has a partly random token and a file checksum,
-    so its CRC identifies the records before it too. `cached` has the page numbers of the `PageCache`, the oldest
-    first.
+    `fence` is the fencing token of the log's versions. `last_crc` is the CRC of the last record that was read. That
+    record contains a partly random token and a file checksum, so its CRC identifies the records before it too.
+    `cached` has the page numbers of the `PageCache`, the oldest first.
     """
 
     fence: int
@@ -218,7 +218,10 @@ def position_of(key: bytes, value: bytes) -> tuple[int, int] | None:
 
 
 def log_budget(head: FileHead) -> int:
-    """Return the bytes that the log after a full copy may reach, and by which it may make the file grow."""
+    """Return the most bytes that a sender's log may hold after a full copy of the database.
+
+    The same number limits how much that log may make the database grow.
+    """
     return max(SENT_LOG_BYTES_MIN, head.base_pages * head.page_bytes)
 
 
@@ -250,9 +253,11 @@ def cached_numbers(changed: array[int], page_bytes: int) -> array[int]:
 class PageCache:
     """The pages that a sender's log has changed most recently. The sender and each reader have equal caches.
 
-    A cached page is stored as its XOR with the earlier content, which is mostly zeros and compresses to a few bytes.
+    The log stores a change to a cached page as the XOR with the page's earlier content, which is mostly zeros and
+    compresses to a few bytes.
 
-    A cache can begin with the pages `numbers`, whose content `read` supplies on demand. They are empty in `pages`.
+    A cache can begin with the pages `numbers`, whose content `read` supplies on demand. Their values in `pages` are
+    empty.
     """
 
     def __init__(

@@ -18,10 +18,11 @@ from .transfer import Transfer
 
 
 class ImageUploader:
-    """Uploads the chunks that the daemon lacks, in as many attempts as it takes to have all those of one snapshot.
+    """Uploads a snapshot of the database as a blob, over several attempts if the application keeps changing the file.
 
-    The first attempt reads the file directly, and skips the chunks that have changed since its snapshot. Later ones
-    need only the changed chunks, and copy them to a temporary file first, which is much faster than storing them.
+    Only the chunks that the daemon lacks are uploaded. The first attempt reads the file directly, and skips the
+    chunks that have changed since its snapshot. Later attempts need only the changed chunks, and copy them to a
+    temporary file first, which is much faster than uploading them.
     """
 
     def __init__(self, file: PassiveFile, spool: Spool) -> None:
@@ -32,9 +33,10 @@ class ImageUploader:
 
     @contextmanager
     def uploaded(self, blobs: Blobs, old: BaseImage | None) -> Iterator[BaseImage]:
-        """Try to upload the database's snapshot as a blob, and yield its description, to be stored within the block.
+        """Try to upload the database's snapshot as a blob, and yield the blob's description.
 
-        Raises NoSnapshot if the next snapshot needs another attempt.
+        The caller must store that description within the `with` block. Raises NoSnapshot if the application has
+        overwritten pages meanwhile, so that another attempt with the next snapshot is needed.
         """
         file, size = self._file, self._file.page_bytes
         ranges = chunk_ranges(file.page_count, size)
@@ -70,7 +72,8 @@ class ImageUploader:
     def _shared_chunks(self, blobs: Blobs, old: BaseImage | None, first_total: int) -> dict[int, Chunk]:
         """Return the reusable chunks of the earlier full copy `old`.
 
-        The first is left out if it has another journal mode, which no checksum covers.
+        The first chunk is left out if the database's journal mode has changed, because no checksum covers that part
+        of the header.
         """
         chunks = chunks_by_total(blobs, old)
         if old is not None and first_total in chunks:

@@ -51,7 +51,7 @@ from .sent_format import (
 READ_BATCH_MAX = 64
 """The most log records that are requested from the daemon at once."""
 AUDITED_RECORDS_PER_S, AUDITED_BYTES_PER_S = 100, 100_000
-"""The average rate at which a log is read again to find damage. It takes less than 1% of a core."""
+"""The average rate at which a sender's log is read again to find damage, which costs less than 1% of a core."""
 GAP_INTERVAL_S, GAP_LASTING_S = 60.0, 2.0
 """How often a copy looks for missing records in the sender's log, and how soon it looks again after finding one."""
 LONG_LOG_RECORDS, LONG_LOG_REST_RATIO, LONG_LOG_REST_S_MAX = 32, 1000, 86400.0
@@ -90,7 +90,7 @@ class Epoch:
         self.last_crc: int | None = None
         self.log_crc = 0
         self._changed = array("I")
-        """The numbers of the pages in the latest records, in their order."""
+        """The numbers of the pages that the latest log records have changed, in the order of those records."""
         self.totals = array("Q", [head.total])
         """The file checksum of each version in the log. A receive-only copy does not keep them."""
         self.previous: FileHead | None = None
@@ -164,20 +164,23 @@ class SentStore(PageStore):
         self._decoded: tuple[Epoch, int, PageCache] | None = None
         """Where `read_log` has stopped, so that it can continue from there."""
         self._gaps, self._gap_due_s = ("", ""), -math.inf
-        """When `lasting_gap` next looks for missing records. `_gaps` has its last two results."""
+        """The results of the last two searches for missing log records, and the time at which the next one is due."""
         self._gap_heads: list[FileHead] = []
-        """The versions when `lasting_gap` last looked. A new one may have supplied the missing records."""
+        """The latest version in each stored log at the last search for missing records.
+
+        If these versions change, the missing records may have arrived.
+        """
         self.bookmark: Bookmark | None = None
         """The position in the sender's log up to which the local copy has applied it."""
         self._is_for_copy = self._has_skipped = False
         self._scanned_s: float | None = None
-        """When `lasting_gap` last read the whole log, or was first called."""
+        """When `look_for_gap` last searched the whole log for missing records, or else when it was first called."""
         self._cut_pages: dict[int, bytes] = {}
 
     def serve_copy(self, bookmark: Bookmark | None) -> None:
-        """Keep only what a receive-only copy needs from now on.
+        """Use this store for a receive-only copy, which needs no checksums or decoded pages of earlier versions.
 
-        `bookmark` is where an earlier process stopped reading.
+        `bookmark` is the position in the sender's log at which an earlier process stopped reading.
         """
         self._is_for_copy, self.bookmark = True, bookmark
 
@@ -187,7 +190,7 @@ class SentStore(PageStore):
             self.bookmark = epoch.bookmark()
 
     def epochs(self) -> list[Epoch]:
-        """Read what has changed, and return the stored full copies with their logs, the newest first."""
+        """Read any new records, and return the stored full copies of the database with their logs, newest first."""
         known = {(it.id, it.value): it for it in self._epochs if self._is_unchanged(it)}
         images = (
             (item.key.removeprefix(IMAGE_PREFIX), item.value, image)
@@ -347,7 +350,8 @@ class SentStore(PageStore):
     ) -> Iterator[PageChunk]:
         """Yield at least the pages that the records from `start` up to `end` have changed in the current log.
 
-        A page is yielded when it leaves the cache, so the output grows with the log and not with its expansion.
+        A page is yielded only when it is evicted from the `PageCache`, or at the end. The output therefore grows with
+        the stored size of the log, and not with the size of all the page versions that it encodes.
         """
         if (epoch := next(filter(self.has_image, self._epochs), None)) is None:
             return
@@ -422,9 +426,10 @@ class SentStore(PageStore):
             start, count = start + count, min(2 * count, READ_BATCH_MAX)
 
     def is_cut_off(self) -> bool:
-        """Return whether this node reaches no member that stores data, although there is one. This sends nothing.
+        """Return whether the cluster has other members that store data, but this node reaches none of them.
 
-        The member list of a leaf has only the leaf, so its link decides.
+        The check causes no network traffic. A leaf's member list has only the leaf itself, so a leaf counts as cut
+        off if it has no link to a member.
         """
         others = (it for it in self._node.members() if not it["self"] and "witness" not in it["roles"])
         if states := {it["state"] for it in others} - {"left"}:
@@ -478,7 +483,10 @@ class SentStore(PageStore):
                     raise result
 
     def _get_intact(self, keys: list[bytes]) -> list[Item | None]:
-        """Read keys, and take a row that fails its checksum for a missing one. Only a scan names such rows."""
+        """Read the log records under `keys`, with None for each that is missing or fails its checksum.
+
+        A damaged row makes a read by key fail, so the records are then read with a scan, which can skip such rows.
+        """
         try:
             return list(self._node.get_many(keys, keyspace=self._keyspace))
         except PeernodeError as error:
