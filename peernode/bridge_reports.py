@@ -173,16 +173,19 @@ def refreshed(kind: str, report: Report, replies: list[Report]) -> Report | None
 
 
 def keeps(report: Report, keyspace: str) -> bool:
-    """Return whether the `sql keep` of a status report uses a keyspace, by name or by a pattern such as `till/*`."""
+    """Return whether the `sql keep` process that sent `report` replicates `keyspace`.
+
+    The process may name the keyspace itself, or a pattern such as `till/*`.
+    """
     own: str = report["keyspace"]
     return keyspace.startswith(own[:-1]) if report.get("collects") else keyspace == own
 
 
 def copy_problem(report: Report, keyspace: str) -> str:
-    """Return what is wrong with a keyspace's copy according to the stored status report of its `sql keep`, or "".
+    """Return the problem that a `sql keep` status report lists for its copy of `keyspace`, or "".
 
-    A copy that stays behind has a problem too. If a command with many copies could not name all that have problems,
-    each of the others may be one of them.
+    Lasting replication lag counts as a problem. If a process with many copies has more problems than its report can
+    list, every unlisted copy may be affected, and gets a message that says so.
     """
     if not report.get("collects"):
         return str(next(iter(report.get("problems", ())), ""))

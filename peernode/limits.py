@@ -380,9 +380,10 @@ FILE_HISTORY_BYTES_MAX = 1 << 30
 """The disk space of the history of one directory or database. Large files are dropped before small
 ones, oldest first."""
 FILE_HISTORY_FREE_BYTES = 1 << 30
-"""The most free space that the old versions of `files` or `sql keep` leave on a disk, if an eighth of it is more.
+"""The free disk space that the version history of `files` or `sql keep` must leave.
 
-They always leave more than the level at which the daemon stops storing blobs.
+An eighth of the disk applies instead if that is less. In either case, the history leaves more than the free space at
+which the daemon stops storing blobs.
 """
 CHUNK_RESERVE_BYTES = 256 << 20
 """Free disk space that chunks leave for the database, at most a quarter of the disk."""
@@ -427,7 +428,10 @@ BRIDGE_PROBLEMS_SHOWN_MAX = 20
 BRIDGE_RETRY_S = 10.0
 """How long a bridge may retry after errors before `health` reports that."""
 BRIDGE_ANSWER_S = 6.0
-"""How long `ok-to-stop` waits for `files` and `sql` to send their changes. An idle one notices that within 3 s."""
+"""How long `ok-to-stop` waits for the `files` and `sql` commands to send their pending changes.
+
+An idle command notices the request within 3 s.
+"""
 BRIDGE_SILENT_S = 30.0
 """How long a bridge may send no request before `health` reports it as stuck. An idle one sends one every 2 s."""
 KEPT_FILE_BYTES_MAX = 4 << 30
@@ -471,7 +475,10 @@ SENT_SEGMENTS_MAX = 64
 Each time adds about 30 bytes to the record of its base image (a full copy).
 """
 SENT_VERSIONS_SAVED_MAX = 3
-"""How many replaced versions `sql keep --send-only` saves because its file may have been older. Each has its size."""
+"""The most replicated versions of a database that `sql keep --send-only` saves before it replaces them.
+
+A version is saved if the local file that replaces it may be older. Each one takes the space of a full copy.
+"""
 SENT_EPOCHS_READ_MAX = 16
 """Base images of one keyspace that are considered, the latest first. A sender keeps at most two."""
 WRITER_TERMS_KEPT = 32

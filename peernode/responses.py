@@ -252,7 +252,7 @@ class CaughtUp(TypedDict):
     leaf_of: NotRequired[str]
     """On a leaf, the user to whose grants all reads are limited."""
     is_answered: NotRequired[bool]
-    """On a leaf, whether its own member has answered."""
+    """On a leaf, whether the member through which it syncs has answered this request."""
 
 
 class Info(TypedDict):

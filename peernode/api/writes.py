@@ -1,4 +1,7 @@
-"""Dispatches the writes of clients. One whose values name blobs goes to the blob writer of `DaemonState`."""
+"""Dispatches the writes of clients to the core.
+
+A write whose values refer to blobs goes through `DaemonState.write_with_blobs` instead.
+"""
 
 from __future__ import annotations
 

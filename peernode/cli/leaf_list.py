@@ -10,11 +10,18 @@ from ..text.terminal import truncate
 from .output import format_age
 
 PROBLEM_COLUMNS_MAX = 900
-"""The most characters of a site's problems. With the site's name, they fit into a line of a mail's header."""
+"""The maximum length, in characters, of the text that lists a site's problems.
+
+Together with the site's name, the text must fit into one line of an email header.
+"""
 
 
 def all_leaves(node: Client, *, with_expected: bool = False) -> Iterator[Leaf]:
-    """Yield the leaves, and `with_expected` also the sites that have none, if the daemon is recent enough."""
+    """Yield all leaves that the daemon knows, fetching them page by page.
+
+    With `with_expected`, also yield a row for each site that should send a database but has no leaf, if the daemon
+    supports that.
+    """
     is_asked = with_expected and "members.problems" in node.call("api.info")["methods"]
     after: str | None = ""
     while after is not None:
@@ -24,7 +31,7 @@ def all_leaves(node: Client, *, with_expected: bool = False) -> Iterator[Leaf]:
 
 
 def member_problems(node: Client) -> list[MemberProblems]:
-    """Return the problems of the members. Raises PeernodeError if the daemon is too old to know those of any site."""
+    """Return each member's problems. Raises PeernodeError if the daemon is older than version 0.6."""
     try:
         members: list[MemberProblems] = node.call("members.problems")
     except PeernodeError as error:

@@ -72,9 +72,10 @@ def has_unread_input(*, counts_pipe: bool) -> bool:
 
 
 def invocation(command: list[str], data: bytes) -> tuple[list[str], bytes]:
-    """Return the command that handles a request, and its standard input.
+    """Return the command line and the standard input with which to handle a request.
 
-    A bare shell is made to read the whole script before it runs any of it.
+    If `command` is a shell that would read its script from standard input, it is changed to read the whole script
+    before it runs any of it.
     """
     if Path(command[0]).name in SHELLS and all(map(SHELL_FLAGS.fullmatch, command[1:])):
         return [*(it for it in command if it != "-s"), "-c", 'eval "$(cat || echo "exit $?")"'], plain_script(

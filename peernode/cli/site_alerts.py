@@ -21,7 +21,7 @@ POLL_SHARE = 0.02
 """The largest fraction of the time for which `members watch` keeps the daemon busy with listing leaves."""
 POLL_PAUSE_MAX_S = 30.0
 CAUSES_REMEMBERED = 64
-"""How many causes one site's alert remembers, so that they are not reported a second time."""
+"""How many reported problems are remembered for each site, so that they are not reported a second time."""
 COMMAND_MAX_S = 120.0
 """How long the user's alert command may run. The alerts of other sites wait for it."""
 RETRY_MAX_S = 900.0
@@ -30,7 +30,10 @@ RETRY_MAX_S = 900.0
 
 @dataclass
 class Alert:
-    """A site whose problems have been reported, and when they were last seen to have outlasted the threshold."""
+    """The state of a site whose problems have been reported, and which has not recovered yet.
+
+    `failing_s` is the last time at which a poll found that its problems had lasted longer than the alert threshold.
+    """
 
     name: str
     failing_s: float
@@ -58,7 +61,7 @@ class SiteAlerts:
         self._problem_ms, self._calm_s = problem_ms, min(problem_ms / 1000, CALM_MAX_S)
         self._alerts: dict[str, Alert] = {}
         self._recovered_s: dict[str, float] = {}
-        """When each site was reported as fine. It is not reported again before the threshold has passed once more."""
+        """When each site's recovery was reported. No new alert follows until `problem_ms` has passed since then."""
 
     def changes(self, sites: Sequence[MemberProblems], now_s: float) -> Iterator[tuple[MemberProblems, str]]:
         """Yield (site, "problem" or "fine") for each change since the last call.
@@ -114,9 +117,10 @@ class Outbox:
         self._waiting: dict[str, list[Message]] = {}
 
     def add(self, change: dict[str, Any]) -> None:
-        """Queue an alert.
+        """Queue an alert for delivery.
 
-        One about a problem replaces the site's undelivered recovery, and undelivered problems of the same machine.
+        A "problem" alert replaces the site's undelivered "fine" alerts, and undelivered "problem" alerts with the
+        same node id.
         """
         waiting = self._waiting.setdefault(change["name"], [])
         if change["state"] == "problem":

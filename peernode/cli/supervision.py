@@ -1,7 +1,8 @@
 """Makes systemd restart a long-running command after a temporary error.
 
-At a terminal, a missing directory or program is a mistake, and ends the command with the exit code 2. In a unit, it
-may only be late. The units of all releases stay down after that code, so there the command exits with another one.
+At a terminal, a missing directory or program is a usage error, and the command exits with code 2. Under systemd, the
+directory or program may still appear, for example later in the boot. The units that any release has written do not
+restart after code 2, so a service exits with `EXIT_RETRY` instead.
 """
 
 from __future__ import annotations

@@ -22,7 +22,10 @@ HEADER_START = b"# Save as "
 """The first words of every unit that `peernode service` makes. No other unit is ever replaced."""
 POLL_S = 0.25
 SETTLE_S = 1.0
-"""How long a unit's command must keep running before its start counts. A program that it starts fails by then."""
+"""How long a unit's command must keep running before it counts as started.
+
+This leaves time for a child process of the command to fail at startup.
+"""
 LOG_LINES_SHOWN = 8
 
 

@@ -201,7 +201,10 @@ class MemberResult(NamedTuple):
 
 
 class MemberResults(list[MemberResult]):
-    """The result of each selected member. `unasked` names absent ones that lacked the tags when last heard."""
+    """The results of `request_members`, one for each selected member.
+
+    `unasked` names the absent members that were not selected because their last known tags did not match.
+    """
 
     def __init__(self, results: list[MemberResult], unasked: list[str]) -> None:
         super().__init__(results)

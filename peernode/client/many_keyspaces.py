@@ -22,7 +22,10 @@ class ThreadChannels(Channels, threading.local):
 
 
 class ThreadClient(Client):
-    """A client of the daemon of `node` with a connection for each thread, so that no call waits for another."""
+    """A client that opens one connection per thread, so that no thread's call waits for another's.
+
+    It connects to the same daemon as the client `node`.
+    """
 
     def __init__(self, node: Client) -> None:
         self._channels = ThreadChannels(node.path, node.timeout_s, DEFAULT_RECONNECT_POLICY)

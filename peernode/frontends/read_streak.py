@@ -20,7 +20,10 @@ from ..limits import READ_STREAK_PAUSE_S, READ_STREAK_S
 FD_SETSIZE = 1024
 """`select` accepts only lower file descriptors. Unlike `poll`, it has timeouts of less than a millisecond."""
 CROWD_DESCRIPTORS, CROWD_PAUSE_S = 256, 10.0
-"""With this many open descriptors, the check whether trio is idle pauses for this long, because it visits each."""
+"""Above this many descriptors awaiting input, the check whether trio is idle is suspended for this many seconds.
+
+The check visits every descriptor, so it is slow when there are many.
+"""
 
 
 class NodeActivity(Protocol):

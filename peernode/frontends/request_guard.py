@@ -1,4 +1,4 @@
-"""Decides whether a client's request is served: first by the grants of its login, then by those of a leaf."""
+"""Authorizes client requests: against the grants of the logged-in user and then, on a leaf, the leaf's own grants."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from ..features.leaves.rules import LEAF_RULES
 
 
 class RequestGuard:
-    """Checks the permissions that a request needs. If they are None, the request is refused to every user.
+    """Checks that a client has the permissions that its request requires (`needs`).
 
-    A member serves every client that has no login, so a frontend then need not compute the needs.
+    If `needs` is None, the request is refused to every logged-in user. A member serves every client that has no
+    login, so in that case a frontend does not have to compute `needs`.
     """
 
     def __init__(self, api: Api) -> None:

@@ -282,7 +282,10 @@ class DataDir:
         self._write("told-addresses", content)
 
     def problem_durations(self, group: str) -> bytes:
-        """Return for how long the "leaves" or the "members" have had problems. Raises `OSError`."""
+        """Return the stored record of how long each node in `group` has had problems.
+
+        `group` is "leaves" or "members". Raises `OSError`.
+        """
         return (self.path / f"problems-of-{group}").read_bytes()
 
     def save_problem_durations(self, group: str, content: bytes) -> None:

@@ -201,7 +201,7 @@ class Runtime:
         self.poller_fds = [self.links.read_loop.fileno()]
         """The epoll descriptors of the links and of each frontend's poll loop."""
         self.blobs = open_blobs(self, self.links.bulk, reader)
-        """The blob service. Code above the runtime gets its whole interface from `blob_service`."""
+        """The blob service, as a `BlobObserver`. Higher layers get its full interface from `blob_service`."""
         self.snapshots = SnapshotService(node.components, self.links.bulk, reader, keys, self.dispatch)
         self.keepalives = Keepalives(node, self.links.by_id, lambda: self._sleep.deadline)
         node.components.replica.progress.report = self.keepalives.send_if_late
@@ -246,7 +246,10 @@ class Runtime:
         self._subscribers[effect_type].remove(callback)
 
     def start_task(self, task: Callable[[], Awaitable[None]]) -> None:
-        """Run a background task until the daemon stops. What it has responded to clients is sent when it ends."""
+        """Run `task` in the background until it returns or the daemon stops.
+
+        When the task returns, the buffered responses to clients are flushed.
+        """
 
         async def run() -> None:
             await task()

@@ -40,7 +40,11 @@ def is_service() -> bool:
 
 
 def child_environment() -> dict[str, str]:
-    """Return the variables for a user's command. Container runtimes that find NOTIFY_SOCKET wait for a report."""
+    """Return the environment for a user's child process, without the variables for notifying systemd.
+
+    They are removed only in units that `peernode service` has written. A container runtime that finds NOTIFY_SOCKET
+    would wait for a readiness notification.
+    """
     hidden = (OWN_SOCKET_VARIABLE, "NOTIFY_SOCKET") if OWN_SOCKET_VARIABLE in os.environ else ()
     return {name: value for name, value in os.environ.items() if name not in hidden}
 

@@ -1,10 +1,10 @@
-"""The caution that follows a suggested grant for a site."""
+"""The warning that is printed with a suggested command that grants a site access to keys."""
 
 from __future__ import annotations
 
 
 def grant_warning(level: str) -> str:
-    """Return a shell comment that says when a site may be granted a level, which is "read" or "write"."""
+    """Return a shell comment that says when it is safe to grant a site "read" or "write" access (`level`)."""
     if level == "read":
         return "# only if these keys hold nothing private to another site"
     return "# only if no other site uses these keys"

@@ -11,7 +11,7 @@ AWAY, BEHIND, NEVER_CONNECTED = "away", "behind", "no leaf has connected"
 PUBLIC_PROBLEMS = (AWAY, BEHIND, NEVER_CONNECTED, CLONED, OVER_SHARE)
 """The problems of a site that any user may see, because their text cannot name a key."""
 CALM_MAX_S = 150.0
-"""How many seconds a site must be fine to count as recovered, however long its problems have lasted."""
+"""The upper limit on how long a site must be free of problems before it counts as recovered."""
 EQUALITY = {True: "equal", False: "differs"}
 
 
@@ -42,7 +42,7 @@ class Leaf(TypedDict):
     """Whether the leaf is connected, and has been sent every change to its keys."""
     cloned: bool
     over_share: bool
-    """Whether an upload of the user has had to wait today, because a member's disk is short of space."""
+    """Whether an upload by the leaf's user was deferred today, because a member is low on disk space."""
     last_contact_ms: int | None
     """When the leaf was last heard. For a connected leaf this is a lower bound, as a silent link is closed."""
     last_upload_ms: int | None
@@ -70,7 +70,10 @@ class LeafPage(TypedDict):
 
 
 class MemberProblems(TypedDict):
-    """An item of the response to `members.problems`. The last two fields are like those of a `Leaf`."""
+    """One member's problems, as an item of the response to `members.problems`.
+
+    `site_problems` and `problem_ms` have the same meaning as in `Leaf`.
+    """
 
     name: str
     id: str

@@ -90,9 +90,12 @@ def hold_kind(reason: str) -> str:
 
 
 MEMBER_TROUBLE = "this leaf may miss changes, because its member"
-"""How a leaf's report of a problem of its member begins. Status reports have only texts, so this must not change."""
+"""The prefix of those problems in a leaf's status report that concern the member it connects to.
+
+Status reports carry problems only as text, so the prefix must not change.
+"""
 
 
 def is_member_trouble(problem: str) -> bool:
-    """Return whether a problem in a leaf's status report is one of its member, and not of its site."""
+    """Return whether a problem in a leaf's status report concerns the member it connects to, and not the leaf."""
     return problem.startswith(MEMBER_TROUBLE)

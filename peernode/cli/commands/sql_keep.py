@@ -34,7 +34,10 @@ from ..output import EXIT_DEGRADED, format_age, one_line
 LEASE_MS_MIN = 1000
 BEHIND_NAMED_MAX = 10
 FRESH_REPORT_MS_MAX = 150_000
-"""How old a leaf's report that it has nothing unsent may be. On a metered link, they are up to 100 s apart."""
+"""The maximum age at which `sql status` still relies on a leaf's last report about its database.
+
+On a metered link, a leaf's reports are up to 100 s apart.
+"""
 FOLLOWING_LAG_MS_MAX = 2000
 """A standby's copy that differs from the writer's file but lags by less than this is shown as "follows".
 

@@ -24,7 +24,10 @@ def collect_rows(node: Client) -> list[Row]:
 
 
 def note_omitted_leaves(node: Client, note: Callable[[str], None], command: str) -> None:
-    """Say that `--all` covers only members, if the cluster has leaves. On a leaf, say that it covers nothing else."""
+    """Print a note that `--all` omits the cluster's leaves, if it has any.
+
+    On a leaf, the note says that `--all` shows only that node.
+    """
     with suppress(PeernodeError):  # an old daemon or a witness has no list of leaves
         if "leaf" in node.status():
             note("--all shows only this node, because it is a leaf; run the command on a member")

@@ -27,9 +27,9 @@ FIELDS = ("name", "id", "address", "state", "why")
 """The member fields passed to the user's command as PEERNODE_MEMBER_NAME, PEERNODE_MEMBER_ID and so on."""
 
 POLL_MIN_S, POLL_MAX_S = 0.25, 5.0
-"""The shortest and the longest interval at which --away and --problems ask the daemon.
+"""The shortest and the longest interval at which --away and --problems poll the daemon.
 
-Within this range, the interval is a tenth of their duration.
+Within this range, the interval is a tenth of the duration that was given to the option.
 """
 
 

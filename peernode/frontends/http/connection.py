@@ -31,7 +31,10 @@ RESPONSE_START = b"HTTP/1.1 "
 HANG_UP_POLL_S = 0.05
 """How often a connection whose client has stopped sending is checked for a reset."""
 RESET_POLLS = 20
-"""How many times a half-closed connection is checked for a hang-up, which allows for the round trip of a reset."""
+"""How many times a half-closed connection is polled to find out whether the client has disconnected.
+
+Several polls are needed because the client's TCP reset takes a round trip to arrive.
+"""
 
 
 def too_large(bytes_max: int) -> HttpError:
@@ -101,7 +104,10 @@ class HttpConnection:
                 self._h11.receive_data(data)
 
     async def check_still_waiting(self) -> None:
-        """Raise `HttpDisconnected` if the client has left since it sent its request, as during a stall."""
+        """Raise `HttpDisconnected` if the client has disconnected since it sent its request.
+
+        That can happen while the daemon is stalled, for example.
+        """
         if has_stopped_sending(self._stream.socket.fileno()):
             for _ in range(RESET_POLLS):
                 if await self.has_hung_up():

@@ -172,11 +172,11 @@ async def request_reports(
 
 
 async def _compare_files(api: Api, request: HttpRequest, groups: list[list[Report]]) -> None:
-    """Set `version` in the reports of the `sql keep` processes, which are grouped by keyspace.
+    """Set `version` to "current" or "other" in the status reports of `sql keep`, which are grouped by keyspace.
 
-    The current version is that of the only writer. Those with `--send-only` or `--receive-only` do not store their
-    version, so they are asked for it, unless that request would reach a metered member. One request reaches those of
-    all keyspaces.
+    A copy is current if its checksum equals that of the keyspace's only writer. Processes with `--send-only` or
+    `--receive-only` do not store their current checksum, so they are asked for it, unless that request would reach a
+    metered member. A single request covers all keyspaces.
     """
     asked = [it for group in groups if any(it["role"] in (SENDS, RECEIVES) for it in group) for it in group]
     if asked and not metered_names(api):

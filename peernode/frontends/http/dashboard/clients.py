@@ -145,9 +145,10 @@ def _services(api: Api, login: Login | None) -> Listing:
 
 
 def _logins(api: Api, caller: Login | None) -> Listing:
-    """Count the connections of each user. Those of other users take the same grant as the audit log.
+    """Count the connections of each user.
 
-    Many leaves would hide the other users, so they share one row without a user.
+    To see other users' connections, the caller needs the same grant as for the audit log. More than `LEAF_LOGINS_MAX`
+    rows of leaves would crowd out the other users, so they are merged into one row without a user.
     """
     only_user = None if caller is None or is_allowed(caller, ADMIN_STATUS) else caller.user
     counts = Counter((it.user, it.origin) for it in ACCESS.get(api).logins if only_user in (None, it.user))

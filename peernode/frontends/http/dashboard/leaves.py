@@ -62,9 +62,10 @@ async def leaves(api: Api, request: HttpRequest) -> HttpResponse:
 
 
 def _counted_views(api: Api) -> list[Leaf]:
-    """Return the dashboard's rows for the sites, without replaced machines.
+    """Return the dashboard's rows for the leaves and for the expected sites, without replaced machines.
 
-    In a cluster without leaves, a copy without a sender counts as a site only if a user has its name.
+    A site is expected if a member has a receive-only database copy to which no member sends. If the cluster has no
+    leaves at all, the row of such a site is included only if a user of the same name exists.
     """
     if api.node.config.is_leaf or api.store.queries.filling_error:
         return []

@@ -30,9 +30,10 @@ class OtherCopy(TypedDict):
 
 
 class SiteCopies(TypedDict):
-    """The leaves' copies of a keyspace or of a pattern of keyspaces, of which `current` are up to date.
+    """A summary of the leaves' copies of one keyspace, or of all keyspaces that match a pattern.
 
-    `place` is where a member keeps them, or None if no member does. `others` has the first of the rest.
+    Of the `count` copies, `current` are up to date, and `others` lists up to `NAMED_COPIES_MAX` of the rest. `place`
+    is the path at which a member keeps its own copy, or None if no member has one.
     """
 
     command: str
@@ -98,7 +99,11 @@ class MemberPlaces:
             places.setdefault(Subject(COMMANDS[kind], report["keyspace"]), place)
 
     def place_of(self, subject: Subject, *, is_one_of_many: bool = False) -> str | None:
-        """Return where a member keeps its copy, or None. For one of many copies, that is their directory."""
+        """Return the path of a member's copy of `subject`, or None if no member has one.
+
+        With `is_one_of_many`, or if one command keeps the copies for a pattern of keyspaces, return the directory
+        that contains the copy.
+        """
         if place := self._places.get(subject):
             return str(PurePath(place).parent) if is_one_of_many else place
         for (command, pattern), directory in self._collections.items():
@@ -108,7 +113,10 @@ class MemberPlaces:
 
 
 def _pattern_of(keyspace: str, user: str) -> str:
-    """Return the pattern for a keyspace of one leaf and those like it, or its name if that suggests no others."""
+    """Return the pattern under which a single leaf's keyspace is grouped, such as `till/*` for `till/shop17`.
+
+    A name without a slash is returned unchanged, unless it consists of a prefix and the name of the leaf's `user`.
+    """
     if "/" in keyspace:
         return f"{keyspace.rpartition('/')[0]}/*"
     prefix = keyspace.removesuffix(user)

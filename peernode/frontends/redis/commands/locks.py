@@ -212,7 +212,10 @@ class LockCommand:
         return lock.holder_left_ms(self.api, self.name, stored.timestamp, lease)
 
     def _is_contested(self, stored: VersionedValue, lease: LockValue) -> bool:
-        """Return whether a lease from either side of a partition prevents a takeover, even one that is lost."""
+        """Return whether any lease still prevents a takeover of the lock.
+
+        That includes a lease that was granted on the other side of a partition, and has since been superseded.
+        """
         return lock.longest_claim(self.api, self.name, stored, lease)[0] > 0
 
 
