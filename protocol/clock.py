@@ -141,20 +141,23 @@ class Sample(NamedTuple):
     is_connected: bool = True
     """False if the clock can no longer be measured, so that it may have been set since."""
     member_count: int = 0
-    """How many members the peer knows of, if it has said so. One that has just joined misses those that are away."""
+    """How many members the peer knows of, or 0 if it has not said.
+
+    A node that has just joined does not know the members that are away.
+    """
 
     def disconnected(self) -> Sample:
         """Return this sample of a peer's clock, marked as disconnected and as no longer synchronized.
 
-        The second mark is dropped because a node that restarts would not remember it either.
+        The clock loses its synchronized rank because a node that restarts would not remember that rank either.
         """
         return self._replace(rank=max(self.rank, Rank.PLAUSIBLE), is_connected=False)
 
     def after(self, earlier: Sample) -> Sample:
-        """Return what is known of a clock, given this sample and an `earlier` one.
+        """Return the better of this sample and an `earlier` one of the same clock.
 
-        The earlier measurement stays if it is more exact, counting the drift since, and if neither the clock nor its
-        rank has changed.
+        The earlier measurement is kept if its error, including the drift since it was taken, is smaller, and if
+        neither the clock's offset nor its rank has changed.
         """
         drift_ms = DRIFT_MS_PER_S * (self.taken_s - earlier.taken_s)
         has_changed = abs(self.offset_ms - earlier.offset_ms) > NOISE_MS + self.round_trip_ms
@@ -167,7 +170,8 @@ class Sample(NamedTuple):
 class ClusterTime:
     """This node's estimate of cluster time: its own steady clock plus a correction from the members' clocks.
 
-    `now` is a reading at process start. The other arguments continue the attributes of their names from the last run.
+    `now` is a reading at process start. `shown_ms` and `purge_limit_ms` restore the attributes of the same names from
+    before the restart.
     """
 
     def __init__(self, now: Instant, shown_ms: int = 0, purge_limit_ms: float = inf) -> None:
@@ -195,12 +199,16 @@ class ClusterTime:
         self.jump_ms = 0
         """The size of a wall clock jump that has not been adopted yet, or 0 if there is none."""
         self.shown_ms = shown_ms
-        """The last time that both our clock and cluster time have shown, while our clock was not behind.
+        """The earlier of our steady time and cluster time, as of the last check that found our clock not behind.
 
-        The next run judges the clock by it. A clock that was ahead of the cluster is not behind when it is corrected.
+        After a restart, the clock is compared with this value to detect that it has gone back. Using the earlier of
+        the two times keeps a clock that was ahead of the cluster from counting as behind once it is corrected.
         """
         self.purge_limit_ms = purge_limit_ms
-        """The limit that clocks which are now away have set on purges, as an offset from the steady clock."""
+        """The time up to which expired values may be purged, as an offset from the steady clock.
+
+        It keeps purges from advancing when a member with an earlier clock disconnects.
+        """
 
     def steady_ms(self, now: Instant) -> int:
         """Return steady time: the wall clock at process start, advanced by a monotonic clock."""
@@ -476,9 +484,9 @@ class HybridClock:
         self.time = time
         self.last = high_water
         self.member_last_ms = 0
-        """On a leaf, a time just after its member's highest timestamp.
+        """On a leaf, a time just after the highest timestamp of the member that it connects to.
 
-        Timestamps up to it do not count as future ones.
+        Timestamps up to this time are not treated as being in the future.
         """
 
     def tick(self, now: Instant) -> int:

@@ -181,8 +181,10 @@ REPLAY_RESPONSE_BYTES_MAX = 256 * 1024
 REPLAY_PEERS_MAX = 8
 """Members that are asked for a missing event, starting with its publisher, before the event is given up."""
 EVENT_OLD_RUNS_MAX = 32
-"""Earlier processes of publishers whose events a node replays to its peers, besides the last two of each publisher.
-Each lengthens the id of a server-sent event, which must fit into an HTTP header."""
+"""How many older runs (starts) of publishing nodes a node replays events from, besides each publisher's last two.
+
+Each run lengthens the id of a server-sent event, which must fit into an HTTP header.
+"""
 PUBLISHERS_WAITING_MAX = 10_000
 """Events whose publishers wait for another member to acknowledge them. A further one fails with `overloaded`."""
 REQUESTS_OUTGOING_MAX = 1000
@@ -408,9 +410,9 @@ those of its last runs."""
 RANGES_MAX = 64
 """Gaps that are tracked in the sequence numbers of one origin. Anti-entropy fills any others."""
 RETRACTIONS_MAX = 16
-"""For how many of its writer ids a member's record announces withdrawn future timestamps.
+"""The most retractions that a member announces in its record, one for each of its newest writer ids.
 
-All are stored as rows too.
+A retraction withdraws the writes that were made while the clock was ahead. All retractions are also stored as rows.
 """
 RESERVED_SEQS = 4096
 """Sequence numbers that are reserved for writes that are acknowledged before they are durable. A restart skips the
@@ -615,7 +617,7 @@ more room or restarts."""
 SHARD_PURGE_ROWS_MAX = 500
 """Entries of a dropped shard replica that one commit erases."""
 SHARD_RETRACTIONS_MAX = 64
-"""For how many writers a shard replica's status announces the withdrawal of future timestamps."""
+"""The most retractions in a shard replica's status. Each withdraws one writer's entries with future timestamps."""
 
 CHUNK_BYTES_MAX = 960 * 1024
 """One chunk of a blob. It fits into one client request, and is a multiple of every SQLite page size."""

@@ -42,12 +42,19 @@ DRIFT_MAX = 0.001
 
 
 class HeldTime(NamedTuple):
-    """The majority's time as a node remembers it: an offset from its steady clock, and the age of the evidence."""
+    """The time that a majority of the members' clocks agreed on, as one node remembers it.
+
+    `offset_ms` is relative to the node's steady clock. `age_ms` measures the uncertainty: it starts at the spread of
+    the clocks that confirmed the time, and grows as time passes.
+    """
 
     offset_ms: float
     age_ms: float
     stepped_ms: int = 0
-    """When this time was first confirmed, or last stepped. Times that share this value differ only by drift."""
+    """When this time was first confirmed, or last jumped by more than `STEP_MS`.
+
+    Two `HeldTime`s with the same value differ only by clock drift.
+    """
     member_count: int = 0
     """In a heartbeat, the number of members that the sender knows of, including absent ones."""
 
@@ -66,7 +73,10 @@ class HeldTime(NamedTuple):
 
 
 class ConnectedClocks(NamedTuple):
-    """The clocks that a node can measure now, its own included, out of those of `member_count` members."""
+    """The clocks that a node can currently measure, including its own, in a cluster of `member_count` members.
+
+    All times are offsets from the node's steady clock.
+    """
 
     offsets_ms: list[float]
     """The offsets of these clocks, in ascending order."""
@@ -100,7 +110,8 @@ class ConnectedClocks(NamedTuple):
     def latest_ms(self) -> float:
         """The upper bound of the median of all members' clocks: the earliest time that most have not passed.
 
-        A clock that is known to be behind counts only if a plausible one supports it, as after a correction.
+        A clock that is known to be behind counts only if it is at most `CONFIRMED_WIDTH_MS` before the earliest clock
+        that is not, as after a correction.
         """
         first_ms = min(self.plausible_ms, default=inf)
         credible_ms = [ms for ms in self.offsets_ms if ms >= first_ms - CONFIRMED_WIDTH_MS]
@@ -110,8 +121,9 @@ class ConnectedClocks(NamedTuple):
     def purge_limit_ms(self, earlier_limit_ms: float) -> float:
         """Return the time up to which a node may erase expired values if it loses contact with these clocks.
 
-        Any clocks can lower the `earlier_limit_ms`, but only a majority of all members raises it. A clock that is
-        known to be behind lowers it no further than a plausible one, or its loss could stop all purges.
+        Any set of clocks can lower the previous limit, `earlier_limit_ms`, but only a majority of all members can
+        raise it. Clocks that are known to be behind cannot lower it below the earliest of the other clocks.
+        Otherwise, losing contact with such a clock could stop all purges.
         """
         allowed_ms = max(self.reached_ms, min(self.plausible_ms, default=inf))
         if self.are_all:
@@ -141,11 +153,10 @@ class MajorityTime:
         return self._held._replace(age_ms=min(age_ms, self._age_max_ms))
 
     def offer(self, offered: HeldTime, error_ms: float, now_s: float) -> bool:
-        """Adopt a peer's majority time if its evidence is newer, or as old and it is earlier.
+        """Adopt a peer's majority time if its age is lower than that of ours, and return whether it was adopted.
 
-        Return whether it was taken.
-
-        `error_ms` bounds the error in the offset and the age of `offered`.
+        Of two times with the same age, the earlier one wins. If one of the two lags because its machine was paused,
+        the later one wins. `error_ms` bounds the error in the offset and the age of `offered`.
         """
         held = self.held(now_s)
         if held and abs(offered.offset_ms - held.offset_ms) <= error_ms:
@@ -163,7 +174,10 @@ class MajorityTime:
         return is_better
 
     def update(self, clocks: ConnectedClocks, steady_ms: int, now_s: float) -> float:
-        """Confirm, bound or replace the remembered majority time, given the connected clocks. Return cluster time."""
+        """Update the remembered majority time from the connected clocks.
+
+        Return cluster time, as an offset from the steady clock.
+        """
         held, is_alone = self.held(now_s), len(clocks.offsets_ms) == 1
         self._age_max_ms = inf
         if held and now_s < self._resumed_s + RESUME_S:

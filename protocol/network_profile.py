@@ -1,6 +1,7 @@
-"""Network profiles: what a member says about its own link, so that all observers judge its silence by it.
+"""Network profiles: the kind of network (LAN, WAN or metered) that a member declares for itself.
 
-On each link, the longer tolerated outage of the two ends applies.
+The profile tells all failure detectors how long the member may be silent. If the two ends of a link tolerate outages
+of different lengths, the longer one applies.
 """
 
 from __future__ import annotations

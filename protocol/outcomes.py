@@ -114,7 +114,10 @@ class MemberResult(msgspec.Struct, frozen=True):
     stderr: str = ""
     is_truncated: bool = False
     is_skipped: bool = False
-    """Whether the member has not run the request for a reason that lets the next batch start."""
+    """Whether the member was skipped, because it is absent or lacks a selected tag.
+
+    Unlike a failure, this does not keep the next batch of members from running the request.
+    """
     is_unchecked: bool = False
     """Whether the member was allowed to start without confirming the selected tags, as one of version 0.5 is."""
     busy_ms: int = 0

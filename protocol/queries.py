@@ -348,7 +348,7 @@ class NodeQueries:
         )
 
     def has_leaf_summary(self, link: LinkId) -> bool:
-        """Return whether a leaf has sent a summary on this link."""
+        """Return whether a leaf has sent a status report on this link."""
         session = self._components.gateway.sessions.get(link)
         return session is not None and session.summary is not None
 
@@ -356,7 +356,10 @@ class NodeQueries:
         return self._components.presences.known_leaves(now)
 
     def crowded_counters(self, now: Instant) -> list[tuple[str, bytes]]:
-        """Return the keyspace and key of each counter that has at least half of the rows that leaves may add."""
+        """Return the keyspace and key of each counter that is at least halfway to the limit on rows from leaves.
+
+        A counter stores its increments in internal rows, and leaves may add only a limited number of them.
+        """
         parts = self._components
         found = parts.gateway.uploads.intake.crowded_counters.live_at(parts.time.time_ms(now))
         return [(name, key) for keyspace, key in found if (name := parts.keyspaces.name_of(keyspace))]

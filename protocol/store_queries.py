@@ -193,9 +193,10 @@ class StoreQueries:
         return self._store.replica.versions.own_head
 
     def checkpointed_heads(self, heads: list[Head]) -> list[int]:
-        """Return for each item of a version vector the sequence number that the checkpoints in it imply, or -1.
+        """Return, for each item of `heads`, the sequence number that the checkpoints in `heads` cover for its writer.
 
-        A checkpoint is a stored version vector, for which a single item stands.
+        A checkpoint is a single item that stands for a whole stored version vector. The number is -1 if no checkpoint
+        lists the writer.
         """
         listed = self._store.replica.versions.checkpoints.contents_of(as_vector(heads))
         return [listed.get((NodeId(node), lineage), -1) for node, lineage, _ in heads]
@@ -396,9 +397,9 @@ class StoreQueries:
         return {node for node, _ in self._store.replica.future.deferred}
 
     def ttl_excess_ms(self, now: Instant) -> int:
-        """Return by how much TTLs may last too long, because they were set when the time was later than it is now.
+        """Return by how much keys may outlive their TTLs, because the TTLs were set while the clock was ahead.
 
-        The result is 0 if there are none. It is an upper bound if there are too many TTLs to check.
+        The result is 0 if no key is affected. It is an upper bound if there are too many TTLs to check.
         """
         clock, time_ms = self._store.clock, self._node.time.time_ms(now)
         if not clock.is_ahead(clock.last, now):

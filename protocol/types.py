@@ -29,7 +29,10 @@ class Instant(msgspec.Struct, frozen=True, gc=False):
 
 
 class Grant(msgspec.Struct, frozen=True):
-    """The certificates that make a node a member, as two chains: its own first, the root last."""
+    """The two certificate chains that a node receives when it is admitted as a member.
+
+    Each chain begins with the node's own certificate, and ends with the root.
+    """
 
     chain: tuple[bytes, ...]  # presented to prove membership
     issuing: tuple[bytes, ...]  # used to admit further members
@@ -119,7 +122,10 @@ def parse_node_id(text: str) -> NodeId:
 
 
 class Validity(NamedTuple):
-    """Identifies a ticket or a password that expires. A password may be added again with another expiry."""
+    """The id and the expiry time of a ticket or a password, which together identify it.
+
+    The id alone is not enough, because a password may be added again with another expiry.
+    """
 
     id: bytes
     expires_ms: int

@@ -56,7 +56,10 @@ class UserCredential(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RowAuthor(msgspec.Struct, frozen=True, array_like=True):
-    """The node, Unix user and time of a change to a user or a grant. They are unverified, and allow no login."""
+    """Records the node, Unix user and time of a change to a user or a grant.
+
+    The fields are not verified, and give no right to log in.
+    """
 
     node: str = ""
     uid: int = 0

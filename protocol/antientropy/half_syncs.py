@@ -60,15 +60,15 @@ class Withholding(Protocol):
     """Hides the versions from an unfinished sync that may show a false conflict. See kv/conflicts/withheld.py."""
 
     def withhold(self, session: PullSession, row: Entry) -> bool:
-        """Hide a version that an unfinished sync has brought, if it conflicts with one that the sender has had.
+        """Hide a version from an unfinished sync if it conflicts with a local one that the sender has already seen.
 
-        Return whether it is hidden.
+        Return whether the version is hidden.
         """
 
     def has_rival(self, row: Entry) -> bool:
-        """Return whether a key's incoming version conflicts with a local one that its writer may have deleted.
+        """Return whether the incoming version `row` conflicts with a local version that may already be deleted.
 
-        The writer may have purged that delete since.
+        The writer of `row` may have deleted that version and purged the tombstone, so the conflict may not be real.
         """
 
     def rows_of_key(self, row: Entry) -> list[Entry]:

@@ -16,7 +16,10 @@ class LinkRecord(msgspec.Struct):
     unfinished_since_s: float | None = None
     """Since when sync sessions have been running on this link without one finishing. An abort does not reset it."""
     held: tuple[ManifestPart, ...] = ()
-    """The peer's list of entries beyond its version vector (`Pull.held`) that last made this node pull in return."""
+    """The last `Pull.held` from the peer that made this node start a sync in the opposite direction.
+
+    `Pull.held` lists the entries that the peer stores beyond its version vector.
+    """
     received_from_stale: dict[Origin, int] = {}
     """The version vector of all entries that the last session brought, even beyond gaps.
 
@@ -31,7 +34,7 @@ class NodeRecord(msgspec.Struct):
     compared_session: int | None = None
     """The id of the last finished sync with this node, or None after a failed commit or a suspend."""
     synced_run: int = 0
-    """The peer's run id at the time when this node last fetched all its entries."""
+    """The run id (which identifies one start) of the peer when this node last fetched all its entries."""
     is_refetched: bool = False
     """Whether this node has fetched the peer's recent entries again since the last `SyncReceiver.refetch`.
 

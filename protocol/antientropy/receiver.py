@@ -134,11 +134,14 @@ class SyncReceiver(Component):
         self._refetches = CompletedRefetches(store)
         self._retraction_changes = replica.retractions.change_count
         self._uninformed_commit = AwaitedCommit()
-        """The last commit whose merges may have preferred an entry that its author is now known to have withdrawn."""
-        self._last_listing_id = 0
-        """The id of the latest repeated fetch that skipped the entries held here.
+        """The last commit that was staged before this node learned that an author has withdrawn (retracted) entries.
 
-        It cannot repair reused sequence numbers.
+        Its merges may have preferred such an entry to a valid one.
+        """
+        self._last_listing_id = 0
+        """The id of the latest sync session that fetched entries again, but let the peer skip those stored here.
+
+        Such a session cannot repair reused sequence numbers.
         """
 
     @property
@@ -808,7 +811,11 @@ class SyncReceiver(Component):
 
     @property
     def _may_list_in_refetch(self) -> bool:
-        """Whether a repeated fetch may skip the entries that this store holds, because all are trustworthy."""
+        """Whether a sync that fetches entries again may let the peer skip those that this store already holds.
+
+        It may not on a witness, with corrupt rows, if sequence numbers were reused, or while a pending commit may
+        contain an entry that its author has withdrawn.
+        """
         is_doubtful = self._store.corrupt_keys or self._write_gate.seq_reuse.refetch_above
         return not (is_doubtful or self._config.is_witness or self._may_lose_to_retracted)
 

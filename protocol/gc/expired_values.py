@@ -51,9 +51,9 @@ class ExpiredValuePurger(Component):
         self._next_expiry_ms = 0
         """No value expires before this time, so the store need not be queried until then."""
         self.is_member_unconfirmed = False
-        """Whether this leaf's member does not yet trust its time enough to purge.
+        """On a leaf, whether the member that it connects to is still too unsure of cluster time to purge.
 
-        The leaf's own clock must then agree.
+        The leaf then purges a value only when its own clock has passed the expiry too.
         """
 
     def tick(self, turn: Turn) -> None:

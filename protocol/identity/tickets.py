@@ -236,7 +236,10 @@ def grant_key_of(secret: bytes) -> bytes:
 
 
 def ticket_signature(secret: bytes, request: JoinRequest, nonce: bytes, certificate: bytes) -> bytes:
-    """Sign a join request with a ticket's secret, for the member with this `nonce` and `certificate`."""
+    """Sign a join request with a ticket's secret.
+
+    The signature covers the admitting member's challenge (`nonce`) and its `certificate`.
+    """
     return signing_key_of(secret).sign(_transcript(nonce, request.nonce, certificate, request.node_id))
 
 

@@ -86,7 +86,7 @@ class CredentialLifetimes(Component):
         self._save(turn)
 
     def expiry_ms(self, validity: Validity) -> int:
-        """Return the cluster time at which a credential really ends."""
+        """Return the cluster time at which a credential expires, corrected if a fast clock has issued it."""
         return self._directory.shortened.get(validity, validity.expires_ms)
 
     @property
@@ -117,7 +117,10 @@ class CredentialLifetimes(Component):
             self._save_at_s = min(self._save_at_s, turn.now.mono_s + SAVE_INTERVAL_S_MAX)
 
     def _scan(self, turn: Turn) -> None:
-        """Start the countdowns of new credentials, drop those of removed ones, and apply those of other members."""
+        """Start the lifetime countdowns of new credentials, and drop those of removed credentials.
+
+        A countdown is shortened if another member has stored a shorter remaining lifetime.
+        """
         self._scanned_version, self._scanned_s = self._replica.keyspaces.version, turn.now.mono_s
         time_ms, uptime_ms = self._time.time_ms(turn.now), self._uptime_ms(turn.now)
         self._ends = {

@@ -63,7 +63,10 @@ class ClusterView:
         return [node for node, member in self._table.members.items() if not member.record.witness]
 
     def lasting_data_peers(self) -> list[NodeId]:
-        """Return the `data_peers` that are running or expected back, which are those that a node may wait for."""
+        """Return the other members that hold this store's data (`data_peers`) and are running or expected back.
+
+        These are the peers that a node may wait for.
+        """
         return [node for node in self.data_peers() if not self.has_departed(node)]
 
     def possible_holders(self) -> set[NodeId] | None:

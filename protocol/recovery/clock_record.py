@@ -32,9 +32,10 @@ SAVE_GAP_S = 1.0
 
 
 class ClockRecord(msgspec.Struct, frozen=True, array_like=True):
-    """What a node stores about its clock, to detect at the next start that it has gone back.
+    """What a node stores about its clock, to detect at the next start that the clock has gone back.
 
-    `shown_ms` is as in `ClusterTime`. `purge_limit_ms` is the time up to which purges were allowed, or infinite.
+    `shown_ms` is the last trusted reading (see `ClusterTime.shown_ms`). `purge_limit_ms` is the time up to which
+    purges were allowed, or infinite.
     """
 
     shown_ms: int

@@ -98,9 +98,11 @@ class ClockRepair(Component):
         """
 
     def tick(self, turn: Turn) -> None:
-        """Withdraw and rewrite our entries if most clocks, or a lone node's synchronized one, show them ahead.
+        """Withdraw and rewrite this node's entries if their timestamps have turned out to be in the future.
 
-        After a power cut, the first clocks to be measured may all be stale, so the others get time to connect.
+        That takes the clocks of most peers, or a synchronized clock on a node without peers. A leaf relies on its
+        member's time. After a power cut, the first clocks to be measured may all be stale, so the others get time to
+        connect.
         """
         self._latest_ms = max(self._latest_ms, self._time.time_ms(turn.now))
         self._started_s = min(self._started_s, turn.now.mono_s)

@@ -12,10 +12,10 @@ class Custody(Protocol):
     """Says which keys a store may repair or purge in the background. Members and leaves implement it differently."""
 
     def is_mirrored(self, full_key: FullKey) -> bool:
-        """Return whether this node leaves all repairs of a user key to the members."""
+        """Return whether a key is a leaf's copy of the members' data, which only the members may repair."""
 
     def must_keep(self, entry: Entry) -> bool:
-        """Return whether this node may not purge a dead entry yet, although it is old enough."""
+        """Return whether this node may not purge a deleted or expired entry yet, although it is old enough."""
 
 
 class MemberCustody(Custody):

@@ -50,7 +50,7 @@ class AdoptedKey(NamedTuple):
 
     @property
     def may_hide_rows(self) -> bool:
-        """Whether the upload may have left the key's entry at odds with its rows of a counter or a collection."""
+        """Whether the upload may have made the key's entry inconsistent with its counter or collection rows."""
         return self.sibling_tag is None and any(
             it.keyspace != self.full_key[0] or it.refreshes or it.value is None for it in self.entries
         )

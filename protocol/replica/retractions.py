@@ -24,7 +24,10 @@ from .store import Origin
 
 KEY_PREFIX = INTERNAL_KEY_PREFIX + b"retracted"
 KEY_SUFFIX = Struct(">32sQQ")
-"""The end of the key that withdraws a writer's future entries: node, writer id and cutoff. The value is unused."""
+"""The binary layout of a retraction's key after its prefix: node id, writer id and cutoff timestamp.
+
+A retraction withdraws that writer's entries with timestamps after the cutoff. The row's value is unused.
+"""
 
 Fingerprint = tuple[int, bytes]
 """Identifies a set of withdrawals of future writes (retractions) by its latest cutoff and a hash."""
@@ -47,14 +50,17 @@ class Retractions:
         self._stored: dict[Origin, int] = {}
         self._staged: dict[Origin, int] = {}
         self._cutoffs: dict[Origin, int] = {}
-        """For each writer that has withdrawn entries, its latest valid timestamp, from any source."""
+        """For each writer that has withdrawn entries, the timestamp after which its entries are invalid.
+
+        This is the lowest of the announced, stored and staged cutoffs.
+        """
         self.has_any = False
         self.change_count = 0
 
     def add(self, node: NodeId, cutoffs: Iterable[tuple[int, int]]) -> bool:
-        """Record that a node has withdrawn its writes after these (writer id, cutoff) pairs.
+        """Record a node's announcement that it has withdrawn writes, and return whether any cutoff has changed.
 
-        Return whether that is new.
+        Each (writer id, timestamp) pair in `cutoffs` withdraws that writer's entries with later timestamps.
         """
         news = [(it, cutoff) for it, cutoff in cutoffs if cutoff < self._cutoffs.get((node, it), inf)]
         if not news:
@@ -79,7 +85,7 @@ class Retractions:
         self._update(*earlier, *cutoffs)
 
     def of(self, node: NodeId) -> dict[Origin, int]:
-        """Return, for each writer id of `node` that has withdrawn entries, the timestamp after which it has."""
+        """Return the cutoff timestamp of each writer id of `node` that has one. Later entries are withdrawn."""
         return {origin: cutoff for origin, cutoff in self._cutoffs.items() if origin[0] == node}
 
     def newest(self) -> list[tuple[NodeId, int, int]]:

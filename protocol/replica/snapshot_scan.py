@@ -70,9 +70,9 @@ class SnapshotScan:
         self._after_seq = 0
         self._keys_to_reread: dict[FullKey, None] = dict.fromkeys(staged)
         self._sent_early: set[tuple[int, NodeId, int, int]] = set()
-        """The entries that were sent ahead of the scan, together with their counter.
+        """The entries that were sent with the rest of their counter, before the scan reached them.
 
-        A forgotten one is sent again.
+        The scan skips them. An entry that is dropped from this record is merely sent again.
         """
         self.is_aborted = False
         """Whether the sync session must restart, because too many keys were replaced to track or an unsent entry

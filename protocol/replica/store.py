@@ -90,8 +90,9 @@ class Store(Protocol):
     ) -> Iterable[Entry]:
         """Return entries like `scan`, but skip most tombstones (those for which `is_plain_tombstone` holds).
 
-        Such a tombstone is returned if its writer is in the version vector `heads`, and it is newer. So is about one
-        in `SPARSE_SAMPLE` of the others, at which the caller can stop.
+        Such a tombstone is still returned if the version vector `heads` lists its writer with a lower sequence
+        number. About one in `SPARSE_SAMPLE` of the others is returned too, so that the caller can pause a long scan
+        there.
         """
         ...
 
@@ -240,7 +241,10 @@ SPARSE_SAMPLE = 256
 
 
 def is_plain_tombstone(entry: Entry) -> bool:
-    """Return whether an entry has no value, and stands for no concurrent versions that could have one."""
+    """Return whether an entry is a tombstone, and not the placeholder of a key with concurrent versions.
+
+    A placeholder has no value either, but the versions that it stands for may have one.
+    """
     return entry.value is None and not entry.is_versioned
 
 

@@ -74,10 +74,10 @@ def join_heads(*vectors: Iterable[Head]) -> list[Head]:
 
 
 def shards_to_prune(token: Sequence[ScopedHead]) -> dict[ShardId, list[ScopedHead]]:
-    """Return the version vector items of each shard for which a session token may have redundant ones.
+    """Return a session token's version vector items by shard, for the shards whose items may be redundant.
 
-    That is so if it has several checkpoints (items that each stand for a stored version vector), or several starts of
-    one node that issued the token. A token cannot keep growing without one of the two.
+    A shard qualifies if it has several checkpoints (items that each stand for a stored version vector), or items for
+    several starts of one node that issued the token. A token cannot keep growing without one of the two.
     """
     marks = sorted(
         writer[:SCOPE_BYTES] if lineage == CHECKPOINT_LINEAGE else writer

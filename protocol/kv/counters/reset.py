@@ -161,7 +161,10 @@ class CounterReset(Component, DataTypeRepair):
         )
 
     def before_ordinary_write(self, turn: Turn, current: Entry) -> None:
-        """Before a plain write to a key that was a counter, rewrite other nodes' rows that cancel its increments."""
+        """Before a plain write to a former counter, replicate again the rows that cancel its old increments.
+
+        This applies only to rows that other nodes have written, and that some member may lack.
+        """
         if (current.keyspace, current.key) in self.former_counters and not current.is_counter:
             self._repeat_resets(turn, self.rows(current, corrupt=[]), for_ordinary=True)
 

@@ -48,12 +48,16 @@ class StrandedCounters:
         self._cluster, self._peer_heads = cluster, peer_heads
         self._waiting_max = waiting_max
         self._waiting: dict[bool, set[bytes]] = {}
-        """The counters whose tombstones this GC pass keeps for an absent member, by whether they were deleted."""
+        """The counters whose tombstones the current garbage collection scan keeps for members that lack them.
+
+        The key is True for deleted counters, and False for the others, such as expired ones.
+        """
 
     def without_needed(self, tombstones: list[Entry], are_oldest: bool) -> list[Entry]:
         """Return those of a keyspace's `tombstones` that can be purged without letting a deleted counter return.
 
-        A pass over a keyspace goes from old to new, and `are_oldest` marks its first call.
+        Garbage collection scans a keyspace's tombstones in batches, oldest first. `are_oldest` is True for the first
+        batch of a scan.
         """
         if are_oldest:
             self._waiting.clear()

@@ -144,7 +144,7 @@ class UserTicketStore(Protocol):
 
 
 class Lifetimes(Protocol):
-    """Ends a ticket in time even if the clock is set back (see lifecycle/lifetimes.py)."""
+    """Makes a ticket expire after its TTL even if the clock is set back (see lifecycle/lifetimes.py)."""
 
     def begin(self, turn: Turn, validity: Validity, ttl_ms: int) -> None: ...
     def expiry_ms(self, validity: Validity) -> int: ...
