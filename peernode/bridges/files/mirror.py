@@ -152,7 +152,7 @@ class DirectoryMirror:
         self._due: dict[bytes, float] = {}
         """For each path that must be examined, the monotonic time at which it is due: infinity during a transfer."""
         self._owed = -math.inf, set[bytes]()
-        """When `_unsent` was last called, and the paths that have waited to be sent ever since."""
+        """The `since_s` of the last `_unsent` call, and the paths that were pending in every call with that value."""
         self._debouncing: dict[bytes, tuple[StatSignature, float]] = {}
         """For each locally changed path, its latest stat signature and when that was first seen."""
         self._scan_began_s = self._last_scan_s = self._earliest_scan_s = -math.inf

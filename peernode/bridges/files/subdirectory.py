@@ -1,4 +1,4 @@
-"""Finds the keys of a directory that receives only one subdirectory of its keyspace, and checks its grants.
+"""Maps the `--subdirectory` of `peernode files` to a key prefix, and checks that a leaf has a grant for it.
 
 With `--subdirectory`, `peernode files` puts a prefix, the subdirectory's path and a slash, before each key that it
 reads. That includes the key that records the newest forgotten delete (see bridges/forgotten_deletes.py), so a grant
@@ -17,7 +17,10 @@ from .path_versions import PATH_BYTES_MAX, is_safe_path, parents_of
 
 
 def normal_subdirectory(text: str) -> str:
-    """Return a typed path without `.` and without outer or repeated slashes. Raises ValueError."""
+    """Normalize a path that the user entered, by removing `.` components and outer or repeated slashes.
+
+    Raises ValueError if the result is too long, or is not a path below the synchronized directory.
+    """
     name = "/".join(part for part in text.split("/") if part not in ("", "."))
     if not is_safe_path(path := os.fsencode(name)) or len(path) > PATH_BYTES_MAX:
         raise ValueError(f"{text!r} is no path below the top of the shared directory, such as shop17 or a/b")
@@ -30,9 +33,10 @@ def prefix_of(subdirectory: str) -> bytes:
 
 
 def find_subdirectory(node: Client, keyspace: str, typed: str) -> str:
-    """Return a subdirectory's name in the Unicode form that is granted and has keys, preferably the typed one.
+    """Return the Unicode normalization of a subdirectory's name that this node may read, preferably one with keys.
 
-    Raises PeernodeError if no form is granted, or if a leaf's grant also covers the names that only begin alike.
+    The name as the user `typed` it is tried first, then NFC and NFD. Raises PeernodeError if no form is granted, or
+    if a leaf's grant lacks the final slash, and so also covers other names with the same beginning.
     """
     forms = dict.fromkeys([typed, unicodedata.normalize("NFC", typed), unicodedata.normalize("NFD", typed)])
     refusals = {name: _refusal(node, keyspace, prefix_of(name)) for name in forms}
@@ -66,7 +70,10 @@ def _require_slash(node: Client, keyspace: str, subdirectory: str) -> None:
 
 
 def _refusal(node: Client, keyspace: str, key: bytes) -> PeernodeError | None:
-    """Return the error with which a leaf refuses to read a key outside its grants. Other errors are raised."""
+    """Try to read a key, and return the error if this node is a leaf without a grant for it, or else None.
+
+    Other errors are raised.
+    """
     try:
         node.call("kv.get", key=key, keyspace=keyspace)
     except PeernodeError as error:

@@ -25,7 +25,7 @@ class DatabaseReport:
     ) -> None:
         self._rules, self._state_db, self._store, self._log = rules, state_db, store, log
         self._changes: dict[bytes, bytes] = {}
-        """The id of the cluster's version of each skipped path, which is empty for a delete."""
+        """For each skipped database file, the id of the cluster's version, which is empty for a delete."""
         self._warned: list[str] = []
 
     def invalidate(self, path: bytes) -> None:

@@ -142,7 +142,10 @@ class FileHasher:
 
 
 def keys_of(node: Client, keyspace: str, prefix: bytes) -> Iterator[bytes]:
-    """Yield the keys below `prefix`, without it. Unlike a scan, a watch includes those that have siblings."""
+    """Yield the keys that start with `prefix`, with the prefix removed.
+
+    They are read through a watch, because a scan omits keys that have concurrent values (siblings).
+    """
     with closing(node.watch(prefix, keyspace=keyspace)) as changes:
         while not changes.is_complete:
             if (change := changes.hear()) is not None:

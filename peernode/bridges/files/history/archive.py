@@ -138,8 +138,8 @@ class Archive:
     """Adds versions to the archive at `path`, and drops those that are older than `age_s` or do not fit.
 
     Large files are dropped before small ones, so that one of them cannot displace thousands. `problem` describes an
-    error other than a lack of space, until a later version has been kept. `loss` describes the loss of a version that
-    was needed to go back a day, and lasts for a day.
+    error other than a lack of space, until a later version has been kept. `loss` is a warning that a version was
+    dropped which is needed to restore the directory as it was a day ago. That warning lasts for a day.
     """
 
     def __init__(self, path: Path, age_s: float, log: Callable[[str], None]) -> None:
@@ -352,7 +352,7 @@ class Archive:
                 self._bytes[usage] -= file.disk_bytes
 
     def _bytes_max(self, leaving: int) -> int:
-        """Return the size limit for the archive's evictable files, which excludes those kept to go back a day."""
+        """Return the archive's size limit, which excludes the files that are protected to restore a day-old state."""
         left = max(self._available_bytes(leaving) - self._bytes[Usage.PINNED], 0)
         return min(left, FILE_HISTORY_BYTES_MAX)
 

@@ -13,7 +13,8 @@ from ...history_space import PINNED_S
 class Pins:
     """Tracks the archive's files that are needed to restore the directory as of the start of today or yesterday.
 
-    `now_s` gives the day. `since_s` tells for each file from when its oldest version was current.
+    `now_s` is the current time, which determines those days. `since_s` maps the name of each such file to the time at
+    which the oldest version in it became current.
     """
 
     def __init__(self, now_s: float) -> None:
@@ -26,7 +27,10 @@ class Pins:
         return now_s >= self.start_s + 2 * PINNED_S
 
     def add(self, path: bytes, since_s: float, replaced_s: float, names: set[str]) -> None:
-        """Protect the files `names` if they hold the first version of `path` that was replaced on its day."""
+        """Protect the archive files `names` from eviction if they hold the day's first replaced version of `path`.
+
+        That version was current from `since_s` until `replaced_s`, which determines the day.
+        """
         if self._days.get(path) != (day := replaced_s // PINNED_S):
             self._days[path] = day
             since_s = max(since_s, self._created_s.get(path, since_s))

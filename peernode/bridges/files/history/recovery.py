@@ -107,7 +107,10 @@ def by_arrival(entries: list[ArchivedVersion]) -> list[ArchivedVersion]:
 def clock_warnings(
     history: History, scope: bytes, choice: Choice, before_ms: int
 ) -> Iterator[tuple[bytes, str]]:
-    """Yield each path whose version in `choice` is right only if its writer's clock was, with the reason."""
+    """Yield each path, with a warning, for which `choice` has the right version only if the writer's clock was right.
+
+    For such a path, the writer's timestamp and the time of arrival here lie on different sides of `before_ms`.
+    """
     for path in sorted(it for it in history if is_within(it, [scope])):
         entries = history[path] if path in choice.versions else without_gaps(history[path])
         if late := [

@@ -1,7 +1,7 @@
-"""Pauses a subdirectory that is suddenly missing or empty, if a user is granted that subdirectory by itself.
+"""Pauses syncing in a subdirectory that is suddenly missing or empty, if a user has a grant for just that path.
 
-Such a subdirectory is the whole directory of that user's leaves, so it gets the protection that root_monitor.py gives
-the root.
+On that user's leaves, the subdirectory is the whole synchronized directory. It therefore gets the same protection
+against deleting all files that root_monitor.py gives the root directory.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ USERS_PER_PAGE = 1000
 
 
 class GrantedSubdirectories:
-    """Pauses syncing in a subdirectory that a user is granted, if it is suddenly empty.
+    """Pauses syncing in a subdirectory for which a user has a grant, if it is suddenly empty or missing.
 
-    `paused` maps each to a message.
+    `paused` maps each paused subdirectory to a message for the operator.
     """
 
     def __init__(
@@ -42,7 +42,7 @@ class GrantedSubdirectories:
         self.paused = {it: self._message(it) for it in paths}
 
     def read(self) -> set[bytes]:
-        """Return the subdirectories that are granted to users, or none if the grants are hidden.
+        """Return the subdirectories for which users have grants, or none if this process does not list users.
 
         Raises PeernodeError.
         """

@@ -36,7 +36,7 @@ def has_lost_all_files(
 
 
 def recorded_files(state_db: StateDb, ignore_rules: IgnoreRules, prefix: bytes = b"") -> Iterator[bytes]:
-    """Yield the recorded files with a prefix, except for ignore files and ignored ones."""
+    """Yield the state database's files whose paths start with `prefix`, except ignore files and ignored files."""
     return (
         path
         for path, it in state_db.records.items()

@@ -1,13 +1,15 @@
 """Bounds what `peernode files` remembers about deleted paths (see bridges/forgotten_deletes.py).
 
-Each existing or granted subdirectory also gets a *horizon*: the time of the newest forgotten delete below it. A leaf
-that receives only that one therefore needs no key outside it, and does not learn when other files were deleted.
+Old delete records are removed (*forgotten*), and a *horizon* stores the time of the newest forgotten one. Each
+existing or granted subdirectory also gets a horizon for the paths below it. A leaf that receives only that
+subdirectory therefore needs no key outside it, and does not learn when other files were deleted.
 
 A file that the cluster lacks and that is older than the horizon may be a deleted file that a backup has brought back.
-It is skipped if its directory looks restored (restore_detection.py). A directory also looks so if it has received
-only such files, and its own time was set back to before the horizon. A file whose conflicting version was created
-independently and much later is skipped too, because it may have been deleted in between. A machine whose daemon is in
-sync with all members resolves that conflict, and so does one that has the only newer file.
+It is skipped if its directory appears to be restored from a backup (restore_detection.py). A directory also counts as
+restored if it has received only such files, and its own time was set back to before the horizon. A file whose
+conflicting version was created independently and much later is skipped too, because it may have been deleted in
+between. A machine whose daemon is in sync with all members resolves that conflict, and so does one that has the only
+newer file.
 """
 
 from __future__ import annotations
