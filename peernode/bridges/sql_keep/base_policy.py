@@ -12,9 +12,15 @@ from .page_store import PageStore
 LOG_COST_RATIO = 16
 """About how many bytes of a blob can be replicated for the CPU time of one byte in the page log."""
 SHARED_COST_DIVISOR = 5
-"""A chunk that a new full copy shares with the old one costs 1/N of a new chunk, because it is only verified."""
+"""The divisor for the estimated cost of a chunk that a new full copy of a database shares with the previous one.
+
+Such a chunk is cheaper than a new one, because it is only verified.
+"""
 OVERLAY_DIVISOR = 8
-"""The writer stores a new full copy when compaction has written more than 1/N of the pages on top of the last."""
+"""The divisor that decides when the writer renews its stored full copy of the database (the base image).
+
+That is due once the pages that log compaction has written since exceed the image's page count divided by this.
+"""
 
 
 class BasePolicy:

@@ -28,7 +28,7 @@ COPIES_AFTER = b"copies after "
 It asks for the copies whose keyspaces sort after the rest of the request.
 """
 PAGES_MAX = 256
-"""The most pages of status that are read from one `sql keep` that receives many databases."""
+"""The most paginated status replies that are read from one `sql keep` that receives many databases."""
 REQUESTS_MAX = 64
 """The most `sql status` requests that wait for a busy `sql keep`. Older ones are dropped."""
 
@@ -103,8 +103,9 @@ def statuses(node: Client) -> list[Report]:
 def locate(node: Client, copy: Report, last: SenderReport | None) -> None:
     """Add the fields `has_sender` and `position` to the status report of a `--receive-only` copy of one database.
 
-    A command that receives many databases supplies them itself. A busy copy is seldom at the end of the log. It is
-    given the position of that end if it has passed the version that the sender last reported.
+    A `sql keep` that receives many databases reports these fields itself. `position` is a fencing token and an offset
+    in the sender's log. It is set to the end of the log if the copy has a later version than the one that the sender
+    last reported (`last`), because the copy of a busy database is seldom exactly at that end.
     """
     with suppress(PeernodeError):
         store = open_page_store(node, copy["keyspace"])
@@ -117,9 +118,10 @@ def locate(node: Client, copy: Report, last: SenderReport | None) -> None:
 
 
 def report_fields(copy: Report, status: Report, group: list[Report], last: SenderReport | None) -> Report:
-    """Return the fields of `sql status` that compare a copy with the version that its sender last reported.
+    """Return the fields of `sql status` that compare a receive-only copy with the last report of its `--send-only`.
 
-    A sender on a member has just answered, if it could.
+    If that sender runs on a member and `status` shows equal files, its answer to this request counts as the report.
+    Otherwise the stored report `last` is used.
 
     `report_equal` is true if the copy has the reported version or a later one, and None if either is unknown.
     `has_sender` is None for anything but the copy of a keyspace without failover.
@@ -143,9 +145,10 @@ def report_fields(copy: Report, status: Report, group: list[Report], last: Sende
 
 
 def note_leaf_senders(node: Client, orphans: list[Report]) -> None:
-    """Set `has_sender` for the copies whose `sql keep --send-only` is unknown, from the leaves' status reports.
+    """Set `has_sender` in each status in `orphans` to whether a leaf reports a `sql keep` that sends to its keyspace.
 
-    Leaves of version 0.5 report their senders only in this way.
+    `orphans` are the statuses of receive-only copies with no known sender. Leaves of version 0.5 report their senders
+    only in this way.
     """
     keyspaces, after = set[str](), "" if orphans else None
     with suppress(PeernodeError):  # this node is a leaf, or the user may not list them

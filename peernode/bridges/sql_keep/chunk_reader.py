@@ -27,7 +27,7 @@ class ChunkReader:
         return os.pread(self._file, size, (numbers.start - 1) * page_bytes).ljust(size, b"\0")
 
     def read_unchanged(self, numbers: range, page_bytes: int, checksums: PageChecksums) -> bytes | None:
-        """Return a chunk if the file has the very bytes from which `checksums` were computed, and otherwise None."""
+        """Return the pages `numbers` if their bytes are unchanged since `checksums` were computed, or else None."""
         if 1 in numbers:  # the checksum of page 1 omits header fields, so it does not identify the content
             return None
         pages = self.read(numbers, page_bytes)
@@ -37,7 +37,10 @@ class ChunkReader:
     def checksum_all(
         self, read: PageReader, in_wal: PageMap, count: int, size: int, listener: ProgressListener
     ) -> Iterator[tuple[int, int]]:
-        """Yield the number and the checksum of every page. `read` supplies the chunks that have a page `in_wal`."""
+        """Yield the number and the checksum of every page of the database.
+
+        A chunk that has a page in `in_wal` is read through `read`, and all others directly from the main file.
+        """
         self._fingerprints.clear()
         has_frames = bool(in_wal)
         if not count:

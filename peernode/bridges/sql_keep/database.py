@@ -56,7 +56,7 @@ CHECKPOINT_TIMEOUT_MS = 20
 CHECKPOINT_SHARE = 0.1
 """The largest fraction of its time that a writer spends on checkpoints."""
 WAL_FRAMES_MAX = 1000
-"""With more frames in the WAL, a checkpoint may delay new connections.
+"""The number of WAL frames above which a checkpoint is allowed to delay new connections.
 
 This is SQLite's default for `wal_autocheckpoint`.
 """
@@ -99,7 +99,7 @@ class SqliteFile:
         If that time changes while these do not, a program has written to the file without SQLite.
         """
         self._committed_s = self._checkpoint_due_s = 0.0
-        """The earliest time for the next `checkpoint`. `_committed_s` is when a snapshot last found a commit."""
+        """When a snapshot last found a new commit, and the earliest time for the next `checkpoint`, respectively."""
         self.reread_count = 0
         """How often all pages had to be read again, because the WAL was reset before its commits were read."""
         self._recent = RecentChanges()

@@ -66,7 +66,10 @@ file.
 PREFERENCE_CHECK_S = 2.0
 """How often a writer without a command looks for a standby that has one."""
 UNANSWERED_PAUSE_S = 60.0
-"""How long the writer stops looking for a standby with a command, after waiting for one that did not answer."""
+"""How long a writer that runs no application stops looking for a standby that can run one, to hand over to it.
+
+The pause begins when such a standby has not answered a status request.
+"""
 EXPIRED = "the writer's lease has expired, because the writer lock was not renewed in time"
 LEASE_LOSS_WINDOW_S = 600.0
 """A lease that expires twice within this time is probably too short."""

@@ -29,7 +29,10 @@ INDEX_INTERIOR, TABLE_INTERIOR, INDEX_LEAF, TABLE_LEAF = 0x02, 0x05, 0x0A, 0x0D
 TREE_DEPTH_MAX = 20
 """The greatest depth of a b-tree. It is SQLite's own limit, and ends a search in a damaged file."""
 COMPARED_CHANGE_BYTES_MAX = 4 << 20
-"""The largest change that is searched for in a file to tell it from a backup, because rows are compared in memory."""
+"""The size limit for the pages of a sent change that are compared with a file, to detect a restored backup.
+
+The limit exists because the rows are compared in memory.
+"""
 
 Cell = tuple[int | None, bytes]
 """A row id and a record. Entries of indexes and of tables WITHOUT ROWID have no row id."""
@@ -40,7 +43,7 @@ class Trace(Enum):
 
     PRESENT = auto()
     OVERWRITTEN = auto()
-    """The change has added no row, and all that it wrote has changed again, as a hot row does."""
+    """The change inserted no row, and all rows that it updated have been changed again, so it proves nothing."""
     UNCERTAIN = auto()
     """A row that the change has added is missing or differs, or the change could not be examined."""
     REVERTED = auto()
@@ -65,10 +68,10 @@ def is_older(file: PassiveFile, head: FileHead) -> bool:
 
 
 def holds_less(file: PassiveFile, read: PageReader, patch: PagePatch, head: FileHead) -> bool:
-    """Return whether the file uses fewer pages than the version `head`, or as many pages for fewer rows.
+    """Return whether the file uses fewer pages than the version `head`, or equally many pages but has fewer rows.
 
-    That is true of a backup from before the last insert, but also after a delete. `patch` has the differing pages,
-    and `read` the file's.
+    That is true of a backup from before the last insert, but also after a delete. `patch` has the version's pages
+    that differ from the file, and `read` returns the file's own pages.
     """
     first_page = patch.read(1) if 1 in patch.checksums else file.first_page
     used = len(file.checksums) - header_word(file.first_page, FREE_PAGES_OFFSET)
@@ -81,10 +84,11 @@ def holds_less(file: PassiveFile, read: PageReader, patch: PagePatch, head: File
 
 
 def lacks_last_rows(file: PassiveFile, patch: PagePatch, head: FileHead) -> bool:
-    """Return whether a table of the file has new rows, but not the two that were last in the version `head`.
+    """Return whether a table in the file has new rows, but lacks the last two rows that it had in the version `head`.
 
-    That is true of a backup to which the application has added more rows than it lacked. It is also true after
-    updates or deletes of both, unless the table was emptied. `patch` has the differing pages. Raises NoSnapshot.
+    That suggests a restored backup to which the application has since added more rows than the backup lacked. It is
+    also true if both rows were updated or deleted, unless the table was emptied. `patch` has the version's pages that
+    differ from the file. Raises NoSnapshot.
     """
 
     def read_earlier(number: int) -> bytes:
@@ -143,7 +147,7 @@ def find_change(file: PassiveFile, spool: Spool, before: Version, after: Version
 
 
 def _find_cells(found: Iterator[Cell], written: set[Cell], removed: set[Cell], is_migrated: bool) -> Trace:
-    """Return whether the cells `found` in a file show a change that has replaced the cells `removed` by `written`.
+    """Return whether a file's b-tree cells (`found`) contain a change that replaced the cells `removed` by `written`.
 
     Every new row must be there, because the change may consist of many commits. An updated row may have been updated
     again, and a migration may have added columns.
@@ -209,7 +213,7 @@ def _entries(page: bytes) -> int:
 
 
 def _cells(page: bytes) -> list[Cell]:
-    """Return the records in a page of a b-tree, without what overflows. Other pages have none."""
+    """Return the cells of a b-tree page, without the parts on overflow pages. Other kinds of pages have no cells."""
     with suppress(IndexError):
         if page[0] == TABLE_LEAF:
             return [_row_at(page, it) for it in _cell_offsets(page, 8)]

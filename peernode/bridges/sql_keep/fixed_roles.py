@@ -40,13 +40,13 @@ from .transfer import Transfer, TransferCancelled
 POLL_S = 0.05
 """The least interval at which `--send-only` looks for new commits, and at which a copy answers `sql status`."""
 BUSY_POLL_S = 0.01
-"""How often `--send-only` retries to read its file once the application's writes have kept it from that."""
+"""How often `--send-only` tries again to read its file while the application's writes prevent a consistent read."""
 LAST_READ_S = 1.0
 """How long `--send-only` tries to read the last commit when it is being stopped."""
 CHECK_INTERVAL_S = 0.5
-"""How often a copy, and a sender that waits for something, read the local node's keys."""
+"""How often `--receive-only`, and a `--send-only` that is waiting to send, reread the keyspace on the local node."""
 FILE_AUDIT_INTERVAL_S = 5.0
-"""How often a sender verifies the next few pages of its file."""
+"""How often `sql keep --send-only` verifies the next few pages of its file against their checksums."""
 BEHIND_LOGGED_S, BEHIND_WARNING_S = 2.0, 30.0
 """How long changes may stay unsent before `--send-only` logs why, and before it reports that as a problem."""
 
@@ -159,9 +159,9 @@ class SendingLoop:
         self._stepped_total: int | None = None
         """The checksum of the snapshot that this process has last tried to send."""
         self._awaited: str | Obstacle | None = ""
-        """What the sending of the last snapshot waits for.
+        """What must happen before the last snapshot of the file can be sent.
 
-        It is "" if the cluster has it, and None after an error or a refusal.
+        It is "" if the cluster has that snapshot, and None after an error or a refusal to send.
         """
         file.on_progress = self._report_progress
 
@@ -195,7 +195,8 @@ class SendingLoop:
     def _pause(self) -> None:
         """Wait until the file should be read again.
 
-        However often the application writes, that takes at least `POLL_S`.
+        The wait lasts at least `POLL_S`, however often the application writes, or `BUSY_POLL_S` while a read of the
+        file needs only a brief pause in those writes.
         """
         file, began_s = self._file, time.monotonic()
         if file.obstacle == Obstacle.BUSY or self._awaited == Obstacle.BUSY or self._holder.is_active:
@@ -324,7 +325,7 @@ class SendingLoop:
 class ReceivingLoop:
     """The main loop of `sql keep FILE --receive-only`, which keeps a read-only copy up to date.
 
-    It follows a `--send-only`, or the current writer with failover.
+    The changes come from a `sql keep --send-only`, or from the current writer of a file that has failover.
     """
 
     def __init__(self, bridge: Bridge, local: LocalCopy, store: PageStore, bar: ProgressBar) -> None:

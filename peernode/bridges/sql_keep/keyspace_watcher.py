@@ -24,7 +24,7 @@ class KeyspaceWatcher:
     def has_changed(self) -> bool:
         """Return whether a key has changed since the last call. Without a working watch, the answer is True.
 
-        So it is after a restart of the daemon, which may have lost rows without a change to report.
+        It is also True after a restart of the daemon, which may have lost rows without reporting a change.
         """
         bridge, before = self._bridge, self._connections
         self._connections = bridge.state.connections

@@ -23,9 +23,10 @@ from .sent_store import SentStore
 
 
 class CopyPositions:
-    """Collects the latest versions of a database that its sender, its running copies and local histories have had.
+    """Collects evidence of the latest version of a database that `sql keep --send-only` has published.
 
-    Create this before the node catches up, so that a copy which is merely faster does not count as evidence.
+    The sources are that sender's last report, the running receive-only copies, and the undo logs on this machine.
+    Create the object before the node catches up, so that a copy which is merely faster does not count as evidence.
     """
 
     def __init__(self, node: Client, keyspace: str) -> None:

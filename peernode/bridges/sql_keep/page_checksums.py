@@ -77,8 +77,8 @@ class FileHead(NamedTuple):
     generation: int = 0
     """A number that identifies the base image (a full copy), or 0 if there is none.
 
-    This and the following fields are stored only with a base image. Version 0.2 rejects unknown fields, so it never
-    ignores one.
+    This field and the following ones are stored only if there is a base image. peernode 0.2 rejects unknown fields,
+    so it cannot overlook a base image.
     """
     base_pages: int = 0
     overlay_writes: int = 0
@@ -151,7 +151,7 @@ class PageChecksums:
         return reduce(xor, self.of_range(numbers), 0)
 
     def differences(self, others: array[int]) -> Iterator[tuple[int, int]]:
-        """Yield the page number and the checksum for each of `others` that this file does not have."""
+        """Yield the page number and the checksum from `others` for each page whose checksum in this file differs."""
         for start in range(0, len(others), BLOCK_PAGES):
             block = others[start : start + BLOCK_PAGES]
             if block != self._checksums[start : start + BLOCK_PAGES]:

@@ -47,10 +47,10 @@ class PageFetcher:
             self._changes.close()
 
     def fetch(self, wanted: FileHead | None = None) -> FileHead | None:
-        """Make one attempt to read a version into the patch, and return its `FileHead`, or None if the pages differ.
+        """Try once to read a version into the patch, and return its `FileHead`, or None if the pages do not match it.
 
-        The attempt aims at `wanted`, or else at the latest version on this node. If the stored full copy (base image)
-        is replaced meanwhile, it keeps to the earlier version, so that a standby that is slower than the writer still
+        The version is `wanted`, or else the latest one on this node. If the stored full copy (base image) is replaced
+        meanwhile, the attempt stays with the earlier version, so that a standby that is slower than the writer still
         advances.
         """
         self.base_error = ""

@@ -29,7 +29,10 @@ from .wal import write_all
 
 IN_MEMORY_BYTES = 8 << 20
 SIZE_LIMIT = 1 << 24
-"""The factor that packs a page's place in the temporary file into one integer: offset * this + compressed size."""
+"""The multiplier that packs a page's place in the temporary file into one integer: offset * SIZE_LIMIT + size.
+
+The size is that of the compressed page.
+"""
 
 PageChunk = dict[int, bytes]
 """Compressed pages by page number."""
@@ -42,8 +45,8 @@ def incoming_path(database: Path) -> Path:
 class PagePatch:
     """The fetched pages of the cluster's version of `database`, whose own page checksums are `local`.
 
-    With `is_dry_run`, the patch keeps no content, and computes the checksum of every page itself. Unless it
-    `is_for_copy`, it is only compared or saved, and needs less free space.
+    With `is_dry_run`, the patch keeps no content, and computes the checksum of every page itself. `is_for_copy` means
+    that the patch will update a local replica. Otherwise it is only compared or saved, and needs less free space.
     """
 
     def __init__(
@@ -117,7 +120,10 @@ class PagePatch:
         self._base.frombytes(bytes(self._base.itemsize * (head.base_pages - len(self._base))))
 
     def reuse_chunk(self, numbers: range, total: int) -> bool:
-        """Return whether a full copy's chunk with the checksum `total` is loaded, or is in the local file."""
+        """Return whether the pages `numbers` of a full copy (base image) need no download.
+
+        That is so if pages with their combined checksum `total` are already loaded, or are in the local file.
+        """
         span = slice(numbers.start - 1, numbers.stop - 1)
         if reduce(xor, self._base[span]) == total:
             return True

@@ -1,4 +1,4 @@
-"""Checks that every role of `sql keep` applies to its file. They need no permission to write it."""
+"""The checks that `sql keep` runs on its database file in every role. They need no permission to write the file."""
 
 from __future__ import annotations
 

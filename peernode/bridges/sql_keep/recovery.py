@@ -64,11 +64,11 @@ def check_target(target: Path) -> None:
 
 
 def ordinary_header(first_page: bytes, state: Mark | FileHead) -> bytes:
-    """Return page 1 for a writable database with the content of `state`.
+    """Return page 1 with the header of an ordinary, writable database, for recovering the version `state`.
 
-    A sender's version keeps the schema cookie and the journal mode of its file, because an application may have
-    chosen WAL mode once and rely on it. Other states get a rollback journal, because `sql keep` itself has put their
-    files in WAL mode.
+    A version from `--send-only` keeps the schema cookie and the journal mode of the original file, because an
+    application may have chosen WAL mode once and rely on it. Other versions get a rollback journal, because `sql
+    keep` itself has put their files in WAL mode.
     """
     if isinstance(state, FileHead) and state.previous_ms is not None:
         flags = WAL_MODE if flags_of(first_page) == WAL_MODE else ROLLBACK_MODE

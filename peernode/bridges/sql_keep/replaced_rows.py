@@ -1,7 +1,7 @@
 """Saves the rows that were changed or removed in a sender's database while `sql keep --send-only` was not running.
 
-Ordinary updates and a restored backup can leave the very same file. These rows are all that either can have
-destroyed, and they are few, so those of many starts can be kept.
+Ordinary updates and a restored backup can result in identical files. In either case, only these rows can have been
+lost. They are few, so the rows saved at many starts of the command can be kept.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 from ...system.atomic_files import sync_directory
 
 KEPT_BYTES_MAX = 16 << 20
-"""The total size of the earlier files of saved rows. Beyond it, the oldest are deleted."""
+"""The limit on the total size of the `rows-*.db` files saved earlier. The oldest files beyond it are deleted."""
 
 
 def keep_replaced_rows(database: Path, earlier: Path, temporary: Path) -> Path | None:
@@ -57,7 +57,10 @@ def _write_rows(database: Path, earlier: Path, target: Path) -> bool:
 
 
 def _lacking_rows_query(connection: sqlite3.Connection, table: str) -> str:
-    """Return a query for the old rows that the new table lacks. Those are all if it is gone, or a column is."""
+    """Return a query for the rows of `table` that the attached database `old` has and `new` lacks.
+
+    It selects all rows if `new` lacks the table or one of its columns.
+    """
     everything = f"SELECT * FROM old.{table} AS o"
     columns = [_quoted(it[0]) for it in connection.execute(f"{everything} LIMIT 0").description]
     new, old, exact = (", ".join(map(it.format, columns)) for it in ("n.{}", "o.{}", "o.{} COLLATE BINARY"))

@@ -38,9 +38,15 @@ from .transfer import Transfer, TransferCancelled
 AUDIT_INTERVAL_S = 1.0
 """How often a few pages are compared with their checksums, and the owner of the file is checked."""
 RECEIVED_AUDIT_RATIO = 30
-"""A receive-only copy compares its pages this many times less often, because no application will write it."""
+"""The factor by which a receive-only copy verifies its pages less often than a standby that may become the writer.
+
+No application will write to such a copy.
+"""
 BOOKMARK_LAG_RECORDS = 32
-"""A copy saves its position in the log to its state file if that spares the next start more records than this."""
+"""How many log records a receive-only copy may get ahead of the log position in its state file before saving it.
+
+The next start has to read the records after the saved position again.
+"""
 MISMATCH_WARNING_S = 10.0
 """A problem is reported if the fetched pages still do not match the cluster's file checksum after this time."""
 
@@ -61,9 +67,9 @@ class LocalCopy:
     """This node's copy of the replicated file, and its position in the cluster's history.
 
     With `may_discard`, a file with unrelated data is saved and replaced at the first start, instead of causing an
-    error. The states that the copy replaces are kept for `history_s`. A copy that `is_receive_only` never becomes
-    the source of a version, and takes no owner from the writer. With `reports`, it follows a sender to a version that
-    seems older than its own.
+    error. Replaced versions are kept for `history_s`. A copy that `is_receive_only` never publishes a version, and
+    does not adopt the owner of the writer's file. With `reports`, the status reports of a `sql keep --send-only`, the
+    copy follows that sender even to a version that seems older than its own.
     """
 
     def __init__(
@@ -90,13 +96,16 @@ class LocalCopy:
         self._is_checkpointed = False
         """Whether the WAL frames that the state file counts are checkpointed, so the next commit resets the WAL."""
         self.on_rejection: Callable[[Path, str], None] = lambda _saved, _problem: None
-        """A callback for a file that had replaced the writer's, and was moved aside.
+        """A callback that runs after a file that had replaced the writer's database was rejected and moved aside.
 
-        It gets the new name and a message.
+        It receives that file's new path and a problem message.
         """
         self._saved_bookmark: Bookmark | None = None
         self._saved_names: list[str] = []
-        """The files with the states that this copy has given up for an older version, until they are removed."""
+        """The names of the backups that this copy made before it went back to an older version from its sender.
+
+        Each is reported as a problem until the user removes it.
+        """
         self._may_replace = self._read_sidecar() or may_discard
         self._sent_store = page_store if isinstance(page_store, SentStore) else None
         if self._sent_store:
@@ -529,7 +538,10 @@ class LocalCopy:
         return True
 
     def _discard_for_page_size(self, head: FileHead, *, is_received: bool) -> None:
-        """Take away a file whose page size differs from the cluster's, which cannot be changed in WAL mode."""
+        """Remove the local file because its page size differs from the cluster's, and cannot be changed in WAL mode.
+
+        A file that has data is renamed instead of deleted, unless all of that data `is_received` from the cluster.
+        """
         self.history.save_image()
         file = self.file
         self._bridge.log(
@@ -556,9 +568,10 @@ class LocalCopy:
         self._schema, self.at_ms = (head.fence, head.schema), head.at_ms
 
     def _record_received(self, store: SentStore, head: FileHead) -> None:
-        """Record, in the state file next to the database, that the copy has a sender's version `head`.
+        """Record, in the state file next to the database, that the copy has the version `head` of a `--send-only`.
 
-        What was written before the update suffices, unless its position in the log is far behind.
+        If the state file already lists that version, it is rewritten only if its log position is more than
+        `BOOKMARK_LAG_RECORDS` behind.
         """
         store.note_applied(head)
         saved, current = self._saved_bookmark, store.bookmark

@@ -1,4 +1,4 @@
-"""Reads the cluster's versions for a sender, to compare them with its file or to save them."""
+"""Reads the cluster's versions for `sql keep --send-only`, to compare them with its file or to save them."""
 
 from __future__ import annotations
 
@@ -41,9 +41,9 @@ class EpochStore(SentStore):
 
 
 class StoredVersions:
-    """Reads the cluster's versions of a sender's `file`, to compare or save them.
+    """Reads the cluster's versions of the `file` that `sql keep --send-only` sends, to compare or save them.
 
-    Temporary files go to its directory.
+    Temporary files go to that command's state directory.
     """
 
     def __init__(self, file: PassiveFile, store: SentStore, spool: Spool) -> None:
@@ -53,7 +53,10 @@ class StoredVersions:
     def fetched(
         self, head: FileHead, local: PageChecksums, store: SentStore | None = None
     ) -> Iterator[PagePatch | None]:
-        """Yield the pages in which a version differs from `local`, or None if they are missing or do not fit."""
+        """Yield the pages in which the version `head` differs from the page checksums `local`.
+
+        Yields None if this node cannot supply them, or the disk has no room for them.
+        """
         with (
             SparingPatch(local, self._files.temporary("version")) as patch,
             PageFetcher(store or self._store, patch, self._file.on_progress) as fetcher,
@@ -78,8 +81,9 @@ class StoredVersions:
     def find_last_change(self, epoch: Epoch, mark: FileMark | None) -> Trace:
         """Return whether the file still contains the last change that was sent, and so is not an older backup.
 
-        This is for a file that has changed while no sender watched it, because a restore in place leaves no trace in
-        its inode. If all that a change wrote has been overwritten since, an earlier change is tried.
+        Use this for a file that has changed while `sql keep --send-only` was not watching it, because restoring a
+        backup in place keeps the inode. If all that a change wrote has been overwritten since, an earlier change is
+        tried.
         """
         file, head = self._file, epoch.head
         with self.fetched(head, file.checksums) as patch:
@@ -101,7 +105,10 @@ class StoredVersions:
         return Trace.OVERWRITTEN
 
     def _earlier_versions(self, epoch: Epoch) -> Iterator[FileHead]:
-        """Yield the versions in a log at doubling distances from its last one, and finally its full copy."""
+        """Yield earlier versions from the log `epoch`, going back from its end in steps that double.
+
+        The oldest is that of the base image, the full copy with which the log starts.
+        """
         if epoch.previous is None:
             return
         yield epoch.previous
@@ -115,7 +122,7 @@ class StoredVersions:
 
 @contextmanager
 def _unless_full() -> Iterator[None]:
-    """End the block quietly if the disk has no room for it."""
+    """Suppress an OSError from the block if it means that the disk is full or a quota is exceeded."""
     try:
         yield
     except OSError as error:

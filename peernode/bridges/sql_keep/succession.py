@@ -1,15 +1,16 @@
-"""Decides whether a sender's file may replace the cluster's version, and saves that version if in doubt.
+"""Decides whether the file of `sql keep --send-only` (a sender) may replace the cluster's version of the database.
 
-docs/guide/sqlite-copies.md lists the refusals. In these doubtful cases, the file is sent:
+If the file may be older, the cluster's version is first saved as a local file. docs/guide/sqlite-copies.md lists the
+cases in which sending is refused. In these uncertain cases, the file is sent:
 
 - It was replaced or restored, or equals a recent version. The cluster's version is saved, and `health` names it.
 - It merely has fewer pages or rows, as after a delete. The version is saved if there is room, and reported for a day.
 - VACUUM has compacted it. That causes no alarm unless it lacks rows.
 - The cluster was restored from an older backup. A version that is too old for the sender to remember is saved.
 
-A file that has changed without a sender may have been overwritten with a backup. Except in the cases listed below,
-it counts as restored. If a file is replaced while an application has it open in WAL mode, the new one is
-judged in the same way, and `health` has a problem until the application closes the old one.
+A file that has changed while no sender was running may have been overwritten with a backup. Except in the cases
+listed below, it counts as restored. If a file is replaced while an application has it open in WAL mode, the new one
+is judged in the same way, and `health` reports a problem until the application closes the old one.
 
 A file that has changed while no sender watched it causes no alarm in these cases:
 
@@ -62,13 +63,13 @@ from .sent_store import Epoch, SentStore
 from .stored_versions import EpochStore, StoredVersions
 
 DAMAGE_CHECK_REST = 20
-"""The least interval between two checks of a damaged file that is being written, as a multiple of their duration."""
+"""The minimum interval between integrity checks of a damaged, changing file, as a multiple of a check's duration."""
 PRECAUTION_ROOM = 4
-"""A replaced version is kept as a mere precaution only if the disk has this many times its size free."""
+"""The free disk space required to save the cluster's version as a precaution, as a multiple of its size."""
 
 
 class Sign(Enum):
-    """A kind of evidence that a sender's file is older than the cluster's version."""
+    """A kind of evidence that the file of `sql keep --send-only` is older than the cluster's version."""
 
     SMALLER = auto()
     """The file has fewer pages or rows, as it also has after an ordinary delete."""
@@ -77,7 +78,7 @@ class Sign(Enum):
 
 
 class SendingRefused(PeernodeError):
-    """Raised if a sender's file must not replace the cluster's version until the operator has decided."""
+    """Raised if `sql keep --send-only` must not replace the cluster's version until the operator has decided."""
 
     code = "conflict"
 
@@ -85,7 +86,8 @@ class SendingRefused(PeernodeError):
 class Succession:
     """Keeps `sql keep --send-only` from overwriting a newer version with an old file, or another sender's data.
 
-    With `may_take_over`, it replaces the senders that it finds at its start.
+    With `may_take_over` (`--take-over`), it takes the keyspace over from the other senders that it finds at its
+    start.
     """
 
     def __init__(
@@ -126,9 +128,9 @@ class Succession:
         self._files.save(self.state)
 
     def check(self, epochs: list[Epoch]) -> bool:
-        """Check that the snapshot may be sent. Return False if it is empty, and so is the keyspace.
+        """Check that the file's current snapshot may be sent, and raise `SendingRefused` if it may not.
 
-        Raises `SendingRefused` if it may not.
+        Returns False if there is nothing to send, because both the file and the keyspace are empty.
         """
         self._check_rivals(epochs)
         is_trusted = self.is_admitted and not (self._file.is_suspect or self._file.may_be_overwritten)
@@ -149,10 +151,11 @@ class Succession:
         return True
 
     def prepare_deletion(self) -> bool:
-        """Save the versions of replaced senders that the file may lack, before their keys are deleted.
+        """Save the versions from earlier senders that the local file may lack, before their keys are deleted.
 
-        Returns False if this node may not have received them all, so that nothing may be deleted. Afterwards,
-        `SenderState.has_seen` tells which may be. This process's own versions need no further sync.
+        Returns False if this node may not have received all those versions, in which case nothing may be deleted.
+        Otherwise `SenderState.has_seen` tells which ones may be deleted. Once this has succeeded, deleting this
+        sender's own versions does not require the node to be in sync again.
         """
         if not self._was_current or any(not self.state.owns(it.fence) for it in self._store.epochs()):
             if not self.has_current_view():
@@ -162,10 +165,10 @@ class Succession:
         return True
 
     def report_orphans(self, latest: Epoch) -> None:
-        """Report and delete another sender's log records that precede `latest`, and whose full copy is gone.
+        """Report and delete another sender's log records that precede the log `latest`, and whose base image is gone.
 
-        That sender has written them while this one, or its predecessor, was deleting that copy and the rest of the
-        log.
+        Such records are useless without that full copy of the database. The other sender wrote them while this one,
+        or its predecessor, was deleting the image and the rest of the log.
         """
 
         def unseen_fences() -> set[int]:
@@ -180,7 +183,7 @@ class Succession:
             self._store.delete(lambda fence, _: fence in fences)
 
     def has_current_view(self) -> bool:
-        """Return whether this node has compared its keys with a member that it reaches, and lacks no write."""
+        """Return whether this node is up to date: it has synced with a reachable member, and lacks no known write."""
         node = self._bridge.node
         if self._store.is_cut_off() or is_behind(node, allows_lag=True):
             return False
@@ -201,9 +204,9 @@ class Succession:
         return [it for it in epochs if it.fence < state.floor and not state.has_seen(it.fence, it.records)]
 
     def _save_unseen(self, epochs: list[Epoch]) -> None:
-        """Save the last version in each log of a replaced sender, unless the file descends from that version.
+        """Save, as files, the last version in each log of an earlier sender, unless the local file descends from it.
 
-        A version that cannot be saved is not marked as seen, and therefore stays in the cluster.
+        A version that cannot be saved is not recorded in `SenderState.seen`, so its keys are not deleted.
         """
         state = self.state
         for epoch in self._unseen(epochs):
@@ -215,9 +218,9 @@ class Succession:
                 self.save_state()
 
     def _save_epoch(self, epoch: Epoch) -> bool:
-        """Save the last version in a log as a file, replacing any earlier save of that log.
+        """Save the last database version in the log `epoch` as a file, and return whether that succeeded.
 
-        Return whether it could.
+        The file replaces any that this process has saved from the same log before.
         """
         store, earlier = EpochStore(self._bridge, epoch), self._saved.get(epoch.fence)
         if not self._store.has_image(epoch):
@@ -243,8 +246,9 @@ class Succession:
     def _reclaim_fences(self, epochs: list[Epoch]) -> None:
         """Save and delete the versions whose fencing tokens are too high to be exceeded, and take over.
 
-        Only a forged state leads here. Such a version is deleted even if it cannot be saved, or it would block for
-        ever. Raises a retryable PeernodeError, because the keyspace must be read again.
+        Only forged data can contain such tokens. The version is deleted even if it cannot be saved, because it would
+        otherwise block sending forever. Always raises a retryable PeernodeError, because the keyspace must be read
+        again.
         """
         state = self.state
         if self.has_current_view():
@@ -292,13 +296,13 @@ class Succession:
             self._rival = f"{text}; stop the wrong sender, and restart the right one with --take-over"
 
     def _may_be_from_backup(self, state: SenderState, epoch: Epoch) -> bool:
-        """Return whether a stored log seems to be an old one of this sender, from a restored backup."""
+        """Return whether the log `epoch` seems to be an old one of this sender, restored from a cluster backup."""
         return epoch.head.writer == self._bridge.name and state.has_forgotten(epoch.fence)
 
     def _adopt_state_of_old_cluster(self, epoch: Epoch) -> None:
-        """Reuse the state that this sender has for another cluster, if this one was restored from its backup.
+        """Reuse the state that this sender saved for a previous cluster, if the current one is a restore of it.
 
-        The stored log `epoch` shows whether it was.
+        That is assumed if this sender seems to have written the stored log `epoch`.
         """
         file, old = self._file, self._files.load()
         if old and (epoch.records <= old.sent.get(epoch.fence, -1) or self._may_be_from_backup(old, epoch)):
@@ -307,7 +311,10 @@ class Succession:
             self.save_state()
 
     def _continues_own(self, epoch: Epoch) -> bool:
-        """Return whether this sender wrote the stored log before losing its state, and the file lacks no row."""
+        """Return whether this sender wrote the log `epoch` before losing its state, and the file lacks no row.
+
+        The file is compared with the last version in that log. Its rows may have been updated since.
+        """
         file, head = self._file, epoch.head
         if not self._may_have_lost_state or self.is_admitted or head.writer != self._bridge.name:
             return False
@@ -350,9 +357,9 @@ class Succession:
         return True
 
     def _check_succession(self, epoch: Epoch) -> None:
-        """Refuse a file that cannot descend from the cluster's version.
+        """Raise `SendingRefused` if the local file cannot be a later state of the cluster's version.
 
-        If that is uncertain, save that version first.
+        If the file may or may not be one, the cluster's version is saved before the file replaces it.
         """
         file, state, head = self._file, self.state, epoch.head
         if self._is_starting and not state.is_refused and self._is_last_sent_file(epoch):
@@ -381,9 +388,10 @@ class Succession:
             self._save_current(unless_within=copy if is_rebuilt else None)
 
     def _is_last_sent_file(self, epoch: Epoch) -> bool:
-        """Return whether a file that may seem old is the one that was last sent, or a continued copy of that.
+        """Return whether the local file is the one that this sender last sent, or a copy of it with later changes.
 
-        The cluster may have been restored from a backup, or the file moved to another disk.
+        Such a file can seem outdated if the cluster was restored from a backup, or the file was moved to another
+        disk.
         """
         file, mark, last, sent = self._file, self._file.mark, self.state.mark, self.state.sent
         if not (mark and last and file.has_data and epoch.records <= sent.get(epoch.fence, -1)):
@@ -411,9 +419,10 @@ class Succession:
         return is_complete
 
     def _has_all_rows_of(self, head: FileHead) -> bool:
-        """Return whether a file that seems old lacks no row of a version, and if so save that version.
+        """Return whether a local file that seems outdated has every row of the version `head`, and if so save `head`.
 
-        A file that was recovered from a history has a new schema cookie. Each file is compared once.
+        Rows are compared because a file that was recovered from a history has a new schema cookie, and so seems
+        older. A file that lacks rows is not compared again.
         """
         mark = self._file.mark
         if mark is None or (self._outdated and mark.is_same_file(self._outdated)):
@@ -455,11 +464,11 @@ class Succession:
     def _keep_as_precaution(
         self, head: FileHead, store: SentStore | None = None, *, is_doubtful: bool, is_smaller: bool = False
     ) -> bool:
-        """Save the version that precedes changes that no sender has watched. Return False if there is no room.
+        """Save the version `head` before changes made while no sender was watching the file replace it.
 
-        If the file `is_doubtful` and lacks a row of that version, this is reported as a problem. If the file
-        `is_smaller`, as after an ordinary delete, the report ends by itself. A file that may have been overwritten is
-        compared too, but its rows may have been updated.
+        Returns False if there is no room. If the file `is_doubtful` (it may be a restored backup) and lacks a row of
+        `head`, a problem is reported. If the file `is_smaller`, as after an ordinary delete, that report expires by
+        itself. A file that may have been overwritten is compared too, but updates of its rows are tolerated.
         """
         is_compared = is_doubtful or self._file.may_be_overwritten
         has_room = disk_usage(self._files.directory).free > PRECAUTION_ROOM * head.pages * head.page_bytes
@@ -542,7 +551,8 @@ class Succession:
     def _save_current(self, unless_within: Path | None = None) -> None:
         """Save the cluster's version if it differs from the file, and report that as a problem.
 
-        `unless_within` is a copy of a file that VACUUM may have built. There is no problem if it lacks no row.
+        `unless_within` is a copy of the local file, given if VACUUM may have rebuilt that file. If the copy has every
+        row of the cluster's version, that version is not kept, and no problem is reported.
         """
         file, head = self._file, self._store.head()
         if head is None or not head.is_whole or head.total == file.checksums.total:
@@ -560,7 +570,10 @@ class Succession:
             self._report_saved(saved)
 
     def _disown(self, *fences: int) -> None:
-        """Treat this sender's logs with these fencing tokens as another's, so that they stay until saved."""
+        """Treat this sender's logs with these fencing tokens as another sender's.
+
+        They are then not deleted until their last versions have been saved.
+        """
         state = self.state
         state.begin_term(max([state.floor, *state.sent]))
         state.sent = {it: records for it, records in state.sent.items() if it not in fences}
@@ -586,5 +599,8 @@ def highest_fence(epochs: list[Epoch]) -> int:
 
 
 def _is_answered(caught_up: CaughtUp) -> bool:
-    """Return whether a leaf's own member has answered `sync.wait`. A daemon of version 0.5 does not say so."""
+    """Return whether a `sync.wait` result shows that the member to which this leaf is linked has answered.
+
+    A daemon of version 0.5 omits that field, so the result then counts as answered if no member was unreachable.
+    """
     return caught_up.get("is_answered", not caught_up["unreachable"])

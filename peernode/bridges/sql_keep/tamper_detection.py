@@ -25,7 +25,7 @@ QUIET_S = 0.3
 QUIET_WAIT_S = 5.0
 """The maximum time to wait for a database's files to stop changing."""
 SAMPLE_PAGES = 128
-"""After the application's checkpoint, a writer verifies this many recently changed pages and this many others."""
+"""How many recently changed pages, and how many others, the writer verifies after the application's checkpoint."""
 LAST_CHANGED_PAGES = 16
 """How many of the most recently changed pages a standby or a sender verifies after a checkpoint."""
 
@@ -69,7 +69,8 @@ class TruncationTripwire:
 class RecentChanges:
     """The most recently changed pages of a database, in which an older backup is most likely to differ.
 
-    They are verified after a checkpoint, because the file's modification time then shows no other write.
+    They are verified after a checkpoint. A checkpoint changes the file's modification time, which therefore cannot
+    reveal whether another program has overwritten the file too.
     """
 
     def __init__(self) -> None:
@@ -107,7 +108,10 @@ class QuietPeriod:
 
 @contextmanager
 def open_pipe() -> Iterator[tuple[int, int]]:
-    """Yield both ends of a new pipe. A lasting pipe would cost two descriptors for each of a thousand copies."""
+    """Yield both ends of a new pipe, and close them after the block.
+
+    A pipe that stayed open would cost two descriptors per database, and one process may receive a thousand databases.
+    """
     reading, writing = os.pipe()
     try:
         yield reading, writing

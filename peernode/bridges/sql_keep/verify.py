@@ -28,7 +28,7 @@ from .transfer import ProgressListener
 CATCH_UP_S = 2.0
 """How long a file that is being written may take to match one of the cluster's versions."""
 SNAPSHOT_S = 5.0
-"""How long to wait for a moment at which the file can be read."""
+"""How long `sql verify` waits for a chance to read a consistent snapshot of the database file."""
 REPAIR_S = 60.0
 """How long to wait for the running `sql keep` to replace a corrupt file."""
 POLL_S = 0.02
@@ -66,7 +66,10 @@ def differences(node: Client, path: Path, listener: ProgressListener, *, repair:
 
 
 def download_doubts(node: Client) -> list[str]:
-    """Return why the node may lack a sender's last version, which no voters can confirm."""
+    """Return the reasons why this node may lack the last version that `sql keep --send-only` has sent.
+
+    Such a keyspace has no voters, so a quorum read cannot confirm the version.
+    """
     try:
         return staleness_reasons(node)
     except NotAllowed:

@@ -301,7 +301,7 @@ def write_all(file: int, content: bytes, offset: int) -> None:
 
 
 def write_differing(file: int, content: bytes, offset: int) -> None:
-    """Like `write_all`, but skip the unchanged pages of the file, which the kernel would write to the disk again."""
+    """Write `content` at `offset`, but skip unchanged OS pages, so that the kernel need not flush them again."""
     old = os.pread(file, len(content), offset)
     for start in range(-(offset % mmap.PAGESIZE), len(content), mmap.PAGESIZE):
         span = slice(max(0, start), start + mmap.PAGESIZE)

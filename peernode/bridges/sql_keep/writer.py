@@ -249,9 +249,9 @@ class PageShipper:
 
 
 def with_base(head: FileHead, base: BaseImage) -> FileHead:
-    """Return the version `head`, changed to build on the new full copy `base`.
+    """Return a copy of the version record `head` that refers to the new base image (full copy of the file) `base`.
 
-    The copy's generation also becomes the counter `claims`, which never decreases.
+    The counter `claims`, which never decreases, is set to the image's generation.
     """
     return head._replace(
         claims=base.generation,
