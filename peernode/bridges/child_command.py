@@ -45,7 +45,7 @@ WATCHDOG_MESSAGE = struct.Struct("qd")
 POLL_S = 0.02
 PROC_DIR = Path("/proc")
 PID_LIMIT = 1 << 22
-"""Linux assigns pids in ascending order, and starts again at the latest here."""
+"""The upper bound of Linux pids. The kernel assigns them in ascending order, and wraps around at or below it."""
 TAGS_VARIABLE = "PEERNODE_MARKS"
 """The environment variable with the tags of all process trees that a process belongs to. Trees can be nested."""
 TERMINATION_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -172,11 +172,13 @@ def run_capturing(
     stdout_bytes_max: int,
     kill_after_s: float = inf,
 ) -> Captured:
-    """Like `run_to_completion`, but return the start of the command's output and the end of its error output.
+    """Run a command until it exits, and capture the start of its stdout and the end of its stderr.
 
-    The error output is also passed on, for as long as any process that the command has left behind writes it.
-    After `kill_after_s`, a command that still runs is terminated with its whole tree. Of one that has exited, only
-    the processes that `_drain` describes are.
+    `variables` are added to its environment, and a termination signal to this process terminates it. Its stderr is
+    also copied to this process's, for as long as any process that the command has left behind writes to it.
+
+    After `kill_after_s`, a command that still runs is terminated with all its descendants. If it has exited, only the
+    background processes that still have its stdout open are terminated, except for daemons (see `_drain`).
     """
     tail, deadline_s = deque[int](maxlen=STDERR_TAIL_BYTES), time.monotonic() + kill_after_s
     with supervised(
@@ -277,8 +279,9 @@ def supervised(
 ) -> Iterator[tuple[subprocess.Popen[bytes], ProcessTree]]:
     """Start a command, and terminate it first if this process receives a termination signal during the block.
 
-    The command of a service gets its own process group, so that a `kill 0` in it spares this process. Elsewhere it
-    may need the terminal, or a supervisor's signal to the group.
+    If this process runs as a service, the command gets its own process group, so that a `kill 0` in it spares this
+    process. Otherwise it stays in this group, because it may need the terminal, or a supervisor's signal to the
+    group.
     """
     process_tree, group = ProcessTree(), 0 if is_service() else None
     with terminate_on_signal(process_tree) as early:

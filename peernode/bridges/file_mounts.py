@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 STARTING_S = 5.0
-"""The mounts of a process are read in every search until it is this old, because a starting container adds some."""
+"""How long after a process is first seen every search reads its mounts, because a starting container adds some."""
 COMPLETE_SEARCH_S = 30.0
 """The interval at which the mount tables of all processes are read, and not only those of new ones."""
 ESCAPE = re.compile(r"\\([0-7]{3})")

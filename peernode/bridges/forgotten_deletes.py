@@ -1,20 +1,22 @@
-"""Removes the old delete records of `files` and `sql sync` (bridges), and recognizes what they had deleted.
+"""Removes the old delete records of `files` and `sql sync` (bridges), and recognizes the items that they deleted.
 
-A delete is a stored version (see versions.py), so the daemon cannot purge it. Bridges therefore delete the keys of
-all but the newest deletes. Before that, they raise the *horizon*, which is stored in the keyspace too: the time of
-the newest delete that has been forgotten.
+A delete is a stored version (see versions.py), so the daemon cannot purge it. Bridges therefore *forget* all but the
+newest deletes, by deleting their keys. Before that, they raise the *horizon*, which is stored in the keyspace too:
+the time of the newest delete that has been forgotten.
 
 A version that the keyspace lacks is normally sent again, because a daemon has lost it. If the version was stored
-before the horizon, and the daemon has once had it, it counts as deleted instead. That is never sent to other
-machines, and the bridge saves the local content. Before it decides, the bridge waits until its daemon has caught up.
+before the horizon, and the daemon has once had it, it counts as deleted instead. Such an inferred delete is never
+sent to other machines, and the bridge saves the local content. Before it decides, the bridge waits until its daemon
+has caught up.
 
-A sync delivers rows in no useful order. The removal of a version may arrive before the horizon that explains it, and
-a new version before the removal of the old one, so that the two appear to conflict. While the daemon has only half
-of a sync, such keys are therefore in doubt. The rest may never come, so a version is also in doubt if the daemon has
-removed it, but cannot show the write that replaced it along with all earlier writes of that origin. These include
-the horizon, because every bridge writes it before it forgets a delete, even if another bridge has raised it.
+Anti-entropy (a sync) delivers rows in no useful order. The removal of a version may arrive before the horizon that
+explains it, and a new version before the removal of the old one, so that the two appear to conflict. While the daemon
+has received only part of a sync, the state of such keys is therefore unknown (*in doubt*). The rest may never come,
+so a version is also in doubt if the daemon has removed it, but cannot show the write that replaced it along with all
+earlier writes of that origin. These include the horizon, because every bridge writes it before it forgets a delete,
+even if another bridge has raised it.
 
-`sync skip` ends a half sync, but supplies no delete. Until the daemon has the writes of all members, a bridge
+`sync skip` ends an incomplete sync, but supplies no delete. Until the daemon has the writes of all members, a bridge
 assumes the latest possible horizon for a send that was interrupted, and for a version whose key was created again.
 """
 
@@ -33,9 +35,10 @@ from .version_store import VersionStore, VersionWrite
 from .versions import ID_BYTES, ItemVersion, StoredVersions, WonConflict
 
 HORIZON_KEY = b"/forgotten"
-"""The key that stores the time of a directory's newest forgotten delete (its horizon), and the prefix of a table's.
+"""The key that stores a directory's horizon: the time of the newest delete whose record has been removed.
 
-It is no relative path, and no row's key. The horizon of the subdirectory `a` is under `a//forgotten`.
+A table's horizon is under `/forgotten/TABLE`, and that of the subdirectory `a` under `a//forgotten`. The key cannot
+collide with a relative path or with the key of a row.
 """
 FORGOTTEN_CHANGE = bytes(ID_BYTES)
 SWEEPS_PER_AGE = 10
@@ -88,9 +91,10 @@ def new_horizon(at_ms: int) -> ItemVersion:
 
 
 def horizon_ms_of(stored: StoredVersions) -> int:
-    """Return the stored time of the newest forgotten delete, or 0.
+    """Return the time of the newest delete whose record was removed (the horizon), or 0 if none is stored.
 
-    It is capped at the time of its own write, because no valid one can be later.
+    `stored` has the versions of the horizon's key. Each value is capped at the time when it was written, because a
+    valid horizon cannot be later.
     """
     contexts = ((it.at_ms, stored.sibling_contexts.get(it.change, stored.context)) for it in stored.versions)
     return max((min(at_ms, stored_ms_of(it, at_ms)) for at_ms, it in contexts), default=0)
@@ -147,9 +151,9 @@ class ForgottenDeletes:
         return roots - {root for at_ms, root in times_ms if at_ms < first_ms + self._age_ms}
 
     def refresh(self) -> str:
-        """Read the time of the newest forgotten delete from the keyspace.
+        """Reload `horizon_ms`, the time of the newest delete whose record has been removed, from the keyspace.
 
-        Return the causal context for updating it.
+        Returns the causal context for updating that key.
         """
         stored = self._horizons.read([self._key])[self._key]
         if stored.doubt:

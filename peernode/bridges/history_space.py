@@ -10,14 +10,17 @@ from ..text.point_in_time import format_time
 
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 PINNED_S = 86400
-"""The age of a state that the history of a directory or database keeps, even if later changes exceed its size."""
+"""How far back the history of a directory or database keeps a state, even if newer changes exceed its size limit."""
 GAP_MS_MIN = 2000
 """The least time between two recorded states for which skipped states in between count as a gap.
 
 A copy of a busy file always skips some of the published states.
 """
 HEADROOM_SHARE = 1 / 4
-"""The extra free space that a history leaves, as a fraction of the level at which the daemon stops storing blobs."""
+"""The extra disk space that saved old versions leave free, as a fraction of the daemon's reserve.
+
+That reserve is the free space below which the daemon stops storing blobs.
+"""
 
 EVICTED_WARNING = "later states were dropped for lack of space; try another copy"
 WRONG_CLOCK_WARNING = "a later state had arrived by that time, so the writer's clock was wrong"
@@ -32,9 +35,10 @@ class SpaceNeeded(OSError):
 
 
 def late_arrival_warning(at_ms: int, arrived_ms: int, before_ms: int) -> str:
-    """Return a warning if a saved state is older than `before_ms` only by its writer's clock, or else "".
+    """Return a warning if a saved state has a timestamp before `before_ms` but arrived only later, or else "".
 
-    An arrival within `GAP_MS_MIN` is ordinary transit, and confirms that clock as closely as a history resolves time.
+    `at_ms` is the timestamp by the writer's clock. A delay of less than `GAP_MS_MIN` causes no warning: it is normal
+    transit time, and a history does not resolve times more finely.
     """
     if not at_ms < before_ms <= arrived_ms or arrived_ms - at_ms < GAP_MS_MIN:
         return ""
@@ -47,8 +51,9 @@ def late_arrival_warning(at_ms: int, arrived_ms: int, before_ms: int) -> str:
 def available_bytes(disk: DiskUsage, used: int, leaving: int) -> int:
     """Return the size to which a store of old versions (a history) may grow, if it has `used` bytes now.
 
-    The disk must keep a reserve of free space, and `leaving` further bytes. A copy is updated through the daemon's
-    chunks, so the reserve exceeds the daemon's own, and the history shrinks before those stop arriving.
+    The disk must keep a reserve of free space, and `leaving` further bytes. Updates arrive as blob chunks, which the
+    daemon stops storing when the disk is nearly full. This reserve is larger than the daemon's, so that the history
+    shrinks before that happens.
     """
     for_chunks = int(chunk_reserve_bytes(disk) * (1 + HEADROOM_SHARE))
     reserve = max(min(disk.total // 8, FILE_HISTORY_FREE_BYTES), for_chunks) + leaving

@@ -49,9 +49,10 @@ REPORT_INTERVAL_S = 0.25
 REPORT_REFRESH_S = 2.0
 """The interval between heartbeats, and between checks that restore a report lost with its connection."""
 LEAF_REFRESH_S = 10.0
-"""How often a `files` or `sql` command on a leaf renews its stored status, which only a new connection loses.
+"""How often a `files` or `sql` command on a leaf renews its stored status report and its heartbeat.
 
-The response to `bridge.state` shows when that has happened.
+The interval can be long, because the report is lost only with the connection to the daemon, and the response to
+`bridge.state` reveals that.
 """
 RESPONSE_TIMEOUT_S = 3.0
 """How long a status command waits for the bridges, and for the voters of each keyspace."""
@@ -130,7 +131,7 @@ class Bridge:
         self._wakeup = threading.Lock()
         self._wakeup.acquire()
         self._state = self._activity = ""
-        """The state that was logged last, and the latest one that is no error."""
+        """`_state` is the state message that was logged last, and `_activity` the latest one that is not an error."""
         self._reported, self._reported_s = b"", -math.inf
         self._kind = kind
         self._pacer, self._stalls = ReportPacer(kind), StallMonitor(kind)
@@ -214,7 +215,7 @@ class Bridge:
     def log_state(self, state: str) -> None:
         """Log the command's state and show it in its systemd unit's status, unless it repeats the previous one.
 
-        After errors, the earlier state is shown again only when they have ended, and not between two of them.
+        While errors keep occurring, the state from before them is not shown again. It reappears once they have ended.
         """
         if state != self._activity or self._error_streak is None:
             self._activity = state

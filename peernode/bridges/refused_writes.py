@@ -23,7 +23,10 @@ REFUSED_KEYSPACE = "local/refused"
 SIBLING_SUFFIX = re.compile(rb"(?<=.)/\d+$")
 """The suffix of the key under which `local/refused` shows each concurrent version of a key but the latest."""
 SWEEP_INTERVAL_S, SWEEP_REST = 2.0, 30
-"""The least pause after a search for obsolete refused writes, in seconds and as a multiple of its duration."""
+"""The minimum interval between two searches for obsolete refused writes.
+
+`SWEEP_INTERVAL_S` is in seconds, and `SWEEP_REST` is a multiple of the last search's duration. The longer applies.
+"""
 
 
 class RefusedWrites:
@@ -37,9 +40,9 @@ class RefusedWrites:
         self._due_s = 0.0
 
     def give_up(self, select: Callable[[list[Item]], Iterable[Item]]) -> None:
-        """Delete the refused writes that `select` picks from each batch.
+        """Delete the entries of `local/refused` that `select` picks from each batch of this command's refused writes.
 
-        It sees their keys without the keyspace's name.
+        The keys that `select` receives lack the leading `KEYSPACE/`. On a member, this method does nothing.
         """
         if not self._bridge.is_on_leaf:
             return
@@ -60,7 +63,10 @@ class RefusedWrites:
 
 
 def _superseded(store: VersionStore, batch: list[Item]) -> Iterable[Item]:
-    """Yield the refused versions that the store has or has replaced, and any refused record of forgotten deletes."""
+    """Yield the refused writes in `batch` that are obsolete, because `store` has that version or a successor.
+
+    A refused write of `HORIZON_KEY`, the time of the newest removed delete record, always counts as obsolete.
+    """
     owners = {item: {item.key, SIBLING_SUFFIX.sub(b"", item.key)} for item in batch}
     stored = store.read({key for keys in owners.values() for key in keys})
     for item, keys in owners.items():

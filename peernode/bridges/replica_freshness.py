@@ -12,7 +12,7 @@ from ..responses import NO_MEMBER, LeafStatus, SyncPeer, SyncStatus
 CATCH_UP_S = 2.0
 """How long to wait for a daemon to catch up with its peers, and for a running bridge to make progress."""
 SILENT_MEMBER_S = 5.0
-"""How long a leaf waits for the answer of its member."""
+"""The extra time allowed for `sync.status`, because a leaf's daemon first waits for the member that it links to."""
 POLL_S = 0.05
 CATCHING_UP = "this node is still catching up with the cluster"
 
@@ -35,7 +35,7 @@ def becomes_current(node: Client) -> bool:
 
 
 def _sync_status(node: Client) -> SyncStatus:
-    """Return the result of `sync.status`, which a leaf gives late if its member does not answer."""
+    """Call `sync.status` with a longer timeout, because a leaf responds late if its member does not answer."""
     timeout_s, node.timeout_s = node.timeout_s, node.timeout_s + SILENT_MEMBER_S
     try:
         return node.sync_status()

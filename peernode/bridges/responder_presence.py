@@ -16,14 +16,18 @@ from .main_loop import exit_reason, shortened
 from .state_reporter import EXIT_TIMEOUT_S, StateReporter
 
 INTERVAL_S = 5.0
-"""How often a `reply` command tells the daemon that it is running. A restarted daemon misses it that long at most."""
+"""How often `peernode reply` tells the daemon that it is running.
+
+A restarted daemon learns of the command within this time.
+"""
 
 
 @contextmanager
 def expected_responder(node: Client, connect: Callable[[], Client], topic: str) -> Iterator[None]:
-    """Tell the daemon that a `reply` command runs during the block, and why it ends, if it is a service or on a leaf.
+    """Register a `reply` command with the daemon during the block, and report why it ends.
 
-    A thread does that on a connection of its own, because the responder's command may run for any time.
+    This applies only if the command runs as a service or on a leaf. A thread reports on a connection of its own,
+    because the program that handles a request may run for any length of time.
     """
     is_expected = is_service()
     with suppress(PeernodeError):  # a user who may not read the status may not report either

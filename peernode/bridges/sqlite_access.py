@@ -28,26 +28,34 @@ CLOSE_READER, CLOSE_WRITER = int(flags.CLOSE_NOWRITE), int(flags.CLOSE_WRITE)
 USES = OPEN | CLOSE_READER | CLOSE_WRITER
 REPLACEMENT = int(flags.MOVED_TO | flags.DELETE)
 TRUNCATION = int(flags.ATTRIB)
-"""The event mask that stands for a write that has emptied the WAL, which inotify reports like any other write."""
+"""A synthetic event mask for a write that has emptied the WAL, which inotify reports like any other write."""
 SHELL_START, SHELL_END = int(flags.MOVE_SELF), int(flags.DELETE_SELF)
-"""The event masks that stand for the opening and the closing of the shell's executable."""
+"""Synthetic event masks for the start and the exit of the `sqlite3` shell.
+
+They stand for the opening and the closing of its executable.
+"""
 SHELL_START_S = 5.0
-"""The time within which a shell reads the header and connects."""
+"""How long after its start the `sqlite3` shell is expected to have read the database header and connected."""
 STATEMENT_READS_MIN = 2
-"""The reads of a database that show that a statement has run. Opening it takes only one, for the header."""
+"""The number of reads of a database file that prove that an SQL statement has run. Opening it takes only one."""
 SETTLED_S = 10.0
-"""Reads are ascribed to a new program only if the connections that share the WAL have been open for this long."""
+"""How long no program must have opened or closed the WAL before reads are attributed to one with a separate WAL.
+
+Until then, the reads may come from a connection that shares the WAL, if there is one. For the same time after the
+database file was replaced, a copy of it is assumed to be made by this process.
+"""
 REPORTED_S = 86400.0
 """How long an unsafe access to a database is reported, since it is unknown whether harm was done."""
 FLOOD_EVENTS, FLOOD_REST_S = 2000, 5.0
-"""After this many inotify events at once, reads of the database are not counted for this long."""
+"""After more than `FLOOD_EVENTS` inotify events at once, reads of the database go uncounted for `FLOOD_REST_S`."""
 MOUNT_REMEDY = "mount the file's directory instead, and open the file only by this name"
 
 
 class AccessMonitor:
-    """Follows who opens the database at `path`, between `start` and `close`.
+    """Uses inotify to detect programs that copy the SQLite file at `path` without its WAL, or use a separate WAL.
 
-    With `reads_wal`, this process opens the WAL again and again, so opening it for reading shows no connection.
+    It watches between `start` and `close`. Set `reads_wal` if this process itself keeps opening the WAL for reading.
+    Such events are then not taken as evidence of a connection.
     """
 
     def __init__(self, path: Path, *, reads_wal: bool = False) -> None:
@@ -55,19 +63,19 @@ class AccessMonitor:
         self._wal_uses = CLOSE_WRITER if reads_wal else USES
         self._inotify: INotify | None = None
         self._stale_copy_s = self._second_wal_s = self._replaced_s = -math.inf
-        """When the file was last replaced.
-
-        The other two are when it was copied without its WAL, and used with another.
-        """
+        """When the file was last copied without its WAL, used with a separate WAL, and replaced, respectively."""
         self._lacks_commits = self._is_closing = False
         self._is_read_stale: bool | None = None
-        """Whether the file has lacked commits of its WAL since it was opened, or None if no copy can be running."""
+        """Whether the database file has lacked commits from its WAL since a program opened it, possibly to copy it.
+
+        It is None if no program can be copying the file.
+        """
         self._reads: int | None = None
-        """The reads of the database since it was last opened, or None if a connection has used the WAL since."""
+        """The number of reads since the database was last opened, or None if a connection has used the WAL since."""
         self._wal_used_s, self._counting_due_s = time.monotonic() - SETTLED_S, 0.0
         self._shell_watch: int | None = None
         self._shell_due_s = -math.inf
-        """Until then, a shell that has started is expected to read the header and to connect."""
+        """The time until which a `sqlite3` shell that has just started is expected to read the header and connect."""
         self._has_shell_read = self._is_shell_read_stale = False
 
     def start(self) -> None:
@@ -130,7 +138,8 @@ class AccessMonitor:
     def update(self, *, lacks_commits: bool, is_shared: bool) -> None:
         """Examine the inotify events since the last call for unsafe accesses to the database.
 
-        The arguments tell whether the WAL has frames that the file lacks, and another process has it open.
+        `lacks_commits` tells whether the WAL has frames that are not checkpointed, and `is_shared` whether another
+        process has the WAL open.
         """
         if self._inotify is None:
             return
@@ -209,7 +218,10 @@ class AccessMonitor:
         self._reads, self._is_closing = None, False
 
     def _forget_shell(self, *, has_connected: bool = False) -> None:
-        """Stop expecting a shell. A read that was ascribed to it was a copy, unless it `has_connected`."""
+        """Stop waiting for a newly started `sqlite3` shell to connect to the database.
+
+        Unless the shell `has_connected`, the read that was attributed to it counts as a copy of the file.
+        """
         if self._is_shell_read_stale and not has_connected:
             self._stale_copy_s = time.monotonic()
         self._shell_due_s, self._has_shell_read, self._is_shell_read_stale = -math.inf, False, False

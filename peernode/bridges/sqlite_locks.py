@@ -52,9 +52,10 @@ def is_locked_from_outside(file: int, span: Span) -> bool:
 
 
 def written_along(index: int) -> Path | None:
-    """Return another database, with a rollback journal, that the current writer of this WAL is also writing.
+    """Return the path of another database that the process holding a WAL's write lock is also writing, or None.
 
-    `index` is the -shm file of that WAL. Only root and the user of that process can see its locks.
+    `index` is the descriptor of that WAL's -shm file. Only a database with a rollback journal is found, and only if
+    this process runs as root or as the writer's user.
     """
     kind, *_, pid = writer = _query(index, WAL_WRITE_BYTE)
     if kind != fcntl.F_WRLCK:

@@ -42,12 +42,12 @@ SAMPLE_S, UNSHARED_SAMPLES_MIN = 0.1, 20
 A connection also lacks its lock on the -shm file while it opens or closes, so only a series of samples counts.
 """
 SEARCH_S = 0.25
-"""The interval between two searches for containers that mount only the file.
+"""The interval between two searches for containers that bind-mount the database file without its directory.
 
-One that ends sooner is only reported.
+A container that exits before a search finds it is reported, but its commits cannot be saved.
 """
 ATTACHED_SEARCH_SHARE = 0.01
-"""The fraction of its time in which this process may look for transactions over attached databases."""
+"""The fraction of its time that this process may spend detecting transactions that span ATTACHed databases."""
 
 
 class SecondWal(Exception):
@@ -74,7 +74,7 @@ class SharingGuard:
         self._sample_due_s = self._search_due_s = self._attached_due_s = 0.0
         self._monitor = AccessMonitor(self._path)
         self._attached: tuple[str, float] = "", -math.inf
-        """The last database that was written together with this one, and when."""
+        """The name of the last database that was written in one transaction with this one (by ATTACH), and when."""
 
     def close(self) -> None:
         """Stop watching for other programs' accesses to the database."""
@@ -117,7 +117,10 @@ class SharingGuard:
             self._report()
 
     def idling(self) -> AbstractContextManager[None]:
-        """Return a context in which this process has its connection open, but does not read the file."""
+        """Return a context manager that counts other programs' reads of the database, to detect a separate WAL.
+
+        Within the block, this process keeps its connection open, but must not read the file.
+        """
         return self._monitor.counting_reads() if self._is_wal_mode else nullcontext()
 
     def check(self) -> None:
@@ -134,9 +137,9 @@ class SharingGuard:
 
     @contextmanager
     def giving_way(self) -> Iterator[None]:
-        """Catch SecondWal from the block, and wait until the other program's WAL is gone.
+        """Catch SecondWal from the block, and wait until the other program no longer uses its separate WAL.
 
-        The block must close its connection.
+        The block must close this process's connection to the database.
         """
         try:
             yield
@@ -145,7 +148,11 @@ class SharingGuard:
             self._wait()
 
     def let_go(self) -> None:
-        """Remove the WAL of the closed connection, which would later undo the other program's checkpoints."""
+        """Delete the -wal and -shm files after this process has closed its connection because of a SecondWal error.
+
+        The WAL would otherwise later undo the checkpoints of the program that uses a separate one. Commits that are
+        not checkpointed are saved first. The files stay if another connection still uses them.
+        """
         index, log = self._open("-shm"), Path(f"{self._path}-wal")
         if index is not None and log.exists() and not is_read_locked(index, ATTACHED_BYTE):
             if lacks_commits(index):
@@ -329,7 +336,10 @@ def can_owner_write_wal(path: Path, database: os.stat_result) -> bool:
 
 
 def is_wal_newer(path: Path, replaced: int) -> bool:
-    """Return whether the WAL at `path` was written after the open database `replaced` had lost that name."""
+    """Return whether the WAL of `path` was written after the database at that path was replaced.
+
+    `replaced` is an open descriptor of the old database file.
+    """
     with suppress(FileNotFoundError):
         wal = Path(f"{path}-wal").stat()
         return wal.st_size > 0 and wal.st_mtime_ns >= os.fstat(replaced).st_ctime_ns

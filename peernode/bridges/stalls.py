@@ -12,7 +12,11 @@ STALL_S = 300.0
 This outlasts a retry on a poor link.
 """
 LOCAL_CHANGE_S = 60.0
-"""How long a leaf's directory may have changes that are never sent. An editor's temporary file is gone sooner."""
+"""How long a leaf's directory may have local changes that it will never send, before that is reported.
+
+These are all changes in a receive-only directory, and changes to the members' ignore files. The delay keeps an
+editor's temporary file from being reported.
+"""
 STALLED = f"for more than {STALL_S / 60:g} min"
 SEE_SYNC = "see: peernode sync status"
 
@@ -73,7 +77,10 @@ class PathStallMonitor:
         self._fewest = 0
 
     def stalled_path(self, pending: Collection[bytes], bytes_done: int, now_s: float) -> bytes | None:
-        """Return a path that has waited for `STALL_S`, while no backlog has shrunk and no transfer has moved."""
+        """Return a `pending` path whose sync has made no progress for `STALL_S`, or None.
+
+        It also counts as progress if the number of pending paths reaches a new low, or if `bytes_done` changes.
+        """
         if self._path is None or self._path not in pending:
             self._path, self._fewest = next(iter(pending), None), len(pending)
         self._fewest = min(self._fewest, len(pending))

@@ -29,13 +29,13 @@ class StateReporter:
         self._node, self._identity, self._wake = node, identity, wake
         self.has_started = False
         self.is_drained = False
-        """Set by a command that is stopping, if its last check has found nothing unsent."""
+        """Whether this command, which is stopping, found in its last check that all its changes have been sent."""
         self.asked_s = -math.inf
         """When the daemon last asked for this command's unsent changes."""
         self.connections = 0
-        """A counter that rises whenever the daemon may have forgotten this command.
+        """A counter that rises whenever the daemon may have lost this command's registration, as after a restart.
 
-        Before version 0.6, that is at each call.
+        With a daemon older than version 0.6, it rises at each `bridge.state` call.
         """
         self._question: int | None = None
         self._answered, self._unsent = 0, ""
@@ -49,11 +49,12 @@ class StateReporter:
 
     @contextmanager
     def answering(self, find_unsent: Callable[[], str]) -> Iterator[None]:
-        """Tell the daemon after the block what is still unsent, if it has asked before the block.
+        """After the block, tell the daemon which changes are still unsent, if it had asked before the block began.
 
         In the block, the caller looks for changes and sends them.
 
-        `find_unsent` says what is left, or returns "". Its text must not name a file or a row, which are keys.
+        `find_unsent` describes what is left, or returns "". Its text must not name a file or a row, because those
+        names are keys.
         """
         question = self._question if self.is_asked else None
         yield

@@ -28,7 +28,8 @@ class VersionStore:
     """Reads and writes the versions of files or table rows that `files` or `sql sync` keeps in one keyspace.
 
     Any client can write to the keyspace, so reads omit versions whose body fails `is_valid`. `pack` and `unpack`
-    convert between versions and stored values. With a `prefix`, the store only reads, and puts that before each key.
+    convert between versions and stored values. A store with a `prefix` is only for reading, and prepends that prefix
+    to each key.
     """
 
     granted_prefix: str | None = None

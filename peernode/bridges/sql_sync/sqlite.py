@@ -175,7 +175,7 @@ class SqliteBackend(Backend):
         return True
 
     def _check_name(self) -> None:
-        """Raise an error if the path names another file now, or the file is in use under another name."""
+        """Raise an error if the file was removed or replaced, or another program uses it with a separate WAL."""
         if self.guard is not None:
             self.guard.check()
         if self._is_replaced:
