@@ -58,8 +58,9 @@ ONLY_STOPPED = RequestError(
 class ClusterLeave(Params, frozen=True):
     """Parameters of `cluster.leave`.
 
-    `force` accepts that shards are left with too few replicas, and writes or blobs with no other copy. `wait`
-    delays the response until this node has left and has told the members. `cancel` ends a handoff instead.
+    With `force`, the node leaves even if shards are left with too few replicas, or if writes or blobs have no other
+    copy. `wait` delays the response until this node has left and has told the members. With `cancel`, the node does
+    not leave, and aborts a handoff of its data that is in progress.
     """
 
     force: bool = False

@@ -2,8 +2,9 @@
 
 This module serves `bridge.state` and `bridge.dismiss`.
 
-The store cannot show a change that is still in a bridge's directory or database. While someone asks, the response to
-`bridge.state` has the number of the latest question. The bridge then looks for changes, and answers with that number.
+The store cannot show a change that is still in a bridge's directory or database, so the daemon has to ask. While a
+caller such as `ok-to-stop` waits, each response to `bridge.state` has the number of the daemon's latest request. The
+bridge then checks for changes, and reports the result together with that number.
 """
 
 from __future__ import annotations
@@ -34,9 +35,10 @@ SILENT = "it has not confirmed that all its changes are sent"
 HAS_STOPPED = "it has stopped ({why}){loss}; start it, or dismiss it with: peernode health --seen"
 MAY_HOLD_CHANGES = ", and may have changes that the keyspace {keyspace!r} lacks"
 RETURN_S = 15.0
-"""How long after its start a member stays healthy without its `files` and `sql` commands, which may be restarting.
+"""The grace period after a member's start, in which `health` does not report commands that are not running.
 
-That does not apply to a command that has failed since.
+The member's `files`, `sql` and `reply` commands may still be restarting. One that has failed since the member's start
+is reported at once.
 """
 TOO_OLD = "it is older than 0.6, and cannot tell whether all its changes are sent; restart it"
 
@@ -62,9 +64,10 @@ The numbers start from the time, so an answer from before a restart does not cou
 class BridgeState(Params, frozen=True):
     """Parameters of `bridge.state`, with which a `files`, `sql` or `reply` command tells the daemon its state.
 
-    `unsent` says what the command had not sent when it answered the daemon's request number `answered`. `exit` says
-    why it is exiting. `is_orderly` means that no error has ended it, and `is_retired` that nothing is unsent either.
-    A command that `is_service` is run by a service manager, and so meant to return.
+    `unsent` describes the changes that the command had not sent when it answered the daemon's request number
+    `answered`. `exit` is set when the command is exiting, and gives the reason. `is_orderly` means that the exit is
+    not due to an error, and `is_retired` that no changes are left unsent either. `is_service` means that a service
+    manager runs the command, which is therefore expected to start again.
     """
 
     bridge: BridgeIdentity
@@ -78,8 +81,9 @@ class BridgeState(Params, frozen=True):
 
 
 class BridgeQuestion(TypedDict):
-    """The response to `bridge.state`. `question` numbers the request for unsent changes, if a caller is waiting.
+    """The response to `bridge.state`, with which the daemon can ask the calling command for its unsent changes.
 
+    `question` is the number of the daemon's latest such request, or None if no caller is waiting for an answer.
     `is_known` is false in the first response on a connection, when the daemon lacks the calling command's heartbeat
     and report.
     """
@@ -141,11 +145,12 @@ async def ask_bridges(
 ) -> tuple[list[str], list[str]]:
     """Wait until this node's `files` and `sql` commands (bridges) have stored all earlier changes.
 
-    Returns the reasons to doubt that, and warnings.
+    The wait lasts at most `BRIDGE_ANSWER_S`. Returns two lists of messages: the reasons why some changes may still be
+    unsent, and warnings.
 
-    A bridge that has vanished is waited for too, because it may be reconnecting after a restart of the daemon.
-    `stopper` is the client that has called `ok-to-stop`, if any. It is told why a bridge has exited, and on a leaf
-    also of the stopped bridges that only receive.
+    A bridge that has disconnected without giving a reason is waited for too, because it may be reconnecting after a
+    restart of the daemon. `stopper` is the client that has called `ok-to-stop`, if any. For that client, the messages
+    say why a bridge has exited, and on a leaf they also name the stopped bridges that only receive.
     """
     expected, questions = EXPECTED_BRIDGES.get(api), QUESTIONS.get(api)
     counts_receivers = stopper is not None and api.node.config.is_leaf

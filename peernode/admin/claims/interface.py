@@ -16,14 +16,14 @@ from ...responses import LeafStatus, NodeFinding, SyncPeer
 
 
 class Comparison(NamedTuple):
-    """How this node's writes compare with those of the nodes that it exchanges them with."""
+    """The result of checking whether this node has the same writes as the nodes with which it replicates."""
 
     reasons: list[str]
     """Why this node and the others are not known to have the same writes."""
     peers: dict[NodeId | None, SyncPeer]
-    """The sync state of each compared node.
+    """The sync state of each compared node, by node id.
 
-    The key None stands for a leaf's member, which is not in its member list.
+    A leaf uses the key None for the member to which it connects, because that node is not in the leaf's member list.
     """
     unasked: Collection[NodeId] = ()
     """The peers that must not be asked about their blobs."""
@@ -53,18 +53,19 @@ class KeyCopies(TypedDict):
 
 
 class NodeClaims(ABC):
-    """What a node can say about its connection, its data and its safety to stop.
+    """The interface through which a node reports whether it is connected, in sync and safe to stop.
 
-    Members and leaves implement it. No method has a default, so a new one needs an answer from both.
+    Members and leaves each have an implementation. No method has a default, so a new one must be written for both.
 
-    The core of a leaf is a cluster of one, which would find itself connected, in sync and safe to stop at all times.
+    A leaf needs its own implementation because its protocol core runs as a single-node cluster, which would always
+    consider itself connected, in sync and safe to stop.
     """
 
     # Whether this node reaches the cluster
 
     @abstractmethod
     def is_cut_off(self) -> bool:
-        """Return whether no member responds although one should."""
+        """Return whether this node reaches no member of its cluster, although it expects to reach one."""
 
     @abstractmethod
     def describe_self(self) -> str:
@@ -72,9 +73,9 @@ class NodeClaims(ABC):
 
     @abstractmethod
     def own_attendance(self, recorded: Attendance) -> tuple[Attendance, str]:
-        """Return whether and since when this node is cut off from its cluster, and why.
+        """Return whether and since when this node is cut off from its cluster, and a text that explains its state.
 
-        `recorded` is what the core has recorded about that.
+        `recorded` is this node's presence as the protocol core has recorded it. A leaf that is cut off overrides it.
         """
 
     @abstractmethod
@@ -83,9 +84,9 @@ class NodeClaims(ABC):
 
     @abstractmethod
     def uplink_silent_ms(self) -> int | None:
-        """Return how long ago a leaf last heard its member, or None without a link.
+        """Return how long ago a leaf last received data from its member, or None if this node has no such link.
 
-        A silent link still counts as up.
+        A link counts as connected even while nothing arrives on it.
         """
 
     @abstractmethod
@@ -96,7 +97,10 @@ class NodeClaims(ABC):
 
     @abstractmethod
     def completeness(self) -> tuple[str, str]:
-        """Return how complete the store is, as `status` shows it, and what its first sync waits for, or ""."""
+        """Return the state of the store as `status` shows it, such as "filling" or "current", and an explanation.
+
+        The explanation says what the node's initial sync is waiting for, and is "" if there is nothing to wait for.
+        """
 
     @abstractmethod
     def unready_reasons(self) -> list[str]:
@@ -104,24 +108,33 @@ class NodeClaims(ABC):
 
     @abstractmethod
     def compare(self, on_compared: Callable[[Comparison], None], *, is_passive: bool) -> None:
-        """Compare this node with the others. If `is_passive`, cause no traffic on metered or relayed links."""
+        """Check whether this node has the same writes as the other nodes, and pass the result to `on_compared`.
+
+        With `is_passive`, the check causes no traffic on metered or relayed links.
+        """
 
     @abstractmethod
     async def catch_up(self, deadline_s: float) -> CatchUp:
-        """Wait until this node has what the reachable nodes have now, at most until that time of trio's clock."""
+        """Wait until this node has all writes that the reachable nodes have now, and return what it still lacks.
+
+        The wait ends at `deadline_s` at the latest, which is a time on trio's clock.
+        """
 
     # What exists only here
 
     @abstractmethod
     async def stop_verdict(self, own: OwnReports) -> StopVerdict:
-        """Judge whether all data stays available without this node, including its own latest writes, `own`."""
+        """Decide whether all data stays available if this node stops, including the node's latest writes.
+
+        `own` describes this node's stores at the time when the check was requested.
+        """
 
     @abstractmethod
     def copies_of(
         self, keyspace: str, entry: Entry, blob_holders: Collection[NodeId] | None, rows_max: int
     ) -> KeyCopies:
-        """Return which nodes have this version of a key, and which lack it.
+        """Return which nodes have the version `entry` of a key, and which lack it.
 
-        If it names blobs, `blob_holders` are the nodes that have confirmed them, this one included. A collection
-        with more than `rows_max` rows is not checked row by row.
+        If the value refers to blobs, `blob_holders` are the nodes that have confirmed having them, which may include
+        this node. A collection with more than `rows_max` rows is not checked row by row.
         """

@@ -1,7 +1,7 @@
-"""The answers of a leaf to `health`, `sync` and `ok-to-stop`, which rest on its link and on what its member says.
+"""Implements `health`, `sync` and `ok-to-stop` for a leaf, from the state of its link and its member's answers.
 
-The core of a leaf knows only its own store. It can show that the leaf is unhealthy or not in sync, but never that it
-is fine.
+The protocol core of a leaf knows only the local store. That is enough to show that the leaf is unhealthy or not in
+sync, but never to show that it is healthy or in sync.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ NOT_COMPARED = "this leaf has not yet compared all its ranges with a member"
 UPLOAD_STALL_S = 600.0
 """How long a connected leaf's backlog of uploads may fail to shrink before that is a problem."""
 UNASKED = Standing("", is_behind=False, unreachable=[])
-"""A stand-in for the member's answer that it is up to date, for a report that must cause no traffic."""
+"""A placeholder for a member's answer "I am up to date", used when a leaf does not ask, so as to cause no traffic."""
 
 
 class LeafClaims(NodeClaims):
@@ -206,7 +206,11 @@ class LeafClaims(NodeClaims):
         return now_s - self._outbox[1] > UPLOAD_STALL_S
 
     async def _await_empty_outbox(self) -> bool:
-        """Wait briefly until a member has all earlier writes. On a busy leaf, later ones are always on their way."""
+        """Wait up to `LEAF_STANDING_S` for a moment at which no row waits for upload, and return whether one came.
+
+        At such a moment, a member has all earlier writes, even if a busy leaf has new ones waiting right afterwards.
+        The result is also False if the leaf has not yet compared its keys with the member's.
+        """
         with trio.move_on_after(LEAF_STANDING_S):
             while (status := self._uplink.status()).waiting_rows:
                 if self.is_cut_off() or status.upload_problem or status.waiting_keys:
@@ -233,7 +237,7 @@ class LeafClaims(NodeClaims):
     def _comparison(self, survey: Survey, standing: Standing | None) -> Comparison:
         """Build the result of `sync status`, with the leaf's member as its only peer.
 
-        The `files` and `sql` commands rely on that row to learn whether they may lack changes.
+        The `files` and `sql` commands read the member's row in that result to learn whether they may lack changes.
         """
         lacks = self._download_reasons(standing)
         member: SyncPeer = {

@@ -1,6 +1,6 @@
-"""The answers of a member to `health`, `sync` and `ok-to-stop`, from what the other members report.
+"""Implements `health`, `sync` and `ok-to-stop` for a member, from what the other members report.
 
-The decisions are made in protocol/features/claims/. This module waits for them.
+The decisions are made in protocol/features/claims/. This module requests the reports, and waits for the results.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""`members.problems`, and the one task that observes the problems of all leaves and members in the background.
+"""Serves `members.problems`, and runs the background task that checks all leaves and members for problems.
 
-The durations thus do not depend on the commands that show them: see features/leaves/problem_clock.py.
+Because the task runs by itself, the measured duration of a problem does not depend on how often an operator asks for
+it. See features/leaves/problem_clock.py.
 """
 
 from __future__ import annotations
@@ -31,9 +32,15 @@ from .health import health_findings
 from .member_reports import GATHERER, MembersReports
 
 ROUND_RANGE_S, LEAVES_PER_S = (2.0, 30.0), 33
-"""The interval between two observations of the leaves. It grows with their number, which limits the share of CPU."""
+"""The bounds of the interval between two checks of all leaves for problems, and the number of leaves per second.
+
+The interval grows with the number of leaves, which limits the share of CPU time that the checks take.
+"""
 MEMBER_ROUND_S = 10.0
-"""The interval between two observations of the members, and between two checks for a first leaf."""
+"""The interval between two checks of the members for problems.
+
+A member that knows no leaves also checks at this interval whether one has appeared.
+"""
 WATCHED_S = 600.0
 """How long the other members' problems, as `members.problems` has gathered them, stay valid."""
 
@@ -50,9 +57,10 @@ class HealthReport(msgspec.Struct):
 
 
 class MemberMonitor:
-    """Tracks each member's problems.
+    """Tracks the health problems of each member, and how long they have lasted.
 
-    One that several members report, or that is about a member, counts for only one.
+    A problem that several members report is listed only once. A problem about a particular member is listed for that
+    member, whichever node has reported it.
     """
 
     def __init__(self, api: Api) -> None:
@@ -112,9 +120,10 @@ class MemberMonitor:
         ]
 
     def _quotes_of_copies(self) -> Iterator[tuple[str, str]]:
-        """Yield (command, text) for each problem of a member's copy of a database that a site sends.
+        """Yield (command, text) pairs that identify the health findings about members' copies of sites' databases.
 
-        Such a problem counts for the site, and not for the member.
+        A finding matches if it is about that `sql keep` command and contains the text. Such a problem is listed for
+        the site that sends the database, and not for the member.
         """
         for keyspace, _, report in expected_copies(self._api, list(bridge_reports(self._api))):
             if problem := copy_problem(report, keyspace):
