@@ -117,10 +117,10 @@ async def rest_after(started_s: float, size: int) -> None:
 
 
 def _base_of(space: KeyspaceBlobs, referrer: bytes, may_read: MayRead) -> BlobRef | None:
-    """Return a complete blob against which a leaf can send a new one as differences, or None.
+    """Return a complete blob that can serve as the base of a delta when a leaf uploads a new blob, or None.
 
-    That is the blob that the key `referrer` holds now, or else the one most recently named by a key that the leaf may
-    read.
+    The base is the blob that the key `referrer` refers to now, or else the blob most recently referred to by a key
+    that the leaf may read.
     """
     for candidate in (referrer, *islice(reversed(space.referrers), LEAF_BASE_CANDIDATES_MAX)):
         for blob in space.referrers.get(candidate, ()):

@@ -1,7 +1,8 @@
-"""Derives from the grants of the leaves' users which commands must run, at the sites and on the members.
+"""Infers from the grants of the leaves' users which commands should be running on the leaves and on the members.
 
-A grant is the only record of a command that was never installed. The keys of a synchronized directory are of use only
-to `files`, and a grant to read a topic serves a leaf only to receive requests.
+If a command was never installed, a grant is the only sign that it is missing. A grant for the keyspace of a
+synchronized directory implies a `files` command, because nothing else uses those keys. A grant to read a topic
+implies a responder, because a leaf can use it only to receive requests.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ REMEDY = "start one there, or remove its user's grant"
 
 
 def note_missing_services(api: Api, sites: Sequence[Site], reports: Sequence[tuple[str, Report]]) -> None:
-    """Add a problem to each connected leaf for each grant of its user that none of that user's leaves uses."""
+    """Add a problem to each connected leaf whose user has a grant for a `files` command or responder that is missing.
+
+    It is missing if none of that user's leaves reports it.
+    """
     directories = {report["keyspace"] for kind, report in reports if kind == "files"}
     expected, leaf_ids = EXPECTED_BRIDGES.get(api), {site.leaf.client for site in sites}
     directories |= {

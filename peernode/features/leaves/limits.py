@@ -3,7 +3,7 @@
 LEAF_LINKS_MAX = 4
 """The most simultaneous links with one leaf's identity. Beyond this number, the oldest is closed.
 
-There can be several because of clones, and because of links that the leaf has abandoned.
+There can be several if the leaf's machine was cloned, or if the leaf has given up a link that is still open here.
 """
 LEAF_HANDSHAKES_MAX = 1024
 """The most leaves that may wait for their handshake. An eighth of the file descriptors is a further limit."""
@@ -17,9 +17,9 @@ LEAF_HANDSHAKE_WAIT_S = 15.0
 Otherwise each leaf of a long queue would get its turn just before its handshake times out.
 """
 LEAF_TURNS_MAX = 32
-"""The most payloads of leaf links that one pass of the event loop handles.
+"""The most messages from leaf links that one iteration of the event loop handles.
 
-With only one, a busy client would starve the leaves.
+With a limit of one, a busy client would starve the leaves.
 """
 LEAF_WORK_S, LEAF_WORK_SHARE = 0.01, 0.8
 """After `LEAF_WORK_S` of work for leaf links, a daemon pauses that work.
@@ -41,9 +41,9 @@ LEAF_BUFFERS_BYTES_MAX = 256 << 20
 Beyond it, the links with the most are closed.
 """
 LEAF_ANSWER_BYTES_PER_S, LEAF_ANSWER_BURST_BYTES = 64 << 10, 1 << 20
-"""The rate and the burst size of the answers to requests that a member forwards from one leaf link.
+"""The rate limit and burst size for the answers that one leaf link sends through a member to requesters.
 
-The member also allows for one answer to each request that it has offered to the leaf.
+Each request that the member forwards to the leaf adds enough allowance for one answer.
 """
 LEAF_TRANSFERS_MAX = 128
 """The most simultaneous blob transfers between a member and leaves, in each direction. Each user has at most one."""

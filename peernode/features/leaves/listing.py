@@ -49,9 +49,10 @@ class LeafList(Params, frozen=True):
 
 
 class Outage(NamedTuple):
-    """An estimate of when a member's links to leaves ended, for a member that stopped without recording it.
+    """An estimate of when a member lost its links to leaves, used if it stopped without recording that time.
 
-    `last_seen_ms` is when the member was last heard, or 0. `known_ms` is how long its links are known to be gone.
+    `last_seen_ms` is when the member was last heard from, or 0. `known_ms` is the time for which its links have
+    certainly been down.
     """
 
     last_seen_ms: int
@@ -134,7 +135,7 @@ def leaf_views(api: Api, leaves: Iterable[KnownLeaf]) -> list[Leaf]:
 def replaced_leaves(api: Api, leaves: Iterable[KnownLeaf]) -> set[NodeId]:
     """Return the ids of the leaves whose machines have been replaced.
 
-    `leaves` must have all leaves of their users.
+    For each user that occurs in `leaves`, the argument must include all of that user's leaves.
     """
     return {it.leaf.client for it in _sites(api, leaves, {}) if it.view["replaced"]}
 
@@ -203,7 +204,7 @@ def _blank_view(user: str) -> Leaf:
 
 
 def _outages(api: Api) -> dict[NodeId, Outage]:
-    """Return an `Outage` for each member that is expected in the cluster, whether it is running or not.
+    """Estimate for each expected member, running or not, when it lost the links to leaves that it had before a stop.
 
     For a member that is running again, it is known only that its earlier links had ended by the time of its return.
     """
@@ -222,7 +223,7 @@ def _outages(api: Api) -> dict[NodeId, Outage]:
 def _totals_on_members(reports: Sequence[tuple[str, Report]]) -> dict[str, set[str]]:
     """Return, by keyspace, the checksums that the `files` and `sql` commands on members report.
 
-    One that is busy contributes "".
+    A command that is still synchronizing contributes "" in place of its checksum.
     """
     totals = defaultdict[str, set[str]](set)
     for report in (it for _, it in reports if "subdirectory" not in it):

@@ -1,8 +1,9 @@
-"""Measures for how long each site has had problems.
+"""Measures for how long each site (a leaf or a member) has had problems.
 
-Only this node's monotonic clock is used, so neither a wrong clock nor a leaf's claims affect a duration. The time
-during which this node was stopped or paused does not count. A site's problems form one *episode*, whatever their
-causes, until the site has been fine for about as long as the episode has lasted.
+Only this node's monotonic clock is used, so neither a wrong wall clock nor the times that a leaf reports affect a
+duration. The time during which this node was stopped does not count, and a pause counts as at most `STEP_MAX_S`. A
+site's problems form one *episode*, whatever their causes, until the site has been healthy for about as long as the
+episode has lasted.
 """
 
 from __future__ import annotations
@@ -29,18 +30,23 @@ A busy leaf reports its progress once a minute.
 RELAPSES_MIN = 3
 """After a site has recovered and failed again so many times, it is listed as failing even while it looks fine."""
 STEP_MAX_S = 40.0
-"""The longest time between two observations that counts. A longer one means that this node was paused."""
-SAVE_RANGE_S, SAVE_SHARE = (2.0, 900.0), 0.1
-"""The bounds of the interval between saves of the problems' durations, and its fraction of the shortest duration.
+"""The most time that one interval between two checks adds to the duration of a site's problem.
 
-A crash shortens the durations by up to one interval.
+A longer interval means that this node was paused.
+"""
+SAVE_RANGE_S, SAVE_SHARE = (2.0, 900.0), 0.1
+"""The bounds of the interval at which the durations of the sites' problems are saved, and the factor that sets it.
+
+Within those bounds, the interval is `SAVE_SHARE` times the shortest duration. A crash shortens the durations by up to
+one interval.
 """
 
 
 class Trouble(NamedTuple):
-    """A problem of a site. One with `progress` is a *delay*: a state through which a healthy site passes too.
+    """A problem of a site: either a fault, or a transient state such as "busy", which healthy sites have too.
 
-    A delay restarts whenever its `progress` changes, and is not listed during its first `unlisted_s`.
+    A transient state (a *delay*) has a `progress` text, and its age starts again from zero whenever that text
+    changes. It is not listed until its age reaches `unlisted_s`.
     """
 
     text: str
@@ -99,9 +105,9 @@ class SiteHistory(msgspec.Struct, array_like=True):
 
 
 class ProblemClock:
-    """Tracks how long each site of a group has had problems.
+    """Tracks how long each of a set of sites, such as all leaves or all members, has had problems.
 
-    `saved` is an earlier result of `take_unsaved`, or empty.
+    `saved` is the state to resume from, as an earlier call of `take_unsaved` has returned it, or is empty.
     """
 
     def __init__(self, saved: bytes, now_s: float) -> None:
@@ -114,9 +120,10 @@ class ProblemClock:
     def observe(
         self, troubles: Mapping[str, Sequence[Trouble]], away_ms: Mapping[str, int], now_s: float
     ) -> dict[str, Verdict]:
-        """Record the current problems of all sites, and return what to list for each, with its duration.
+        """Record the current problems of all sites, and return the problems to list for each, with their duration.
 
-        Sites that are not in `troubles` are forgotten. `away_ms` dates an absence that has just begun.
+        Sites that are not in `troubles` are forgotten. `away_ms` says for how long each site has been disconnected. A
+        new period of faults is backdated by that time, but not to before the previous call.
         """
         step_s, self._observed_s = min(now_s - self._observed_s, STEP_MAX_S), now_s
         self._sites = {site: self._sites.get(site) or SiteHistory() for site in troubles}

@@ -1,6 +1,7 @@
 """The channel on which a leaf receives requests and answers them. See protocol/features/leaves/requests.py.
 
-No message on it can carry a request or an event from a leaf, or an answer to one.
+Requests travel in one direction only. The channel has no message with which a leaf could send a request, publish an
+event, or receive an answer.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ from .token_bucket import TokenBucket
 from .topic_grants import may_receive
 
 MESSAGE_COST_BYTES = 2048
-"""The bytes that each message counts as in a leaf's rate limit besides its size, because the member signs it."""
+"""The fixed cost that a leaf's rate limit adds to the size of each message, because the member has to sign it."""
 MESSAGES_PER_OFFER = 4
 SUMMARY_POLL_S = 0.25
 TAG_CHANGE_INTERVAL_S, TAG_CHANGE_BURST = 30.0, 64
@@ -101,10 +102,11 @@ class RequestForwarder(ChannelHandler):
             self._links.pop(link.peer, None)
 
     async def _forward_with_tags(self, link: LeafLink, requester: bytes, asked: PermitRequest) -> None:
-        """Forward a 0.5 leaf's request for permission to start, adding the tags from its status report on this link.
+        """Forward a version 0.5 leaf's message that asks for permission to start a request, adding the leaf's tags.
 
-        The leaf may have been restarted with other tags than those that have selected it. If its report is late, the
-        leaf repeats its request.
+        The tags come from the status report that the leaf has sent on this link, because the leaf may have been
+        restarted with other tags since the request selected it. If that report does not arrive in time, nothing is
+        forwarded, and the leaf asks again.
         """
         with trio.move_on_after(RESEND_S):
             while not self._api.node.has_leaf_summary(link.id):  # noqa: ASYNC110
@@ -117,7 +119,8 @@ class RequestForwarder(ChannelHandler):
     def _store_tags(self, link: LeafLink, tags: dict[str, str]) -> None:
         """Update the tags in the stored status report (summary) of a leaf.
 
-        A leaf without a summary needs no update, because every request that selects by tags asks it.
+        A leaf without a stored report needs no update: its tags are unknown, so every request that selects by tags is
+        sent to it.
         """
         summary = decode_summary(self._api.node.leaf_summary(link.id))
         if summary is None or summary.tags == tags:

@@ -31,9 +31,10 @@ LISTINGS = frozenset(
         *("scan", "keys", "dbsize", "randomkey", "cluster|countkeysinslot", "cluster|getkeysinslot"),
     )
 )
-"""The methods and Redis commands that list keys or read blobs.
+"""The methods and Redis commands that list keys or read blobs, which a leaf allows beyond its granted prefixes.
 
-They may ask for more than the leaf holds, and get what it has. A member sends it only the blobs that its keys name.
+They may ask for more than the leaf holds, and return only what it has. That is safe for blobs, because a member sends
+a leaf only the blobs that the leaf's keys refer to.
 """
 NOTIFICATIONS = frozenset(
     (
@@ -103,7 +104,10 @@ class LeafRules:
         return refusal
 
     def check(self, name: str, needs: Iterable[Permission]) -> RequestError | None:
-        """Return the refusal of a method or Redis command that needs these permissions, or None."""
+        """Return the error with which this leaf refuses the method or Redis command `name`, or None if it is allowed.
+
+        `needs` are the permissions that the call requires.
+        """
         if name in NOTIFICATIONS:
             return None
         for need in needs:
@@ -173,9 +177,11 @@ def grant_text(held: LeafRange) -> str:
 
 
 def _grant_hint(grant: Permission, user: str, held: list[LeafRange]) -> str:
-    """Return the remedy for a missing grant, given the grants that the leaf has in that keyspace.
+    """Return the hint for an error about a missing grant. `held` are the grants that the leaf has in that keyspace.
 
-    An operator has limited a site to reading, or to a prefix, on purpose. No command that undoes it is suggested.
+    If an operator has limited the leaf to reading, or to a prefix, that is taken to be deliberate, and the hint
+    suggests no command that would lift the limit. It does suggest the grant for a prefix if the keyspace or the
+    prefix is named after the user.
     """
     name = f"{grant.keyspace}/{grant.prefix.decode(errors='replace')}"
     if re.search(rf"(?<![\w.-]){re.escape(user)}(?![\w-])", name) and (grant.prefix or not held):

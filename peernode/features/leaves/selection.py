@@ -14,7 +14,10 @@ from .listing import replaced_leaves
 from .summary import decode_summary
 
 CUT_TAGS_BYTES_MIN = SUMMARY_BYTES_MAX // 16
-"""Tags of at most this size are complete even in a truncated status report, because only its longest list is cut."""
+"""The encoded size up to which a leaf's tags are known to be complete, even if its status report was truncated.
+
+Truncation shortens only the longest list in the report.
+"""
 
 
 def enrolled_leaves(api: Api) -> Iterator[tuple[KnownLeaf, str, Mapping[str, str] | None]]:

@@ -1,8 +1,9 @@
 """Tracks when each `sql keep --send-only` last found that its database had no unsent changes.
 
-Every few seconds, such a *sender* reports to its daemon which sent version equals its file. A leaf passes that on in
-place of a ping. Members keep the reports in memory, so they cause no write and need no timer, and the report of a
-sender that hangs, stops or is cut off simply gets older. Only durations are exchanged, so no clock has to be right.
+Every few seconds, such a *sender* tells its daemon which of the versions that it has sent equals its database file. A
+leaf forwards these reports to its member, where they take the place of a keepalive ping. Members keep the reports in
+memory, so they cause no write and need no timer, and the report of a sender that hangs, stops or is cut off simply
+gets older. Only durations are exchanged, so no clock has to be right.
 """
 
 from __future__ import annotations
@@ -56,7 +57,10 @@ class ReportPayload(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BridgeSent(Params, frozen=True):
-    """Parameters of `bridge.sent`. The sender's file had nothing but `version` when it looked, `age_ms` ago."""
+    """Parameters of `bridge.sent`, with which `sql keep --send-only` reports that it has no unsent changes.
+
+    Its database file was equal to the sent `version` when the command checked it, `age_ms` ago.
+    """
 
     keyspace: KeyspaceName
     version: Version
@@ -193,7 +197,10 @@ def note_sent(api: Api, params: BridgeSent, respond: Responder[EmptyResponse]) -
 
 
 def list_senders(api: Api, params: BridgeSenders, respond: Responder[SenderList]) -> None:
-    """Respond with each keyspace's latest report of `sql keep --send-only`, from here and unmetered members."""
+    """Respond with the latest report of `sql keep --send-only` for each keyspace.
+
+    The reports come from this node and from the members that it can ask directly without using a metered link.
+    """
     node, views = api.node, list[SenderView]()
 
     async def ask(member: NodeId) -> None:

@@ -25,9 +25,10 @@ BUSY_UNLISTED_S = 5.0
 
 @dataclass
 class Site:
-    """A leaf's row in `leaf.list`, with the data behind it.
+    """A leaf's row in `leaf.list`, with the leaf's record and status report from which the row is built.
 
-    `server_troubles` are the problems that only a member can see: missing commands, and its copies of databases.
+    `server_troubles` are the problems that only a member can detect: commands that the leaf should run but does not,
+    and problems of the members' copies of the leaf's databases.
     """
 
     leaf: KnownLeaf
@@ -43,7 +44,8 @@ class Site:
 class ExpectedCopy(NamedTuple):
     """A member's `sql keep --receive-only` copy of a database, which some site is expected to send.
 
-    `name` is its file's name if the command collects many databases, and otherwise its keyspace.
+    `name` is the name of the copy's file if the command receives many databases, and otherwise the name of the
+    keyspace.
     """
 
     keyspace: str
@@ -124,12 +126,15 @@ def _marks(site: Site) -> list[tuple[str, str]]:
 
 
 def _replaces(new: Site, old: Site, enrolled_ms: Mapping[bytes, int]) -> bool:
-    """Return whether the leaf `new` is the replacement of the machine `old`.
+    """Return whether the leaf `new` runs on a machine that has replaced the machine of the absent leaf `old`.
 
-    It is if it sends all databases that `old` sent, or has its name and was enrolled after its last contact. A
-    replaced machine that returns also tries to send, and is refused, so the leaf that was enrolled earlier counts
-    only if its sender is idle. The last contact of `old` is unreliable if its member has stopped without recording
-    it.
+    `new` must be connected, or have been in contact later than `old`. It is then the replacement if it sends all
+    databases that `old` sent. It also is if it has the same name, sends no other databases, and was enrolled after
+    the last contact with `old`.
+
+    A replaced machine that comes back also tries to send, and is refused. So if `new` was enrolled before `old`, its
+    `sql keep --send-only` counts only in the state "idle". The rule about names is not applied if the member of `old`
+    has stopped without recording the last contact, because that time is then unreliable.
     """
     old_sent, old_ms = {it.keyspace for it in _senders(old)}, old.leaf.last_contact_ms
     if not (new.leaf.is_connected or new.leaf.last_contact_ms > old_ms):
@@ -143,18 +148,18 @@ def _replaces(new: Site, old: Site, enrolled_ms: Mapping[bytes, int]) -> bool:
 
 
 def _senders(site: Site) -> list[BridgeSummary]:
-    """Return a leaf's `sql keep --send-only` processes.
+    """Return a leaf's `sql keep --send-only` processes, from its status report.
 
-    In its status report, a running receiver has a checksum and no role.
+    The report gives no role for a running `sql keep`, so a receiver is recognized by having a checksum.
     """
     keepers = (it for it in site.bridges if it.command == COMMANDS["keep"])
     return [it for it in keepers if (it.role != RECEIVES if it.role else not it.total)]
 
 
 def expected_copies(api: Api, reports: Sequence[tuple[str, Report]]) -> list[ExpectedCopy]:
-    """Return the members' `sql keep --receive-only` copies to which no member sends, so that a leaf must.
+    """Return the members' `sql keep --receive-only` copies that no member sends, and that a leaf must therefore send.
 
-    That includes the copies of a command that has stopped.
+    That includes the copies of a command that has stopped on this node.
     """
     keepers = [report for kind, report in reports if kind == "keep"]
     receivers = [it for it in keepers if it["role"] == RECEIVES]

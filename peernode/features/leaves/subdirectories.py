@@ -42,9 +42,10 @@ Copy = tuple[str, str, str]
 
 
 class Comparison(NamedTuple):
-    """Whether each leaf's copy of a subdirectory of one keyspace equals the members', or None if that is unknown.
+    """The cached results of comparing the leaves' copies of subdirectories of one keyspace with the members' files.
 
-    The results hold while the members' whole directories have the checksums `totals`.
+    Each of `results` says whether the copy is equal, or is None if that is unknown. The results stay valid while the
+    members' whole directories have the checksums `totals`.
     """
 
     totals: set[int]

@@ -28,26 +28,27 @@ from .token_bucket import TokenBucket
 TEXT_CHARS_MAX = 200
 """The most characters of each text in a leaf's status report. The leaf's own `health` has the whole text."""
 ITEMS_MAX = 32
-"""A list in an oversized status report of a leaf is first cut to this length."""
+"""The length to which a list in a leaf's status report is first truncated if the report is too large."""
 LOCAL_TOPICS = "local/"
 """The prefix of topics whose responders serve only their own site, and so need no grant."""
 SUMMARY_BURST = 5
 """How many status reports a leaf may send without a pause, as when it starts with its sync processes."""
 SUMMARY_INTERVAL_S, METERED_SUMMARY_INTERVAL_S = 60.0, 600.0
-"""The least average time between the status reports of a leaf whose state keeps changing.
+"""The minimum average interval between a leaf's status reports, on an ordinary link and on a metered one.
 
-A metered leaf uses the shorter one for what an operator waits for: a new checksum, tag or problem.
+A metered leaf also uses the shorter interval for changes that an operator waits for: a new checksum, tag or problem.
 """
 
 
 class BridgeSummary(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """The state of one sync process (bridge) of a leaf, such as `peernode files`.
+    """The state of one sync process (bridge) of a leaf, such as `peernode files`, in the leaf's status report.
 
-    `total` is the checksum of a directory's versions, or of a copy of a database.
+    `total` is the checksum of the file versions in a directory, or of a copy of a database. A bridge that syncs only
+    a `subdirectory` has its checksum in `subtotal` instead, because a member of version 0.5 would compare `total`
+    with the checksum of the whole directory.
 
-    `role` is given for a bridge that has stopped or not yet started. Why it has exited is among the summary's
-    problems, because that text may name a key. The copy of a `subdirectory` has its checksum in `subtotal`, because a
-    member of version 0.5 would compare `total` with that of the whole directory.
+    `role` is set only for a bridge that has stopped, keeps failing, or has not yet reported its state. The reason for
+    an exit is not stored here but in `Summary.problems`, because that text may name a key.
     """
 
     command: str
@@ -61,10 +62,11 @@ class BridgeSummary(msgspec.Struct, frozen=True, array_like=True, omit_defaults=
 
 
 class Summary(msgspec.Struct, frozen=True, array_like=True):
-    """A leaf's status report, which members do not verify. `is_cut` means that the end of a list was left out.
+    """A leaf's status report, which members do not verify. `is_cut` means that a list in it was truncated.
 
-    `topics` are those of its running `reply` commands that are meant for the members' requests. `responders` has
-    the topic prefixes of all its responders, including programs and stopped commands. It is None in version 0.5.
+    `topics` are the topics of the leaf's running `reply` commands that are meant for the members' requests.
+    `responders` has the topic prefixes of all its responders, including client programs and stopped commands. It is
+    None in a report from version 0.5.
     """
 
     name: str
@@ -129,7 +131,8 @@ class SummarySchedule:
 def summarize(api: Api, findings: list[NodeFinding]) -> Summary:
     """Build this leaf's status report.
 
-    The numbers in its problems become `#`, because most of them change all the time.
+    Numbers in the texts of problems are replaced with `#`. Most of them change all the time, and each change would
+    cause another report to be sent.
     """
     troubled = {it["bridge"] for it in findings if "bridge" in it}
     problems = [_short(re.sub(r"(?<![\w./-])\d[\d.]*(?![\w/-])", "#", it["text"])) for it in findings]
@@ -156,8 +159,8 @@ def _responder_prefixes(api: Api) -> list[str]:
 def _bridge_summaries(api: Api, troubled: set[str]) -> Iterator[BridgeSummary]:
     """Yield the state of this leaf's sync processes (bridges), and of its `reply` commands that do not work.
 
-    `troubled` names those for which `health` has a problem. A running bridge has no report before it has started, or
-    if the disk is full.
+    `troubled` names the commands for which `health` reports a problem. A running bridge is listed even if it has not
+    stored a report of its own, as happens while it is starting or if the disk is full.
     """
     expected = EXPECTED_BRIDGES.get(api)
     failing = expected.failing(counts_loops=True)

@@ -1,4 +1,4 @@
-"""The channel on which a leaf sends its status report, and a member its name and any trouble that it has."""
+"""The channel on which a leaf sends its status report, and its member sends its own name and any problem it has."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from .token_bucket import TokenBucket
 SUMMARY_CHECK_S = 2.0
 """How often each end of a leaf link checks whether the status that it has reported has changed."""
 QUIET_CHECKS_MAX = 4
-"""A leaf without problems runs its health checks only for one in this many status checks.
+"""A leaf without problems runs its health checks only once in this many intervals of `SUMMARY_CHECK_S`.
 
 It runs them sooner if the state of a `files` or `sql` command changes.
 """
@@ -40,7 +40,10 @@ The time doubles while the leaf finds no better member.
 """
 
 HealthCheck = Callable[[Api], Iterable[NodeFinding]]
-"""A function that finds all problems of a node. It needs every feature, so the layer above them passes it in."""
+"""A function that returns all health problems of a node.
+
+It depends on every feature, so the layer above the features passes it in as an argument.
+"""
 
 
 @dataclass
@@ -68,7 +71,7 @@ class SummaryReceiver(ChannelHandler):
         self._api, self._channel = api, channel
         self._rates: dict[LinkId, TokenBucket] = {}
         self._description = b""
-        """The description of this member that all links were sent last.
+        """The text with this member's name and problem, if any, that was last sent to all connected leaves.
 
         It is empty while `_announce_changes` does not run.
         """
@@ -109,9 +112,9 @@ class SummaryReceiver(ChannelHandler):
 
 
 class SummarySender(ChannelHandler):
-    """On a leaf: sends its status report, and closes the link if the member keeps reporting trouble.
+    """On a leaf: sends the leaf's status report, and closes the link if the member keeps reporting a problem.
 
-    The first summary on a link is delayed, because it would otherwise describe only the reconnection.
+    The first report on a link is delayed, because it would otherwise describe only the reconnection.
     """
 
     def __init__(self, api: Api, channel: int, check_health: HealthCheck) -> None:

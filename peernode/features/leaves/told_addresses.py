@@ -1,6 +1,7 @@
 """Remembers the addresses that this member has given its leaves, to find leaves that know only an old one.
 
-A member cannot dial a leaf. One that was away while the only member changed its name or port never learns of that.
+A member cannot connect to a leaf. So if the only member changes its host name or port, a leaf that is disconnected at
+that time never learns the new address.
 """
 
 from __future__ import annotations
@@ -19,7 +20,11 @@ from ...responses import NodeFinding
 
 MOVES_KEPT_MAX = 32
 LINK_AGE_MS = 60_000
-"""How far a change of address is dated back, because a leaf's link is recorded before it asks for the addresses."""
+"""How far the recorded time of a change of this member's address is backdated.
+
+A leaf's connection is recorded before the leaf asks for the members' addresses. Without backdating, the first leaf to
+receive the new address would seem to know only the old one.
+"""
 
 
 class Endpoint(msgspec.Struct, frozen=True):
@@ -50,7 +55,7 @@ class ToldAddresses:
                 api.runtime.data_dir.save_told_addresses(msgspec.json.encode(self._endpoints))
 
     def left_behind(self) -> dict[Endpoint, list[str]]:
-        """Return the users of the absent leaves that know only an outdated endpoint, by that endpoint."""
+        """Map each outdated address of this member to the users of the disconnected leaves that know no newer one."""
         node, found = self._api.node, dict[Endpoint, list[str]]()
         has_other_way = any(node.may_serve(it) and not it.record.witness for it in node.members.values())
         if has_other_way or not any(map(self._is_outdated, self._endpoints)):
@@ -64,7 +69,11 @@ class ToldAddresses:
         return found
 
     def _is_outdated(self, endpoint: Endpoint) -> bool:
-        """Whether the address has changed, or the port has moved to one that the address does not name."""
+        """Return whether a leaf that was given `endpoint` may no longer reach this member.
+
+        That is so if the advertised address has changed, or if the member now listens on another port, which is not
+        the port in that address either.
+        """
         address, port = self._api.node.record.address, self._api.shared.listen[1]
         return endpoint.address != address or port not in (endpoint.port, split_address(address)[1])
 
