@@ -25,12 +25,13 @@ from ..runtime.data_dir import DataDir
 EXPECTED_BRIDGES_MAX = 2048
 """The most `files`, `sql` and `reply` commands that a node remembers across restarts.
 
-It forgets the oldest first, and those that send data last.
+Beyond this number, the node forgets the oldest command that sends no data, or the oldest of all if each one does.
 """
 CRASH_LOOP_FAILURES, CRASH_LOOP_APART_S, CRASH_LOOP_QUIET_S = 3, 300.0, 10.0
-"""A `files`, `sql` or `reply` command is in a crash loop after so many failures, at most so far apart.
+"""The thresholds for detecting that a `files`, `sql` or `reply` command is in a crash loop.
 
-The loop ends after twice the longest interval between them, and no sooner than `CRASH_LOOP_QUIET_S`.
+A loop is `CRASH_LOOP_FAILURES` failures, each at most `CRASH_LOOP_APART_S` after the previous one. It ends when the
+command has not failed for twice the longest of those intervals, and for at least `CRASH_LOOP_QUIET_S`.
 """
 KILLED, NOT_BACK = "it was killed, or has crashed", "it has not started since the node did"
 BoundedText = Annotated[str, msgspec.Meta(max_length=BRIDGE_PROBLEM_CHARS_MAX)]
@@ -95,7 +96,10 @@ class ExpectedBridges:
         self._expected: dict[BridgeIdentity, Expectation] = {}
         """What is remembered about each command, the oldest first."""
         self._failures: dict[BridgeIdentity, deque[tuple[float, str]]] = {}
-        """When and why each command has last failed, in this run of the daemon. A lost connection has no reason."""
+        """The times and reasons of each command's latest failures since the daemon started.
+
+        The reason is "" if the command's connection was lost.
+        """
         self._is_saved = True
         with suppress(OSError, msgspec.DecodeError):
             self._expected = dict(
@@ -122,7 +126,8 @@ class ExpectedBridges:
     def failing(self, *, counts_loops: bool) -> dict[BridgeIdentity, str]:
         """Return the `files`, `sql` and `reply` commands that have stopped or keep failing, with why each has exited.
 
-        One that is restarted after each failure stays among them, so that the problem is seen to last.
+        A command that is restarted after a failure stays in the result until it has finished starting, and with
+        `counts_loops` for as long as it is in a crash loop. It is thus reported as one lasting problem.
         """
         started = {it.identity for it in self.running.values() if it.has_started}
         stopped, failing = self.stopped(), {}
@@ -146,10 +151,10 @@ class ExpectedBridges:
         return self._expected.get(bridge, Expectation()).has_ever_started
 
     def note_running(self, sink: NotificationSink, connection: BridgeConnection) -> None:
-        """Record that a `files`, `sql` or `reply` command is connected, and expect it from now on.
+        """Record that a `files`, `sql` or `reply` command is connected, and expect it to be running from now on.
 
-        A new command replaces the stopped ones on its directory or database. A known one replaces only those that
-        failed.
+        Once the command has finished starting, the stopped commands on the same directory or database are no longer
+        expected. If the command has also run before, that applies only to those that have never finished starting.
         """
         bridge, has_started, before = connection.identity, connection.has_started, self.running.get(sink)
         self.running[sink] = connection
@@ -178,7 +183,7 @@ class ExpectedBridges:
     ) -> None:
         """Record why a `files`, `sql` or `reply` command exits, or stop expecting it if `why` is None.
 
-        The exit of a duplicate changes nothing.
+        The exit is not recorded if another instance of the same command is still connected.
         """
         self.running.pop(sink, None)
         if why is None or self._is_second_sender(bridge):
@@ -192,7 +197,7 @@ class ExpectedBridges:
             self._save()
 
     def dismiss(self, is_chosen: Callable[[BridgeIdentity], bool]) -> list[BridgeIdentity]:
-        """Stop expecting the stopped `files`, `sql` and `reply` commands that are chosen, and return them."""
+        """Stop expecting the stopped `files`, `sql` and `reply` commands that match `is_chosen`, and return them."""
         chosen = list(filter(is_chosen, self.stopped()))
         for bridge in chosen:
             self._forget(bridge)

@@ -30,7 +30,7 @@ def survey_stores(api: Api, on_survey: Callable[[Survey], None], *, checks_links
 def with_indirect_peers(api: Api, proceed: Callable[[], None]) -> None:
     """Call `proceed` once the peers that are reached through a relay have a link, and have announced their writes.
 
-    Those that do not answer are not awaited.
+    If some of those peers do not answer, `proceed` is called without them.
     """
     if api.node.indirect_peers:
         survey_stores(api, lambda _: proceed())
@@ -45,7 +45,11 @@ async def settled_survey(
     *,
     checks_links: bool = False,
 ) -> Survey:
-    """Query the members' stores until this node could stop, or for `STOP_CHECK_S`, and return the last answers."""
+    """Query the state of the members' stores repeatedly until `has_obstacle` finds nothing, and return the answers.
+
+    `has_obstacle` says what prevents this node from stopping or leaving. After `STOP_CHECK_S`, the latest answers are
+    returned in any case.
+    """
     deadline_s = trio.current_time() + STOP_CHECK_S
     while True:
         survey: Survey = await result_of(partial(survey_stores, api, checks_links=checks_links))

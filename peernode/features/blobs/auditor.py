@@ -72,7 +72,8 @@ class Auditor:
     async def audit(self) -> None:
         """Check that every chunk has a file of the right size.
 
-        Several keyspaces share each job, because handing one to a thread costs more than checking a small blob.
+        Several keyspaces are checked in each call to a worker thread, because the call costs more than checking a
+        small blob.
         """
         for spaces in batches(list(self._context.catalog.values()), BLOB_AUDIT_KEYSPACES):
             listed = [blob for space in spaces for blob in space.blobs.values()]

@@ -1,8 +1,8 @@
-"""Records on disk against which earlier blob (its *base*) each incomplete blob is being fetched as differences.
+"""Records on disk the *base* of each incomplete blob: the earlier blob against which it is fetched as a delta.
 
-The transfer can then continue in that way after a restart. No entry names a base any more, so the database cannot
-tell. Each record is an empty file in `chunks/bases/`, named `KEYSPACE-HASH-SIZE-HASH-SIZE` after the blob and its
-base. A missing or stale record only costs traffic.
+The delta transfer can then continue after a restart. No key refers to a base any more, so the database does not have
+this information. Each record is an empty file in `chunks/bases/`, named `KEYSPACE-HASH-SIZE-HASH-SIZE` after the blob
+and its base. A missing or stale record only costs traffic.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from .types import BlobError
 
 
 class BaseRecords:
-    """Keeps a file on disk for each `Blob.base`, the earlier blob against which one is fetched as differences."""
+    """Stores on disk, for each blob that is fetched as a delta, which earlier blob (`Blob.base`) it is based on."""
 
     def __init__(self, context: BlobContext) -> None:
         self._context, self._directory = context, context.disk.files.root / "bases"
@@ -31,7 +31,7 @@ class BaseRecords:
         self._wakeup = trio.Event()
 
     def load(self) -> None:
-        """Restore from disk against which earlier blob each blob is fetched, and remove all other records."""
+        """Load each blob's `base`, the earlier blob for its delta transfer, from disk, and delete stale records."""
         with suppress(OSError):
             for name in sorted(names_in(self._directory, "[0-9]+(-[0-9a-f]{64}-[0-9a-f]{16}){2}")):
                 keyspace, *parts = name.split("-")
@@ -43,9 +43,9 @@ class BaseRecords:
                     self.update(blob)
 
     def update(self, blob: Blob) -> None:
-        """Update soon the file that records against which blob this one is fetched.
+        """Schedule an update of the file that records `blob.base`, the earlier blob for this blob's delta transfer.
 
-        Call it when `blob.base` may have changed.
+        Call this method whenever `blob.base` may have changed.
         """
         if blob in self._names or (blob.base and self._context.has_remote_members):
             self._changed.add(blob)

@@ -203,9 +203,9 @@ class Fetcher:
         return await self._ask_each(metered, blob, reason)
 
     async def _copy_from(self, keyspaces: Iterable[int], blob: Blob) -> None:
-        """Copy the blob of a write that has moved into `local/refused`, or back from there.
+        """Copy a blob's chunks from other local keyspaces, for a write that has moved into or out of `local/refused`.
 
-        The blob cannot be fetched from a member, because the members have not accepted the write.
+        That keyspace holds a leaf's writes that the members have not accepted, so no member can supply the blob.
         """
         for keyspace in keyspaces:
             if (chunks := await self._disk.read_list(keyspace, blob.ref)) is not None:

@@ -61,7 +61,7 @@ BLOB_AUDIT_REST = 500
 BLOB_AUDIT_CHUNKS = 4096
 """Files that such a check examines in one step."""
 BLOB_AUDIT_KEYSPACES = 64
-"""How many keyspaces share the thread jobs of one check of the chunk files."""
+"""How many keyspaces the periodic check of chunk files handles as one batch, to save calls to worker threads."""
 BLOB_SCRUB_S = 86_400.0
 """How often a node reads all chunks to verify their hashes."""
 BLOB_SCRUB_REST = 20

@@ -24,7 +24,10 @@ from .types import BlobError
 
 
 def write_with_blobs(api: Api, write: Write, named: list[tuple[str, BlobRef]]) -> None:
-    """Dispatch a write, or reply to it with an error. `named` has the keyspace name and reference of each blob."""
+    """Submit a write whose values refer to blobs, or reply to it with an error.
+
+    `named` has the keyspace name and the reference of each of those blobs.
+    """
     assert callable(write.ref)
     try:
         blobs = {(keyspace_id(api, name), ref) for name, ref in named}

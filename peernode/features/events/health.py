@@ -21,5 +21,8 @@ def check_health(api: Api) -> Iterator[NodeFinding]:
 
 
 def minute_text(api: Api, ago_ms: int) -> str:
-    """Format a past cluster time as one word, so that it survives in a leaf's status report, which masks numbers."""
+    """Format the time `ago_ms` before the current cluster time as a UTC timestamp, to the minute.
+
+    The text has no spaces, because a leaf's status report replaces free-standing numbers with `#`.
+    """
     return f"{utc_time(max(0, api.node.time_ms(api.now()) - ago_ms)):%Y-%m-%dT%H:%MZ}"

@@ -87,9 +87,9 @@ class EventSubscribe(Params, frozen=True):
 class EventRequest(Params, frozen=True):
     """Parameters of `event.request`. `want` is the number of replies to wait for, or None for all.
 
-    `to`, `tags` or `all` selects members, of which `batch` run at a time. With `stream`, the response comes at once,
-    and each member's result follows as a notification. With `skip_away`, absent members are not awaited, and stop no
-    batch.
+    `to`, `tags` or `all` selects the members that receive the request, and `batch` is how many of them run it at a
+    time. With `stream`, the response comes at once, and each member's result follows as a notification. With
+    `skip_away`, absent members are not waited for, and do not prevent the next batch from starting.
     """
 
     topic: bytes
@@ -258,7 +258,10 @@ def reply(
 
 
 def named_cursors(api: Api, seqs: Mapping[StreamId, int]) -> list[StreamCursor]:
-    """Convert a map from (node id, run) to seq into a client's event cursors, which use node names."""
+    """Convert positions in the nodes' event streams into a client's event cursors, which use node names.
+
+    `seqs` maps (node id, run) to a sequence number. A run is one start of a node.
+    """
     return [(name_of(api, node), run, seq) for (node, run), seq in seqs.items()]
 
 

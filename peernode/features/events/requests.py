@@ -88,8 +88,9 @@ class ResultView(TypedDict):
 class EventRequestResponse(TypedDict, total=False):
     """Response to `event.request`.
 
-    A request without a selection gets the first four fields. `stderr` and `stdout` have what each of `replies` has
-    printed if it has failed. `unasked` names the absent members that lacked the tags when they were last heard.
+    A request that selects no members by name, by tags or with `all` gets only the first four fields. `stderr` and
+    `stdout` have one item for each of `replies`: the responder's output, if it has failed. `unasked` names the absent
+    members that were left out because their last known tags do not match.
     """
 
     replies: list[ReplyView]
@@ -180,7 +181,10 @@ class StagedRequest:
                 self._report(result_view(self._api, self._remaining.pop(result.node), result))
 
     def _drop_untagged(self) -> None:
-        """End the request for the members that have lost a tag meanwhile. Those of 0.5 would not notice it."""
+        """Report the remaining members whose tags no longer match the request as not selected, and skip them.
+
+        A member of version 0.5 would not notice the mismatch itself.
+        """
         if tags := self._params.tags:
             untagged = (it.node for it in self._list_candidates() if not it.may_have(tags))
             self._report_new(MemberResults(tuple(map(not_selected, untagged))))

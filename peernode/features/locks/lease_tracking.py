@@ -1,11 +1,13 @@
 """Node-local lock state: since when this node has known each lease, and which fencing tokens it has issued.
 
 A holder counts its lease from before it sent the request that wrote the lock's version. Any moment at which a node
-has seen that version is later, so the node may count the lease from it. The earliest one is when the version reaches
-the local replica. A version that was not observed then is counted from the first request that reads it.
+has seen that version is later, so the node can safely count the lease from such a moment. It uses the earliest one,
+when the version reaches the local replica. If the version was not observed then, the lease is counted from the first
+request that reads it.
 
-The count uses the monotonic clock. If that stops during a suspend or returns to a snapshot, the wait gets longer.
-It exceeds the lease by as much as time services can make this clock faster than the holder's.
+The time is measured on the monotonic clock. If that clock stops during a suspend, or is set back by restoring a
+snapshot, the node only waits longer. Before a takeover, the node waits for `CLOCK_RATE_RATIO_MAX` times the lease,
+because time services can make its clock run that much faster than the holder's.
 """
 
 from __future__ import annotations

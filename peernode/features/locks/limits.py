@@ -5,6 +5,6 @@ FIRST_LOCK_WAIT_S = 3.0
 LOCK_TTL_MS_DEFAULT = 10_000
 """The default lease of a lock on a LAN."""
 OLD_LEASE_RATIO = 1.02
-"""The multiple of a lock's TTL after which a member older than `LEASE_GRACE_SINCE` takes the lock over."""
+"""The multiple of a lock's TTL that a member waits before a takeover if its protocol predates `LEASE_GRACE_SINCE`."""
 LOCKS_WATCHED_MAX = 10_000
 """Held locks whose leases a node times. Any other lease is counted from the next request that reads it."""

@@ -135,9 +135,11 @@ def acquire(api: Api, params: LockAcquire, respond: Responder[LockResponse], sin
 def choose_ttl(
     api: Api, params: LockAcquire, respond: Responder[LockResponse]
 ) -> tuple[int, Responder[LockResponse]]:
-    """Return the TTL to store for a lock, and a responder that reports it if a slow network raised the default.
+    """Return the TTL to store for a lock, and the callback with which to respond to the request.
 
-    While an older member could take the lock over too early, the stored lease is longer than the holder's.
+    If the default TTL was raised because of a slow network, the callback adds the TTL to the response. While the
+    cluster has a member of an older version, which could take the lock over too early, the stored TTL is longer than
+    the one that the holder uses.
     """
     stored_ms = ttl_ms = params.ttl_ms or default_ttl_ms(api)
     members = (member for member in api.node.members.values() if not member.record.departed)
@@ -359,7 +361,10 @@ def superseded_claims(api: Api, name: bytes) -> list[LockClaim]:
 def longest_claim(
     api: Api, name: bytes, current: VersionedValue, lease: LockValue
 ) -> tuple[float, LockValue]:
-    """Return the seconds until a lock can be taken over, and the lease that prevents that for longest."""
+    """Return the seconds until a lock can be taken over, and the lease that blocks the takeover for the longest.
+
+    After a network partition, one lock can have leases in several keyspaces.
+    """
     claims = [LockClaim(CURRENT_KEYSPACE, current.timestamp, lease), *superseded_claims(api, name)]
     return max(((time_left_s(api, name, claim), claim.lease) for claim in claims), key=itemgetter(0))
 

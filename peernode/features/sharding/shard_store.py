@@ -58,9 +58,10 @@ class ShardStore(LocalStore):
 
 
 def _without_rejection(wait: WaitForReplicas) -> WaitForReplicas:
-    """Return `wait` changed to report zero acknowledgements if this node no longer serves the shard.
+    """Return a copy of the request `wait` that reports zero acknowledgements if this node no longer has the shard.
 
-    The error `NOT_HERE` would have the preceding write executed again on another replica.
+    The original would fail with `NOT_HERE`, and that error would cause the preceding write to be executed again on
+    another replica.
     """
 
     def on_outcome(outcome: Outcome) -> None:

@@ -2,12 +2,12 @@
 
 A replica writes under a new writer id (lineage) after each restart. Its version vector stays short, because *vector
 checkpoints*, which are stored lists of heads, replace the ids that are no longer used. But errors, `kv.token` and
-clients with concurrent requests join that vector with the session's earlier heads, which would keep those ids in the
+clients with concurrent requests merge that vector with the session's earlier heads, which would keep those ids in the
 token forever.
 
-A head is removed only if a checkpoint in the same token stands for it, so the token waits for the same writes as
-before. Only replicas know what a checkpoint lists. A node without one asks in the background and prunes a later
-response, so that no request waits for a shard that it does not use.
+A head is removed only if a checkpoint in the same token implies it, so a read with the token waits for the same
+writes as before. Only a shard's replicas know what a checkpoint lists. A node without a replica asks one in the
+background and prunes a later response, so that no request waits for a shard that it does not use.
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ from .routing import replica_heads_of, route, shards_of
 from .shard_api import shard_api
 
 CheckpointedHeads = dict[tuple[bytes, int], int]
-"""For each writer in one shard's part of a session token, the sequence number that its checkpoints already imply."""
+"""Maps each writer in one shard's part of a session token to the sequence number that checkpoints already imply.
+
+A checkpoint is a stored version vector, for which the token has a single item.
+"""
 
 
 class ShardPart(msgspec.Struct, frozen=True):
@@ -52,7 +55,7 @@ class TokenPruner:
         self._cached_heads = 0
 
     def prune(self, heads: Sequence[ScopedHead]) -> Sequence[ScopedHead]:
-        """Return a session token's version vector items of shards, without those known to be redundant."""
+        """Return a session token's version vector items for shards, except those known to be redundant."""
         pruned: list[ScopedHead] = []
         for shard, part in shards_to_prune(heads).items():
             if checkpointed := self._look_up(shard, part):
@@ -60,9 +63,10 @@ class TokenPruner:
         return advance_heads(heads, pruned) if pruned else heads
 
     def _look_up(self, shard: ShardId, part: list[ScopedHead]) -> CheckpointedHeads:
-        """Return what the checkpoints in a shard's part of a token imply, or nothing until a replica answers.
+        """Return the sequence numbers that the checkpoints in one shard's part of a session token imply.
 
-        The replica is asked again only for a different set of writers.
+        A checkpoint is a stored version vector. The result is empty until a replica of the shard has answered. It is
+        cached, and a replica is asked again only for a different set of writers.
         """
         origins = frozenset(head[:2] for head in part)
         if origins not in self._cache:
