@@ -1,7 +1,8 @@
-"""Tells since when a local responder has been busy, and whether a request has ended while it waited for it.
+"""Tracks how long each local responder has been busy, and whether a request has timed out while waiting for it.
 
-A responder is a client that replies to requests. It asks for permission to start one as soon as it is free and has
-one. It is therefore busy from the moment at which it gets that permission or a request until its next message.
+A responder is a client that replies to requests. It asks for permission to start a request as soon as it is free and
+has one. It therefore counts as busy from the moment at which it gets that permission or a request until its next
+message.
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ import msgspec
 from .messages import Claim
 
 WAITING_KEPT_MAX = 16
-"""The most waiting requests that are tracked for a responder. The first one that ends is enough for a report."""
+"""The most waiting requests that are tracked for one responder. One timeout is enough to report a missed request."""
 
 
 class Activity(msgspec.Struct):
-    """Since when one responder has been busy.
+    """Records since when one responder has been busy, and which requests are waiting for it.
 
-    `waiting` has the deadline of each request that it has not yet taken.
+    `waiting` has the deadline of each request that the responder has not yet taken.
     """
 
     busy_since_s: float = inf

@@ -43,7 +43,10 @@ RESEND_BYTES_PER_S = 4096
 REDIAL_S = 0.5
 """How often a link to a member is requested again while there is none."""
 STALL_HOLD_S = 0.5
-"""How long a node lets no responder start a request after a stall, so that it first notices the clients that left."""
+"""How long a node withholds permission to start its requests after its process was paused.
+
+The delay lets the node first notice the clients that have disconnected during the pause.
+"""
 
 
 def resend_delay_s(size_bytes: int, sent_count: int) -> float:

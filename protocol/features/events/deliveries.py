@@ -52,7 +52,7 @@ SHUTDOWN_S = 1.0
 The cause may be that this node is stopping, and the responder can still answer after the restart.
 """
 ASSUMED_TIMEOUT_MS = 60_000
-"""The timeout that is assumed for a waiting request that does not state one, to report it as missed."""
+"""The timeout that is assumed for a request that states none. It only decides when the request counts as missed."""
 TOO_LATE = "not started: the request came late, and its node is too old to confirm that it is still open"
 
 

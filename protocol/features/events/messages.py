@@ -27,7 +27,10 @@ TagText = Annotated[str, msgspec.Meta(max_length=TAG_CHARS_MAX)]
 
 
 class Carrier(Payload, frozen=True):
-    """A message that contains other messages, whose empty trailing fields are omitted like its own."""
+    """Base class of the messages that contain other messages.
+
+    Empty trailing fields are omitted on the wire, both from the outer message and from the nested ones.
+    """
 
     def as_sent(self) -> object:
         sent = super().as_sent()
@@ -38,8 +41,8 @@ class Carrier(Payload, frozen=True):
 class OwnTags(Payload, frozen=True, omit_defaults=True):
     """The current tags of the node that sends a message about a request.
 
-    A message lacks them if it has passed a node of version 0.5. With `is_unconfirmed`, they are the last that such a
-    node has announced on its present link.
+    A message lacks the tags if it has passed through a node of version 0.5. With `is_unconfirmed`, the tags did not
+    come with the message, but are the last ones that its sender has announced on its present link.
     """
 
     tags: Annotated[dict[TagText, TagText], msgspec.Meta(max_length=TAGS_MAX)]
@@ -94,9 +97,9 @@ class ReplayRequest(Payload, frozen=True):
 class ReplayResponse(Payload, frozen=True):
     """One page of the response to a `ReplayRequest`. `next` is 0 in the last page.
 
-    The first page has `evicted_seqs`: for each stream in which the requester lacks events, the sequence number up
-    to which the sender no longer has any. It also has `forgotten`: each author's last event in the runs that the
-    sender no longer tracks.
+    The first page has `evicted_seqs`: for each stream (the events of one start of one publisher) in which the
+    requester lacks events, the sequence number up to which the sender no longer has any. It also has `forgotten`: for
+    each publisher, the last event of the earlier starts that the sender no longer tracks.
 
     `ages_ms` has the time since the publication of each event in `evicted_seqs`, `events` and `forgotten`, in that
     order, or None if it is unknown. Nodes before version 0.6 send neither ages nor `forgotten`.
@@ -138,9 +141,10 @@ class RelayedEventReply(EventReply, frozen=True):
 
 
 class RequestOffer(Payload, frozen=True):
-    """Offers the receiver a request for which it was selected. `run` and `seq` identify it at the sender.
+    """Offers a request to a node that was selected to run it.
 
-    `left_ms` is the time until its timeout, or 0 if unknown. It serves only to report missed requests.
+    `run` (the id of the sender's current start) and `seq` identify the request at the sender. `left_ms` is the time
+    until the request's timeout, or 0 if unknown. It serves only to report missed requests.
     """
 
     later_fields = 1
@@ -272,9 +276,10 @@ class LeafPermit(Payload, frozen=True):
 
 
 class FromLeaf(Carrier, frozen=True):
-    """One message of a leaf about a request of `requester`. It does not say which leaf has sent it.
+    """A leaf's message about a request that the node `requester` has made. It does not identify the leaf.
 
-    With only `node_tags`, it tells the leaf's member that the tags may have changed, and goes no further.
+    A message with only `node_tags` tells the leaf's member that the leaf's tags may have changed, and is not
+    forwarded.
     """
 
     later_fields = 1

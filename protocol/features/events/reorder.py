@@ -62,9 +62,15 @@ class EventStreamState(msgspec.Struct):
     evicted_seq: int = 0
     """The highest sequence number that a peer has had, but could no longer replay."""
     last_evicted: tuple[int, float | None] = (0, None)
-    """The number of the latest event that a peer has evicted, past events included, and when it was published."""
+    """The sequence number and publication time of the latest event that a peer has evicted from its replay buffer.
+
+    Unlike `evicted_seq`, it also counts the events from before this node's start.
+    """
     joined_seq: int = 0
-    """The sequence number at which this node met the stream while it was starting, or 0."""
+    """The first sequence number that this node learned of, if it joined the publisher's events midway, or else 0.
+
+    Earlier events count as history from before this node's start, unless their age shows otherwise.
+    """
     published_s: float | None = None
     """When event `head` was published, if known."""
 
@@ -88,7 +94,8 @@ class PendingReplay(msgspec.Struct, frozen=True):
 class ReorderBuffer:
     """Delivers each publisher's events to the replay buffer in order, and fetches missing events from peers.
 
-    `me` is this node's stream, and `started_s` the monotonic time of its start.
+    `me` identifies this node's own events by its id and current start. `started_s` is the monotonic time of that
+    start.
     """
 
     def __init__(
@@ -108,7 +115,7 @@ class ReorderBuffer:
         self._runs: dict[NodeId, list[int]] = {me[0]: [me[1]]}
         """The tracked runs of each author, oldest first."""
         self._forgotten: dict[NodeId, tuple[Head, float | None]] = {}
-        """The last event of each author's runs that are too old to be tracked, and when it was published."""
+        """For each publisher, the last event of its starts that are no longer tracked, with its publication time."""
         replay_buffer.evicted_seqs[me] = 0
         self._gaps: dict[StreamId, float] = {}
         """For each stream with missing events, the time since which it has made no progress."""
@@ -127,7 +134,10 @@ class ReorderBuffer:
         self._is_starting = True
         self._grace_until_s = float("-inf")
         self._known_histories: set[StreamId] = set()
-        """The streams that their own publishers have replayed in the grace period. Later events of them are new."""
+        """The publishers (with their start) that have replayed their own history in the grace period after startup.
+
+        Their later events count as new rather than as history.
+        """
         self.lost = 0
         """The number of events that were skipped because they could not be recovered."""
 
@@ -154,7 +164,7 @@ class ReorderBuffer:
         self._replay_buffer.add(event)
 
     def receive(self, turn: Turn, stream: StreamId, events: list[BufferedEvent]) -> None:
-        """Accept events of one stream, possibly out of order, and deliver those whose predecessors have arrived."""
+        """Accept a publisher's events, possibly out of order, and deliver those whose predecessors have arrived."""
         if not events or stream == self._me:
             return
         if (state := self._track(turn, stream, events[0].seq)) is None:
@@ -285,11 +295,12 @@ class ReorderBuffer:
             self._query_next_peer(turn)
 
     def _on_evicted(self, turn: Turn, stream: StreamId, evicted_seq: int, published_s: float | None) -> None:
-        """Record that a peer can no longer replay a stream's events up to `evicted_seq`, published at `published_s`.
+        """Record that a peer can no longer replay a publisher's events up to `evicted_seq`.
 
-        A stream without a starting point begins after that event, or at the first one received if that is earlier.
-        If the event is younger than this process, it is missing, and it is unknown how many earlier ones are too.
-        A gap is tracked at once, because there may be no later event that would reveal it.
+        `published_s` is when that event was published. If this node does not know yet where to start in `stream`, it
+        starts after that event, or at the first one received if that is earlier. If the event is younger than this
+        process, it is missing, and it is unknown how many earlier ones are too. A gap is tracked at once, because
+        there may be no later event that would reveal it.
         """
         is_new = evicted_seq > 0 and self._is_since_start(published_s)
         first = evicted_seq if is_new else evicted_seq + 1
@@ -318,7 +329,10 @@ class ReorderBuffer:
         return published_s is not None and published_s >= self._started_s
 
     def _predates_start(self, turn: Turn, stream: StreamId) -> bool:
-        """Return whether replayed events of this stream count as past events, unless their age shows otherwise."""
+        """Return whether a publisher's replayed events count as history from before this node's start.
+
+        An event is still treated as new if its age shows that it was published later.
+        """
         if self._is_old(stream):
             return True
         if stream in self._known_histories:
@@ -402,9 +416,9 @@ class ReorderBuffer:
     # Streams
 
     def _track(self, turn: Turn, stream: StreamId, first: int) -> EventStreamState | None:
-        """Return the state of a stream, creating it if necessary.
+        """Return the delivery state for the events of one start of a publisher, creating it if necessary.
 
-        Returns None for a run that is too old to be tracked, or for a later run of this node.
+        Returns None if that start is too old to be tracked, or is a later start of this node.
         """
         if stream in self._streams:
             self._streams[stream] = self._streams.pop(stream)  # keep the streams in LRU order
@@ -424,14 +438,15 @@ class ReorderBuffer:
         return self._streams.get(stream)
 
     def _is_old(self, stream: StreamId) -> bool:
-        """Return whether a run precedes the last two of its publisher."""
+        """Return whether `stream` belongs to a start of its publisher that precedes the last two tracked starts."""
         runs = self._runs.get(stream[0], [])
         return len(runs) >= RUNS_PER_AUTHOR and stream[1] < runs[-RUNS_PER_AUTHOR]
 
     def _limit_old_runs(self, turn: Turn) -> None:
-        """If too many runs precede the last two of their publishers, forget the one that was superseded first.
+        """Stop tracking the publisher start (run) that was superseded first, if too many superseded ones are tracked.
 
-        A forgotten run that a peer replays again is still the first in this order, so nothing is delivered twice.
+        The last two starts of each publisher do not count. A forgotten start that a peer replays again is still the
+        first in this order, so nothing is delivered twice.
         """
         old = [
             (successor, author, run)
@@ -444,21 +459,27 @@ class ReorderBuffer:
             self._note_forgotten(stream, state.head or 0, state.published_s)
 
     def _on_untracked(self, stream: StreamId, seq: int, published_s: float | None) -> None:
-        """Report an event of a run that is too old to track as lost, unless it was seen or predates this node."""
+        """Report an event as lost because it stems from a start of its publisher that is too old to be tracked.
+
+        Nothing is reported if the event was already seen, or predates this node's start.
+        """
         is_unseen = stream[0] != self._me[0] and self._note_forgotten(stream, seq, published_s)
         if is_unseen and self._is_since_start(published_s):
             self.lost += 1
             self._replay_buffer.add(EventGap(*stream, seq, seq))
 
     def _note_forgotten(self, stream: StreamId, seq: int, published_s: float | None) -> bool:
-        """Remember an event if it is the last of its author's untracked runs, and return whether it is."""
+        """Remember an event if it is the latest one of its publisher's untracked starts, and return whether it is."""
         known = self._forgotten.get(stream[0])
         if is_latest := seq > 0 and (known is None or known[0] < (*stream, seq)):
             self._forgotten[stream[0]] = (*stream, seq), published_s
         return is_latest
 
     def _forget(self, turn: Turn, stream: StreamId) -> None:
-        """Stop tracking a stream, after delivering its waiting events and reporting the missing ones as lost."""
+        """Stop tracking the events of one start of a publisher.
+
+        Its waiting events are delivered first, and the missing ones are reported as lost.
+        """
         while self._streams[stream].has_gap:
             self._skip_gap(turn, stream)
         del self._streams[stream]

@@ -23,7 +23,10 @@ StreamId = tuple[NodeId, int]
 """(author, run): identifies the events of one start of one node, which are numbered consecutively."""
 
 RUNS_PER_AUTHOR = 2
-"""How many of each publisher's latest runs are always tracked. The ones before them are its *old* runs."""
+"""For how many of each publisher's latest starts (runs) the events are always tracked.
+
+Earlier starts are called *old* runs, and only a limited number of them is tracked.
+"""
 
 
 class BufferedEvent(msgspec.Struct, frozen=True, gc=False):
@@ -46,8 +49,11 @@ class BufferedEvent(msgspec.Struct, frozen=True, gc=False):
     published_s: float | None = None
     """When the event was published, on this node's monotonic clock, if known. It is late by the time in transit."""
     may_have_ended: bool = False
-    """Whether this is a request that came with a peer's history. Responders treat it as a past event, because those
-    that take no permits would not notice that it has ended."""
+    """Whether the event is a request that a peer has replayed as history, so that it may already have ended.
+
+    Responders treat it like an event from before this node's start, because those that do not ask the requester for
+    permission to start (a permit) would not notice that it has ended.
+    """
 
     @property
     def stream(self) -> StreamId:
@@ -95,7 +101,7 @@ class ReplayBuffer:
         self.evicted_seqs: dict[StreamId, int] = {}
         """For each tracked stream, the sequence number up to which the buffer no longer has any events."""
         self.evicted_published_s: dict[StreamId, float | None] = {}
-        """For each tracked stream, when the last event that was evicted had been published."""
+        """For each tracked start of a publisher, the publication time of its last evicted event, if known."""
         self.cursors: dict[EventCursor, None] = {}
         self.active: dict[EventCursor, None] = {}
         """The cursors that may have unread events. The others are idle, and skip events of other topics."""
@@ -184,7 +190,7 @@ class EventCursor:
         self.takes_permits = takes_permits
         self._resumes, self._received = received is not None, received or {}
         self._listed: dict[NodeId, list[StreamId]] = {}
-        """The streams of each publisher that `received` lists, oldest first."""
+        """For each publisher, those of its starts for which `received` has a resume position, oldest first."""
         for stream in sorted(self._received):
             self._listed.setdefault(stream[0], []).append(stream)
         self._replays, self._includes_past = replay, replay or self._resumes
@@ -195,9 +201,10 @@ class EventCursor:
         The caller resets this after notifying the subscriber.
         """
         self.withheld: dict[StreamId, int] = {}
-        """For each stream, the last event that was passed over because it predates this node's start.
+        """For each start of a publisher, the last event that was skipped because it predates this node's start.
 
-        The caller clears this after notifying the subscriber, which would otherwise get these events on resuming.
+        The caller clears this dict after notifying the subscriber, which would otherwise get these events on
+        resuming.
         """
         if self._resumes:
             for (node, run), evicted_seq in buffer.evicted_seqs.items():
@@ -258,11 +265,12 @@ class EventCursor:
         return self._matches(event)
 
     def _position(self, stream: StreamId) -> int:
-        """Return the sequence number after which a resumed subscription continues in a stream.
+        """Return the sequence number after which a resumed subscription continues in the events of `stream`.
 
-        A position omits the earliest runs (starts) of a publisher that has restarted often. A run that precedes all
-        listed ones therefore counts as read, if this node no longer tracks it or tracks two of the listed ones. A
-        subscriber that has not read the earlier runs says so by listing run 0.
+        A stream has the events of one run (start) of a publisher. The subscriber's resume position omits the earliest
+        runs of a publisher that has restarted often. A run that precedes all listed ones therefore counts as read, if
+        this node no longer tracks it or tracks two of the listed ones. A subscriber that has not read the earlier
+        runs says so by listing run 0.
         """
         listed, tracked = self._listed.get(stream[0]), self._buffer.evicted_seqs
         if not listed or stream >= listed[0]:

@@ -1,12 +1,13 @@
 """Sends a request to selected members, and reports a `Verdict` for each of them.
 
-Such a request is not an event. It is offered to each member on a link, so that other members, and released versions,
-never see it. The offer is repeated on every new link until the member has permission to start it (a *permit*, see
-permits.py). The request is reported as not run only for a member that has got no permit, and that member gets no
+Such a request is not an event. It is offered to each member on a link, so that other members, and versions before
+0.5, never see it. The offer is repeated on every new link until the member has permission to start it (a *permit*,
+see permits.py). The request is reported as not run only for a member that has got no permit, and that member gets no
 permit afterwards.
 
 The requester selects by the tags that it knows, which may be outdated. Each member therefore states its tags when it
-asks for the permit, and gets none unless they match. One of 0.5 is judged by the tags that it has announced last.
+asks for the permit, and gets none unless they match. A member of version 0.5 states no tags, and is judged by those
+that it has announced last.
 
 A leaf counts as a member here, except that its member forwards its messages (leaves/requests.py).
 """
@@ -245,9 +246,9 @@ class SelectedRequests(Component):
         return self._check_tags(turn, batch, node, own)
 
     def _check_tags(self, turn: Turn, batch: Batch, node: NodeId, own: OwnTags | None) -> bool:
-        """Return whether a member has the tags that a request selects.
+        """Return whether a member has the tags by which a request selects its nodes.
 
-        If not, that is reported as its result, unless it was already permitted to start.
+        If it does not, the mismatch becomes the member's result, unless the member was already permitted to start.
         """
         if own is None and node in batch.request.unsure:
             result = MemberResult(node, Verdict.NOT_DELIVERED, error=UNKNOWN_TAGS)
