@@ -1,7 +1,7 @@
 """Finds the blobs that a leaf's rows refer to, and decides which blobs a leaf may read.
 
-A leaf can read every blob that its keys name. A member therefore takes such a row only after the leaf has supplied
-the blob, even if the member has it already.
+A leaf may read every blob that its keys refer to. A member therefore accepts an uploaded row with a blob reference
+only after the leaf has supplied the blob, even if the member has it already.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Refuses a leaf's writes that would make a sync process (bridge) act beyond the leaf's grants.
+"""Refuses a leaf's writes that would make a `files` or `sql sync` process (a bridge) act beyond the leaf's grants.
 
-A stored value does not say who wrote it, and outlasts the writer's grants. A bridge therefore cannot judge it, so the
-members keep such values out. The formats are those of peernode/bridges/. Only the fields that matter are decoded, so
-that no value which a bridge accepts can pass as foreign data.
+A stored value does not say who wrote it, and outlasts the writer's grants. A bridge therefore cannot tell whether the
+write was allowed, so the members refuse such values on upload. The formats are those of peernode/bridges/. Only the
+fields that matter are decoded, so that every value that a bridge would accept is recognized and checked.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
 """Decides what a leaf may conclude from a page of a member's rows, which may omit corrupt rows or tombstones.
 
-The leaf keeps its own copy of a row that the member cannot read. If that copy is the version that the member had,
-and the leaf may write the key, it uploads the row again like any write of its own, so it gains no new right. A key
-of which it lacks such a row counts as lost (replica/lost_keys.py), so that no read finds it absent or incomplete.
+The leaf keeps its own copy of a row that the member cannot read. If that copy is the version that the member had, and
+the leaf may write the key, it uploads the row again like any write of its own, so it gains no new right. If the leaf
+has no copy either, the key counts as lost (replica/lost_keys.py), so that no read finds it absent or incomplete.
 
-While the member cannot tell which rows it has lost, the leaf drops none. It uploads those that the member lacks or
-has an earlier write of, unless a purged delete could explain that. Afterwards it still does so for
-the rows from before the damage, because it may have been away.
+While the member cannot tell which rows it has lost, the leaf drops no row. It uploads the rows that the member lacks
+or has an earlier write of, unless a purged delete could explain the difference. After the damage is resolved, the
+leaf still uploads such rows if they predate the damage, because it may have been disconnected meanwhile.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from .rows import compared_rows, full_key_at, has_hidden_rows, is_later, owner_o
 
 COMPARISON_META_KEY = "leaf_comparison"
 LOCAL_ROWS_MAX = 2 * OVERSIZE * PAGE_ROWS
-"""The most local rows that are compared with one page of the member's.
+"""The most local rows that a leaf compares with one page of its member's rows.
 
-The leaf may have many that the member has purged.
+The leaf may have many rows that the member has purged.
 """
 DAMAGED_ROWS_MAX = 1024
 """How many of the member's corrupt rows a leaf remembers.
@@ -69,7 +69,7 @@ class Gap(msgspec.Struct, array_like=True):
 class ComparisonState(msgspec.Struct):
     gaps: list[Gap] = []
     dense_ms: int = 0
-    """When the last comparison that included all tombstones ended."""
+    """The cluster time at which the leaf last completed a comparison with a member that included all tombstones."""
 
 
 class Comparison:
@@ -84,7 +84,10 @@ class Comparison:
         self._state = stored[0] if stored else ComparisonState()
         self.stored = StoredState(COMPARISON_META_KEY)
         self.is_doubtful = False
-        """Whether the member's last page said that it has lost rows, and cannot tell which."""
+        """Whether the member may have lost rows without knowing which, so that a missing row does not prove a delete.
+
+        It is set from the member's last page, and also if there are more corrupt rows than `DAMAGED_ROWS_MAX`.
+        """
         self.may_be_sparse = False
 
     @property
@@ -106,8 +109,8 @@ class Comparison:
     def end_round(self, turn: Turn, *, is_current: bool) -> None:
         """Finish a comparison of all granted keys, and update the keys that count as lost to the member's damage.
 
-        Only a leaf that `is_current` knows that a lost key which the member no longer reports as damaged does not
-        exist.
+        `is_current` says that the leaf has all of the member's changes. Only then does a key stop counting as lost
+        when the member no longer reports it as damaged, because only then is the key known not to exist.
         """
         if gaps := self._state.gaps:
             self._state.gaps = [it for it in gaps if self._mirror.ranges.may_read(it.owner)]
@@ -130,8 +133,8 @@ class Comparison:
     def drop_absent(self, turn: Turn, keyspace: int, local: list[tuple[Position, Entry]], page: Page) -> None:
         """Handle the `local` rows that a complete page of the member's rows lacks.
 
-        Those that the member may have lost are uploaded again. The rest are dropped, unless it cannot tell what it
-        has lost.
+        The rows that the member may have lost are uploaded again. The rest are dropped, unless the member cannot tell
+        which rows it has lost.
         """
         present = {row.full_key for row in page.rows}
         absent = [(key, it) for (key, _, _), it in local if (it.keyspace, it.key) not in present]
@@ -175,7 +178,7 @@ class Comparison:
     ) -> tuple[list[tuple[Position, Entry]], Position | None]:
         """Return the local rows in the key range of a member's page, and the position at which they end.
 
-        That is before the end of the page if there are too many.
+        That position is before the end of the page if reading stops at the limit of `LOCAL_ROWS_MAX` rows.
         """
         store, until = self._root.store, page.until
         stored = read_range(store, span, after, {} if page.is_sparse else None)
@@ -242,6 +245,6 @@ class Comparison:
 
 
 def _may_be_lost(entry: Entry, page: Page) -> bool:
-    """Return whether the member's damage, rather than a purged delete, can explain that its page lacks a write."""
+    """Return whether a write may be missing from a member's page because of damage, and not a purged delete."""
     written_ms = timestamp_ms(entry.hlc)
     return written_ms > page.purged_ms and (page.is_doubtful or written_ms <= page.lost_ms)

@@ -1,4 +1,4 @@
-"""The state of a leaf's link to a member, which ends with that link."""
+"""The state that a leaf keeps for its link to a member, and discards when the link closes."""
 
 from __future__ import annotations
 
@@ -47,7 +47,10 @@ class Connection(msgspec.Struct):
     half_synced: list[int] = []
     round: Round | None = None
     unchecked: tuple[Page, int] | None = None
-    """The member's page of rows that is compared once those are durable here, and the time of its digest."""
+    """The member's page of rows whose digest the leaf has yet to check, and the cluster time of that digest.
+
+    The check waits until the page's rows are durable on the leaf.
+    """
     round_at_s: float = 0.0
     round_retry_s: float = ROUND_RETRY_S[0]
     was_full: bool = False
@@ -61,8 +64,8 @@ class Connection(msgspec.Struct):
     wanted: int = 0
     asked: int = 0
     answered: int = 0
-    """The number of the last `AskMember` that the member has answered, in `standing`.
+    """The number of the last `AskMember` request that the member has answered. The answer is in `standing`.
 
-    `wanted` is the number of the latest one, and `asked` that of the last one that was sent.
+    `wanted` is the number of the latest such request, and `asked` that of the last one that was sent to the member.
     """
     standing: Standing | None = None

@@ -16,7 +16,10 @@ from ...types import FullKey
 
 CROWDED_META_KEY = "crowded counters"
 CROWDED_COUNTERS_MAX = 16
-"""How many nearly full counters are remembered. One that is left out returns with its next new writer."""
+"""How many counters near their row limit are remembered.
+
+A counter that drops out of the list is added again when it gets its next new writer.
+"""
 
 
 class CrowdedCounters:

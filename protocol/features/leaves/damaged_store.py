@@ -1,7 +1,7 @@
 """What a member tells its leaves about the damage of its store, so that it can go on serving the intact rows.
 
-A leaf takes the absence of a row for a delete. Each page therefore names its unreadable rows, and is marked as
-doubtful while the member may have lost rows whose keys it does not know. comparison.py has the leaf's side.
+A leaf treats a missing row as deleted. Each page of rows therefore lists its unreadable rows, and sets `is_doubtful`
+while the member may have lost rows whose keys it does not know. comparison.py has the leaf's side.
 
 A damaged member turns each leaf away once if another member is alive.
 """
@@ -82,7 +82,7 @@ class StoreDamage:
         return False
 
     def has_lost_receipt(self, client: NodeId) -> bool:
-        """Return whether this member's record of a leaf's uploads is corrupt, and no other member can have it."""
+        """Return whether this member's record of a leaf's upload progress is corrupt, and is the only copy."""
         own_key = SYSTEM_KEYSPACE, RECEIPT_PREFIX + client + self._root.replica.origin[0]
         return own_key in self._store.corrupt_keys and self._root.cluster.is_only_holder()
 

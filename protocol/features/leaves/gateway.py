@@ -1,7 +1,8 @@
 """A member's side of its leaf links: enforces the grants, serves rows in pages, and forwards changes.
 
-A leaf that needs the current state of the cluster sends `Ask`. The member then surveys the other members, at most ten
-times a second for all leaves together, and its answer follows the rows that it has committed until then.
+A leaf that needs the current state of the cluster sends `Ask`. The member then queries the other members, at most ten
+times a second for all leaves together. The rows that it has committed until then reach the leaf no later than the
+answer.
 """
 
 from __future__ import annotations
@@ -197,8 +198,9 @@ class Gateway(Component):
     def _send(self, turn: Turn, session: Session) -> None:
         """Send a leaf the update that is due, if any.
 
-        A keyspace that an unfinished sync has left incomplete (half synced) causes no update by itself, and is
-        reported with the next one. The end of that state is reported at once.
+        An update also lists the keyspaces that an unfinished sync has left incomplete (half synced) on this member. A
+        keyspace that becomes incomplete causes no update by itself, and is reported with the next one. A keyspace
+        that becomes complete again is reported at once.
         """
         half_synced = sorted(self._half_synced_keyspaces().intersection(it for it, _ in session.ranges.spans))
         is_due = session.has_rows or session.has_response or session.standing is not None
@@ -212,7 +214,7 @@ class Gateway(Component):
     def _announce_time(self, turn: Turn) -> None:
         """Make all leaves compare their keys with this member again if cluster time has jumped.
 
-        The responses tell them the new time, and restore the values that had expired only by the old one.
+        The responses tell the leaves the new time, and restore the values that had expired only by the previous time.
         """
         lead_ms = self._root.time.time_ms(turn.now) - 1000 * turn.now.mono_s
         is_stale = self._is_time_stale(turn.now)
@@ -350,7 +352,10 @@ class Gateway(Component):
                 assert_never(request)
 
     def _require_usable_store(self, session: Session) -> None:
-        """Raise `LinkFault` if this member cannot know which rows it lacks, or the leaf should try an intact one."""
+        """Raise `LinkFault` if this member should not serve a leaf.
+
+        That is so if it is a witness, awaits its first sync, or is damaged and sends the leaf to another member.
+        """
         state = self._root.completeness.state
         if self._root.config.is_witness:
             raise LinkFault("a witness serves no leaves")

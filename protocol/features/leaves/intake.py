@@ -59,7 +59,11 @@ class Intake:
         self.read_cost = 0
         """The work of reading stored rows for the current batch of uploads, counted in rows for the rate limit."""
         self._stale_lead_ms: int | None = None
-        """While this member's timestamps are ahead, their lead over the monotonic clock at the first upload."""
+        """How far this member's hybrid logical clock (HLC) was ahead of the monotonic clock, in milliseconds.
+
+        It is measured at the first upload that finds the HLC ahead of cluster time, and reset to None by an upload
+        that does not.
+        """
 
     def timestamp_limit(self, turn: Turn) -> int:
         """Return the latest timestamp that this member accepts in a leaf's batch of uploads (a push).
@@ -106,7 +110,7 @@ class Intake:
         return stored.objection([it for it in entries if it.keyspace == SIBLINGS_KEYSPACE])
 
     def store(self, turn: Turn, rows: list[Row], ranges: Ranges) -> list[Row]:
-        """Merge the uploaded rows of one key, and return those that have lost against this member's state."""
+        """Merge the uploaded rows of one key, and return those that this member's state has overruled."""
         root, owner = self._root, rows[0].owner
         keyspace = ranges.definition(owner[0])
         record_keyspace_name(turn, self._replica, root.keyspaces, keyspace)
@@ -138,10 +142,11 @@ class Intake:
         return is_partial and is_bridge_default(name) and not keyspaces.is_used(name)
 
     def _repair_cost(self, owner: FullKey, uploaded: list[Entry]) -> int:
-        """Estimate the work of an upload to an `lww` key that grows with what the key holds, for the rate limit.
+        """Estimate the size-dependent work of an upload to an `lww` key, in rows read, for the rate limit.
 
-        The repairs unpack and convert a packed collection, and search the rows of a replaced counter for increments
-        that still count. If the type of the key changes, its rows are forwarded to the leaves again.
+        That work grows with what the key holds. The repairs after an upload convert a collection that is stored as
+        one value into rows, and search the rows of a replaced counter for increments that still count. If the type of
+        the key changes, its rows are forwarded to the leaves again.
         """
         own = [it for it in uploaded if it.keyspace == owner[0]]
         entries = [*filter(None, [self._replica.newest(owner)]), *own]
@@ -176,10 +181,11 @@ class Intake:
         return sum(1 for _ in islice(keys, limit))
 
     def _add_missing_counter(self, turn: Turn, rows: list[Row]) -> None:
-        """Create a counter's entry if uploaded increments were merged without one, since no set could cancel them.
+        """Create the main entry of a counter if uploaded increments were merged without one.
 
-        As for a client's first increment, the entry loses against any other. If the upload itself says that the
-        counter is deleted or has expired, the increments are deleted instead.
+        Without that entry, a later `set` of the key could not cancel the increments. As for a client's first
+        increment, the new entry loses against any other write. If the upload itself says that the counter is deleted
+        or has expired, the increments are deleted instead.
         """
         replica, owner = self._replica, rows[0].owner
         keys = sorted(
@@ -198,7 +204,7 @@ class Intake:
             replica.put(turn, owner, *fields)
 
     def _remove_superseded(self, turn: Turn, owner: FullKey, removals: list[Row]) -> None:
-        """Merge the uploaded removals of a key's concurrent versions, except those of live ones.
+        """Merge the uploaded tombstones of a key's concurrent versions, except for the versions that are still live.
 
         Removing a live version would make all watchers of the keyspace start over.
         """
@@ -255,7 +261,7 @@ class Intake:
         return self._replica.is_pre_horizon(tombstone) and not (rules and rules.is_exempt(tombstone))
 
     def _ranked_above(self, entry: Entry, current: Entry) -> Entry:
-        """Return an uploaded `entry` that wins here, with a timestamp that also makes it win on the other members."""
+        """Return an uploaded `entry` that replaces `current`, with a timestamp that makes it win on all members."""
         is_obsolete = self._replica.retractions.is_retracted(current) or self._replaces_old_tombstone(
             entry, current
         )

@@ -20,7 +20,10 @@ from .mirror import Mirror
 
 
 class LeafTime:
-    """Sets a leaf's cluster time: from its member's responses, or after a boot in 1970 from its own timestamps."""
+    """Sets a leaf's cluster time from its member's responses.
+
+    If the system clock was reset at boot, for example to 1970, the time starts from the leaf's own latest timestamp.
+    """
 
     def __init__(self, root: StoreComponents, mirror: Mirror, now: Instant) -> None:
         self._root, self._mirror = root, mirror
@@ -38,9 +41,9 @@ class LeafTime:
             self._root.time.follow(None, turn.now)  # only `_repair_timestamps` may repeat a failed repair
 
     def follow(self, turn: Turn, update: Update, asked_s: float) -> list[FullKey]:
-        """Adopt the time of a response, unless its delay since `asked_s` can explain the difference.
+        """Adopt the cluster time in a member's response, unless the round trip since `asked_s` explains the offset.
 
-        Returns the keys that were dropped, and must be fetched again.
+        Returns the keys that were dropped because their timestamps are now in the future. They must be fetched again.
         """
         root, now, self._is_clock_unset = self._root, turn.now, False
         last_ms = timestamp_ms(root.clock.last) if update.is_time_stale else 0
@@ -56,10 +59,11 @@ class LeafTime:
         return self._repair_timestamps(turn)
 
     def _repair_timestamps(self, turn: Turn) -> list[FullKey]:
-        """Give the unsent rows whose timestamps are in the future new ones, and drop such rows that were uploaded.
+        """Repair the rows whose timestamps are in the future: restamp the unsent ones, and drop the uploaded ones.
 
-        `ClockRepair` gives them the present time. That is set to the member's highest timestamp meanwhile, if that is
-        later, so that each write still wins against the values that it has replaced.
+        `ClockRepair` stamps the unsent rows with the current cluster time. During the repair, that time is set to the
+        member's highest timestamp if that is later, so that each write still wins against the values that it has
+        replaced. Returns the dropped keys.
         """
         clock, now = self._root.clock, turn.now
         if not clock.is_ahead(clock.last, now):
@@ -73,10 +77,10 @@ class LeafTime:
 
 
 def _is_clock_behind(time_ms: int, state: ClockState, own_ms: int) -> bool:
-    """Return whether a member whose time is behind its own timestamps has a slow clock now.
+    """Return whether a member's clock is probably slow, given that it is behind the member's own timestamps.
 
-    Its clock may instead have been fast when it issued them. Without a time service, the leaf's own clock decides
-    which is more likely.
+    The clock may instead have been fast when the member issued them. If the member's clock is not synchronized by a
+    time service, the leaf's own clock (`own_ms`) decides which is more likely.
     """
     is_outvoted = state.last_ms - own_ms < own_ms - time_ms
     return not state.is_synchronized and (is_outvoted or time_ms < PLAUSIBLE_CLOCK_MIN_MS)

@@ -53,7 +53,7 @@ class LeafPayloadReceived(Input, frozen=True, gc=False):
 
 
 class LeafLinkDrained(Input, frozen=True, gc=False):
-    """A payload with `reports_drain` has been written to the socket, so the leaf link can take more."""
+    """A payload that was sent with `reports_drain` has been written to the socket, so the leaf link can take more."""
 
     link: LinkId
 
@@ -134,7 +134,7 @@ class LeafCloseReason(StrEnum):
 
 
 class CloseLeafLink(Notification, frozen=True):
-    """Tell the other end why, and close the link. No `LeafLinkDown` needs to follow.
+    """Close a leaf link after telling the other end why. No `LeafLinkDown` needs to follow.
 
     Without a `reason`, the leaf has not been refused, and need not avoid this member.
     """

@@ -16,11 +16,11 @@ from ...types import FullKey, NodeId
 from ...wire.fields import Counter, Head, Id32, KeyBytes, Timestamp
 
 PUSH_ROWS = 256
-"""The number of rows at which a leaf ends a batch of uploads. A member stores them in one commit."""
+"""The row count at which a leaf stops adding to a batch of uploads. A member stores each batch in one commit."""
 KEY_ROWS_MAX = 2048
 """The most rows of one key that are sent together, such as those of a counter that many leaves increment."""
 BATCH_BYTES = 128 * 1024
-"""The size at which a batch of uploaded or downloaded rows ends. It takes a slow link a few seconds."""
+"""The size at which a batch of uploaded or downloaded rows is full. A slow link transfers it in a few seconds."""
 
 Position = tuple[KeyBytes, Counter, KeyBytes]
 """The position of a row in the order in which leaves and members compare rows.
@@ -32,8 +32,8 @@ START: Position = (b"", 0, b"")
 Progress = dict[int, tuple[int, int]]
 """How far the members have received a leaf's writes, by the leaf's writer id (lineage), which is new at each start.
 
-Each value has the sequence number that the uploads have reached, and the one at which nothing was last left to
-upload.
+Each value is a pair of sequence numbers: that of the last write received, and that of the last write after which the
+leaf had nothing left to upload.
 """
 
 HeldOrigins = Annotated[list[tuple[Id32, Counter, Counter, Counter]], msgspec.Meta(max_length=ORIGINS_MAX)]
@@ -175,10 +175,10 @@ class Push(Message, frozen=True, tag=3):
 
 
 class Compared(Message, frozen=True, tag=4):
-    """Tells the member that the leaf has compared all its granted keys, and holds the member's rows.
+    """Tells the member that the leaf has compared all its granted keys with the member's, and is up to date.
 
-    `missed` is the number of updates with `has_missed` that the leaf has received on this link. The leaf sends
-    the message again when `has_waiting_keys` changes, which says that the member has put off some of its uploads.
+    `missed` is the number of updates with `has_missed` that the leaf has received on this link. `has_waiting_keys`
+    says that the member has postponed some of the leaf's uploads. The leaf sends the message again when that changes.
     """
 
     missed: Counter
@@ -201,7 +201,7 @@ class Standing(Message, frozen=True):
 
 
 class Opened(Message, frozen=True):
-    """A member's response to `Open`: the leaf's grants, and how far its uploads have arrived.
+    """A member's response to `Open`: the leaf's grants, and how far the members have received its writes.
 
     `horizons` has the timestamp of the newest purged delete, by keyspace.
     """
@@ -221,15 +221,19 @@ class DamagedRow(Message, frozen=True):
 
 
 class Page(Message, frozen=True):
-    """The response to `Pull`: one page of a member's rows, which ends at `until`, or with the prefix if that is None.
+    """The response to `Pull`: one page of a member's rows. It ends at `until`, which is None in a prefix's last page.
 
     `digest` covers all rows of the page that are live at `Update.time_ms`, including those that `rows` omits. If the
     page `is_sparse`, it covers no internal rows of deleted keys, and `rows` may omit tombstones.
 
-    The page says nothing of the `damaged` rows, nor of the internal rows of a damaged user's entry. The member
-    `wants_damaged` once it is ready to take them back. If the page `is_doubtful`, any row may be missing from it, and
-    no row that was written after `purged_ms` is missing because of a purge. Otherwise only the rows that were written
-    up to `lost_ms`, when the member last found damage, may be missing or replaced by earlier writes.
+    `damaged` lists the rows that are corrupt or lost on the member. The page says nothing of their content, nor of
+    the internal rows of a user key whose own entry is corrupt. `wants_damaged` asks the leaf to upload its copies of
+    them.
+
+    `is_doubtful` means that the member may have lost rows without knowing which, so any row may be missing from the
+    page. Otherwise only the rows that were written up to `lost_ms`, when the member last found damage, may be missing
+    or replaced by earlier writes. If `is_doubtful` or `lost_ms` is set, no row that was written after `purged_ms` is
+    missing because of a purge.
     """
 
     until: Position | None
@@ -253,10 +257,11 @@ class Verdict(IntEnum):
 
 
 class Pushed(Message, frozen=True):
-    """A member's response to a batch of uploads. The first `count` are durable, or have lost against later writes.
+    """A member's response to a batch of uploads, of which it has handled the first `count`.
 
-    If `count` is 0, `verdict` and `problem` say why. An update with a refusal also has the member's rows of the
-    refused key, unless it sets `has_missed`. `waiting` has the indexes of the uploads that later ones may pass.
+    Those uploads are durable, or have lost against later writes. If `count` is 0, `verdict` and `problem` say why. An
+    update with a refusal also has the member's rows of the refused key, unless it sets `has_missed`. `waiting` has
+    the indexes of the postponed uploads, which later uploads may overtake.
     """
 
     progress: Progress
@@ -267,9 +272,10 @@ class Pushed(Message, frozen=True):
 
 
 class ClockState(Message, frozen=True):
-    """What a member knows about its time. `last_ms` is the time of its highest timestamp, if that is in the future.
+    """The state of a member's clock, from which a leaf judges how far to trust the member's time.
 
-    The time `is_confirmed` if the member purges expired values by it.
+    `last_ms` is the time of the member's highest timestamp if that is in the future, and otherwise 0. `is_confirmed`
+    means that the member trusts its time enough to purge expired values.
     """
 
     last_ms: Counter

@@ -33,7 +33,10 @@ ERASE_STEP_ROWS = 1024
 
 
 class MirrorState(msgspec.Struct):
-    """What a leaf stores about its grants and its replication. `names` has every keyspace that was ever granted."""
+    """The persistent state of a leaf: its grants and the progress of its replication.
+
+    `names` has the name of every keyspace that was ever granted, by id.
+    """
 
     user: str = ""
     ranges: list[Range] = []
@@ -53,18 +56,19 @@ class MirrorState(msgspec.Struct):
     member: bytes = b""
     """The member that has confirmed the uploads up to `reached`."""
     rolled_back: bytes = b""
-    """A member that has forgotten uploads that it had confirmed, until this leaf has offered it the writes again.
+    """The id of a member that has lost uploads that it had confirmed, or empty.
 
-    It runs on an older disk, and its version vector may claim writes that it no longer has.
+    Such a member runs on an older copy of its disk, and its version vector may claim writes that it no longer has.
+    The id is cleared once this leaf has queued that member's writes for upload again.
     """
     is_moving: bool = False
     """Whether the stored rows are being erased because they stem from another cluster or user."""
     was_writable: list[FullKey] = []
     """The (keyspace, prefix) pairs that the user could write before losing the grants whose keys are being erased."""
     is_regranted: bool = False
-    """Whether the leaf has regained a grant, and has yet to queue its refused writes for upload again.
+    """Whether the leaf has gained write access to more keys, and has yet to requeue its refused writes for upload.
 
-    Clients must not write before that.
+    Clients must not write until those are queued.
     """
 
     @property
@@ -112,7 +116,10 @@ class Mirror:
         self.erased_until: FullKey = (SYSTEM_KEYSPACE, b"")
 
     def on_commit_failed(self) -> None:
-        """Restart the erasing of ungranted keys and the retry of refused writes, which the commit may have ended."""
+        """After a failed commit, restart the erasing of ungranted keys and the retry of refused writes.
+
+        The lost commit may have recorded that work as finished.
+        """
         self.erased_until = (SYSTEM_KEYSPACE, b"")
         for durable in StoredState.decode(self._store.get_meta(MIRROR_META_KEY), list[MirrorState]):
             self.state.is_erasing |= durable.is_erasing
@@ -179,7 +186,8 @@ class Mirror:
     def _is_old_total(self, owner: FullKey, entry: Entry, local: Entry) -> bool:
         """Return whether `entry` would overwrite this leaf's running total for a counter with an earlier total.
 
-        A member that repairs its timestamps gives such a total a new one, which may be later than the leaf's.
+        A member that corrects its future timestamps gives the earlier total a new timestamp, which may be later than
+        that of the leaf's row.
         """
         is_own = local.key[COUNTER_PREFIX_BYTES:-SEQ_BYTES] == self._root.writer_id
         is_total = local.keyspace == COUNTERS_KEYSPACE and None not in (local.value, entry.value)
@@ -233,8 +241,9 @@ class Mirror:
     def drop_uploaded_after(self, turn: Turn, timestamp: int) -> list[FullKey]:
         """Drop the uploaded rows that are later than `timestamp`, and return their user keys.
 
-        Their timestamps are in the future, so the members rewrite them. If this leaf did too, they would replace what
-        others have written since. The rows of a key that has unsent rows are kept, because those may refer to them.
+        The timestamps of those rows are in the future, so the members give them new ones. If this leaf did so too,
+        the rows would replace what others have written since. The rows of a key that has unsent rows are kept,
+        because the unsent rows may refer to them.
         """
         by_owner = defaultdict[FullKey | None, list[Entry]](list)
         for entry in self.outbox.uploaded_after(timestamp):
@@ -313,7 +322,8 @@ class Mirror:
     def refuse(self, turn: Turn, owner: FullKey, waiting: list[Entry], why: str) -> bool:
         """Drop a key whose `waiting` rows cannot be uploaded, and keep the write in `REFUSED_KEYSPACE`.
 
-        Returns whether the key must be fetched again. A counter need not be if it only loses rows that no member has.
+        Returns whether the key must be fetched again. That is not necessary for a counter from which only increments
+        that no member has received are dropped.
         """
         turn.log("leaf.write_refused", keyspace=self.state.names[owner[0]], why=why)
         rows = self.outbox.rows_of(owner)
@@ -325,9 +335,9 @@ class Mirror:
         return not is_rest_valid
 
     def doubt(self, turn: Turn, owner: FullKey, doubtful: list[Entry]) -> None:
-        """Drop a key, and keep its `doubtful` rows as a refused write.
+        """Drop a key whose `doubtful` rows may or may not have been uploaded, and keep those rows as a refused write.
 
-        They stay there until it is known whether the members have had them.
+        They stay in `REFUSED_KEYSPACE` until it is known whether the members have received them.
         """
         if rows := self.outbox.rows_of(owner):
             self.state.refusal = "this leaf runs on an older copy of its disk"
@@ -335,7 +345,7 @@ class Mirror:
             self._drop(turn, owner[0], rows)
 
     def _set_aside(self, turn: Turn, owner: FullKey, rows: list[Entry], why: str) -> None:
-        """Save a key's rows that the member has not had as a refused write, because they may be the only copy."""
+        """Save a key's rows that the member has not received as a refused write, since they may be the only copy."""
         outbox = self.outbox
         unsent = [
             it

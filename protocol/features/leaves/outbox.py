@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 SCANNED_ROWS_MAX = 2048
 """The most rows that one search for unsent rows reads. Most of them may be local ones, which are not uploaded."""
 PREFIX_BYTES = 24
-"""The length of the prefix that identifies the user key in the key of one of its internal rows."""
+"""The length of the prefix of an internal row's key that identifies the user key to which the row belongs."""
 
 Dot = tuple[int, int]
 """Identifies a write of this leaf: its writer id (lineage), which is new at each start, and its sequence number."""
@@ -80,10 +80,11 @@ class Outbox:
         self.drained = max(((it, seq) for it, (_, seq) in own.items() if seq), default=(0, 0))
 
     def passed_by_a_copy(self, progress: Progress, after: Dot) -> list[Entry]:
-        """Return the rows after `after` that only seem uploaded, if this disk is an old copy of the leaf's.
+        """Return the rows after position `after` that may never have been uploaded, although they count as confirmed.
 
-        It is if the member has confirmed writes that the disk lacks. The original leaf may have set those rows aside
-        instead of uploading them.
+        There are such rows only if this disk is an old copy of the leaf's disk, which shows in the member having
+        confirmed writes that the disk lacks. The original leaf may have set those rows aside instead of uploading
+        them.
         """
         versions = self._replica.versions
         if all(seq <= versions.staged_head((self._me, it)) for it, (seq, _) in progress.items()):
@@ -98,7 +99,7 @@ class Outbox:
         return entry.seq <= self.member_heads.get(entry.origin, 0)
 
     def is_lost(self, entry: Entry) -> bool:
-        """Return whether an entry is the write of a member that no member has any longer."""
+        """Return whether an entry was written by a member, and the members have all lost it since."""
         return self.member_heads.get(entry.origin, 0) < entry.seq <= self.ended_heads.get(entry.origin, 0)
 
     def is_waiting(self, entry: Entry) -> bool:
@@ -138,10 +139,10 @@ class Outbox:
         return [row for row in map(self._replica.newest, full_keys) if row is not None]
 
     def requeue(self, turn: Turn, entry: Entry, *, is_unseen: bool = False) -> None:
-        """Queue a row for upload again, by rewriting it with a new sequence number and its old timestamp.
+        """Queue a row for upload again, by rewriting it with a new sequence number and its original timestamp.
 
-        If it `is_unseen`, the members lack the value whose TTL it changes, or which it increments, whatever they have
-        confirmed.
+        A row that changes a TTL or increments a counter depends on an earlier write. `is_unseen` says that the
+        members lack that write, whatever they have confirmed, so that they do not mistake its absence for a delete.
         """
         replica, full_key, source = self._replica, (entry.keyspace, entry.key), self.with_source(entry).source
         if source and is_unseen:
@@ -151,9 +152,9 @@ class Outbox:
         replica.put_at(turn, full_key, replica.newest(full_key), entry.value, entry.hlc, *lifetime)
 
     def with_source(self, entry: Entry) -> Entry:
-        """Return the row of a writer's increments to a counter with its `source` set to the id of its first write.
+        """Return `entry` with its `source` set to the id of its first write, if it holds increments to a counter.
 
-        That id stays the same if the row gets a new sequence number. Any other row is returned unchanged.
+        That id stays the same if the row gets a new sequence number. Any other entry is returned unchanged.
         """
         is_increment = entry.keyspace == COUNTERS_KEYSPACE and entry.key == increment_key(entry.key)
         if entry.source or not is_increment:
@@ -162,7 +163,7 @@ class Outbox:
         return replace(entry, source=pack_source(entry.origin, first))
 
     def continues(self, entry: Entry) -> bool:
-        """Return whether an entry changes the TTL of, or increments, a value that the member has had."""
+        """Return whether an entry changes the TTL of, or increments, a value that the member has already received."""
         if entry.keyspace == COUNTERS_KEYSPACE and entry.key != increment_key(entry.key):
             return False
         origins = self._replica.versions.staged_coverage
@@ -219,7 +220,7 @@ class Outbox:
         return Push(uploads, *last, is_last), {}, has_more
 
     def uploaded_after(self, timestamp: int) -> list[Entry]:
-        """Return this leaf's stored rows that the member has had, and that are later than `timestamp`."""
+        """Return this leaf's stored rows that the member has received, and that are later than `timestamp`."""
         seen = takewhile(self.is_seen, self._written_after(0, 0))
         return [entry for entry in seen if entry.hlc > timestamp and self._is_mirrored(entry)]
 
@@ -292,10 +293,10 @@ class Outbox:
         return replace(Row.of(owner, entry), seq=0, node=b"", lineage=0, continues=self.continues(entry))
 
     def _has_had(self, origin: Origin, seq: int) -> bool:
-        """Return whether the member has certainly had the write with this writer and sequence number.
+        """Return whether the member has certainly received the write with this writer and sequence number.
 
-        For the leaf's own writes, this needs the outbox to have been empty since. The confirmation of a later write
-        proves nothing, because an upload skips the rows that were replaced.
+        A write of this leaf counts only if the leaf has had nothing left to upload at some time since. The
+        confirmation of a later write proves nothing, because an upload skips the rows that were replaced.
         """
         if origin[0] == self._me:
             return (origin[1], seq) <= self.drained
@@ -303,14 +304,17 @@ class Outbox:
 
 
 def _without_last_commit(uploads: list[Upload]) -> list[Upload]:
-    """Return the uploads before the last commit. No field marks a commit, but its rows share a millisecond."""
+    """Return `uploads` without those that belong to the last of the leaf's commits among them.
+
+    A stored row does not record its commit, so rows with the same millisecond count as one commit.
+    """
     return uploads[: max((index for index, upload in enumerate(uploads) if not upload.is_joined), default=0)]
 
 
 def with_new_lineage(identity: RunIdentity, node: NodeId, store: Store, rng: Random) -> RunIdentity:
     """Return `identity` with a new writer id (lineage), which a leaf takes at each start.
 
-    A leaf has no peer that could tell it that its disk was rolled back.
+    Reusing the id would be unsafe, because a leaf has no peer that could tell it that its disk was rolled back.
     """
     last = max((lineage for author, lineage in store.coverage() if author == node), default=0)
     return replace(identity, lineage=fresh_lineage(identity.run, rng, max(last, identity.lineage)))

@@ -19,21 +19,21 @@ from .messages import BATCH_BYTES, START, DamagedRow, Page, Position, Pull, Row
 from .rows import compared_rows, digest_of, for_leaf, read_range
 
 PAGE_ROWS = 512
-"""The number of rows at which a page ends.
+"""The number of rows in a full page, the unit in which a leaf compares its keys with a member's.
 
-A member reads them in one step, and a leaf fetches them all if its digest differs.
+A member reads a page in one step, and a leaf fetches all its rows if the digests differ.
 """
 OVERSIZE = 4
-"""How many times `PAGE_ROWS` a page of rows may have, so that it need not end among the rows of one key."""
+"""The factor by which a page may exceed `PAGE_ROWS`, to keep the internal rows of one key on the same page."""
 SPARSE_ORIGINS_MAX = 64
-"""The most writers whose new tombstones a read that skips old tombstones looks for.
+"""The most writers that a leaf may lag behind for a member to still skip the tombstones that the leaf has received.
 
-Each adds a comparison for every tombstone.
+Each such writer adds a comparison for every tombstone that is scanned.
 """
 SPARSE_TOMBSTONE_COST = 10
-"""The cost, in rows read, of each tombstone that a read returns while it skips old ones.
+"""The rate-limit cost, in rows read, of each tombstone in a sparse page.
 
-It may stand for many that were skipped.
+Such a page skips the tombstones that the leaf has already received, possibly many for each one that it includes.
 """
 
 StoredRows = list[tuple[Position, Entry | None]]

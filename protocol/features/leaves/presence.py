@@ -31,9 +31,9 @@ PRESENCE_PREFIX = b"\0leaf-presence"
 RUNS_KEPT = 4
 RUNNING_META_KEY, RUNNING_NOTE_S = "leaves_served_ms", 60.0
 PLACES_CACHED_S = 10.0
-"""How long the member to which a leaf is connected is cached.
+"""How long a member caches the result of looking up which member a leaf is connected to.
 
-A request looks up each leaf that it awaits twice a second.
+An open request repeats that lookup twice a second for each leaf that it awaits.
 """
 CLONE_MEMORY_MS = 24 * 3600 * 1000
 """How long a leaf's identity counts as used by two machines after the last evidence of that.
@@ -75,7 +75,7 @@ class Presences(Component):
         self._noted_s: float | None = None
 
     def begin(self, client: NodeId, user: str, run: int, silence_ms: int, now: Instant) -> Presence:
-        """Return the record of a leaf's new connection, which continues its latest one on any member."""
+        """Return the record of a leaf's new connection, with the history from its latest connection to any member."""
         own = self._root.replica.newest((SYSTEM_KEYSPACE, PRESENCE_PREFIX + client + self._me))
         last, _ = _latest([*self._rows(client), *filter(None, [own])]) or (Presence(user, [], 0, b""), None)
         cloned_ms = self._root.time.time_ms(now) if run in last.runs[:-1] else last.cloned_ms
@@ -160,12 +160,13 @@ class Presences(Component):
 class LeafRecordsTask:
     """A `GcTask` that deletes obsolete replicated records about leaves.
 
-    Those are the records of their connections (presence rows), of how far their uploads have arrived (receipts), and
-    of their users' disk quotas. It handles the records of this member, and of members that have left the cluster.
+    Those are the records of the leaves' connections (presence rows), of their upload progress (receipts), and of
+    their users' disk quotas. The task handles the records of this member, and of members that have left the cluster.
 
-    It deletes those of leaves that have lost their access, which is final on a member that has once admitted them. It
-    also records the end of the links from before a restart, if their leaves have not returned by then. A departed
-    member's presence row stays only while it is the latest of its leaf, which would otherwise be unknown.
+    It deletes the records of leaves that have lost their access. That loss is final on a member that has once
+    admitted the leaf. It also marks the connections from before this member's restart as closed, if their leaves have
+    not returned by then. A departed member's presence row stays only while it is the latest one of its leaf, because
+    the leaf would otherwise be unknown.
     """
 
     interval_ages = 0.1
@@ -176,7 +177,10 @@ class LeafRecordsTask:
         self._after: bytes | None = None
         self._receipts = Receipts(root)
         self._scanned: tuple[int, set[NodeId]] | None = None
-        """The users' change count and the members when the last GC pass began, or None if another is needed."""
+        """The change count of the user list, and the set of members, when the last scan of the records began.
+
+        No new scan starts until either changes. None means that another scan is needed in any case.
+        """
 
     def step(self, turn: Turn, cutoff_ms: int, rows_max: int) -> bool:
         users, me = self._root.keyspaces.users, self._replica.origin[0]

@@ -1,7 +1,8 @@
 """Receipts: replicated rows that say how far the members have received each leaf's writes.
 
-A leaf sends whatever lies beyond them, so it repeats no write that may have been deleted since, and it repeats every
-write that a member has lost. Each member writes its own receipt, in the commit of the rows that it stands for.
+A leaf uploads only the writes that follow the recorded position. It thus repeats no write that may have been deleted
+since, and it repeats every write that a member has lost. Each member writes its own receipt, in the same commit as
+the uploaded rows.
 
 A receipt has its writer's version vector, and counts only on a member that has all those writes. Until then, a member
 refuses the leaf, unless the missing writes are lost. In that case the leaf sends its rows again, as it does to a
@@ -31,9 +32,9 @@ from .messages import Message, Progress, encode
 
 RECEIPT_PREFIX = b"\0leaf-receipt"
 LINEAGES_KEPT = 16
-"""The most writer ids of a leaf in one record of its uploads.
+"""The most writer ids (one for each start of a leaf) that the record of a leaf's upload progress keeps.
 
-Only a restored or cloned leaf needs any but the last.
+Only a restored or cloned leaf needs any but the latest id.
 """
 
 
@@ -68,10 +69,10 @@ class Receipts:
         return None if receipt is None else receipt.progress
 
     def retire(self, turn: Turn, client: NodeId, members: set[NodeId]) -> None:
-        """Take one step towards deleting the records of a leaf's uploads that nodes outside `members` have written.
+        """Take one step towards deleting the records of a leaf's upload progress that former members have written.
 
-        Each member first merges them into its own record. They are deleted once all have, so that no member depends
-        on the order in which it receives another's writes.
+        Each of the current `members` first merges those records into its own. They are deleted once all have done so,
+        so that no member depends on the order in which it receives another's writes.
         """
         stored = {NodeId(it.key[-32:]): it for it in self._stored(client) if it.value}
         former = [entry for member, entry in stored.items() if member not in members]
@@ -115,9 +116,9 @@ class Receipts:
         return has_restarted and node in sync.compared and not sync.lag(node).behind
 
     def _combined(self, client: NodeId) -> Receipt | None:
-        """Merge all members' records of a leaf's uploads whose rows this member has.
+        """Merge the members' records of a leaf's upload progress, using only those whose writes this member has.
 
-        Returns None if the rows of another record may still arrive.
+        Returns None if the writes that another record confirms may still arrive.
         """
         if self._replica.is_staged(self._own_key(client)):
             return None

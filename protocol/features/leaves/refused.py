@@ -1,11 +1,12 @@
-"""Keeps the writes of a leaf that no member takes, and uploads them again when one may.
+"""Keeps a leaf's writes that the members have refused, and uploads them again when they may be accepted.
 
-A refused key is shown in `REFUSED_KEYSPACE`, and its rows are kept unchanged in a record beside it. Deleting the key
-there gives the write up. A key without a record, as version 0.5 writes them, is only shown.
+A refused key is listed in `REFUSED_KEYSPACE`, and its rows are kept unchanged in a separate record. Deleting the key
+from that keyspace discards the write. A key without a record, as version 0.5 writes them, is listed but never
+retried.
 
 The rows are uploaded again when the leaf gets a grant for them, unless they are older than the member's newest purged
 tombstone. Sequence numbers mean nothing to another cluster or user. After a move to one, the leaf therefore erases
-its granted keys, and shows each writable key as refused until it finds the key equal there.
+its granted keys, and lists each writable key as refused until it finds the same value there.
 """
 
 from __future__ import annotations
@@ -54,7 +55,10 @@ class Refusal(Message, frozen=True):
     expires_ms: int
     increments: int
     is_doubtful: bool = False
-    """Whether the members may already have had these rows under other timestamps. A retry then overwrites nothing."""
+    """Whether the members may already have received these rows under other timestamps.
+
+    If so, a retry overwrites no existing row.
+    """
 
 
 class RefusedWrites:
@@ -118,14 +122,17 @@ class RefusedWrites:
         self._save(turn, refusal, views, earlier)
 
     def keep_state(self, turn: Turn, owner: FullKey, rows: list[Entry]) -> None:
-        """List a key from the leaf's previous cluster or user as refused, until the current one has its value."""
+        """List a key from the leaf's previous cluster or user as refused, and store a digest of its value.
+
+        The key stays listed until the leaf finds the same value in its current cluster.
+        """
         state = fingerprint(self._root, rows, self._root.time.time_ms(turn.now))
         self._save(
             turn, Refusal(owner, b"", [], state, {}, 0, 0), views_of(self._root, turn, rows, rows), None
         )
 
     def on_written(self, turn: Turn, entries: Iterable[Entry]) -> None:
-        """Forget the refused writes that these local writes delete from `REFUSED_KEYSPACE`, or replace."""
+        """Discard the refused writes that these local writes overwrite, or delete from `REFUSED_KEYSPACE`."""
         for entry in entries:
             if entry.keyspace == REFUSED_ID:
                 is_given_up = entry.value is None and not self._replica.exists((REFUSED_ID, entry.key), 0)
@@ -174,10 +181,10 @@ class RefusedWrites:
                 self._root.lww_writer.put(turn, (REFUSED_ID, key), None, 0)
 
     def _joined(self, kept: Iterable[Row], row: Row) -> Row:
-        """Return a refused increment to a counter, added to an earlier unsent one in `kept` if there is one.
+        """Return the row of a refused counter increment, merged with an earlier unsent one in `kept` if there is one.
 
-        A counter that has reached its row limit refuses a new row for each increment, and all of them would otherwise
-        have to be kept.
+        For a counter that has reached its row limit, each increment makes a new row that the member refuses. Without
+        merging, all those rows would have to be kept.
         """
         for other in kept:
             is_same_counter = other.hidden_key[:COUNTER_PREFIX_BYTES] == row.hidden_key[:COUNTER_PREFIX_BYTES]
@@ -218,9 +225,10 @@ class RefusedWrites:
             self._root.lww_writer.put(turn, copy, entry.value, entry.expires_ms if entry.has_expiry else 0)
 
     def _load(self, key: bytes, time_ms: int) -> Refusal | None:
-        """Return the refused write behind a key in `REFUSED_KEYSPACE`, or None if it is corrupt, deleted or changed.
+        """Return the refused write that a key in `REFUSED_KEYSPACE` stands for.
 
-        An expired write is no longer shown, but still replaces the value that preceded it.
+        Returns None if its record is missing or corrupt, or if that key was deleted or changed. An expired write is
+        returned although it is no longer listed, because it still replaces the value that preceded it.
         """
         stored = self._store.record(REFUSED_RECORD, key) or b""
         checksum, data = stored[:CHECKSUM_BYTES], stored[CHECKSUM_BYTES:]

@@ -1,4 +1,7 @@
-"""How a refused write is shown in `REFUSED_KEYSPACE`: a value as itself, and any other write in words."""
+"""Renders a leaf's refused writes as the values that users read in `REFUSED_KEYSPACE`.
+
+A write of a value appears as that value. Any other write appears as a description, such as `(deleted)`.
+"""
 
 from __future__ import annotations
 
@@ -35,9 +38,10 @@ class View(NamedTuple):
 
 
 def views_of(root: StoreComponents, turn: Turn, rows: list[Entry], unsent: list[Entry]) -> list[View]:
-    """Return the values that show a refused key with these rows in `REFUSED_KEYSPACE`.
+    """Return the values that represent a refused write in `REFUSED_KEYSPACE`, given all `rows` of its key.
 
-    The first value, like the first row, is that of the key itself.
+    The first row must be the key's own entry. The first value stands for the key itself, and any others for parts of
+    it.
     """
     entry, time_ms = rows[0], root.time.time_ms(turn.now)
     if entry.is_versioned:
@@ -79,7 +83,7 @@ def fingerprint(root: StoreComponents, rows: list[Entry], time_ms: int) -> bytes
 
 
 def _without_write_times(value: bytes) -> object:
-    """Return a value for comparison: a collection that is stored as one value loses its elements' write times."""
+    """Return `value` for comparison, without the elements' write times if it is a collection stored as one value."""
     if packed.packed_kind(value) is not None:
         with suppress(packed.MalformedValue):
             fields = sorted(packed.decode(value).items())
@@ -96,9 +100,9 @@ def _value_of(rows: list[Entry], time_ms: int) -> bytes | None:
 
 
 def _views_of_siblings(rows: list[Entry], unsent: list[Entry]) -> list[View]:
-    """Return the values that show a refused key's unsent concurrent versions, the latest first.
+    """Return the values that represent a refused key's unsent concurrent versions, the latest first.
 
-    Each must be shown, so that its blob is kept.
+    Each version needs a value in `REFUSED_KEYSPACE`, so that any blob that it refers to is kept.
     """
     keys = {row.key[-len(version.name) :]: row.key for row in unsent for version in KeyVersions([row]).all}
     live = [it for it in reversed(KeyVersions(_rows_in(SIBLINGS_KEYSPACE, rows)).live) if it.name in keys]

@@ -135,7 +135,7 @@ class LeafRequests(Component):
     def _on_response(self, turn: Turn, member: NodeId, response: LeafResponse) -> None:
         """On the requester's node, handle a leaf's message, and send any permission to start back through its member.
 
-        A leaf may not start a request that selects no nodes. Any member may answer such a request, but no leaf.
+        A leaf gets no permission for a request that does not select its nodes, because only members may answer those.
         """
         leaf, message = NodeId(response.leaf), response.message.content
         if isinstance(message, OfferStatus):

@@ -27,9 +27,15 @@ from .rows import is_later, owner_of, values_of
 
 STEP_ROWS = 1024
 RETRY_INTERVAL_S = 3600.0
-"""How often a leaf retries, on a new link, the writes that a member has refused although they have a grant."""
+"""The shortest interval at which a leaf retries the writes that were refused although its user may write their keys.
+
+Such a retry happens only on a new link.
+"""
 RESTORED_TTL_ERROR_MS = 60_000
-"""How far a restore may shift an expiry time, because it sends the remaining TTL."""
+"""How far two expiry times may differ and still count as equal after a backup was restored.
+
+A restore shifts expiry times, because it sends the remaining TTL.
+"""
 
 
 class Resupply:
@@ -79,12 +85,12 @@ class Resupply:
             self._state.rolled_back, self._mirror.stored.is_outdated = b"", True
 
     def repeat(self, turn: Turn, rows: list[Entry], time_ms: int) -> list[FullKey]:
-        """Upload rows again that the members may have had, unless that could undo a later change.
+        """Queue rows for upload that the members may already have received, unless that could undo a later change.
 
-        A write that is older than the newest purged tombstone could undo a delete. A future timestamp would be
-        repaired, and could then undo later writes. Such rows are set aside until the member's rows show whether it
-        has had them, unless a `files` or `sql` command still has their data on disk. Returns their keys, which must
-        be fetched again.
+        A write that is older than the newest purged tombstone could undo a delete. A write with a future timestamp
+        would get a new one, and could then undo later writes. Such rows are kept as refused writes until the member's
+        rows show whether it has received them, unless a `files` or `sql` command still has their data on disk.
+        Returns the keys of the rows that were set aside, which must be fetched again.
         """
         doubtful, of_bridges = defaultdict[FullKey, list[Entry]](list), set[FullKey]()
         for row in rows:

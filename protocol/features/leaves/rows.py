@@ -110,7 +110,10 @@ def read_range(
 def _scan(
     store: Store, keyspace: int, prefix: bytes, after: bytes | None, heads: Mapping[Origin, int] | None
 ) -> Iterator[tuple[bytes, Entry | None]]:
-    """Yield keys with their entries. Raises `CorruptRow` for a damaged key, which a rebuild of the store restores."""
+    """Yield the keys under a prefix with their entries, or with None for a corrupt entry.
+
+    Raises `CorruptRow` if a key itself is damaged. A rebuild of the store restores such a key.
+    """
     corrupt: list[bytes] = []
     if heads is None:
         entries = store.scan(keyspace, prefix, after, corrupt)
@@ -130,7 +133,8 @@ def compared_rows(
 ) -> list[tuple[Position, Entry]]:
     """Return the rows from which the digest of a page is computed.
 
-    If the page `is_sparse`, the rows of deleted keys are left out.
+    If the page `is_sparse` (it skips the tombstones that the leaf has received), the rows of deleted keys are left
+    out.
     """
     if not (is_sparse and rows):
         return rows
@@ -155,7 +159,7 @@ def for_leaf(entry: Entry) -> Entry:
 
 
 def stored_row(store: Store, owner: FullKey, full_key: FullKey) -> Row:
-    """Return a member's stored entry as a `Row` for a leaf, which may say that it is absent. Raises `CorruptRow`."""
+    """Return a member's stored entry as a `Row` for a leaf, or `Row.absent` if there is none. Raises `CorruptRow`."""
     entry = store.get(*full_key)
     return Row.absent(owner, full_key) if entry is None else Row.of(owner, for_leaf(entry))
 

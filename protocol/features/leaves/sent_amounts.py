@@ -20,7 +20,10 @@ from .outbox import Dot, Outbox
 
 SENT_RECORD = "sent-amount"
 FORGOTTEN_PER_PUSH = 8
-"""How many old records of uploaded increments each new one checks for removal, so that they do not accumulate."""
+"""How many stored records of uploaded counter totals are checked for removal each time that a new one is written.
+
+This keeps obsolete records from accumulating.
+"""
 
 
 class SentAmounts:

@@ -36,9 +36,9 @@ class LinkFault(Exception):
 
 
 class AwaitedBlob(NamedTuple):
-    """The blob that a member is fetching for a leaf's write, whose index in the batch is `upload`.
+    """A blob that a member is fetching from a leaf before it responds to the leaf's batch of uploads.
 
-    The response waits for it.
+    `upload` is the index in that batch of the write that refers to the blob.
     """
 
     keyspace: int
@@ -76,9 +76,9 @@ class Session:
         """How many updates have told the leaf, or will tell it, that changed rows were left out."""
         self.summary: bytes | None = None
         self.uploaded: dict[FullKey, int] = {}
-        """The rows of the batch that is being stored, with their sequence numbers here.
+        """The rows of the leaf's batch of uploads that is being stored, with their sequence numbers on this member.
 
-        The leaf is not sent them again.
+        These rows are not echoed back to the leaf.
         """
         self.supplied: set[tuple[int, BlobRef]] = set()
         """The blobs that the leaf has supplied for its next upload, with their keyspaces."""

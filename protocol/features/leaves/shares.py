@@ -16,14 +16,14 @@ from .session import Session
 MEMBER_ROWS_PER_S = 200_000
 """The rows per second that a member reads for all leaves together."""
 MEMBER_BURST_S = 0.005
-"""How much unused time a member may catch up on in serving leaves. It limits one burst to about a thousand rows."""
+"""The burst allowance of the rate limit for all leaves together, in seconds. It amounts to about a thousand rows."""
 LEAF_ROWS_PER_S = 20_000
 LEAF_BURST_S = 2.0
 REQUEST_COST = 20
 UPLOADED_ROW_COST = 10
 """The cost of one uploaded row, in rows read. It limits a leaf to uploading 2,000 rows a second."""
 PACKED_MEMBER_COST = 5
-"""The cost of unpacking one member of a collection that is stored as one value, and of making it a row."""
+"""The rate-limit cost, in rows read, of converting one element of a collection stored as one value into a row."""
 BYTES_PER_ROW = 256
 """The payload bytes that cost as much as reading one row. This limits a leaf to 5 MB a second."""
 

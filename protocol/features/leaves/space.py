@@ -33,7 +33,7 @@ from .ranges import Ranges
 
 ACCOUNT_PREFIX = b"\0leaf-space"
 COPIES = 3
-"""How often an uploaded byte counts against a quota: for the store, a synced file, and its history."""
+"""How many times an uploaded byte counts against a disk quota: for the store, a synced file, and its history."""
 FILE_BYTES = 16 * 1024
 """The bytes that each chunk file counts against a quota, besides its content.
 
@@ -42,10 +42,13 @@ An ext4 disk has one inode for this much space.
 KEPT_BYTES_MAX = 64 << 20
 """The free space that is excluded from all users' upload quotas. On a small disk it is a sixteenth of the size."""
 SETTLE_S = 60.0
-"""The time constant, in seconds, with which an upload is assumed to show in the disk's measured free space."""
+"""The time constant of the exponential decay with which recent uploads are subtracted from the measured free space.
+
+The measurement shows an upload only after a delay.
+"""
 DAY_MS = 24 * 3600 * 1000
 CONTEXT_SLACK_BYTES = 512
-"""How many bytes a delete may be larger than the versions that it supersedes, and still be free of the quota."""
+"""By how many bytes a delete may exceed its key's stored versions, and still not count against a disk quota."""
 OVER_SHARE = "the member's disk is short of space, and this write exceeds the user's daily share of it"
 
 

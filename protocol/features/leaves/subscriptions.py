@@ -38,9 +38,12 @@ class Subscriptions(MergeObserver):
         self.by_span: dict[FullKey, Subscription] = {}
         self._index: defaultdict[int, PrefixIndex[Subscription]] = defaultdict(PrefixIndex)
         self._owners: dict[FullKey, FullKey] = {}
-        """The user keys of the internal rows that pending commits delete."""
+        """Maps each internal row that a pending commit deletes to its user key, which the tombstone lacks."""
         self._continued: set[FullKey] = set()
-        """The user keys whose pending entry has the same internal rows as the one that it replaces."""
+        """The user keys whose entry in a pending commit keeps the internal rows of the entry that it replaces.
+
+        Those rows need not be sent to the leaves again.
+        """
 
     def add(self, session: Session) -> None:
         for span in session.ranges.spans:
@@ -97,11 +100,10 @@ class Subscriptions(MergeObserver):
         return index.matching(owner[1]) if index is not None and not is_local_key(owner) else []
 
     def _rows_of(self, owner: FullKey, entries: dict[FullKey, Entry]) -> list[Row] | None:
-        """Return what leaves need for the changes of one key, or None if they have to fetch it.
+        """Return the rows to send to the leaves for one key's changes, or None if they must compare their keys again.
 
-        Leaves hold a key's internal rows only together with the entry under the user's key. Changed internal rows are
-        therefore sent with that entry, and a new such entry is sent with the internal rows that have arrived before
-        it.
+        Leaves hold a key's internal rows only together with the key's main entry. Changed internal rows are therefore
+        sent with the main entry, and a new main entry is sent with the internal rows that have arrived before it.
         """
         try:
             rows = {

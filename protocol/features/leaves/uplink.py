@@ -126,7 +126,10 @@ class Uplink(Component):
         return connection.standing if connection and connection.answered >= number else None
 
     def is_uploaded(self, keyspace: str, keys: Iterable[bytes], *, counts_refused: bool = True) -> bool:
-        """Return whether a member has all local writes to these keys: none waits for upload, or was refused."""
+        """Return whether a member has received all of this leaf's writes to these keys.
+
+        That is not so if a write is waiting for upload or, with `counts_refused`, if one was refused.
+        """
         resolved = self._root.keyspaces.resolve_local(keyspace)
         return not isinstance(resolved, RequestError) and not any(
             self._outbox.has_waiting_rows(owner) or (counts_refused and self.mirror.refused.has(owner))
@@ -312,9 +315,9 @@ class Uplink(Component):
         return self._replica.is_backlogged and self._awaited.is_pending
 
     def _settle(self, turn: Turn, earlier_rows: int) -> None:
-        """Advance the leaf's version vector to the member's if it is up to date, or else schedule another comparison.
+        """Adopt the member's version vector if the leaf is up to date, or else schedule another comparison of keys.
 
-        This follows each step of work. It also records which keyspaces are only partly synced.
+        This method runs after each step of work. It also records which keyspaces are only partly synced.
         """
         connection, changed = self._connection, self.mirror.changed
         if connection is not None and connection.is_open:

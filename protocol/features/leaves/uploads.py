@@ -44,9 +44,9 @@ class StagedPush(NamedTuple):
 
 
 class Uploads:
-    """Stores the uploads of all leaves.
+    """Stores the batches of writes that leaves upload to this member.
 
-    Each batch shares a commit with the record of how far the leaf's writes have arrived.
+    Each batch is committed together with the record of the leaf's upload progress.
     """
 
     def __init__(self, root: StoreComponents, receipts: Receipts, blobs: BlobCatalog) -> None:
@@ -93,9 +93,9 @@ class Uploads:
         return [it.session for it in staged]
 
     def _take(self, turn: Turn, session: Session, push: Push) -> None:
-        """Write a batch of uploads, up to the first one that is refused, or whose commit has to wait.
+        """Store a batch of uploads, up to the first one that is refused or whose commit must be postponed.
 
-        If that is the very first upload, the leaf is told why at once.
+        If not even the first upload can be stored, the leaf is told why at once.
         """
         limit, lost, count = self.intake.timestamp_limit(turn), list[Row](), 0
         while count < len(push.uploads) and self.intake.read_cost <= PUSH_READ_COST_MAX:
@@ -152,7 +152,7 @@ class Uploads:
         return self._missing_blob(session, upload.rows) and LACKS_BLOB
 
     def _store(self, turn: Turn, session: Session, upload: Upload) -> list[Row]:
-        """Merge the uploaded rows of one key, and return those that have lost against this member's state."""
+        """Merge the uploaded rows of one key, and return those that this member's state has overruled."""
         losers = self.intake.store(turn, upload.rows, session.ranges)
         for full_key in {row.full_key for row in upload.rows} - {row.full_key for row in losers}:
             entry = self._replica.newest(full_key)
@@ -179,7 +179,7 @@ class Uploads:
     def _also_waiting(
         self, turn: Turn, session: Session, push: Push, first: int, limit: int
     ) -> Iterator[int]:
-        """Yield the indexes of the later uploads that must wait too, so that the leaf learns of all at once."""
+        """Yield the indexes of a batch's later uploads that must also be postponed, to report all in one response."""
         for index, upload in enumerate(push.uploads[first:], first):
             if self.intake.read_cost > PUSH_READ_COST_MAX:
                 break

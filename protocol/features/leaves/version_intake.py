@@ -23,18 +23,27 @@ from .messages import Verdict
 from .shares import BYTES_PER_ROW
 
 VERSION_NAMES_MAX = CONTEXT_ROWS_MAX - 64
-"""The most rows that the versions of one key may name. With more, a member's write could not supersede them all."""
+"""The most version rows that one key may have or refer to in its causal contexts.
+
+With more, a member's write could not supersede them all.
+"""
 KEY_VERSIONS_BYTES_MAX = PAYLOAD_BYTES_MAX
-"""The total size of a key's stored versions beyond which an upload may not enlarge them. Each read needs them all."""
+"""The limit on the total size of one key's stored versions, all of which each read of the key has to load.
+
+An upload is refused if it would make them grow beyond the limit.
+"""
 SUPERSEDED_ROWS_KEPT = 24
 """How many of the newest superseded versions from leaves a key keeps.
 
 A running leaf can write its row again, and a member that lags should get a later version before the delete.
 """
 ABSENT_NAMES_MAX = 128
-"""How many missing rows of leaves the causal contexts of a key may name. A few may still be on their way."""
+"""How many versions from leaves a key's causal contexts may refer to without those versions being stored.
+
+A few may still be on their way. Above this limit, the member writes tombstones for them.
+"""
 READS_PER_UPLOAD = 4
-"""How often an upload makes a member read the versions of its key: to check, store, repair and erase them."""
+"""How many times a member reads a key's versions for one upload: to check, store, repair and erase them."""
 
 
 class StoredVersions:
@@ -78,9 +87,10 @@ class StoredVersions:
         return self._check_context(named)
 
     def delete_obsolete(self, turn: Turn) -> None:
-        """Write tombstones for a key's obsolete versions from leaves, so that later writes need not name them.
+        """Write tombstones for a key's obsolete versions from leaves, so that later writes need not list them.
 
-        Each tombstone loses against a later write to its row. That of an absent row loses against any write.
+        Each tombstone loses against a later write to its row. The tombstone of a row that is not stored loses against
+        any write.
         """
         for name in self._obsolete:
             full_key, row = (SIBLINGS_KEYSPACE, self._prefix + name), self._rows.get(name)
@@ -105,9 +115,10 @@ class StoredVersions:
         return [name for _, name in ages[:-SUPERSEDED_ROWS_KEPT] if not is_retracted(self._rows[name])]
 
     def _absent_names(self) -> list[bytes]:
-        """Return the versions from leaves that the key's causal contexts name but that are not stored, if too many.
+        """Return the names of the versions from leaves that a key's causal contexts list, but that are not stored.
 
-        A leaf that was away brings such names back after their tombstones were purged.
+        The list is empty unless there are more than `ABSENT_NAMES_MAX`. A leaf that was disconnected brings such
+        references back after their tombstones were purged.
         """
         absent = [it for it in self._versions.superseded if it not in self._rows and self._is_of_leaf(it)]
         return absent if len(absent) > ABSENT_NAMES_MAX else []

@@ -28,15 +28,15 @@ from .outbox import Dot, Outbox
 from .rows import owner_of
 
 RETRY_S = (0.5, 30.0)
-"""The first and the longest delay before a leaf offers the rows again that a member has postponed."""
+"""The first and the longest delay before a leaf retries the uploads that a member has postponed."""
 PARKED_ROWS_MAX = 65_536
 """The most rows that a leaf sets aside for a later upload.
 
-Beyond this, a key that must wait holds up the later ones.
+Beyond this limit, an upload that the member postpones holds up all later ones.
 """
 NAMED_KEYS_MAX = 8
 START_ROWS_MAX = 2 * PARKED_ROWS_MAX
-"""How many unsent rows a starting leaf searches for those that it had set aside before."""
+"""The most unsent rows that a leaf scans at startup to find the postponed uploads from before the restart."""
 
 
 class Parked(NamedTuple):
@@ -53,7 +53,7 @@ class Parked(NamedTuple):
 class WaitingKeys:
     """Sets aside (parks) the uploads that a member has postponed, and those that must not overtake them.
 
-    `problems` has the reasons for some of their keys.
+    `problems` has the member's reason for postponing each key, for at most `NAMED_KEYS_MAX` keys.
     """
 
     def __init__(self, root: StoreComponents, outbox: Outbox) -> None:
@@ -88,7 +88,7 @@ class WaitingKeys:
     def hold_back(self, turn: Turn, uploads: list[Upload]) -> bool:
         """Set aside the uploads that must not overtake a postponed row, and return whether there are any.
 
-        They are the other rows of its commit, and later deletes.
+        Those are the other rows of the postponed row's commit, and later deletes of `files` or `sql sync`.
         """
         self._returned = {key: it for key, it in self._returned.items() if it[1] > self._outbox.reached}
         held = list(filter(self._must_wait, uploads)) if self._parked or self._returned else []
