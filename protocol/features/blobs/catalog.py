@@ -71,7 +71,10 @@ class KeyspaceBlobs:
         self.wanted: dict[Blob, None] = {}
         self.named_count = 0
         self.declared_bytes = 0
-        """The sum of the sizes that durable values give for their blobs."""
+        """The total size of the blobs that durable values refer to, as stated in those references.
+
+        A blob counts once for each reference.
+        """
         self.unreadable_referrers: set[bytes] = set()
         self.leases: dict[bytes, ChunkLease] = {}
         self._unneeded_until_s: dict[Blob, float] = {}
@@ -142,7 +145,10 @@ class KeyspaceBlobs:
         )
 
     def bases_in_use(self) -> set[BlobRef]:
-        """Return the earlier blobs against which wanted blobs are fetched as differences, however long that takes."""
+        """Return the earlier blobs that serve as the base of a delta transfer for a blob that this node still lacks.
+
+        An earlier blob counts as in use however long that transfer takes.
+        """
         return {blob.base for blob in self.wanted if blob.base}
 
     def begin_collection(self, pending: Collection[BlobRef], now_s: float) -> list[Blob]:

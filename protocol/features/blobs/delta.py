@@ -94,11 +94,11 @@ class Basis:
 
 
 class SimilarChunks:
-    """Chooses the chunks of an old blob that each chunk of a new one probably resembles.
+    """Chooses, for a delta transfer, the chunks of an earlier blob that each chunk of a new blob probably resembles.
 
-    It picks the old chunks at the same offset, where offsets leave out the chunks that both blobs share. An insertion
-    or a cut shifts all later content, so the pieces of a chunk that was expensive to fetch are looked up in the old
-    blob, and the shift that they show applies to the following chunks.
+    It picks the earlier blob's chunks at the same offset, where offsets leave out the chunks that both blobs share.
+    An insertion or a cut shifts all later content. When a chunk was expensive to fetch, its *pieces* (parts of a few
+    kB) are therefore looked up in the earlier blob, and the shift that they show applies to the following chunks.
 
     Checksums are wasted on unrelated blobs, so after a few chunks without a common piece, only occasional ones are
     tried.
@@ -113,7 +113,10 @@ class SimilarChunks:
         self._followed = {chunk.hash for chunk in added[:-1]} if self._replaced else set()
         self._unindexed = range(0, len(self._replaced), len(self._replaced) // DELTA_INDEXED_CHUNKS_MAX + 1)
         self._offsets: dict[bytes, int | None] = {}
-        """The offset of each indexed old piece by its checksum, or None if the piece occurs more than once."""
+        """Maps the checksum of each indexed piece (part of a chunk) of the earlier blob to its offset.
+
+        The offset is None if the piece occurs more than once.
+        """
         self._shift = 0
         self._misses = 0
 
@@ -145,7 +148,10 @@ class SimilarChunks:
         return encoded_bytes > LARGEST_PIECE_BYTES and chunk_hash in self._followed
 
     def take_unindexed(self) -> list[tuple[bytes, int]]:
-        """Return, only once, the hash and offset of each old chunk to pass to `index` before the first `locate`."""
+        """Return the hash and offset of each chunk of the earlier blob to pass to `index` before the first `locate`.
+
+        Later calls return an empty list.
+        """
         numbers, self._unindexed = self._unindexed, range(0)
         return [(self._replaced[at].hash, self._ends[at] - self._replaced[at].size) for at in numbers]
 
@@ -154,9 +160,10 @@ class SimilarChunks:
             self._offsets[checksum] = None if checksum in self._offsets else at
 
     def locate(self, chunk_hash: bytes, data: bytes) -> None:
-        """Set how far the new blob's content is shifted against the old one, from the last known pieces of a chunk.
+        """Estimate from a fetched chunk how far the new blob's content is shifted against the earlier blob's.
 
-        Several pieces must agree, because a single one may just have moved.
+        The estimate uses the chunk's last pieces (parts of a few kB) that also occur in the earlier blob. Several
+        pieces must agree, because a single one may just have moved.
         """
         shifts = [
             old_at - at

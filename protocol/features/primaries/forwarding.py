@@ -168,7 +168,10 @@ class WriteRouter:
                 self._route(turn, routed)
 
     def reroute(self, turn: Turn, node: NodeId) -> None:
-        """Reroute the writes sent to a node on a link that has closed. It may or may not have executed them."""
+        """Reroute the writes that were forwarded to `node` on a link that has closed.
+
+        The node may or may not have executed them.
+        """
         for routed in self._pending.values():
             if routed.assigned_to == node:
                 self._unassign(routed)

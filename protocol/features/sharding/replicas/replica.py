@@ -54,7 +54,10 @@ if TYPE_CHECKING:
 
 FIRST_RUN_META_KEY = "first_run"
 CHECKPOINT_ORIGINS_MIN = 3
-"""A shard compacts its version vector once it has this many finished writers, because every token carries it."""
+"""How many writer ids that are no longer in use make a shard compact its version vector.
+
+The number is low, because every token that a client gets for the shard contains that vector.
+"""
 SESSION_ID_BITS = 32
 AWAKE_S = 12.0
 """How long a replica runs its timers every `shard_tick_s` after it was used. This outlasts their short delays."""
