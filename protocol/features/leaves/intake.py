@@ -1,6 +1,7 @@
 """Stores the rows that a leaf uploads, as writes of this member that keep the leaf's timestamps.
 
-No timestamp is altered, because rows refer to each other's. A row from the future therefore has to wait.
+A row from the future has to wait instead of getting an earlier timestamp, because rows refer to each other's
+timestamps.
 
 A row that only changes a TTL or increments a counter depends on an earlier write. If the member has had that write
 and lacks it now, the write was deleted, and the row is discarded.
