@@ -301,7 +301,7 @@ def link_cut_between_replicas(bed: Testbed) -> Moments:
 
 
 def cut_replicas(bed: Testbed) -> Moments:
-    bed.cut("a", "b")
+    bed.cut_link("a", "b")
     bed.write("abc")
     yield "the replicas cannot reach each other"
     bed.heal()
@@ -310,7 +310,7 @@ def cut_replicas(bed: Testbed) -> Moments:
 @fault
 def link_cut_to_a_replica(bed: Testbed) -> Moments:
     bed.form()
-    bed.cut("a", "c")
+    bed.cut_link("a", "c")
     bed.write("abc")
     yield "c reaches only one replica"
     bed.heal()

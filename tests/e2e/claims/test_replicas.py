@@ -76,7 +76,7 @@ def test_wait_does_not_confirm_a_lost_write(bed: Testbed) -> None:
 def test_third_node_notices_replicas_that_are_cut(bed: Testbed) -> None:
     """A node without a replica is neither healthy nor in sync, and `sync.wait` names the shards that lag."""
     bed.form()
-    bed.cut("a", "b")
+    bed.cut_link("a", "b")
     bed.write("ab", ["big"])
 
     assert not bed.call("c", "sync.status")["in_sync"]
@@ -169,7 +169,7 @@ def test_a_member_of_0_3_is_compared_afresh(bed: Testbed) -> None:
     bed.use_release("b", SCHEMA_6)
     bed.form()
     await_none(lambda: bed.call("c", "sync.status")["reasons"], "the cluster to be in sync")
-    bed.cut("a", "b")
+    bed.cut_link("a", "b")
     bed.write("b", [SHARDED])
     assert not bed.call("c", "sync.status")["in_sync"]
 

@@ -249,6 +249,20 @@ class Testbed:
         """Drop all packets between each of `names` and each of `others`."""
         self._set_cuts(self.truth.cuts | {frozenset(it) for it in product(names, others)})
 
+    def cut_link(self, name: str, other: str) -> None:
+        """Drop all packets between two members, once no third member would relay their traffic.
+
+        Links are relayed if one end is behind NAT. On a busy machine, a member whose probes have timed out counts as
+        such until the next probe succeeds, which the cut would prevent.
+        """
+
+        def behind_nat() -> set[str]:
+            members = (it for asked in (name, other) for it in self.insist(asked, Client.members))
+            return {it["name"] for it in members if it.get("behind_nat")} & {name, other}
+
+        await_none(behind_nat, "both members to be dialed")
+        self.cut(name, other)
+
     def heal(self, names: str = "", others: str = "") -> None:
         """Undo `cut` for these members, or for all."""
         self._set_cuts(self.truth.cuts - {frozenset(it) for it in product(names, others)} if names else set())
