@@ -154,8 +154,8 @@ class Node:
         self.components.superseded_headers.repair_pending(turn)
         self.components.membership.evaluate(turn)
         while turn.closed_links:
-            link, detail = turn.closed_links.popitem()
-            self._links.remove(turn, link, detail)
+            link, (reason, detail) = turn.closed_links.popitem()
+            self._links.remove(turn, link, reason, detail)
             self.components.membership.evaluate_after_disconnect(turn)
 
     def _effects_of(self, turn: Turn) -> list[Effect]:
@@ -190,7 +190,8 @@ class Node:
         for link in list(self.components.links):
             turn.close_link(link, CloseReason.TIMEOUT, "the machine was suspended")
         while turn.closed_links:
-            self._links.remove(turn, *turn.closed_links.popitem())
+            link, (reason, detail) = turn.closed_links.popitem()
+            self._links.remove(turn, link, reason, detail)
         self.components.membership.on_wake(turn, woke.slept_s)
         self.components.completeness.on_wake(turn)
         self.components.sharding.supervisor.on_wake(turn)

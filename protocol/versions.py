@@ -10,6 +10,7 @@ A member of 0.5:
 
 - Honors a clock repair only for a node's last 16 restarts, and can pass on half of a counter's set.
 - Does not allow for slewed clocks in the leases of Redis clients either. Other locks are taken over 20% later.
+- Lets a forwarded write to a shard end as `unknown_outcome` if a second link replaces the first meanwhile.
 
 A member of 0.4:
 
@@ -172,3 +173,5 @@ OLD_RUNS_SINCE = 9
 """The protocol version from which a node accepts replayed events of a publisher that has restarted twice since."""
 HELD_TIME_SINCE = 9
 """The protocol version from which nodes remember the time that a majority of clocks has confirmed, and pass it on."""
+RESUMED_CHANNELS_SINCE = 9
+"""The protocol version from which forwarded requests for shards continue on a link that replaces theirs."""

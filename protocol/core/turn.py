@@ -52,7 +52,7 @@ class Turn:
         self.removes_data = self.adds_data = False
         """Whether a request of this turn only removes data, and whether one adds any. Set only on a full disk."""
         self.after_commit: list[AfterCommit] = []
-        self.closed_links: dict[LinkId, str] = {}
+        self.closed_links: dict[LinkId, tuple[CloseReason, str]] = {}
         self.has_early_reply = False
         """Whether a reply of this turn reveals entries that may not be durable yet (see `reply_early`)."""
 
@@ -113,7 +113,7 @@ class Turn:
             self.effects.append(Disconnect(link, reason, detail, final_message, proof))
         else:
             self.effects.append(SendAndClose(link, reason, detail, final_message))
-        self.closed_links[link] = detail
+        self.closed_links[link] = (reason, detail)
 
     def log(self, event: str, **fields: str) -> None:
         self.effects.append(EmitLog(event, tuple(fields.items())))

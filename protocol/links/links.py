@@ -117,12 +117,7 @@ class LinkManager:
             self._halt_as_clone(turn, event)
         if event.reason is CloseReason.UNUSED and event.link in self._links:
             self._components.membership.dialer.overlay.release(self._links[event.link].peer)
-        self.remove(
-            turn,
-            event.link,
-            event.detail,
-            duplicate=event.reason in (CloseReason.DUPLICATE, CloseReason.UNUSED),
-        )
+        self.remove(turn, event.link, event.reason, event.detail, by_peer=True)
 
     def _halt_as_clone(self, turn: Turn, event: LinkDown) -> None:
         """Halt this node because another process uses its key, and treat its data directory as an old copy.
@@ -137,12 +132,18 @@ class LinkManager:
             Halt(f"this node's data directory is used twice: {event.detail}", CloseReason.CLONED)
         )
 
-    def remove(self, turn: Turn, link: LinkId, reason: str, *, duplicate: bool = False) -> None:
+    def remove(
+        self, turn: Turn, link: LinkId, reason: CloseReason | None, detail: str, *, by_peer: bool = False
+    ) -> None:
         """Remove a closed link, and notify the components of it and, if no link remains, of the lost peer."""
-        removed = self._links.pop(link, None)
+        removed, was_surplus = (
+            self._links.pop(link, None),
+            reason in (CloseReason.DUPLICATE, CloseReason.UNUSED),
+        )
         if removed is not None:
+            removed.was_surplus = was_surplus
             self._all.on_link_down(turn, removed)
-        self._components.membership.remove_link(turn, link, reason, duplicate=duplicate)
+        self._components.membership.remove_link(turn, link, detail, duplicate=by_peer and was_surplus)
         if removed is not None and self._components.membership.dialer.active_link(removed.peer) is None:
             self._all.on_peer_lost(turn, removed.peer)
 

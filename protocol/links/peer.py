@@ -52,6 +52,8 @@ class PeerLink(msgspec.Struct):
     They are tracked separately because other messages may overtake bulk ones.
     """
     transfer: TransferClock = msgspec.field(default_factory=TransferClock)
+    was_surplus: bool = False
+    """Whether either end has closed this link as a duplicate or as unused, and not because of a fault."""
 
     @property
     def peer(self) -> NodeId:

@@ -14,7 +14,6 @@ from ...membership.membership import Membership
 from ...membership.table import Member
 from ...replica.messages import as_truncated_heads
 from ...store_wiring import StoreComponents
-from ...types import LinkId
 from ...wire.fields import Head
 from ..sharding.forwarding.router import ShardRequestRouter
 from ..sharding.replicas.shard_map import ShardMap
@@ -40,12 +39,12 @@ class InferredReports:
         """The replicas that have not responded yet, each with the state that the member has published."""
         self._replicas: list[StoreReport] = []
 
-    def ask_replicas(self, shard_map: ShardMap, router: ShardRequestRouter, link: LinkId) -> None:
+    def ask_replicas(self, shard_map: ShardMap, router: ShardRequestRouter) -> None:
         for definition in self._root.keyspaces.placed.values():
             for shard in ((definition.id, index) for index in range(placement_of(definition).shards)):
                 if holding := shard_map.holders(shard).get(self._member.node):
                     self._awaited[shard] = COMPLETENESS_OF_HOLDING[holding]
-                    router.ask_for_heads(link, shard, self._on_heads)
+                    router.ask_for_heads(self._member.node, shard, self._on_heads)
 
     def _on_heads(self, shard: ShardId, heads: list[Head] | None) -> None:
         state = self._awaited.pop(shard)

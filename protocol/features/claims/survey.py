@@ -211,7 +211,7 @@ class Surveyor(Component):
             turn.send((link.id,), AskStores(self._number, self._checks_links))
         else:
             inferred = InferredReports(self._root, self._membership, member, turn.now.mono_s)
-            inferred.ask_replicas(self._map, self._router, link.id)
+            inferred.ask_replicas(self._map, self._router)
             self._inferred[member.node] = inferred
 
     def _on_reports(self, turn: Turn, link: PeerLink, _: UnverifiedEnvelope, message: StoreReports) -> None:

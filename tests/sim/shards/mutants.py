@@ -11,7 +11,7 @@ from peernode.protocol import store_wiring
 from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.antientropy.write_readiness import Readiness
 from peernode.protocol.core.rows import Entry, HeadRow
-from peernode.protocol.features.sharding.forwarding import scan
+from peernode.protocol.features.sharding.forwarding import channel, scan
 from peernode.protocol.features.sharding.forwarding.router import ShardRequestRouter
 from peernode.protocol.features.sharding.forwarding.watermarks import Watermarks
 from peernode.protocol.features.sharding.replicas import replica as replica_module
@@ -393,6 +393,23 @@ def write_retried(patch):
         "_route",
         lambda original, self, turn, request: original(self, turn, replace(request, is_write=False)),
     )
+
+
+@caught_by(scenarios.replaced_link, "uniqueness")
+def channel_accepted_twice(patch):
+    """A replica takes a channel that it has given up for a new one, and so executes its repeated requests."""
+
+    def end(original, self, turn, node):
+        self._last_accepted.pop(node, None)
+        original(self, turn, node)
+
+    wrap(patch, channel.Channels, "_end", end)
+
+
+@caught_by(scenarios.replaced_link, "progress")
+def channel_ends_with_link(patch):
+    """Forwarded writes are given up when a second link replaces theirs."""
+    patch.setattr(channel, "RESUMED_CHANNELS_SINCE", inf)
 
 
 @caught_by(scenarios.lost_server, "residency")

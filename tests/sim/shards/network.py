@@ -27,6 +27,7 @@ from peernode.protocol.core.effects import (
     Send,
     Stage,
 )
+from peernode.protocol.errors import CloseReason
 from peernode.protocol.features.sharding.replicas.messages import ITEM_REGISTRY, ShardBulk, ShardControl
 from peernode.protocol.inputs import (
     DialFailed,
@@ -56,6 +57,9 @@ from ..cluster.stored_digests import check_stored_digests
 STEP_S = 0.5
 ROUND_S = 0.001
 ROUNDS_MAX = 400
+
+Reasons = tuple[CloseReason | None, CloseReason | None]
+"""Why a link has closed, as each of its ends sees it. None stands for a broken connection."""
 
 
 class Machine:
@@ -144,13 +148,13 @@ class Network:
             self.cuts.add(frozenset((one, other)))
             self.unlink(one, other)
 
-    def unlink(self, one: Machine, other: Machine) -> None:
-        """Break a link and lose its frames. It is established again in the next step."""
+    def unlink(self, one: Machine, other: Machine, reasons: Reasons = (None, None)) -> None:
+        """Close a link and lose its frames. It is established again in the next step."""
         for link in one.links.keys() & other.links.keys() if one is not other else ():
-            for end in (one, other):
+            for end, reason in zip((one, other), reasons, strict=True):
                 del end.links[link], end.lanes[link, False], end.lanes[link, True]
                 end.lost_links += 1
-                end.inbox.append(LinkDown(link, "broken"))
+                end.inbox.append(LinkDown(link, "broken", reason))
 
     def _link(self, one: Machine, other: Machine) -> None:
         link = LinkId(next(self._link_ids))

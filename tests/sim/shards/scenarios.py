@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.core.rows import MetaRow, ShardRows
+from peernode.protocol.errors import CloseReason
 from peernode.protocol.features.sharding.replicas.components import RETRACTIONS_META_KEY
 from peernode.protocol.features.sharding.replicas.messages import (
     Handoff,
@@ -433,6 +434,20 @@ def lost_server() -> None:
     clients.put(x)
     cluster.advance(3)
     cluster.settle([a, b])
+
+
+def replaced_link() -> None:
+    """A link closes as a duplicate during each of two forwarded writes. The first time, the replica sees it break."""
+    cluster, a, x = founded("ax", 1)
+    clients = RoutedClients(cluster)
+    for at_replica in (None, CloseReason.DUPLICATE):
+        a.disk_stalled_until_s = cluster.now_s + 1.2
+        fact = clients.put(x)
+        cluster.advance()
+        cluster.unlink(x, a, (CloseReason.DUPLICATE, at_replica))
+        cluster.advance(4)
+    require(fact in clients.written, "progress: a write fails although only its link was replaced")
+    cluster.settle([a])
 
 
 def session_across_shards() -> None:

@@ -1,31 +1,55 @@
-"""Sends records of any size over a link, with a sliding window that keeps the link's queue from overflowing."""
+"""Sends records of any size to a peer, with a sliding window that keeps the link's queue from overflowing.
+
+Healthy nodes can lose messages in flight: a second link may replace the first if both dial at once, or one end may
+close a link as unused just when the other begins to use it. A channel then continues on the next link. Each end
+repeats its unacknowledged bytes, and skips those that it receives twice. A channel ends if its link breaks, so that
+its requests move on to other replicas at once.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from itertools import count
+from math import inf
 from typing import Generic, TypeVar
 
 import msgspec
 
 from ....core.turn import Turn
 from ....errors import DECODE_ERRORS, CloseReason, ProtocolViolation
-from ....limits import FORWARD_BODY_BYTES_MAX, FORWARD_WINDOW_BYTES, FRAME_BYTES_MAX
-from ....types import LinkId
+from ....limits import FORWARD_BODY_BYTES_MAX, FORWARD_WAIT_S, FORWARD_WINDOW_BYTES, FRAME_BYTES_MAX
+from ....links.peer import PeerLink
+from ....types import NodeId
+from ....versions import RESUMED_CHANNELS_SINCE, SHARDS_SINCE
 from .messages import Forward, Forwarded
 
 LENGTH_BYTES = 4
 RECORD_BYTES_MAX = FORWARD_BODY_BYTES_MAX + FRAME_BYTES_MAX
 """The largest body, and room for a version vector."""
+REMEMBERED_PEERS_MAX = 4096
+"""For how many peers a node remembers the number of their last channel, so that it never accepts a channel twice.
+
+That matters only for the seconds in which a peer may try to continue the channel.
+"""
 
 R = TypeVar("R")
 
 
 class Channel:
-    """One end of a pair of record streams: requests one way, and their responses the other way."""
+    """One end of a pair of record streams: requests one way, and their responses the other way.
 
-    def __init__(self, message_type: type[Forward | Forwarded]) -> None:
-        self._message_type = message_type
+    The requesting end gives each channel a higher `number`. With a peer that cannot continue one, the number is 0.
+    """
+
+    def __init__(self, message_type: type[Forward | Forwarded], number: int = 0) -> None:
+        self._message_type, self.number = message_type, number
+        self.is_resumable = number > 0
+        """Whether the channel may continue on a link that replaces its present one."""
+        self.must_repeat = False
+        """Whether the next message starts with the unacknowledged bytes, because they may have been lost."""
         self.unsent = bytearray()
-        self._sent = self._acked_by_peer = 0
+        self._unacked = bytearray()
+        self._sent = 0
         self._partial = bytearray()
         self._received = self._acked = 0
 
@@ -35,20 +59,24 @@ class Channel:
 
     def next_message(self) -> Forward | Forwarded | None:
         """Return as much as the window allows, or None if neither data nor an acknowledgement is due."""
-        data = bytes(self.unsent[: self._acked_by_peer + FORWARD_WINDOW_BYTES - self._sent])
-        if not data and self._received - self._acked < FORWARD_WINDOW_BYTES // 2:
+        data = bytes(self.unsent[: FORWARD_WINDOW_BYTES - len(self._unacked)])
+        if not (data or self.must_repeat) and self._received - self._acked < FORWARD_WINDOW_BYTES // 2:
             return None
         del self.unsent[: len(data)]
-        offset, self._sent, self._acked = self._sent, self._sent + len(data), self._received
-        return self._message_type(offset, data, self._received)
+        self._unacked += data
+        self._sent, self._acked = self._sent + len(data), self._received
+        if self.must_repeat:
+            data, self.must_repeat = bytes(self._unacked), False
+        return self._message_type(self._sent - len(data), data, self._received, self.number)
 
     def receive(self, message: Forward | Forwarded) -> list[bytes]:
         """Return the records that `message` completes. Raises `ProtocolViolation` if it does not fit the stream."""
-        if message.offset != self._received or not self._acked_by_peer <= message.received <= self._sent:
+        repeated, unacked = self._received - message.offset, self._sent - message.received
+        if not (0 <= repeated <= len(message.data) and 0 <= unacked <= len(self._unacked)):
             raise ProtocolViolation(CloseReason.MALFORMED, "a forwarding message is out of sequence")
-        self._acked_by_peer = message.received
-        self._received += len(message.data)
-        self._partial += message.data
+        del self._unacked[: len(self._unacked) - unacked]
+        self._received += len(message.data) - repeated
+        self._partial += message.data[repeated:]
         records = []
         while len(self._partial) >= LENGTH_BYTES:
             end = LENGTH_BYTES + int.from_bytes(self._partial[:LENGTH_BYTES], "big")
@@ -60,42 +88,133 @@ class Channel:
             del self._partial[:end]
         return records
 
+    def discard(self) -> None:
+        """Free the buffers of a channel that has ended."""
+        for buffer in (self.unsent, self._unacked, self._partial):
+            buffer.clear()
+
 
 class Channels(Generic[R]):
-    """A channel for each link, which sends `message_type` and receives records of `record_type`."""
+    """At most one channel for each peer, which sends `message_type` and receives records of `record_type`.
 
-    def __init__(self, message_type: type[Forward | Forwarded], record_type: type[R]) -> None:
+    `on_end` is called with each channel that has ended, after which no record is sent or received on it.
+    """
+
+    def __init__(
+        self,
+        message_type: type[Forward | Forwarded],
+        record_type: type[R],
+        on_end: Callable[[Turn, Channel], None],
+    ) -> None:
         self._message_type, self._decoder = message_type, msgspec.msgpack.Decoder(record_type)
-        self._channels: dict[LinkId, Channel] = {}
-        self._touched: dict[LinkId, Channel] = {}
+        self._on_end = on_end
+        self._links: dict[NodeId, PeerLink] = {}
+        self._channels: dict[NodeId, Channel] = {}
+        self._opened_on: dict[Channel, PeerLink] = {}
+        self._touched: dict[Channel, None] = {}
+        self._unlinked_until_s: dict[NodeId, float] = {}
+        """Until when a channel waits for the new link, after the old one was closed as a duplicate or as unused."""
+        self._last_accepted: dict[NodeId, tuple[int, int]] = {}
+        """The run (start) of each peer, and the number of the last channel that it has opened in that run."""
+        self._numbers = count(1)
+        self.deadline_s = inf
 
-    def send(self, link: LinkId, record: msgspec.Struct) -> None:
-        """Queue a record for the next `flush`."""
-        self._touch(link).put(msgspec.msgpack.encode(record))
+    def open(self, node: NodeId) -> Channel | None:
+        """Return the channel for requests to a peer, or None if there is no link that can carry them."""
+        if (link := self._links.get(node)) is None:
+            return None
+        if node not in self._channels:
+            self._add(link, next(self._numbers) if link.established.version >= RESUMED_CHANNELS_SINCE else 0)
+        return self._channels[node]
 
-    def receive(self, link: LinkId, message: Forward | Forwarded) -> list[R]:
+    def accept(self, turn: Turn, link: PeerLink, number: int) -> None:
+        """Create the serving end of a peer's channel, unless that has been done before. Its earlier channel ends."""
+        node, run = link.peer, link.established.run
+        last_run, last_number = self._last_accepted.get(node, (run, 0))
+        is_new = (run != last_run or number > last_number) if number else node not in self._channels
+        if is_new and self._links.get(node) is link:
+            self._end(turn, node)
+            self._add(link, number)
+            self._last_accepted.pop(node, None)
+            self._last_accepted[node] = (run, number)
+            if len(self._last_accepted) > REMEMBERED_PEERS_MAX:
+                del self._last_accepted[next(iter(self._last_accepted))]
+
+    def send(self, channel: Channel, record: msgspec.Struct) -> None:
+        """Queue a record for the next `flush`, unless the channel has ended."""
+        if channel in self._opened_on:
+            channel.put(msgspec.msgpack.encode(record))
+            self._touched[channel] = None
+
+    def receive(self, turn: Turn, link: PeerLink, message: Forward | Forwarded) -> list[tuple[Channel, R]]:
         """Return the records that `message` completes. Raises `ProtocolViolation` if one is malformed."""
+        channel = self._channels.get(link.peer)
+        if self._links.get(link.peer) is not link:
+            return []  # the link was replaced earlier in this turn
+        if channel is None or channel.number != message.channel:
+            if message.channel and not message.has_ended:
+                turn.send((link.id,), self._message_type(0, b"", 0, message.channel, has_ended=True))
+            return []
+        if message.has_ended:
+            self._end(turn, link.peer)
+            return []
+        self._touched[channel] = None
         try:
-            return [self._decoder.decode(record) for record in self._touch(link).receive(message)]
+            return [(channel, self._decoder.decode(record)) for record in channel.receive(message)]
         except DECODE_ERRORS:
             raise ProtocolViolation(CloseReason.MALFORMED, "a forwarded record cannot be decoded") from None
-
-    def unsent_bytes(self, link: LinkId | None) -> int:
-        return len(self._channels[link].unsent) if link is not None and link in self._channels else 0
 
     def flush(self, turn: Turn) -> None:
         """Send at most one message on each link, so that all records of a turn share a signature."""
         while self._touched:
-            link, channel = self._touched.popitem()
-            if (message := channel.next_message()) is not None:
-                turn.send((link,), message)
+            channel, _ = self._touched.popitem()
+            link = self._links.get(self._opened_on[channel].peer)
+            if link is not None and (message := channel.next_message()) is not None:
+                turn.send((link.id,), message)
 
-    def close(self, link: LinkId) -> None:
-        self._channels.pop(link, None)
-        self._touched.pop(link, None)
+    def on_link_up(self, turn: Turn, link: PeerLink) -> None:
+        """Continue the peer's channel on a new link, or end it if that is not possible."""
+        if link.established.version >= SHARDS_SINCE:
+            self._links[link.peer] = link
+        if (channel := self._channels.get(link.peer)) is None:
+            return
+        if channel.is_resumable and self._opened_on[channel].established.run == link.established.run:
+            self._unlinked_until_s.pop(link.peer, None)
+            channel.must_repeat, self._touched[channel] = True, None
+        else:
+            self._end(turn, link.peer)
 
-    def _touch(self, link: LinkId) -> Channel:
-        if link not in self._channels:
-            self._channels[link] = Channel(self._message_type)
-        channel = self._touched[link] = self._channels[link]
-        return channel
+    def on_link_down(self, turn: Turn, link: PeerLink) -> None:
+        if self._links.get(link.peer) is not link:
+            return
+        del self._links[link.peer]
+        channel = self._channels.get(link.peer)
+        if channel is not None and channel.is_resumable and link.was_surplus:
+            self._unlinked_until_s[link.peer] = until_s = turn.now.mono_s + FORWARD_WAIT_S
+            self.deadline_s = min(self.deadline_s, until_s)
+        else:
+            self._end(turn, link.peer)
+
+    def tick(self, turn: Turn) -> None:
+        """End the channels whose new link has not come in time."""
+        if turn.now.mono_s >= self.deadline_s:
+            for node in [it for it, until_s in self._unlinked_until_s.items() if turn.now.mono_s >= until_s]:
+                self._end(turn, node)
+            self.deadline_s = min(self._unlinked_until_s.values(), default=inf)
+
+    def _add(self, link: PeerLink, number: int) -> None:
+        self._channels[link.peer] = channel = Channel(self._message_type, number)
+        self._opened_on[channel] = link
+
+    def _end(self, turn: Turn, node: NodeId) -> None:
+        if (channel := self._channels.pop(node, None)) is not None:
+            del self._opened_on[channel]
+            self._touched.pop(channel, None)
+            self._unlinked_until_s.pop(node, None)
+            channel.discard()
+            self._on_end(turn, channel)
+
+
+def unsent_bytes(channel: Channel | None) -> int:
+    """Return how many bytes wait for room in a channel's window. Requests that stay on this node have no channel."""
+    return len(channel.unsent) if channel is not None else 0

@@ -1,8 +1,8 @@
-"""The messages that carry forwarded requests and their responses over a direct link.
+"""The messages that carry forwarded requests and their responses over a link.
 
-Each direction of a link has a stream of requests and a stream of responses. A stream is a sequence of records, each
-a 4-byte big-endian length and that many bytes of MessagePack, and may be cut into messages at any byte. The messages
-are not bulk messages, because a full link discards those.
+A *channel* consists of a stream of requests to a peer, and the stream of their responses. A stream is a sequence of
+records, each a 4-byte big-endian length and that many bytes of MessagePack, and may be cut into messages at any byte.
+The messages are not bulk messages, because a full link discards those.
 """
 
 from __future__ import annotations
@@ -18,19 +18,31 @@ from ....wire.registry import MessageRoute, MessageStream
 
 
 class Forward(Payload, frozen=True):
-    """The bytes of the request stream from `offset` on. `received` acknowledges bytes of the response stream."""
+    """The bytes of the request stream from `offset` on. `received` acknowledges bytes of the response stream.
+
+    `channel` is the number of the channel. With `has_ended`, the message only says that its sender has given that up.
+    """
 
     offset: Counter
     data: bytes
     received: Counter
+    channel: Counter = 0
+    has_ended: bool = False
+    later_fields = 2
 
 
 class Forwarded(Payload, frozen=True):
-    """The bytes of the response stream from `offset` on. `received` acknowledges bytes of the request stream."""
+    """The bytes of the response stream from `offset` on. `received` acknowledges bytes of the request stream.
+
+    `channel` and `has_ended` are as in `Forward`.
+    """
 
     offset: Counter
     data: bytes
     received: Counter
+    channel: Counter = 0
+    has_ended: bool = False
+    later_fields = 2
 
 
 class ForwardedRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):

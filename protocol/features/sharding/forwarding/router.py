@@ -18,7 +18,7 @@ from math import inf
 from typing import NamedTuple
 
 from ....core.completeness import Completeness
-from ....core.component import Component, InputHandler, MessageHandler, by_link
+from ....core.component import Component, InputHandler, MessageHandler
 from ....core.effects import Reply
 from ....core.turn import Turn
 from ....errors import RequestError
@@ -36,13 +36,12 @@ from ....links.peer import PeerLink
 from ....membership.membership import Membership
 from ....membership.table import MemberState
 from ....tokens.session import join_heads
-from ....types import LinkId, NodeId, Payload
-from ....versions import SHARDS_SINCE
+from ....types import NodeId, Payload
 from ....wire.fields import Head
 from ..replicas.local_replicas import LocalReplicas
 from ..replicas.replica import ShardReplica
 from ..replicas.shard_map import ShardMap
-from .channel import Channels
+from .channel import Channel, Channels, unsent_bytes
 from .errors import (
     TOO_LARGE_TO_FORWARD,
     TOO_MANY_ROUTED,
@@ -69,10 +68,10 @@ HeadsHandler = Callable[[ShardId, list[Head] | None], None]
 
 
 class Target(NamedTuple):
-    """A member with a replica, and the link to it, which is None for this node."""
+    """A member with a replica, and the channel to it, which is None for this node."""
 
     node: NodeId
-    link: LinkId | None
+    channel: Channel | None
 
 
 class QueuedRequest(NamedTuple):
@@ -108,15 +107,14 @@ class ShardRequestRouter(Component):
         self._here = Target(shard_map.me, None)
         self._server = RequestServer(local)
         self.stalls = StallGuard(shard_map, local)
-        self._channels = Channels(Forward, ForwardedResponse)
+        self._channels = Channels(Forward, ForwardedResponse, self._on_channel_end)
         self._watermarks = Watermarks(shard_map.me)
-        self._capable_links: set[LinkId] = set()
         self._lanes: dict[LaneKey, Lane] = {}
         self._to_advance: dict[Lane, None] = {}
         self._lane_of: dict[int, Lane] = {}
-        self._head_requests: dict[tuple[LinkId | None, int], tuple[ShardId, HeadsHandler]] = {}
-        """The unanswered requests of `ask_for_heads`, by link and number."""
-        self._link_bytes: Counter[LinkId | None] = Counter()
+        self._head_requests: dict[tuple[Channel | None, int], tuple[ShardId, HeadsHandler]] = {}
+        """The unanswered requests of `ask_for_heads`, by channel and number."""
+        self._bytes_in_flight: Counter[Channel | None] = Counter()
         self._numbers = count(1)
         self._count = self._bytes = 0
         self._check_at_s = self._deadline_s = inf
@@ -136,15 +134,15 @@ class ShardRequestRouter(Component):
         """Return whether a local replica should serve requests that do not need the primary."""
         return replica.completeness is Completeness.CURRENT or not self._map.has_current_server(replica.shard)
 
-    def ask_for_heads(self, link: LinkId, shard: ShardId, on_heads: HeadsHandler) -> None:
+    def ask_for_heads(self, node: NodeId, shard: ShardId, on_heads: HeadsHandler) -> None:
         """Ask a member for the version vector of its replica. No answer comes if the link is full or goes down.
 
         The request has an empty body. The member refuses it, and attaches its version vector as to any response.
         """
-        if self._has_room(link):
+        if (channel := self._channels.open(node)) is not None and self._has_room(channel):
             number = next(self._numbers)
-            self._head_requests[link, number], self._has_work = (shard, on_heads), True
-            self._channels.send(link, ForwardedRequest(number, number, shard, False, False, [], b""))
+            self._head_requests[channel, number], self._has_work = (shard, on_heads), True
+            self._channels.send(channel, ForwardedRequest(number, number, shard, False, False, [], b""))
 
     def abandon_head_requests(self) -> None:
         self._head_requests.clear()
@@ -165,7 +163,7 @@ class ShardRequestRouter(Component):
         return {RouteRequest: self._route, RequestServed: self._on_served}
 
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
-        return {Forward: by_link(self._on_forward), Forwarded: by_link(self._on_forwarded)}
+        return {Forward: self._on_forward, Forwarded: self._on_forwarded}
 
     @property
     def deadline_s(self) -> float:
@@ -174,23 +172,23 @@ class ShardRequestRouter(Component):
     def tick(self, turn: Turn) -> None:
         self.stalls.tick(turn)
         self._watermarks.release_dropped()
+        if turn.now.mono_s >= self._deadline_s:
+            self._has_work = True
+            self._channels.tick(turn)
+            self._server.channels.tick(turn)
         if turn.now.mono_s >= self._check_at_s:
             self._check_at_s, self._has_work = inf, True
             for lane in self._lanes.values():
                 self._check_silence(turn, lane)
 
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
-        if link.established.version >= SHARDS_SINCE:
-            self._capable_links.add(link.id)
+        self._channels.on_link_up(turn, link)
+        self._server.channels.on_link_up(turn, link)
+        self._has_work = True
 
     def on_link_down(self, turn: Turn, link: PeerLink) -> None:
-        for lane in self._lanes.values():
-            if lane.target.link == link.id:
-                self._abandon(turn, lane)
-        self._capable_links.discard(link.id)
-        self._link_bytes.pop(link.id, None)
-        self._channels.close(link.id)
-        self._server.on_link_down(link.id)
+        self._channels.on_link_down(turn, link)
+        self._server.channels.on_link_down(turn, link)
         active = self._membership.dialer.active_link(link.peer)
         if active is None or active.link == link.id:
             self._watermarks.forget_server(link.peer)
@@ -209,7 +207,10 @@ class ShardRequestRouter(Component):
         now_s = turn.now.mono_s
         self._check_at_s = min(self._check_at_s, now_s + SILENCE_CHECK_S) if self._lanes else inf
         retry_at_s = min(now_s + RETRY_S if self._to_advance else inf, self._server.deadline_s)
-        self._deadline_s, self._has_work = min(self._check_at_s, retry_at_s), retry_at_s < inf
+        self._has_work = retry_at_s < inf
+        self._deadline_s = min(
+            self._check_at_s, retry_at_s, self._channels.deadline_s, self._server.channels.deadline_s
+        )
 
     # Inputs and messages
 
@@ -231,14 +232,14 @@ class ShardRequestRouter(Component):
         self._has_work = True
         self._server.on_served(served)
 
-    def _on_forward(self, turn: Turn, link: LinkId, message: Forward) -> None:
+    def _on_forward(self, turn: Turn, link: PeerLink, _: object, message: Forward) -> None:
         self._has_work = True
         self._server.on_forward(turn, link, message)
 
-    def _on_forwarded(self, turn: Turn, link: LinkId, message: Forwarded) -> None:
+    def _on_forwarded(self, turn: Turn, link: PeerLink, _: object, message: Forwarded) -> None:
         self._has_work = True
-        for response in self._channels.receive(link, message):
-            self._on_response(turn, link, response)
+        for channel, response in self._channels.receive(turn, link, message):
+            self._on_response(turn, channel, response)
 
     # Sending
 
@@ -282,25 +283,25 @@ class ShardRequestRouter(Component):
                 continue
             if node == me:
                 return self._here
-            if self._is_live(node, now_s) and (link := self._membership.link_to(node)) in self._capable_links:
-                return Target(node, link)
+            if self._is_live(node, now_s) and (channel := self._channels.open(node)) is not None:
+                return Target(node, channel)
         return None if local is None else self._here
 
     def _is_live(self, node: NodeId, now_s: float) -> bool:
         return node == self._here.node or self._membership.has_live_link(node, now_s)
 
     def _send_queued(self, turn: Turn, lane: Lane) -> None:
-        node, link = lane.target
-        if not self._has_room(link):
+        node, channel = lane.target
+        if not self._has_room(channel):
             return
         marks = self._watermarks.required_of(lane.shard, node)
         marks = {server: heads for server, heads in marks.items() if self._is_live(server, turn.now.mono_s)}
         watermark = join_heads(*marks.values())[:ORIGINS_MAX] if marks else []
-        while lane.queue and self._has_room(link):
+        while lane.queue and self._has_room(channel):
             queued, number = lane.queue.popleft(), next(self._numbers)
             request = queued.request
             lane.in_flight[number], self._lane_of[number] = (queued, marks), lane
-            self._link_bytes[link] += _window_bytes(request)
+            self._bytes_in_flight[channel] += _window_bytes(request)
             record = ForwardedRequest(
                 number,
                 lane.generation,
@@ -310,24 +311,24 @@ class ShardRequestRouter(Component):
                 watermark,
                 request.body,
             )
-            if link is None:
+            if channel is None:
                 self._server.accept(turn, None, record, request.ref)
             else:
-                self._channels.send(link, record)
+                self._channels.send(channel, record)
         self._to_advance[lane] = self._to_advance.pop(lane)  # the other lanes get the link's next free room
 
-    def _has_room(self, link: LinkId | None) -> bool:
-        return max(self._link_bytes[link], self._channels.unsent_bytes(link)) < FORWARD_LINK_BYTES_MAX
+    def _has_room(self, channel: Channel | None) -> bool:
+        return max(self._bytes_in_flight[channel], unsent_bytes(channel)) < FORWARD_LINK_BYTES_MAX
 
     # Responses and failures
 
-    def _on_response(self, turn: Turn, link: LinkId | None, response: ForwardedResponse) -> None:
-        if self._head_requests and (link, response.number) in self._head_requests:
-            shard, on_heads = self._head_requests.pop((link, response.number))
+    def _on_response(self, turn: Turn, channel: Channel | None, response: ForwardedResponse) -> None:
+        if self._head_requests and (channel, response.number) in self._head_requests:
+            shard, on_heads = self._head_requests.pop((channel, response.number))
             on_heads(shard, None if response.disposition is Disposition.NOT_HERE else response.heads)
             return
         lane, now_s = self._lane_of.get(response.number), turn.now.mono_s
-        if lane is None or lane.target.link != link:
+        if lane is None or lane.target.channel is not channel:
             return  # the request was abandoned while the member was silent
         (queued, marks), node = self._take_in_flight(lane, response.number), lane.target.node
         if response.disposition in (Disposition.NOT_HERE, Disposition.BEHIND):
@@ -356,10 +357,18 @@ class ShardRequestRouter(Component):
         ):
             self._abandon(turn, lane)
 
+    def _on_channel_end(self, turn: Turn, channel: Channel) -> None:
+        for lane in self._lanes.values():
+            if lane.target.channel is channel:
+                self._abandon(turn, lane)
+        self._bytes_in_flight.pop(channel, None)
+
     def _abandon(self, turn: Turn, lane: Lane) -> None:
         for number in list(lane.in_flight):
             queued, _ = self._take_in_flight(lane, number)
             if queued.request.is_write:
+                if lane.target.channel is not None:  # repeated later, the write could replace a newer value
+                    lane.target.channel.is_resumable = False
                 self._finish(turn, queued.request, write_unanswered(self._name_of(lane.target.node)))
             else:
                 lane.returned[number] = queued
@@ -367,7 +376,7 @@ class ShardRequestRouter(Component):
     def _take_in_flight(self, lane: Lane, number: int) -> tuple[QueuedRequest, Marks]:
         del self._lane_of[number]
         queued, marks = lane.in_flight.pop(number)
-        self._link_bytes[lane.target.link] -= _window_bytes(queued.request)
+        self._bytes_in_flight[lane.target.channel] -= _window_bytes(queued.request)
         self._to_advance[lane] = None
         return queued, marks
 

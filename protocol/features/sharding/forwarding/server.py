@@ -15,10 +15,10 @@ from ....limits import (
     ROUTED_BYTES_MAX,
     ROUTED_REQUESTS_MAX,
 )
-from ....types import LinkId
+from ....links.peer import PeerLink
 from ..replicas.local_replicas import LocalReplicas
 from ..replicas.replica import ShardReplica
-from .channel import Channels
+from .channel import Channel, Channels, unsent_bytes
 from .inputs import RequestServed, ServeRequest
 from .messages import Disposition, Forward, Forwarded, ForwardedRequest, ForwardedResponse
 from .watermarks import has_reached, is_for_predecessor
@@ -30,8 +30,8 @@ READS_PER_TURN = 64
 """Reads are started in slices, because the size of their responses is known only afterwards."""
 SMALL_RESPONSE_BYTES = 1024
 
-Generation = tuple[LinkId | None, int]
-"""The link that requests arrived on, or None if they entered at this node, and their generation number."""
+Generation = tuple[Channel | None, int]
+"""The channel that requests arrived on, or None if they entered at this node, and their generation number."""
 
 
 class HeldRequest(NamedTuple):
@@ -47,7 +47,7 @@ class RequestServer:
 
     def __init__(self, local: LocalReplicas) -> None:
         self._local = local
-        self.channels = Channels(Forwarded, ForwardedRequest)
+        self.channels = Channels(Forwarded, ForwardedRequest, self._on_channel_end)
         self.own_responses: list[ForwardedResponse] = []
         """The responses to requests that entered at this node. The router takes them from here."""
         self.deadline_s = inf
@@ -60,13 +60,16 @@ class RequestServer:
         self._rejected: OrderedDict[Generation, None] = OrderedDict()
         self._tickets = count(1)
 
-    def on_forward(self, turn: Turn, link: LinkId, message: Forward) -> None:
-        for request in self.channels.receive(link, message):
-            self.accept(turn, link, request)
+    def on_forward(self, turn: Turn, link: PeerLink, message: Forward) -> None:
+        self.channels.accept(turn, link, message.channel)
+        for channel, request in self.channels.receive(turn, link, message):
+            self.accept(turn, channel, request)
 
-    def accept(self, turn: Turn, link: LinkId | None, request: ForwardedRequest, ref: object = None) -> None:
+    def accept(
+        self, turn: Turn, channel: Channel | None, request: ForwardedRequest, ref: object = None
+    ) -> None:
         """Queue a request for the next `advance`."""
-        generation = (link, request.generation)
+        generation = (channel, request.generation)
         self._held.setdefault(generation, deque()).append(HeldRequest(request, ref, turn.now.mono_s))
         self._held_count += 1
         self._held_bytes += len(request.body)
@@ -79,24 +82,23 @@ class RequestServer:
     def on_served(self, served: RequestServed) -> None:
         self.running_writes.discard(served.ticket)
         if served.ticket not in self._running:
-            return  # the link went down
+            return  # the channel has ended
         generation, number, replica = self._running.pop(served.ticket)
-        link, body = generation[0], served.body
+        channel, body = generation[0], served.body
         if body is None:
-            self._respond(link, ForwardedResponse(number, Disposition.NOT_HERE, [], b""))
+            self._respond(channel, ForwardedResponse(number, Disposition.NOT_HERE, [], b""))
             self._reject(generation, Disposition.NOT_HERE)
             return
         heads = replica.components.key_reader.token_heads
-        if len(body) > max(SMALL_RESPONSE_BYTES, FORWARD_BODY_BYTES_MAX - self.channels.unsent_bytes(link)):
-            self._respond(link, ForwardedResponse(number, Disposition.RESPONSE_DROPPED, heads, b""))
+        if len(body) > max(SMALL_RESPONSE_BYTES, FORWARD_BODY_BYTES_MAX - unsent_bytes(channel)):
+            self._respond(channel, ForwardedResponse(number, Disposition.RESPONSE_DROPPED, heads, b""))
         else:
-            self._respond(link, ForwardedResponse(number, Disposition.SERVED, heads, body))
+            self._respond(channel, ForwardedResponse(number, Disposition.SERVED, heads, body))
 
-    def on_link_down(self, link: LinkId) -> None:
-        for generation in [it for it in self._held if it[0] == link]:
+    def _on_channel_end(self, turn: Turn, channel: Channel) -> None:
+        for generation in [it for it in self._held if it[0] is channel]:
             self._reject(generation, Disposition.NOT_HERE)
-        self._running = {ticket: it for ticket, it in self._running.items() if it[0][0] != link}
-        self.channels.close(link)
+        self._running = {ticket: it for ticket, it in self._running.items() if it[0][0] is not channel}
 
     def advance(self, turn: Turn) -> None:
         """Start or reject the requests that need not wait any longer, and send the responses of this turn."""
@@ -137,12 +139,12 @@ class RequestServer:
             turn.emit(ServeRequest(ticket, request.shard, request.body, request.at_primary, ref))
         del self._held[generation]
 
-    def _must_wait(self, link: LinkId | None, request: ForwardedRequest, replica: ShardReplica) -> bool:
+    def _must_wait(self, channel: Channel | None, request: ForwardedRequest, replica: ShardReplica) -> bool:
         """Return whether a takeover, a slow disk or a slow link delays the request."""
         return (
             (request.at_primary and not replica.role.is_acting)
             or (replica.components.replica.is_backlogged if request.is_write else not self._reads_left)
-            or self.channels.unsent_bytes(link) > FORWARD_LINK_BYTES_MAX
+            or unsent_bytes(channel) > FORWARD_LINK_BYTES_MAX
         )
 
     def _reject(self, generation: Generation, disposition: Disposition) -> None:
@@ -160,8 +162,8 @@ class RequestServer:
         self._held_bytes -= len(request.body)
         return request
 
-    def _respond(self, link: LinkId | None, response: ForwardedResponse) -> None:
-        if link is None:
+    def _respond(self, channel: Channel | None, response: ForwardedResponse) -> None:
+        if channel is None:
             self.own_responses.append(response)
         else:
-            self.channels.send(link, response)
+            self.channels.send(channel, response)

@@ -12,6 +12,7 @@ from peernode.protocol.features.sharding.forwarding.scan import merge_pages
 from peernode.protocol.keyspaces.placement import Placement
 from peernode.protocol.kv.reads import ISSUER_RUN_OFFSET
 from peernode.protocol.limits import FORWARD_WINDOW_BYTES
+from peernode.protocol.links.peer import PeerLink
 from peernode.protocol.replica.vector_checkpoints import CHECKPOINT_LINEAGE
 from peernode.protocol.tokens.session import (
     advance_heads,
@@ -21,6 +22,9 @@ from peernode.protocol.tokens.session import (
     shards_to_prune,
     unscope_heads,
 )
+from peernode.protocol.versions import SHARDS_SINCE
+
+from ...fixtures.node import Peer
 
 
 def test_the_window_waits_for_acknowledgements():
@@ -39,8 +43,12 @@ def test_the_window_waits_for_acknowledgements():
 )
 def test_a_malformed_stream(message):
     """A gap, an acknowledgement of unsent bytes, and an oversized or malformed record are protocol violations."""
+    channels = Channels(Forwarded, ForwardedRequest, on_end=lambda *_: None)
+    link = PeerLink(1, Peer("a", version=SHARDS_SINCE).established(), 0.0)
+    channels.on_link_up(None, link)
+    channels.accept(None, link, message.channel)
     with pytest.raises(ProtocolViolation):
-        Channels(Forwarded, ForwardedRequest).receive(1, message)
+        channels.receive(None, link, message)
 
 
 @given(
