@@ -195,6 +195,7 @@ class Node:
         self.components.membership.on_wake(turn, woke.slept_s)
         self.components.completeness.on_wake(turn)
         self.components.sharding.supervisor.on_wake(turn)
+        self.components.sharding.router.on_wake(turn)
         self._tick(turn, Tick())
 
     def _tick(self, turn: Turn, _: Tick) -> None:

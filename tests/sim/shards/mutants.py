@@ -400,8 +400,8 @@ def channel_accepted_twice(patch):
     """A replica takes a channel that it has given up for a new one, and so executes its repeated requests."""
 
     def end(original, self, turn, node):
-        self._last_accepted.pop(node, None)
         original(self, turn, node)
+        self._last_ended.clear()
 
     wrap(patch, channel.Channels, "_end", end)
 

@@ -226,6 +226,12 @@ class Network:
                 self.handle(machine, *inputs)
         return is_busy
 
+    def deliver(self, machine: Machine) -> None:
+        """Let only one machine handle the frames that are on their way to it."""
+        self._receive(machine)
+        inputs, machine.inbox = machine.inbox, []
+        self.handle(machine, *inputs)
+
     def _receive(self, machine: Machine) -> bool:
         is_delayed = False
         for (link, _), lane in machine.lanes.items():

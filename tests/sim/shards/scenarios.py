@@ -441,9 +441,8 @@ def replaced_link() -> None:
     cluster, a, x = founded("ax", 1)
     clients = RoutedClients(cluster)
     for at_replica in (None, CloseReason.DUPLICATE):
-        a.disk_stalled_until_s = cluster.now_s + 1.2
         fact = clients.put(x)
-        cluster.advance()
+        cluster.deliver(a)
         cluster.unlink(x, a, (CloseReason.DUPLICATE, at_replica))
         cluster.advance(4)
     require(fact in clients.written, "progress: a write fails although only its link was replaced")

@@ -27,9 +27,9 @@ LENGTH_BYTES = 4
 RECORD_BYTES_MAX = FORWARD_BODY_BYTES_MAX + FRAME_BYTES_MAX
 """The largest body, and room for a version vector."""
 REMEMBERED_PEERS_MAX = 4096
-"""For how many peers a node remembers the number of their last channel, so that it never accepts a channel twice.
+"""For how many peers a node remembers which channel has ended last, so that it never accepts a channel twice.
 
-That matters only for the seconds in which a peer may try to continue the channel.
+That matters only until the peer too has noticed the end.
 """
 
 R = TypeVar("R")
@@ -43,15 +43,27 @@ class Channel:
 
     def __init__(self, message_type: type[Forward | Forwarded], number: int = 0) -> None:
         self._message_type, self.number = message_type, number
-        self.is_resumable = number > 0
-        """Whether the channel may continue on a link that replaces its present one."""
-        self.must_repeat = False
-        """Whether the next message starts with the unacknowledged bytes, because they may have been lost."""
+        self.is_resuming = False
+        """Whether it is unknown if the peer still has the channel, because it has not used it on the new link yet."""
+        self._must_repeat = False
         self.unsent = bytearray()
         self._unacked = bytearray()
-        self._sent = 0
+        self._sent = self._repeatable_from = 0
         self._partial = bytearray()
         self._received = self._acked = 0
+
+    @property
+    def is_resumable(self) -> bool:
+        """Whether the channel may continue on a link that replaces its present one."""
+        return self.number > 0 and self._sent - len(self._unacked) >= self._repeatable_from
+
+    def forbid_repetition(self) -> None:
+        """Keep the records that have been queued so far from being sent on another link."""
+        self._repeatable_from = self._sent + len(self.unsent)
+
+    def resume(self) -> None:
+        """Send a message at once, starting with the unacknowledged bytes, which an earlier link may have lost."""
+        self.is_resuming = self._must_repeat = True
 
     def put(self, record: bytes) -> None:
         self.unsent += len(record).to_bytes(LENGTH_BYTES, "big")
@@ -60,13 +72,13 @@ class Channel:
     def next_message(self) -> Forward | Forwarded | None:
         """Return as much as the window allows, or None if neither data nor an acknowledgement is due."""
         data = bytes(self.unsent[: FORWARD_WINDOW_BYTES - len(self._unacked)])
-        if not (data or self.must_repeat) and self._received - self._acked < FORWARD_WINDOW_BYTES // 2:
+        if not (data or self._must_repeat) and self._received - self._acked < FORWARD_WINDOW_BYTES // 2:
             return None
         del self.unsent[: len(data)]
         self._unacked += data
         self._sent, self._acked = self._sent + len(data), self._received
-        if self.must_repeat:
-            data, self.must_repeat = bytes(self._unacked), False
+        if self._must_repeat:
+            data, self._must_repeat = bytes(self._unacked), False
         return self._message_type(self._sent - len(data), data, self._received, self.number)
 
     def receive(self, message: Forward | Forwarded) -> list[bytes]:
@@ -74,6 +86,7 @@ class Channel:
         repeated, unacked = self._received - message.offset, self._sent - message.received
         if not (0 <= repeated <= len(message.data) and 0 <= unacked <= len(self._unacked)):
             raise ProtocolViolation(CloseReason.MALFORMED, "a forwarding message is out of sequence")
+        self.is_resuming = False
         del self._unacked[: len(self._unacked) - unacked]
         self._received += len(message.data) - repeated
         self._partial += message.data[repeated:]
@@ -114,8 +127,8 @@ class Channels(Generic[R]):
         self._touched: dict[Channel, None] = {}
         self._unlinked_until_s: dict[NodeId, float] = {}
         """Until when a channel waits for the new link, after the old one was closed as a duplicate or as unused."""
-        self._last_accepted: dict[NodeId, tuple[int, int]] = {}
-        """The run (start) of each peer, and the number of the last channel that it has opened in that run."""
+        self._last_ended: dict[NodeId, tuple[int, int]] = {}
+        """For each peer, the last channel that has ended, as the run (start) of the peer and the number."""
         self._numbers = count(1)
         self.deadline_s = inf
 
@@ -129,16 +142,16 @@ class Channels(Generic[R]):
 
     def accept(self, turn: Turn, link: PeerLink, number: int) -> None:
         """Create the serving end of a peer's channel, unless that has been done before. Its earlier channel ends."""
-        node, run = link.peer, link.established.run
-        last_run, last_number = self._last_accepted.get(node, (run, 0))
-        is_new = (run != last_run or number > last_number) if number else node not in self._channels
-        if is_new and self._links.get(node) is link:
-            self._end(turn, node)
+        if (channel := self._channels.get(link.peer)) is not None:
+            is_new = number > channel.number
+        else:
+            ended_run, ended_number = self._last_ended.get(link.peer, (None, 0))
+            is_new = not number or number > ended_number or ended_run != link.established.run
+        if is_new and self._links.get(link.peer) is link:
+            self._end(turn, link.peer)
             self._add(link, number)
-            self._last_accepted.pop(node, None)
-            self._last_accepted[node] = (run, number)
-            if len(self._last_accepted) > REMEMBERED_PEERS_MAX:
-                del self._last_accepted[next(iter(self._last_accepted))]
+            if number:  # the peer may have begun the channel on an earlier link, and then waits for a message
+                self._channels[link.peer].resume()
 
     def send(self, channel: Channel, record: msgspec.Struct) -> None:
         """Queue a record for the next `flush`, unless the channel has ended."""
@@ -174,13 +187,15 @@ class Channels(Generic[R]):
 
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
         """Continue the peer's channel on a new link, or end it if that is not possible."""
+        self.end_unlinked(turn, turn.now.mono_s)
         if link.established.version >= SHARDS_SINCE:
             self._links[link.peer] = link
         if (channel := self._channels.get(link.peer)) is None:
             return
         if channel.is_resumable and self._opened_on[channel].established.run == link.established.run:
             self._unlinked_until_s.pop(link.peer, None)
-            channel.must_repeat, self._touched[channel] = True, None
+            self._touched[channel] = None
+            channel.resume()
         else:
             self._end(turn, link.peer)
 
@@ -195,10 +210,10 @@ class Channels(Generic[R]):
         else:
             self._end(turn, link.peer)
 
-    def tick(self, turn: Turn) -> None:
-        """End the channels whose new link has not come in time."""
-        if turn.now.mono_s >= self.deadline_s:
-            for node in [it for it, until_s in self._unlinked_until_s.items() if turn.now.mono_s >= until_s]:
+    def end_unlinked(self, turn: Turn, due_s: float) -> None:
+        """End the channels whose wait for a new link is over by the time `due_s`."""
+        if due_s >= self.deadline_s:
+            for node in [it for it, until_s in self._unlinked_until_s.items() if due_s >= until_s]:
                 self._end(turn, node)
             self.deadline_s = min(self._unlinked_until_s.values(), default=inf)
 
@@ -208,7 +223,10 @@ class Channels(Generic[R]):
 
     def _end(self, turn: Turn, node: NodeId) -> None:
         if (channel := self._channels.pop(node, None)) is not None:
-            del self._opened_on[channel]
+            self._last_ended.pop(node, None)
+            self._last_ended[node] = (self._opened_on.pop(channel).established.run, channel.number)
+            if len(self._last_ended) > REMEMBERED_PEERS_MAX:
+                del self._last_ended[next(iter(self._last_ended))]
             self._touched.pop(channel, None)
             self._unlinked_until_s.pop(node, None)
             channel.discard()

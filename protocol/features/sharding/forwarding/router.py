@@ -173,13 +173,15 @@ class ShardRequestRouter(Component):
         self.stalls.tick(turn)
         self._watermarks.release_dropped()
         if turn.now.mono_s >= self._deadline_s:
-            self._has_work = True
-            self._channels.tick(turn)
-            self._server.channels.tick(turn)
+            self._end_unlinked(turn, turn.now.mono_s)
         if turn.now.mono_s >= self._check_at_s:
             self._check_at_s, self._has_work = inf, True
             for lane in self._lanes.values():
                 self._check_silence(turn, lane)
+
+    def on_wake(self, turn: Turn) -> None:
+        """Give up the requests that were waiting for a new link when the machine was suspended."""
+        self._end_unlinked(turn, inf)
 
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
         self._channels.on_link_up(turn, link)
@@ -318,6 +320,8 @@ class ShardRequestRouter(Component):
         self._to_advance[lane] = self._to_advance.pop(lane)  # the other lanes get the link's next free room
 
     def _has_room(self, channel: Channel | None) -> bool:
+        if channel is not None and channel.is_resuming:
+            return False  # if the replica has given the channel up, a new write would have an unknown outcome
         return max(self._bytes_in_flight[channel], unsent_bytes(channel)) < FORWARD_LINK_BYTES_MAX
 
     # Responses and failures
@@ -357,6 +361,11 @@ class ShardRequestRouter(Component):
         ):
             self._abandon(turn, lane)
 
+    def _end_unlinked(self, turn: Turn, due_s: float) -> None:
+        self._has_work = True
+        self._channels.end_unlinked(turn, due_s)
+        self._server.channels.end_unlinked(turn, due_s)
+
     def _on_channel_end(self, turn: Turn, channel: Channel) -> None:
         for lane in self._lanes.values():
             if lane.target.channel is channel:
@@ -368,7 +377,7 @@ class ShardRequestRouter(Component):
             queued, _ = self._take_in_flight(lane, number)
             if queued.request.is_write:
                 if lane.target.channel is not None:  # repeated later, the write could replace a newer value
-                    lane.target.channel.is_resumable = False
+                    lane.target.channel.forbid_repetition()
                 self._finish(turn, queued.request, write_unanswered(self._name_of(lane.target.node)))
             else:
                 lane.returned[number] = queued

@@ -1,5 +1,7 @@
 """The pure parts of forwarding: record streams, merged scans, token heads and the client's choice of shard."""
 
+from types import SimpleNamespace
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -22,6 +24,7 @@ from peernode.protocol.tokens.session import (
     shards_to_prune,
     unscope_heads,
 )
+from peernode.protocol.types import Instant
 from peernode.protocol.versions import SHARDS_SINCE
 
 from ...fixtures.node import Peer
@@ -44,11 +47,12 @@ def test_the_window_waits_for_acknowledgements():
 def test_a_malformed_stream(message):
     """A gap, an acknowledgement of unsent bytes, and an oversized or malformed record are protocol violations."""
     channels = Channels(Forwarded, ForwardedRequest, on_end=lambda *_: None)
+    turn = SimpleNamespace(now=Instant(0.0, 0))
     link = PeerLink(1, Peer("a", version=SHARDS_SINCE).established(), 0.0)
-    channels.on_link_up(None, link)
-    channels.accept(None, link, message.channel)
+    channels.on_link_up(turn, link)
+    channels.accept(turn, link, message.channel)
     with pytest.raises(ProtocolViolation):
-        channels.receive(None, link, message)
+        channels.receive(turn, link, message)
 
 
 @given(

@@ -7,9 +7,11 @@ from random import Random
 import pytest
 
 from peernode.protocol.errors import CloseReason
+from peernode.protocol.features.sharding.forwarding import channel as channel_module
 from peernode.protocol.features.sharding.forwarding.channel import Channels
+from peernode.protocol.features.sharding.forwarding.inputs import RouteRequest
 from peernode.protocol.features.sharding.forwarding.messages import Forward, Forwarded
-from peernode.protocol.inputs import LinkDown
+from peernode.protocol.inputs import LinkDown, LinkUp, Woke
 from peernode.protocol.limits import FORWARD_WAIT_S, FORWARD_WINDOW_BYTES
 from peernode.protocol.links.peer import PeerLink
 from peernode.protocol.types import Instant
@@ -21,6 +23,8 @@ from .test_router import RoutingCluster
 
 class RelinkingCluster(RoutingCluster):
     """A cluster whose link between `entry` and `primary` can be closed and replaced."""
+
+    after_relink = None
 
     def lose(self, receiver, action):
         """Run `action`, and lose the messages that it sends to `receiver`."""
@@ -35,6 +39,16 @@ class RelinkingCluster(RoutingCluster):
         del self._link_ends[far]
         self.handle(self.entry, LinkDown(link, "closed", at_entry))
         self.handle(self.primary, LinkDown(far, "closed", at_primary))
+
+    def _perform(self, effects):
+        """Route the request `after_relink` once `entry` has its new link, before any message arrives on that."""
+        super()._perform(effects)
+        if self.after_relink and not any(isinstance(event, LinkUp) for _, event in self._pending):
+            request, self.after_relink = (
+                RouteRequest(self.outcomes.append, self.shard, self.after_relink, True),
+                None,
+            )
+            self._pending.appendleft((self.entry, request))
 
     def relink(self):
         """Add a link that replaces the present one, if there is one."""
@@ -100,6 +114,51 @@ def test_a_replica_refuses_a_channel_that_it_has_given_up(cluster):
     assert cluster.serve() == [(cluster.primary, b"second")]
 
 
+def test_a_new_write_waits_until_the_replica_has_confirmed_the_channel(cluster):
+    """A write that is routed while the replica's refusal is on its way is served on a new channel."""
+    cluster.route(b"first", True)
+    cluster.serve()
+    cluster.close(CloseReason.DUPLICATE, None)
+    cluster.after_relink = b"second"
+    cluster.relink()
+    cluster.advance(0.5)
+    assert cluster.serve() == [(cluster.primary, b"second")]
+    assert [it.body for it in cluster.outcomes] == [b"first", b"second"]
+
+
+def test_a_channel_recovers_from_a_failed_write(cluster):
+    """Once the replica has acknowledged a write that was given up, later ones continue on a new link again."""
+    on_its_way = cluster.entry.handle(RouteRequest(cluster.outcomes.append, cluster.shard, b"late", True))
+    held, cluster.primary.handle = [], lambda event: held.append(event) or []
+    cluster._perform(on_its_way)
+    cluster.until(lambda: cluster.outcomes, within_s=5)
+    del cluster.primary.handle
+    for event in held:
+        cluster.handle(cluster.primary, event)
+    cluster.serve()
+    cluster.advance(3)
+    cluster.lose(cluster.primary, lambda: cluster.route(b"next", True))
+    cluster.relink()
+    assert cluster.serve() == [(cluster.primary, b"next")]
+
+
+def test_a_write_does_not_outlast_a_suspend(cluster):
+    """The monotonic clock stops during a suspend, which must not prolong the wait for the next link."""
+    cluster.lose(cluster.primary, lambda: cluster.route(b"write", True))
+    cluster.close(CloseReason.UNUSED, CloseReason.UNUSED)
+    cluster.handle(cluster.entry, Woke(3600))
+    cluster.relink()
+    assert ([it.code for it in cluster.outcomes], cluster.started) == (["unknown_outcome"], [])
+
+
+def test_an_open_channel_is_never_forgotten(cluster, monkeypatch):
+    """The limit of remembered peers applies only to channels that have ended."""
+    monkeypatch.setattr(channel_module, "REMEMBERED_PEERS_MAX", 0)
+    for body in (b"first", b"second"):
+        cluster.route(body, True)
+        assert cluster.serve() == [(cluster.primary, body)]
+
+
 class End:
     """The channels of one node, which sees each link to the only other node come and go at its own time."""
 
@@ -140,7 +199,7 @@ class Pair:
         self._numbers = count(1)
 
     def request(self):
-        if (channel := self.requester.channels.open(b"p" * 32)) is not None:
+        if (channel := self.requester.channels.open(b"p" * 32)) is not None and not channel.is_resuming:
             name = next(self._numbers).to_bytes(4, "big")
             self.channel_of[name] = channel
             self.requester.channels.send(channel, name + bytes(self.rng.choice((0, 0, 0, 200_000))))
@@ -169,7 +228,7 @@ class Pair:
 
     def wait(self, end):
         end.now = Instant(end.now.mono_s + self.rng.uniform(0, FORWARD_WAIT_S), 0)
-        end.channels.tick(end)
+        end.channels.end_unlinked(end, end.now.mono_s)
 
 
 @pytest.mark.parametrize("version", [RESUMED_CHANNELS_SINCE - 1, PROTOCOL_MAX])
@@ -195,3 +254,4 @@ def test_random_losses_of_links(seed, version):
     assert pair.executed == sorted(set(pair.executed))
     assert pair.answered == sorted(set(pair.answered) & set(pair.executed))
     assert {it for name, it in pair.channel_of.items() if name not in pair.answered} <= pair.requester.ended
+    assert not pair.requester.channels.open(b"p" * 32).is_resuming
