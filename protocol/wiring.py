@@ -32,6 +32,7 @@ from .features.events.bus import EventBus
 from .features.events.courier import Courier
 from .features.events.deliveries import Deliveries
 from .features.events.permits import PermitIssuer
+from .features.events.published_runs import PublishedRuns
 from .features.events.replay_buffer import ReplayBuffer
 from .features.events.request_reply import RequestTracker
 from .features.events.selected import SelectedRequests
@@ -220,7 +221,15 @@ class Components(StoreComponents):
         self.leaf_requests = LeafRequests(cluster, self.courier, issuer, self.deliveries)
         requests = RequestTracker(me, cluster, issuer)
         self.events = EventBus(
-            config, me, cluster, replay_buffer, requests, self.selected_requests, self.deliveries, now.mono_s
+            config,
+            me,
+            cluster,
+            replay_buffer,
+            requests,
+            self.selected_requests,
+            self.deliveries,
+            PublishedRuns(me, self.store, self.membership, now),
+            now.mono_s,
         )
         self.invalidations = Invalidations(config, cluster, self.store)
         self.bulk_dials = bulk_dial.BulkDials(self.links)

@@ -7,6 +7,7 @@ may be stale.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from math import inf
 from typing import Any, Protocol
 
@@ -30,6 +31,18 @@ def drop_earliest_runs(cursors: dict[EventStreamId, int], publisher: str) -> Non
     runs = sorted(run for origin, run in cursors if origin == publisher)
     for run in runs[:-RUNS_MAX]:
         del cursors[publisher, run]
+
+
+def advance_cursors(cursors: dict[EventStreamId, int], places: Iterable[tuple[str, int, int]]) -> None:
+    """Move the position of a subscription past these events, each given as (origin, run, seq)."""
+    for publisher, run, seq in places:
+        if (publisher, run) in cursors:
+            cursors[publisher, run] = max(seq, cursors[publisher, run])
+            continue
+        if all(origin != publisher for origin, _ in cursors):
+            cursors[publisher, 0] = 0  # no earlier run of this publisher has been read
+        cursors[publisher, run] = seq
+        drop_earliest_runs(cursors, publisher)
 
 
 class ResumeState(Protocol):
@@ -62,10 +75,14 @@ class EventResumeState:
         self._replay_remaining = inf if replay is True else replay
         """The maximum number of events that the initial replay may still deliver."""
         self._lost = 0
+        self._places_before_loss: list[Place] = []
+        """The position that the application sees until an event has told it of the latest loss."""
         self.responder = ResponderState()
 
     @property
     def places(self) -> list[Place]:
+        if self._lost:
+            return self._places_before_loss
         return as_places(self._replay_heads | (self._cursors or {}))
 
     def request(self) -> RpcRequest[dict[str, Any]]:
@@ -98,7 +115,10 @@ class EventResumeState:
             self.responder.on_notification(notice)
             return None
         if notice.method == "lagged":
+            self._places_before_loss = self.places
             self._lost += params["lost"]
+            if self._cursors is not None:
+                advance_cursors(self._cursors, params.get("heard", ()))
             return None
         event = Event(**{name: params[name] for name in Event._fields if name in params}, lost=self._lost)
         if heard := params.get("heard"):

@@ -2,7 +2,7 @@
 
 A subscription is a cursor into the node's buffer of recent events (`protocol/features/events/replay_buffer.py`). The
 cursor advances only while the client's send buffer has space. A slow client therefore catches up later, and receives
-a `lagged` notification only if events were evicted before it read them.
+a `lagged` notification only if events were lost before it read them, or to learn its position when the node stops.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from typing import Annotated, Literal, TypedDict
 
 import msgspec
 
-from peernode.protocol.core.effects import NewEvents
+from peernode.protocol.core.effects import NewEvents, Shutdown
 from peernode.protocol.errors import DECODE_ERRORS, Outcome, RequestError
-from peernode.protocol.features.events.bus import Publish, Unsubscribe
+from peernode.protocol.features.events.bus import INTERNAL_TOPIC_PREFIX, Publish, Unsubscribe
 from peernode.protocol.features.events.messages import Claim
 from peernode.protocol.features.events.replay_buffer import BufferedEvent, EventCursor, StreamId
 from peernode.protocol.features.events.request_reply import RESERVED_TOPIC_PREFIX, Respond
@@ -33,12 +33,6 @@ from ...api.display_names import name_of
 from ...api.rpc_types import EmptyResponse, Params, Responder, SubscribeResponse
 from ...api.subscriptions import PARSED_BYTES_PER_BYTE, NotificationSink, Subscription
 from .limits import EVENTS_AT_ONCE_MAX
-
-INTERNAL_TOPIC_PREFIX = "peernode-"
-"""The prefix of the topics that nodes use among themselves.
-
-A subscriber receives these topics only if its pattern literally starts with this prefix.
-"""
 
 CLAIM_DECODER = msgspec.msgpack.Decoder(tuple[Id32, Claim])
 
@@ -285,24 +279,41 @@ def send_events(api: Api, subscription: Subscription, reader: EventCursor) -> No
     for _ in range(EVENTS_AT_ONCE_MAX):
         event = reader.peek()
         if reader.lost:
-            if not subscription.try_notify("lagged", lost=reader.lost):
+            if not subscription.try_notify(
+                "lagged", lost=reader.lost, heard=named_cursors(api, reader.skipped)
+            ):
                 return
             reader.lost = 0
+            reader.skipped.clear()
         if event is None:
             return
         payload = event_view(api, event)
         if reader.is_responder:
             payload["request"] = f"{subscription.id}-{node_text(event.node)}-{event.run}-{event.seq}"
-        elif reader.withheld:
-            payload["heard"] = named_cursors(api, reader.withheld)
+        elif reader.skipped:
+            payload["heard"] = named_cursors(api, reader.skipped)
         if (claim := api.node.claim_of(event, reader) if reader.takes_permits else None) is not None:
             encoded = b64encode(msgspec.msgpack.encode((event.node, claim))).decode()
             payload |= {"request": f"{payload['request']}.{encoded}", "needs_permit": True}
         is_due = claim is not None or not reader.takes_permits
         if is_due and not subscription.try_notify("event", **payload):
             return
-        reader.withheld.clear()
+        reader.skipped.clear()
         reader.advance()
+
+
+def send_positions(api: Api) -> None:
+    """Tell the subscribers that have read all their events how far each publisher has got, before this node stops.
+
+    Their own positions lack the events of other topics, which would count as lost once no node has them.
+    """
+    forgotten = {
+        (NodeId(node), run): seq for (node, run, seq), _ in api.node.replay_buffer.forgotten.values()
+    }
+    heads = forgotten | {stream: seq for stream, seq in api.node.event_heads.items() if seq}
+    for reader, subscription in list(EVENT_SUBSCRIBERS.get(api).event_readers.items()):
+        if heads and not reader.is_responder and reader.peek() is None and not reader.lost:
+            subscription.try_notify("lagged", lost=0, heard=named_cursors(api, reader.skipped | heads))
 
 
 def parse_claim(request_id: str) -> tuple[NodeId, Claim] | None:
@@ -333,3 +344,4 @@ def register_listeners(api: Api) -> None:
                 send_events(api, subscription, reader)
 
     api.runtime.subscribe(NewEvents, on_new_events)
+    api.runtime.subscribe(Shutdown, lambda _: send_positions(api))

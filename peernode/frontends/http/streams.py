@@ -21,7 +21,7 @@ from peernode.protocol.tokens.watch import RESYNC_TOKEN, is_sharded_token
 from ...api.access.control import Login
 from ...api.api import Api, FeatureState
 from ...api.subscriptions import NotificationSink, is_large
-from ...client.transport.resume_state import drop_earliest_runs
+from ...client.transport.resume_state import advance_cursors
 from ...features.events.methods import StreamCursor
 from ...limits import (
     HTTP_HEAD_BYTES_MAX,
@@ -35,6 +35,10 @@ from .api_adapter import call_method, params_of
 from .messages import EVENTS, HttpError, HttpRequest, HttpResponse, WriteChunk, encode_json, invalid
 
 OTHER_HEADERS_BYTES = 4096
+RUNS_MIN = 4
+"""How many runs (starts) of each publisher an event id keeps when it is shortened, so that no event arrives twice."""
+LAST_CHUNK_S = 0.5
+"""How long a stopping daemon waits to send a stream's last chunk, which has the id to resume from."""
 RETRY = b"retry: 500\n"
 """The SSE field that sets a browser's reconnection delay, in milliseconds."""
 
@@ -130,18 +134,32 @@ class PublisherCursors:
 
     def format_event(self, method: str, payload: dict[str, Any]) -> Iterator[bytes]:
         if method == "lagged":
-            yield format_message(None, "lagged", {"lost": payload["lost"]})
+            advance_cursors(self._heads, payload.get("heard", ()))
+            token, lost = self._shorten_token(), payload["lost"]
+            yield format_message(token, "lagged", {"lost": lost}) if lost else format_message(token)
             return
         self.advance(payload.get("heard", ()))
-        if all(origin != payload["origin"] for origin, _ in self._heads):
-            self.advance([(payload["origin"], 0, 0)])  # no earlier run of this publisher has been read
-        self.advance([(payload["origin"], payload["run"], payload["seq"])])
-        drop_earliest_runs(self._heads, payload["origin"])
+        advance_cursors(self._heads, [(payload["origin"], payload["run"], payload["seq"])])
         yield format_message(
-            self.token,
+            self._shorten_token(),
             None,
             {name: it for name, it in payload.items() if name not in ("subscription", "heard")},
         )
+
+    def _shorten_token(self) -> str:
+        """Return the event id, after dropping earlier runs (starts) of publishers until it fits into a header.
+
+        Runs are dropped in the order in which they were superseded, which is also how nodes forget them.
+        """
+        while len(token := self.token) > HTTP_HEAD_BYTES_MAX - OTHER_HEADERS_BYTES:
+            streams = sorted(self._heads)
+            pairs = zip(streams, streams[RUNS_MIN:], strict=False)
+            old = sorted((later[1], stream) for stream, later in pairs if later[0] == stream[0])
+            if not old:
+                break
+            for _, stream in old[: 1 + len(old) // 8]:
+                del self._heads[stream]
+        return token
 
 
 def format_message(
@@ -195,7 +213,12 @@ class SseStream:
             await write(RETRY + format_message(token))
             self._has_started = True
             while True:
-                await write(await self._next_chunk())
+                chunk = await self._next_chunk()
+                if self._api.runtime.stopped.is_set():
+                    with trio.move_on_after(LAST_CHUNK_S, shield=True):
+                        await write(chunk)
+                    await trio.sleep_forever()  # the daemon is about to cancel this task
+                await write(chunk)
                 self._set_unsent(len(self._buffer))
 
         unbuffered = {"x-accel-buffering": "no"}  # for nginx

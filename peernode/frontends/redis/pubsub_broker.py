@@ -261,9 +261,9 @@ class PubSubBroker:
 
     def _on_new_events(self, _: NewEvents) -> None:
         while (event := self._reader.peek()) is not None or self._reader.lost:
-            if self._reader.lost:
+            if self._reader.lost and self.local:
                 self._context.log.repeated("redis.messages_lost", count=str(self._reader.lost))
-                self._reader.lost = 0
+            self._reader.lost = 0
             if event is None:
                 break
             if event.body.topic == SUBSCRIBERS_TOPIC:

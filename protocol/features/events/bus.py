@@ -42,6 +42,7 @@ from .messages import (
     ReplayRequest,
     ReplayResponse,
 )
+from .published_runs import PublishedRuns
 from .reorder import ReorderBuffer
 from .replay_buffer import BufferedEvent, ReplayBuffer, StreamId
 from .request_reply import TOO_MANY_REQUESTS, EndRequest, PublishRequest, RequestTracker, Respond, check_event
@@ -50,6 +51,12 @@ from .selected import SelectedRequests
 if TYPE_CHECKING:
     from ...links.peer import PeerLink
     from ...wire.envelope import UnverifiedEnvelope
+
+INTERNAL_TOPIC_PREFIX = "peernode-"
+"""The prefix of the topics that nodes use among themselves.
+
+A subscriber receives these topics only if its pattern literally starts with this prefix.
+"""
 
 ACK_TIMEOUT = RequestError(
     "timeout",
@@ -104,6 +111,7 @@ class EventBus(Component):
         requests: RequestTracker,
         selected: SelectedRequests,
         deliveries: Deliveries,
+        published: PublishedRuns,
         started_s: float,
     ) -> None:
         self._config = config
@@ -112,6 +120,7 @@ class EventBus(Component):
         self.requests = requests
         self._selected = selected
         self._deliveries = deliveries
+        self._published = published
         self.replay_buffer = replay_buffer
         self.reorder_buffer = ReorderBuffer(config, me, self.replay_buffer, cluster, started_s)
         self._last_seq = 0
@@ -153,10 +162,18 @@ class EventBus(Component):
 
     @property
     def deadline_s(self) -> float:
-        return min(self.reorder_buffer.deadline_s, self.requests.deadline_s, self._ack_deadline_s)
+        return min(
+            self.reorder_buffer.deadline_s,
+            self.requests.deadline_s,
+            self._ack_deadline_s,
+            self._published.deadline_s,
+            self.reorder_buffer.replayed_by_s if self._published.unchecked else inf,
+        )
 
     def tick(self, turn: Turn) -> None:
         self.reorder_buffer.tick(turn)
+        if self._published.unchecked and turn.now.mono_s >= self.reorder_buffer.replayed_by_s:
+            self._published.report_missing(turn, self.reorder_buffer)
         self.requests.tick(turn)
         if turn.now.mono_s >= self._ack_deadline_s:
             if self._peers:
@@ -168,6 +185,8 @@ class EventBus(Component):
         """Send this turn's events, acknowledge received events, and notify subscribers of new ones."""
         while self._unsent:
             self._cluster.broadcast(turn, self._next_message())
+        if self._published.deadline_s < inf:
+            self._published.store_if_due(turn)
         if self._is_link_lost or not self._peers:
             self._is_link_lost = False
             self._request_ack(turn)
@@ -177,6 +196,9 @@ class EventBus(Component):
         self.reorder_buffer.end_turn(turn)
         if self._notified_index < self.replay_buffer.end:
             self._notify_subscribers(turn)
+
+    def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
+        self._published.on_commit_failed(turn)
 
     def _notify_subscribers(self, turn: Turn) -> None:
         for index in range(max(self._notified_index, self.replay_buffer.first), self.replay_buffer.end):
@@ -210,6 +232,8 @@ class EventBus(Component):
             turn.emit(Reply(event.ref, error))
             return
         self._publish(turn, event, is_request=False)
+        if not event.topic.startswith(INTERNAL_TOPIC_PREFIX):
+            self._published.on_published(turn, self._last_seq)
         if event.acks:
             self._waiting.append(
                 WaitingPublisher(self._last_seq, event.ref, turn.now.mono_s + ACKS_WAIT_MS / 1000)

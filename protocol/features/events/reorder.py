@@ -16,10 +16,11 @@ peer may have started at the same time and have no history either. For a short g
 still applies to a publisher that started before this node, until it has replayed its history itself.
 
 A node may have had subscribers for hours before it reaches its first peer. A replay therefore states the age of
-each event, which needs no synchronized clocks, and an event that is younger than this process is new.
+each event, which needs no synchronized clocks, and an event that is younger than this process is new. A peer of
+version 0.5 states no ages, so the subscribers that its past events are withheld from are told of a possible loss.
 
 A node tracks a bounded number of its publishers' earlier runs (starts). Of the others, it remembers each
-publisher's last event, and names that in replays. A node that was running and has missed that event reports a loss.
+publisher's last event, and names that in replays. A subscriber that has missed that event is told of a loss.
 """
 
 from __future__ import annotations
@@ -114,8 +115,6 @@ class ReorderBuffer:
         self._streams: dict[StreamId, EventStreamState] = {me: EventStreamState(0)}
         self._runs: dict[NodeId, list[int]] = {me[0]: [me[1]]}
         """The tracked runs of each author, oldest first."""
-        self._forgotten: dict[NodeId, tuple[Head, float | None]] = {}
-        """For each publisher, the last event of its starts that are no longer tracked, with its publication time."""
         replay_buffer.evicted_seqs[me] = 0
         self._gaps: dict[StreamId, float] = {}
         """For each stream with missing events, the time since which it has made no progress."""
@@ -133,6 +132,7 @@ class ReorderBuffer:
         self._announce_at_s = inf
         self._is_starting = True
         self._grace_until_s = float("-inf")
+        self._replayed_by_s = inf if cluster.expected_count() or cluster.lasting_data_peers() else started_s
         self._known_histories: set[StreamId] = set()
         """The publishers (with their start) that have replayed their own history in the grace period after startup.
 
@@ -157,6 +157,22 @@ class ReorderBuffer:
     @property
     def _query_at_s(self) -> float:
         return self._gap_due_s() if self._pending is None else self._pending.deadline_s
+
+    @property
+    def replayed_by_s(self) -> float:
+        """The time by which peers should have replayed the events from before this node's start.
+
+        It is inf during a replay, and until the first one unless this node is the only member.
+        """
+        return self._replayed_by_s if self._pending is None else inf
+
+    def give_up(self, turn: Turn, stream: StreamId, last: int, published_s: float) -> None:
+        """Skip the missing events of one start of a publisher up to `last`, which was published at `published_s`."""
+        if self.head(stream) < last:
+            self._on_evicted(turn, stream, last, published_s)
+            if stream in self._streams:
+                self._skip_gap(turn, stream)
+                self._announce_later(turn, stream)
 
     def add_local(self, event: BufferedEvent) -> None:
         """Deliver an event that this node published to the replay buffer."""
@@ -226,7 +242,7 @@ class ReorderBuffer:
         """Send a peer one page of the buffered events that it lacks, in buffer order."""
         peer_heads = {(NodeId(author), run): head for author, run, head in request.streams}
         lacking = {s: peer_heads.get(s, 0) for s, head in self.heads.items() if head > peer_heads.get(s, 0)}
-        forgotten = [] if request.after else list(self._forgotten.values())
+        forgotten = [] if request.after else list(self._replay_buffer.forgotten.values())
         if link in self._links and self._cluster.is_below(self._links[link][0], OLD_RUNS_SINCE):
             # The peer would drop the events of old runs, and be sent them again after each request.
             lacking = {stream: head for stream, head in lacking.items() if not self._is_old(stream)}
@@ -269,9 +285,7 @@ class ReorderBuffer:
             )
             by_stream.setdefault(stream, []).append(event)
         for (author, run, seq), published_s in zip(response.forgotten, times_s, strict=False):
-            if self._is_since_start(published_s) and self._cluster.is_known_run(
-                stream := (NodeId(author), run)
-            ):
+            if self._cluster.is_known_run(stream := (NodeId(author), run)):
                 self._on_evicted(turn, stream, seq, published_s)
         for stream, events in by_stream.items():
             if self._cluster.is_known_run(stream):
@@ -281,11 +295,17 @@ class ReorderBuffer:
                     self._announce_later(turn, stream)
         if link not in self._links:
             return
+        peer = self._links[link]
+        if self._cluster.is_below(peer[0], OLD_RUNS_SINCE):
+            named = {(NodeId(author), run) for author, run, _ in response.evicted_seqs} | by_stream.keys()
+            self._replay_buffer.undated |= {
+                it for it in named if it in self._streams and it[0] != self._me[0]
+            }
         if response.next:
             self._request_replay(turn, link, response.next)
             return
         self._finish_startup(turn)
-        peer = self._links[link]
+        self._replayed_by_s = min(self._replayed_by_s, turn.now.mono_s + self._config.event_lost_s)
         if self._predates_start(turn, peer):
             self._known_histories.add(peer)
         if self._gaps.get(peer, inf) < self._requested_at_s.get(link, 0.0):
@@ -309,7 +329,9 @@ class ReorderBuffer:
             return
         if evicted_seq >= state.last_evicted[0]:
             state.last_evicted = evicted_seq, published_s
-        if is_new or not (state.head is None or self._predates_start(turn, stream)):
+        if not is_new and (published_s is not None or self._predates_start(turn, stream)):
+            state.past_seq = max(state.past_seq, evicted_seq)
+        if is_new or state.head is not None:
             state.evicted_seq = max(state.evicted_seq, evicted_seq)
         if state.head is None:
             self._skip_to(stream, state, min([first, *state.out_of_order]) - 1)
@@ -461,18 +483,19 @@ class ReorderBuffer:
     def _on_untracked(self, stream: StreamId, seq: int, published_s: float | None) -> None:
         """Report an event as lost because it stems from a start of its publisher that is too old to be tracked.
 
-        Nothing is reported if the event was already seen, or predates this node's start.
+        Nothing is reported if the event was already seen. If it predates this node's start, only subscribers that
+        resume from before it are told.
         """
-        is_unseen = stream[0] != self._me[0] and self._note_forgotten(stream, seq, published_s)
-        if is_unseen and self._is_since_start(published_s):
-            self.lost += 1
-            self._replay_buffer.add(EventGap(*stream, seq, seq))
+        if (stream[0] != self._me[0] or stream < self._me) and self._note_forgotten(stream, seq, published_s):
+            is_new = self._is_since_start(published_s)
+            self.lost += is_new
+            self._replay_buffer.add(EventGap(*stream, seq, seq, is_past=not is_new))
 
     def _note_forgotten(self, stream: StreamId, seq: int, published_s: float | None) -> bool:
         """Remember an event if it is the latest one of its publisher's untracked starts, and return whether it is."""
-        known = self._forgotten.get(stream[0])
+        known = self._replay_buffer.forgotten.get(stream[0])
         if is_latest := seq > 0 and (known is None or known[0] < (*stream, seq)):
-            self._forgotten[stream[0]] = (*stream, seq), published_s
+            self._replay_buffer.forgotten[stream[0]] = (*stream, seq), published_s
         return is_latest
 
     def _forget(self, turn: Turn, stream: StreamId) -> None:
@@ -483,15 +506,15 @@ class ReorderBuffer:
         while self._streams[stream].has_gap:
             self._skip_gap(turn, stream)
         del self._streams[stream]
+        self._replay_buffer.untrack(stream)
         author, run = stream
         self._runs[author].remove(run)
         if not self._runs[author]:
             del self._runs[author]
-            self._forgotten.pop(author, None)
+            self._replay_buffer.forgotten.pop(author, None)
+            self._replay_buffer.evicted_untracked.pop(author, None)
         self._gaps.pop(stream, None)
         self._unannounced.pop(stream, None)
-        self._replay_buffer.evicted_seqs.pop(stream, None)
-        self._replay_buffer.evicted_published_s.pop(stream, None)
 
 
 def _age_ms(published_s: float | None, now_s: float) -> int | None:

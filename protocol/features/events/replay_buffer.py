@@ -16,7 +16,7 @@ import msgspec
 from ...limits import EVENT_OLD_RUNS_MAX, EVENT_OVERHEAD_BYTES, REPLAY_BUFFER_BYTES_MAX
 from ...prefix_index import PrefixIndex
 from ...types import NodeId
-from ...wire.fields import COUNTER_MAX
+from ...wire.fields import COUNTER_MAX, Head
 from .messages import EventBody
 
 StreamId = tuple[NodeId, int]
@@ -102,6 +102,12 @@ class ReplayBuffer:
         """For each tracked stream, the sequence number up to which the buffer no longer has any events."""
         self.evicted_published_s: dict[StreamId, float | None] = {}
         """For each tracked start of a publisher, the publication time of its last evicted event, if known."""
+        self.forgotten: dict[NodeId, tuple[Head, float | None]] = {}
+        """For each publisher, the last event of its starts that are no longer tracked, with its publication time."""
+        self.evicted_untracked: dict[NodeId, tuple[int, int]] = {}
+        """For each publisher, the (run, seq) of the last evicted event of its starts that are no longer tracked."""
+        self.undated: set[StreamId] = set()
+        """The starts of publishers whose events a peer of version 0.5 has replayed, without their ages."""
         self.cursors: dict[EventCursor, None] = {}
         self.active: dict[EventCursor, None] = {}
         """The cursors that may have unread events. The others are idle, and skip events of other topics."""
@@ -137,6 +143,12 @@ class ReplayBuffer:
         while self._bytes > REPLAY_BUFFER_BYTES_MAX:
             self._drop_oldest()
 
+    def untrack(self, stream: StreamId) -> None:
+        """Drop the state of one start of a publisher, but remember whether events of it were evicted."""
+        self.undated.discard(stream)
+        self.evicted_published_s.pop(stream, None)
+        self._note_evicted_untracked(*stream, self.evicted_seqs.pop(stream, 0))
+
     def responders(self, request: BufferedEvent) -> list[EventCursor]:
         """Return the cursors of the subscribers that offered to reply to this request event."""
         return [
@@ -156,6 +168,12 @@ class ReplayBuffer:
         self._bytes -= oldest.size
         if oldest.last > self.evicted_seqs.get(oldest.stream, oldest.last):
             self._note_evicted(oldest)
+        elif oldest.node in self.forgotten and oldest.stream not in self.evicted_seqs:
+            self._note_evicted_untracked(*oldest.stream, oldest.last)
+
+    def _note_evicted_untracked(self, node: NodeId, run: int, seq: int) -> None:
+        if seq:
+            self.evicted_untracked[node] = max((run, seq), self.evicted_untracked.get(node, (0, 0)))
 
     def _note_evicted(self, entry: BufferedEvent | EventGap) -> None:
         self.evicted_seqs[entry.stream] = entry.last
@@ -200,14 +218,15 @@ class EventCursor:
 
         The caller resets this after notifying the subscriber.
         """
-        self.withheld: dict[StreamId, int] = {}
-        """For each start of a publisher, the last event that was skipped because it predates this node's start.
+        self.skipped: dict[StreamId, int] = {}
+        """For each start of a publisher, the last event that was skipped as lost or as older than this node's start.
 
-        The caller clears this dict after notifying the subscriber, which would otherwise get these events on
-        resuming.
+        The caller clears this dict after notifying the subscriber, which would otherwise get these events, or the
+        notice of their loss, on resuming.
         """
         if self._resumes:
-            for (node, run), evicted_seq in buffer.evicted_seqs.items():
+            untracked = {(node, run): seq for node, (run, seq) in buffer.evicted_untracked.items()}
+            for (node, run), evicted_seq in (untracked | buffer.evicted_seqs).items():
                 if not self._starts_fresh((node, run)):
                     self._count_lost(EventGap(node, run, 1, evicted_seq))
         buffer.attach(self)
@@ -232,13 +251,9 @@ class EventCursor:
             return None
         while self.index < self._buffer.end:
             entry = self._buffer.at(self.index)
-            if isinstance(entry, EventGap):
-                self._count_lost(entry)
-            elif self.accepts(entry):
+            if isinstance(entry, BufferedEvent) and self.accepts(entry):
                 return entry
-            if entry.is_past and not self._includes_past:
-                self.withheld[entry.stream] = entry.last
-            self.index += 1
+            self._skip(entry)
         del self._buffer.active[self]
         return None
 
@@ -247,11 +262,11 @@ class EventCursor:
 
     def on_evicted(self, entry: BufferedEvent | EventGap) -> None:
         """Step past an unread entry that is about to be evicted, and count the events that the subscriber loses."""
-        if isinstance(entry, EventGap):
-            self._count_lost(entry)
-        elif self.accepts(entry):
+        if isinstance(entry, BufferedEvent) and self.accepts(entry):
             self.lost += 1
-        self.index += 1
+            if entry.seq:
+                self.skipped[entry.stream] = entry.seq
+        self._skip(entry)
 
     def accepts(self, event: BufferedEvent) -> bool:
         """Return whether this event should be delivered to the subscriber."""
@@ -263,6 +278,17 @@ class EventCursor:
         if self._received and 0 < event.seq <= self._position(event.stream):
             return False
         return self._matches(event)
+
+    def _skip(self, entry: BufferedEvent | EventGap) -> None:
+        """Step past an entry that is not delivered. History of unknown age may be new, so it counts as one loss."""
+        if entry.is_past and not self._includes_past:
+            self.skipped[entry.stream] = entry.last
+            may_be_new = entry.published_s is None and entry.stream in self._buffer.undated
+            if may_be_new and not self.is_responder and (isinstance(entry, EventGap) or self._matches(entry)):
+                self.lost = max(1, self.lost)
+        elif isinstance(entry, EventGap):
+            self._count_lost(entry)
+        self.index += 1
 
     def _position(self, stream: StreamId) -> int:
         """Return the sequence number after which a resumed subscription continues in the events of `stream`.
@@ -282,9 +308,12 @@ class EventCursor:
     def _count_lost(self, gap: EventGap) -> None:
         """Count a gap's events as lost. A gap from before this node started counts only if the cursor resumes."""
         if gap.is_past and self._starts_fresh(gap.stream):
+            self.skipped[gap.stream] = gap.last
             return
         lost = max(0, gap.last - max(gap.first - 1, self._position(gap.stream)))
         self.lost = min(COUNTER_MAX, self.lost + lost)
+        if lost:
+            self.skipped[gap.stream] = gap.last
         if self._resumes:
             self._received[gap.stream] = max(gap.last, self._received.get(gap.stream, 0))
 

@@ -5,12 +5,13 @@ import pytest
 from peernode.client.answers import Notice
 from peernode.client.transport.resume_state import EventResumeState
 from peernode.frontends.http.streams import PublisherCursors
+from peernode.limits import HTTP_HEAD_BYTES_MAX
 from peernode.protocol.features.events.messages import EventBody, ReplayRequest, ReplayResponse
 from peernode.protocol.features.events.replay_buffer import RUNS_PER_AUTHOR
 from peernode.protocol.limits import EVENT_OLD_RUNS_MAX
 
 from ..fixtures.node import Peer, payloads
-from .test_events import events, linked, read_seqs, subscribe
+from .test_events import BIG, OVERFLOW_COUNT, events, linked, read_seqs, subscribe
 
 TOO_MANY = range(100, 110 + EVENT_OLD_RUNS_MAX)
 
@@ -113,13 +114,60 @@ def test_a_forgotten_run_is_reported_once_to_those_who_missed_it(seen, age_ms, l
     assert read_seqs(reader) == []
 
 
-def test_a_forgotten_run_is_no_loss_after_a_restart_of_the_subscribers_node():
-    """The subscriber's position lacks the events of other topics."""
+@pytest.mark.parametrize(("read", "lost"), [([0], 1), ([100], 1), ([0, 107], 0), ([108, 109], 0)])
+def test_a_forgotten_run_is_reported_after_a_restart_of_the_subscribers_node(read, lost):
+    """Runs up to 107 are forgotten. They are no loss for a subscriber that has passed them, or has begun later."""
     ann = Peer("ann")
     source, restarted = linked(ann), linked(ann)
     replay(source, ann, TOO_MANY, age_ms=60_000)
     catch_up(restarted, source, ann)
-    assert set(read_seqs(subscribe(restarted, received={(ann.node_id, 0): 0}))) == {1}
+    reader = subscribe(restarted, received={(ann.node_id, run): 1 for run in read})
+    assert [it for it in read_seqs(reader) if it != 1] == ["lost 1"] * lost
+
+
+@pytest.mark.parametrize("is_evicted_first", [False, True])
+def test_a_run_that_is_forgotten_and_evicted_is_reported(is_evicted_first):
+    """The subscriber has read all runs but the earliest."""
+    ann, bob = Peer("ann"), Peer("bob")
+    rig = linked(ann, bob)
+    later = TOO_MANY[: EVENT_OLD_RUNS_MAX + RUNS_PER_AUTHOR]
+    replay(rig, ann, [10] if is_evicted_first else [10, *later])
+    for seq in range(1, OVERFLOW_COUNT + 1):
+        rig.receive(bob, bob.envelope(events(seq, size=BIG)))
+    replay(rig, ann, later)
+    position = {(ann.node_id, 0): 0, **rig.node.queries.event_heads}
+    assert read_seqs(subscribe(rig, received=position)) == ["lost 1"]
+
+
+def test_the_id_of_an_http_event_fits_into_a_header():
+    """Many publishers have restarted often. The id keeps their latest runs."""
+    cursors, publishers = PublisherCursors(), [f"warehouse-{number}" for number in range(40)]
+    runs = range(1 << 40, (1 << 40) + 40)
+    for run in runs:
+        for origin in publishers:
+            list(cursors.format_event("event", event_of(run) | {"origin": origin}))
+    assert len(cursors.token) < HTTP_HEAD_BYTES_MAX
+    latest = {(origin, run, 1) for origin in publishers for run in runs[-10:]}
+    assert latest <= set(PublisherCursors().resume(cursors.token))
+
+
+@pytest.mark.parametrize("lost", [0, 3])
+def test_an_http_notice_of_loss_has_an_id(lost):
+    """A stream that resumes from it is not told again. Without a loss, only the id is sent."""
+    (message,) = PublisherCursors().format_event("lagged", {"lost": lost, "heard": [("ann", 10, 3)]})
+    fields = dict(line.split(": ", 1) for line in message.decode().strip().splitlines())
+    assert PublisherCursors().resume(fields["id"]) == [("ann", 0, 0), ("ann", 10, 3)]
+    assert ("data" in fields) == bool(lost)
+
+
+def test_a_saved_position_passes_a_loss_only_when_the_application_knows_of_it():
+    """The Python client reports a loss with the next event."""
+    client = EventResumeState("*", False, None)
+    client.on_subscribed({"heard": [("ann", 10, 1)]})
+    client.on_notification(Notice("lagged", {"lost": 2, "heard": [("ann", 10, 3)]}))
+    assert client.places == [("ann", 10, 1)]
+    assert client.on_notification(Notice("event", event_of(20))).lost == 2
+    assert client.places == [("ann", 10, 3), ("ann", 20, 1)]
 
 
 def test_a_late_run_that_finds_no_room_is_reported_once():
