@@ -103,7 +103,7 @@ class PublishedRuns:
         self.deadline_s = turn.now.mono_s + STORE_INTERVAL_S if self._is_open else inf
 
     def on_commit_failed(self, turn: Turn) -> None:
-        """Store the counts again later, if they were lost with the failed commit."""
+        """Store the counts again later, if they were lost with the failed commit, unless the node is stopping."""
         if (stored := self._store.get_meta(PUBLISHED_META_KEY)) != self._staged:
             self._staged = stored
-            self.deadline_s = turn.now.mono_s + STORE_INTERVAL_S
+            self.deadline_s = inf if self._membership.is_leaving else turn.now.mono_s + STORE_INTERVAL_S

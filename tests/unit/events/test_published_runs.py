@@ -95,3 +95,11 @@ def test_a_peer_reports_given_up_events_to_those_who_missed_them(age_ms, expecte
     rig.receive(ann, ann.envelope(ReplayResponse([(ann.node_id, 10, 3)], [], 0, [age_ms])))
     rig.wait(10)
     assert (read_seqs(fresh), read_seqs(resumed)) == (expected, ["lost 3"])
+
+
+def test_a_stopping_node_does_not_retry_on_a_full_disk():
+    """Each failed commit would cause the next one, for as long as the node waits for its peers."""
+    rig = publish_three(linked(Peer("ann")))
+    rig.handle(Leave(1, 1))
+    rig.fail()
+    assert not rig.staged
