@@ -46,7 +46,7 @@ class AsyncSubscription(AsyncChannel):
         try:
             response = await self.call(request := self._state.request())
         except PeernodeError as refusal:
-            response = await self.call(requests.without_permits(request, refusal))
+            response = await self.call(requests.downgrade_subscription(request, refusal))
         self._state.on_subscribed(response)
 
     async def receive(self) -> Notice:

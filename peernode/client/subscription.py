@@ -61,7 +61,7 @@ class SubscriptionChannel(Channel):
         try:
             response = self.call(request := self._state.request())
         except PeernodeError as refusal:
-            response = self.call(requests.without_permits(request, refusal))
+            response = self.call(requests.downgrade_subscription(request, refusal))
         self._state.on_subscribed(response)
 
     def receive(self, handle: Callable[[Notice], None], deadline_s: float) -> bool:

@@ -209,17 +209,18 @@ def subscribe(
     pattern: str, replay: bool | int, resume: list[Place] | None, answers: bool
 ) -> RpcRequest[dict[str, Any]]:
     params = {"pattern": pattern, "replay": replay or None, "resume": resume, "answers": answers or None}
-    return RpcRequest("event.subscribe", params | {"permits": answers or None})
+    return RpcRequest("event.subscribe", params | {"permits" if answers else "positions": True})
 
 
-def without_permits(request: RpcRequest[T], refusal: PeernodeError) -> RpcRequest[T]:
-    """Return a subscription request without `permits`, after a daemon of version 0.4 has rejected that parameter.
+def downgrade_subscription(request: RpcRequest[T], refusal: PeernodeError) -> RpcRequest[T]:
+    """Return a subscription request without the parameter that an older daemon has rejected.
 
-    Raises `refusal` if it cannot have that cause.
+    Version 0.4 lacks `permits`, and 0.5 `positions`. No request has both. Raises `refusal` if it cannot have that
+    cause.
     """
-    if refusal.code != "invalid" or not request.params.get("permits"):
+    if refusal.code != "invalid" or not (request.params.get("permits") or request.params.get("positions")):
         raise refusal
-    return request._replace(params=request.params | {"permits": None})
+    return request._replace(params=request.params | {"permits": None, "positions": None})
 
 
 def reply(request: Event, data: Bytes | None, error: str | None) -> RpcRequest[object]:

@@ -2,7 +2,7 @@
 
 A subscription is a cursor into the node's buffer of recent events (`protocol/features/events/replay_buffer.py`). The
 cursor advances only while the client's send buffer has space. A slow client therefore catches up later, and receives
-a `lagged` notification only if events were lost before it read them, or to learn its position when the node stops.
+a `lagged` notification only if events were lost before it read them, or if it has asked for `positions`.
 """
 
 from __future__ import annotations
@@ -51,6 +51,8 @@ class EventSubscribers:
         """The reader of each event subscription, which tracks its position in the replay buffer."""
         self.event_readers: dict[EventCursor, Subscription] = {}
         """The inverse of `event_subscriptions`."""
+        self.position_readers: dict[EventCursor, Subscription] = {}
+        """The part of `event_readers` whose clients have asked for their position when the node stops."""
 
 
 EVENT_SUBSCRIBERS = FeatureState(lambda _: EventSubscribers())
@@ -68,7 +70,8 @@ class EventSubscribe(Params, frozen=True):
     `replay=True` starts at the oldest buffered event, and `replay=N` starts with the last N matching events.
     `resume` starts after the given cursors. With `answers`, the client receives only requests, and replies to each
     with `event.reply`. With `permits` as well, it calls `event.permit` before it starts a request that has
-    `needs_permit`, and replies to that with `event.answer`.
+    `needs_permit`, and replies to that with `event.answer`. With `positions`, a stopping node sends the client its
+    position, in a `lagged` notification whose `lost` is 0.
     """
 
     pattern: bytes
@@ -76,6 +79,7 @@ class EventSubscribe(Params, frozen=True):
     resume: list[StreamCursor] | None = None
     answers: bool = False
     permits: bool = False
+    positions: bool = False
 
 
 class EventRequest(Params, frozen=True):
@@ -184,6 +188,8 @@ def start_subscription(
     subscribers = EVENT_SUBSCRIBERS.get(api)
     reader = subscribers.event_subscriptions[subscription] = create_reader(api, params)
     subscribers.event_readers[reader] = subscription
+    if params.positions and not params.answers:
+        subscribers.position_readers[reader] = subscription
     subscription.on_drained = partial(send_events, api, subscription, reader)
     subscription.on_close = partial(unsubscribe, api, subscription)
     respond({"subscription": subscription.id, "heard": named_cursors(api, api.node.event_heads)})
@@ -225,6 +231,7 @@ def unsubscribe(api: Api, subscription: Subscription) -> None:
     subscribers = EVENT_SUBSCRIBERS.get(api)
     reader = subscribers.event_subscriptions.pop(subscription)
     del subscribers.event_readers[reader]
+    subscribers.position_readers.pop(reader, None)
     reader.close()
     if reader.is_responder:
         api.dispatch(Unsubscribe(reader))
@@ -305,14 +312,15 @@ def send_events(api: Api, subscription: Subscription, reader: EventCursor) -> No
 def send_positions(api: Api) -> None:
     """Tell the subscribers that have read all their events how far each publisher has got, before this node stops.
 
-    Their own positions lack the events of other topics, which would count as lost once no node has them.
+    Their own positions lack the events of other topics, which would count as lost once no node has them. Only
+    those that have asked are told, because others may take any `lagged` notification for a loss.
     """
     forgotten = {
         (NodeId(node), run): seq for (node, run, seq), _ in api.node.replay_buffer.forgotten.values()
     }
     heads = forgotten | {stream: seq for stream, seq in api.node.event_heads.items() if seq}
-    for reader, subscription in list(EVENT_SUBSCRIBERS.get(api).event_readers.items()):
-        if heads and not reader.is_responder and reader.peek() is None and not reader.lost:
+    for reader, subscription in list(EVENT_SUBSCRIBERS.get(api).position_readers.items()):
+        if heads and reader.peek() is None and not reader.lost:
             subscription.try_notify("lagged", lost=0, heard=named_cursors(api, reader.skipped | heads))
 
 

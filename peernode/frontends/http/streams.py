@@ -96,7 +96,7 @@ def format_changes(method: str, payload: dict[str, Any]) -> Iterator[bytes]:
 async def events(api: Api, request: HttpRequest) -> HttpResponse:
     """Stream the events whose topic matches `pattern` (default: all). A `lagged` event reports how many events
     were lost."""
-    params = {"pattern": b"*"} | params_of(request, "event.subscribe")
+    params = {"pattern": b"*", "positions": True} | params_of(request, "event.subscribe")
     cursors = PublisherCursors()
     if token := request.headers.get("last-event-id"):
         params["resume"] = cursors.resume(token)

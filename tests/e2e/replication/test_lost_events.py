@@ -1,5 +1,8 @@
 """The notice for events that were lost because all daemons that held them have restarted."""
 
+import socket
+
+import msgspec
 import pytest
 
 from ...waiting import DEADLINE_S, wait_until
@@ -63,3 +66,20 @@ def test_a_node_that_never_had_the_events_reports_their_loss(tmp_path):
             b.start()
             a.start()
             wait_until(lambda: count_lost(a, events), what="the notice")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("params", "expected"), [({}, []), ({"positions": True}, [0])])
+def test_a_stopping_node_sends_a_position_only_on_request(tmp_path, params, expected):
+    """A program that was written for version 0.5 takes every `lagged` for a loss."""
+    with daemons_in(tmp_path) as daemons:
+        daemon = daemons("a").start()
+        with daemon.connect() as node, socket.socket(socket.AF_UNIX) as sock:
+            sock.settimeout(DEADLINE_S)
+            sock.connect(str(daemon.directory / "sock"))
+            sock.sendall(msgspec.msgpack.encode([0, 1, "event.subscribe", [{"pattern": "news"} | params]]))
+            assert msgspec.msgpack.decode(sock.recv(4096))[2] is None
+            node.publish("weather")
+            daemon.terminate()
+            notices = map(msgspec.msgpack.decode, iter(lambda: sock.recv(4096), b""))
+            assert [fields["lost"] for _, _, (fields,) in notices] == expected
