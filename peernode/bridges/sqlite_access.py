@@ -5,7 +5,9 @@ events name no process, but SQLite closes the WAL right before the database. A p
 has copied it if it could only read. Otherwise it is a connection with a second WAL, or one that has run no statement.
 
 The `sqlite3` shell reads the header by itself before it connects, which gives the same events as a copy. Its
-executable is therefore watched too: a shell that has just started explains one read that a connection follows.
+executable is therefore watched too: a shell that has just started explains one read that a connection follows. If the
+shell still runs, /proc must confirm that it uses this database. That check is impossible if /proc shows no shell, or
+if a shell starts or ends before the check.
 """
 
 from __future__ import annotations
@@ -77,6 +79,10 @@ class AccessMonitor:
         self._shell_due_s = -math.inf
         """The time until which a `sqlite3` shell that has just started is expected to read the header and connect."""
         self._has_shell_read = self._is_shell_read_stale = False
+        self._is_unconfirmed_read_stale: bool | None = None
+        """Whether the read last ascribed to a `sqlite3` shell has missed commits. None if no check is due."""
+        self._known_shells: dict[str, bool] = {}
+        """Whether each `sqlite3` shell used the database at the last check. One that did explains no new read."""
 
     def start(self) -> None:
         """Begin to watch. Raises OSError if inotify is not available."""
@@ -88,13 +94,15 @@ class AccessMonitor:
             raise
         if shell := shutil.which("sqlite3"):
             with suppress(OSError):  # its reads then count as copies
+                if self._shell_watch is None:
+                    self._known_shells = _running_shells(self._path)
                 self._shell_watch = self._inotify.add_watch(shell, OPEN | CLOSE_READER)
 
     def close(self) -> None:
         if self._inotify is not None:
             self._inotify.close()
         self._inotify, self._lacks_commits, self._is_read_stale = None, False, None
-        self._shell_watch = None
+        self._shell_watch = self._is_unconfirmed_read_stale = None
         self._forget_shell()
 
     @property
@@ -119,7 +127,7 @@ class AccessMonitor:
     @property
     def is_being_read(self) -> bool:
         """Whether a program may still be copying the database file without the commits in its WAL."""
-        return self._is_read_stale or self._is_shell_read_stale
+        return self._is_read_stale or self._is_unconfirmed_read_stale or self._is_shell_read_stale
 
     @contextmanager
     def counting_reads(self) -> Iterator[None]:
@@ -143,7 +151,11 @@ class AccessMonitor:
         """
         if self._inotify is None:
             return
+        # The processes are listed first, so that the events show whether a shell has started or ended meanwhile.
+        shells = None if self._is_unconfirmed_read_stale is None else _running_shells(self._path)
         events, now_s = self._inotify.read(timeout=0), time.monotonic()
+        if shells is not None and all(event.wd != self._shell_watch for event in events):
+            self._confirm_shell_read(shells)
         masks: list[tuple[bool, int]] = [
             (False, SHELL_START if it.mask & OPEN else SHELL_END)
             if it.wd == self._shell_watch
@@ -186,10 +198,12 @@ class AccessMonitor:
 
     def _on_database(self, mask: int, is_alone: bool) -> None:
         if mask & (SHELL_START | SHELL_END):
+            self._is_unconfirmed_read_stale = None
             self._forget_shell()
             self._shell_due_s = time.monotonic() + SHELL_START_S if mask & SHELL_START else -math.inf
         elif mask & OPEN:
             if self._has_shell_read:
+                self._is_unconfirmed_read_stale = self._is_shell_read_stale
                 self._forget_shell(has_connected=True)
             self._is_read_stale, self._reads = self._lacks_commits, 0
         elif mask & READ:
@@ -217,6 +231,14 @@ class AccessMonitor:
             self._second_wal_s = time.monotonic()
         self._reads, self._is_closing = None, False
 
+    def _confirm_shell_read(self, shells: dict[str, bool]) -> None:
+        """Count a read that seemed to be a `sqlite3` shell's as a copy, unless one has begun to use the database."""
+        is_confirmed = any(is_user and not self._known_shells.get(pid) for pid, is_user in shells.items())
+        if self._is_unconfirmed_read_stale and shells and not is_confirmed:
+            self._stale_copy_s = time.monotonic()
+        self._known_shells = shells
+        self._is_unconfirmed_read_stale = None
+
     def _forget_shell(self, *, has_connected: bool = False) -> None:
         """Stop waiting for a newly started `sqlite3` shell to connect to the database.
 
@@ -232,6 +254,29 @@ def lacks_commits(index: int | None) -> bool:
     header = b"" if index is None else os.pread(index, WAL_PROGRESS.size, 0)
     frames, copied = WAL_PROGRESS.unpack(header.ljust(WAL_PROGRESS.size, b"\0"))
     return bool(frames > copied)
+
+
+def _running_shells(database: Path) -> dict[str, bool]:
+    """Return the process id of each running `sqlite3` shell, and whether that shell may be using `database`."""
+    shells = {}
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # the process has ended
+            _, name, state, *_ = (process / "stat").read_bytes().split()
+            if name == b"(sqlite3)" and state != b"Z":
+                shells[process.name] = _may_use(process, database)
+    return shells
+
+
+def _may_use(process: Path, database: Path) -> bool:
+    """Return whether the process with this /proc directory has `database` open, or has it as an argument."""
+    line = os.fsdecode((process / "cmdline").read_bytes())
+    arguments = line.split("\0")[1:-1]
+    try:
+        directory = (process / "cwd").readlink()
+        paths = [*(directory / argument for argument in arguments), *(process / "fd").iterdir()]
+        return not line or os.path.realpath(database) in map(os.path.realpath, paths)
+    except OSError:  # it is exiting, or is another user's; without arguments, it may have opened any file
+        return not arguments or database.name in (Path(os.path.realpath(word)).name for word in arguments)
 
 
 def _size_of(path: Path) -> int:
