@@ -607,6 +607,8 @@ class FindingKind(TypedDict):
     """What a user who may not read all keys sees instead, or None if the finding is public. Since 0.5."""
     bridge: NotRequired[str]
     """The command of the bridge that has the problem, such as `files /etc/nginx`. Since 0.5."""
+    is_awaited: NotRequired[bool]
+    """Whether the finding is only that a command has yet to connect to a member that has just started. Since 0.6."""
 
 
 class NodeFinding(FindingKind):

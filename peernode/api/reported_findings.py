@@ -19,6 +19,8 @@ def kind_of(finding: NodeFinding) -> FindingKind:
     """Return the part of one of this node's findings that any user may see in `reason_kinds`."""
     summary = finding["summary"]
     kind: FindingKind = {"check": finding["check"], "about": summary or finding["about"], "summary": summary}
+    if finding.get("is_awaited"):
+        kind["is_awaited"] = True
     return {**kind, "bridge": finding["bridge"]} if "bridge" in finding else kind
 
 

@@ -34,11 +34,12 @@ from ..bridge_heartbeat import BRIDGES
 SILENT = "it has not confirmed that all its changes are sent"
 HAS_STOPPED = "it has stopped ({why}){loss}; start it, or dismiss it with: peernode health --seen"
 MAY_HOLD_CHANGES = ", and may have changes that the keyspace {keyspace!r} lacks"
+AWAITED = "waiting for it to connect, because this node has just started"
 RETURN_S = 15.0
-"""The grace period after a member's start, in which `health` does not report commands that are not running.
+"""The grace period after a member's start, in which its missing `files`, `sql` and `reply` commands raise no alarm.
 
-The member's `files`, `sql` and `reply` commands may still be restarting. One that has failed since the member's start
-is reported at once.
+They may still be restarting, so `health` says that it waits for them, and `members.problems` omits them. One that has
+failed since the member's start is reported as stopped at once.
 """
 TOO_OLD = "it is older than 0.6, and cannot tell whether all its changes are sent; restart it"
 
@@ -132,12 +133,14 @@ def dismiss(api: Api, params: BridgeDismiss, respond: Responder[Dismissed]) -> N
 
 
 def stopped_bridge_problems(api: Api) -> Iterator[NodeFinding]:
-    """Yield a finding for each expected `files`, `sql` or `reply` command that has stopped, or keeps failing."""
+    """Yield a finding for each expected `files`, `sql` or `reply` command that is not running, or keeps failing."""
     is_leaf, expected = api.node.config.is_leaf, EXPECTED_BRIDGES.get(api)
     is_overdue = is_leaf or api.uptime_ms >= 1000 * RETURN_S
     for bridge, why in expected.failing(counts_loops=is_leaf).items():
         if is_overdue or expected.has_failed(bridge):
             yield bridge_problem(bridge.command, HAS_STOPPED.format(why=why, loss=""))
+        else:
+            yield {**bridge_problem(bridge.command, AWAITED), "is_awaited": True}
 
 
 async def ask_bridges(

@@ -194,13 +194,15 @@ def check_certificate(api: Api) -> Iterator[NodeFinding]:
 
 def check_bridges(api: Api) -> Iterator[NodeFinding]:
     findings = [*bridge_problems(api), *stopped_bridge_problems(api)]
+    findings.sort(key=lambda finding: "is_awaited" in finding)  # these must not displace a failure
     yield from findings[:BRIDGE_PROBLEMS_SHOWN_MAX]
     if (more := len(findings) - BRIDGE_PROBLEMS_SHOWN_MAX) > 0:
         text = (
             f"the file and SQL sync bridges have {more} more problems: "
             "see `peernode files status` and `peernode sql status`"
         )
-        yield problem("bridges", text, text, is_public=True)
+        is_awaited = "is_awaited" in findings[BRIDGE_PROBLEMS_SHOWN_MAX]
+        yield {**problem("bridges", text, text, is_public=True), "is_awaited": is_awaited}
 
 
 def network_remedy(name: str) -> str:
