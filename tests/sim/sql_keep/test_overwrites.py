@@ -9,6 +9,7 @@ import pytest
 from peernode.bridges.sql_keep.passive import reader
 
 from ...e2e.bridges.passive.application import Application
+from ...e2e.bridges.passive.test_overwrites import disable_inotify
 from .simulation import simulated
 from .test_restarts import BOOK, WORK, Till
 
@@ -27,9 +28,10 @@ def till(monkeypatch):
     """A file that an application keeps open. As with a large file, each snapshot verifies only a part of it."""
     monkeypatch.setattr(reader, "VERIFIED_BYTES", 512)
     monkeypatch.setattr(reader, "AUDIT_BYTES", 0)
+    monkeypatch.setattr(reader, "OVERWRITE_PAUSE_S", 0)
     with simulated() as simulation, closing(Application()) as app:
         till = Till(simulation, "WAL", WORK["one row"])
-        till.app = app
+        till.app, till.patch = app, monkeypatch
         app.open(till.shop.path, "PRAGMA synchronous=OFF")
         yield till
 
@@ -48,13 +50,27 @@ def touch(till):
     till.shop.run()
 
 
-def restore_without(till, change):
+def write_backup_without(till, change):
     """Write a backup that lacks `change` over the file. The last commits survive that in the WAL."""
     backup = till.shop.backup()
     send(till, change, "PRAGMA wal_checkpoint", WORK["one row"].format(8), WORK["one row"].format(9))
     with till.shop.path.open("r+b") as file:
         file.write(backup)
+
+
+def restore_without(till, change):
+    """Restore a backup that lacks `change`, on a machine where only the modification time shows that."""
+    disable_inotify(till.patch)
+    till.shop.kill()
+    till.shop.run()
+    write_backup_without(till, change)
     touch(till)
+
+
+def saved_rows(till, query):
+    (saved,) = till.shop.files.directory.glob("*.lost-*")
+    with closing(sqlite3.connect(saved)) as database:
+        return database.execute(query).fetchall()
 
 
 @every_ending
@@ -63,9 +79,7 @@ def test_a_lost_row_is_saved_and_reported(till, end_wal):
     restore_without(till, "INSERT INTO ticket VALUES (1, 'paid')")
     end_wal(till.app)
     assert till.is_reported()
-    (saved,) = till.shop.files.directory.glob("*.lost-*")
-    with closing(sqlite3.connect(saved)) as database:
-        assert database.execute("SELECT * FROM ticket").fetchall() == [(1, "paid")]
+    assert saved_rows(till, "SELECT * FROM ticket") == [(1, "paid")]
 
 
 @pytest.mark.parametrize(
@@ -96,3 +110,46 @@ def test_touch_raises_no_alarm(till, end_wal):
     end_wal(till.app)
     assert not till.is_reported() and not till.shop.problems
     assert not till.shop.file.may_be_overwritten
+
+
+LOSSES = {
+    "insert": ("INSERT INTO ticket VALUES (1, 'paid')", "SELECT id FROM ticket", [(1,)]),
+    "update": ("UPDATE stock SET count = 5 WHERE id = 200", "SELECT count FROM stock WHERE id = 200", [(5,)]),
+}
+CHECKPOINTS = {
+    **ENDINGS,
+    "passive": lambda app: app.run("PRAGMA wal_checkpoint"),
+    "after a commit to the restored pages": lambda app: app.run(
+        "PRAGMA shrink_memory; INSERT INTO ticket VALUES (2, 'paid'); UPDATE stock SET count = 6 WHERE id = 199;"
+        "PRAGMA wal_checkpoint"
+    ),
+    "killed": lambda app: (app.run("PRAGMA wal_checkpoint(TRUNCATE)"), app.kill()),
+}
+
+
+@pytest.mark.parametrize("locking", ["NORMAL", "EXCLUSIVE"])
+@pytest.mark.parametrize("loss", LOSSES.values(), ids=LOSSES)
+@pytest.mark.parametrize("checkpoint", CHECKPOINTS.values(), ids=CHECKPOINTS)
+def test_a_checkpoint_before_the_next_poll_hides_no_overwrite(till, checkpoint, loss, locking):
+    """The checkpoint explains the file's new modification time."""
+    change, query, rows = loss
+    till.app.disconnect()
+    till.app.open(till.shop.path, f"PRAGMA locking_mode={locking}; PRAGMA synchronous=OFF")
+    write_backup_without(till, change)
+    checkpoint(till.app)
+    assert till.is_reported()
+    assert saved_rows(till, query) == rows
+
+
+def test_a_short_connection_before_the_next_poll_hides_no_overwrite(till):
+    """The sender never sees a WAL."""
+    till.app.disconnect()
+    change, query, rows = LOSSES["update"]
+    backup = till.shop.backup()
+    till.execute(change)
+    till.sell(1, is_watched=True)
+    with till.shop.path.open("r+b") as file:
+        file.write(backup)
+    till.sell(3)
+    assert till.is_reported()
+    assert saved_rows(till, query) == rows

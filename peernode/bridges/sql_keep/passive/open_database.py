@@ -13,6 +13,7 @@ from ...sqlite_locks import CHECKPOINT_BYTE, RESERVED_BYTE, SHARED_BYTES, lock_o
 from ..page_checksums import CHANGE_COUNTER_OFFSET, flags_of
 from ..tamper_detection import TruncationTripwire, is_same_file
 from .obstacles import NoSnapshot, Obstacle
+from .overwrite_detector import OverwriteDetector
 from .probes import HEADER_BYTES, Stamp, generation_of, is_recent, open_existing, opened
 from .wal_reader import CheckpointProgress, WalEnd, WalEndFinder, WalFile
 
@@ -30,6 +31,8 @@ class OpenDatabase:
         """The ctime of `FILE.lock`, and the database's change counter when that ctime was first seen."""
         self._polled: tuple[CheckpointProgress | None, int] = None, 0
         """The progress of checkpoints and the file's modification time at the last `poll_foreign_write`."""
+        self.detector: OverwriteDetector | None = None
+        """Watches for writes that bypass SQLite, once the file was found in WAL mode and if inotify is available."""
 
     @classmethod
     def open(cls, path: Path) -> OpenDatabase | None:
@@ -48,6 +51,8 @@ class OpenDatabase:
         return database
 
     def close(self) -> None:
+        if self.detector is not None:
+            self.detector.close()
         self._tripwire.close()
         os.close(self.descriptor)
 
@@ -87,10 +92,16 @@ class OpenDatabase:
                 if not is_known:
                     self._check_lock(journal)
                 return None
+        with suppress(OSError, AttributeError):
+            self.detector = self.detector or OverwriteDetector(self._path)
         end = self.wal_ends.find(wal)
         if end is None:
             self._check_lock(wal and wal.descriptor)
         return end
+
+    def has_only(self, commits: int, end: WalEnd | None) -> bool:
+        """Return whether exactly this many commits are known to lie between the last snapshot and the WAL's `end`."""
+        return self.detector is not None and self.detector.commits_since_snapshot(end) == commits
 
     def poll_foreign_write(self, wal: WalFile | None, end: WalEnd) -> bool:
         """Return whether the file was modified since the last call, although the WAL index shows no checkpoint."""

@@ -9,7 +9,8 @@ With a WAL, checkpoints may change the file during a scan, but only in pages tha
 all frames have been read meanwhile, and they take precedence. From then on, reading new frames suffices, unless a
 program such as `dd` writes to the file. All pages are therefore verified after a write that no checkpoint explains,
 and the most recently changed ones after each reset of the WAL. If the WAL is emptied or deleted before that
-verification ends, the caller has to compare table rows instead.
+verification ends, the caller has to compare table rows instead. overwrite_detector.py has the evidence that remains
+if a checkpoint follows such a write at once.
 """
 
 from __future__ import annotations
@@ -119,7 +120,9 @@ class PassiveFile:
         Unless a later commit has written that page, the file is scanned again.
         """
         self._unverified = 0
-        """How many pages remain to be verified after a write to the file that no checkpoint explains."""
+        """How many pages remain to be verified after a write to the file that may have bypassed SQLite."""
+        self._is_unexplained = False
+        """Whether no checkpoint explains the write after which pages are being verified."""
         self._has_unknown_base = False
         """Whether a write that no checkpoint explains may have changed pages on which the next snapshot builds."""
         self._verifying_due_s = self._overwrite_ends_s = 0.0
@@ -164,7 +167,7 @@ class PassiveFile:
     def refresh(self) -> None:
         """Take a snapshot of the last commit, or else keep the previous one and set `obstacle`. Raises OSError."""
         try:
-            self._take_snapshot()
+            end = self._take_snapshot()
         except (NoSnapshot, PermissionError) as error:
             obstacle = error.obstacle if isinstance(error, NoSnapshot) else Obstacle.NO_PERMISSION
             if obstacle != self._failure:
@@ -174,6 +177,8 @@ class PassiveFile:
             )
         else:
             self.obstacle, self._failure, self.has_snapshot = None, None, True
+            if self._open is not None and self._open.detector is not None:
+                self._open.detector.note_snapshot(end)
         finally:
             self.former.refresh(self._open.descriptor if self._open else None)
 
@@ -242,7 +247,8 @@ class PassiveFile:
             if directory is not None:
                 sync(directory)
 
-    def _take_snapshot(self) -> None:
+    def _take_snapshot(self) -> WalEnd | None:
+        """Take a snapshot, and return its position in the WAL, if the database has one."""
         if self._open is not None and self._open.is_replaced:
             last_ns = os.fstat(self._open.descriptor).st_mtime_ns
             self._has_missed_writes = self.mark is not None and self.mark.mtime_ns != last_ns
@@ -251,16 +257,18 @@ class PassiveFile:
             self._is_replaced = True
         if (database := self._open or self._open_again()) is None:
             self._accept_absence()
-            return
+            return None
         self._absent_since_s, stamp = 0.0, Stamp.of(database.descriptor)
         is_settled = stamp.is_settled
         with database.wal(page_checksums.page_bytes_of(stamp.header)) as wal:
             end = database.find_last_commit(stamp, wal, is_known=stamp == self._whole and not self._doubted)
+            self._is_unexplained &= self._unverified > 0
             if end is not None and database.poll_foreign_write(wal, end):
-                self._unverified = self.page_count
+                self._unverified, self._is_unexplained = self.page_count, self.page_count > 0
                 self._overwrite_ends_s = time.monotonic() + OVERWRITE_PAUSE_S
+            self._poll_detector(database)
             if self._follower is not None and self._follow(self._follower, wal, end, stamp):
-                return
+                return end
             self._await_end_of_overwrite()
             if not _is_header(stamp.header):
                 raise NoSnapshot(Obstacle.NO_DATABASE)
@@ -274,8 +282,24 @@ class PassiveFile:
             elif Stamp.of(database.descriptor) != stamp:  # a checkpoint may just have emptied the WAL
                 raise NoSnapshot
             elif stamp != self._whole or self._doubted:
-                self._scan_alone(database, stamp, empty_wal, is_settled=is_settled, has_wal=wal is not None)
+                self._scan_alone(
+                    database, stamp, end, empty_wal, is_settled=is_settled, has_wal=wal is not None
+                )
             self._empty_wal, self._unverified = empty_wal, 0
+            return self._follower.end if self._follower else end
+
+    def _poll_detector(self, database: OpenDatabase) -> None:
+        """Act on the evidence of overwrites that inotify has given since the last call."""
+        if (detector := database.detector) is None:
+            return
+        detector.poll()
+        if detector.is_overwritten:
+            self._follower = self._scanned = self._whole = None
+            self._is_replaced = True
+            self._overwrite_ends_s = time.monotonic() + OVERWRITE_PAUSE_S
+        if detector.needs_verifying:
+            self._unverified = self.page_count
+        detector.is_overwritten = detector.needs_verifying = False
 
     def _await_end_of_overwrite(self) -> None:
         """Raise NoSnapshot while a program may still be writing a backup over the file, which is torn until then."""
@@ -306,7 +330,7 @@ class PassiveFile:
     def _follow(self, follower: WalFollower, wal: WalFile | None, end: WalEnd | None, stamp: Stamp) -> bool:
         """Update the snapshot from the WAL's new commits. Return False if the file has to be scanned instead."""
         self._follower, frames = None, follower.frames
-        logged = PageSet(frames if self._unverified else ())
+        logged = PageSet(frames if self._is_unexplained else ())
         try:
             follower.advance(wal, end)
         except WalBroken:
@@ -317,7 +341,7 @@ class PassiveFile:
             return False
         self._follower, self._doubted = follower, 0
         is_reset = frames is not follower.frames
-        if self._unverified:
+        if self._is_unexplained:
             self._has_unknown_base |= any(
                 self._is_unknown_in_file(*it) for it in written.items() if is_reset or it[0] not in logged
             )
@@ -367,9 +391,9 @@ class PassiveFile:
             self._scanned = None
             self._scan.run(database.descriptor, follow, self._recent, self.on_progress)
         found = self._scanned_changes(follower.page_count)
-        if end.salt == self._empty_wal:
+        if end.salt == self._empty_wal or database.has_only(follower.commits, follower.end):
             self._is_replaced |= any(it <= self.page_count and it not in follower.written for it in found)
-        self._has_unknown_base |= self._unverified > 0 and any(it <= self.page_count for it in found)
+        self._has_unknown_base |= self._is_unexplained and any(it <= self.page_count for it in found)
         found.update(follower.written.items())
         self._accept(
             found, follower.first_page or self._scan.first_page, follower.page_count, stamp, follower.end
@@ -380,6 +404,7 @@ class PassiveFile:
         self,
         database: OpenDatabase,
         stamp: Stamp,
+        end: WalEnd | None,
         empty_wal: bytes | int | None,
         *,
         is_settled: bool,
@@ -406,9 +431,10 @@ class PassiveFile:
         if stamp != self._scanned:
             self._scan_still_file(database, stamp, is_settled)
         found = self._scanned_changes(count)
-        if found and (stamp == self._whole or (empty_wal and empty_wal == self._empty_wal)):
+        is_wal_unused = (empty_wal and empty_wal == self._empty_wal) or database.has_only(0, end)
+        if found and (stamp == self._whole or is_wal_unused):
             self._is_replaced = True  # there has been no commit
-        self._has_unknown_base |= self._unverified > 0 and bool(found)
+        self._has_unknown_base |= self._is_unexplained and bool(found)
         self._accept(found, self._scan.first_page, count, stamp, None, counts_commits)
         self._scanned = self._whole = stamp if is_settled else None
         if earlier not in (None, self.checksums.total):

@@ -148,7 +148,7 @@ class WalEndFinder:
                 if users == fcntl.F_WRLCK:  # the first connection is rebuilding the index
                     raise NoSnapshot
                 # Checksums could confirm the commit of a killed writer, which the other connections then overwrite.
-                return _indexed_end(index)
+                return indexed_end(index)
         if lock == fcntl.F_RDLCK and not (wal and self._holders.all_have_open(wal.descriptor)):
             raise NoSnapshot(Obstacle.HIDDEN_WAL)
         if wal is None:
@@ -240,6 +240,8 @@ class WalFollower:
         self.written, self.page_count, self.first_page = PageMap(), 0, b""
         self.frames = PageMap()
         """For each page that the WAL holds, the index of its latest frame."""
+        self.commits = 0
+        """The number of commits that have been read."""
 
     def advance(self, wal: WalFile | None, end: WalEnd | None) -> None:
         """Read the commits up to `end`. Raises WalBroken, after which this object is of no further use."""
@@ -295,6 +297,7 @@ class WalFollower:
         if indexes and not wal.has_frame(indexes[0], salt):
             raise WalBroken
         self.frames.update(latest.items())
+        self.commits += commits
         return commits
 
 
@@ -309,7 +312,7 @@ def _commits_between(before: WalEnd, after: WalEnd) -> int | None:
     return (after.commits - before.commits) % (1 << 32)
 
 
-def _indexed_end(index: int) -> WalEnd:
+def indexed_end(index: int) -> WalEnd:
     """Return the last commit according to a WAL index that is in use. Its header is stored twice."""
     size = INDEX.size
     for _ in range(INDEX_READS_MAX):

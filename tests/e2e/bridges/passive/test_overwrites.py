@@ -1,10 +1,13 @@
 """A sender notices writes to its file that bypass SQLite and do not truncate it."""
 
+import errno
 import os
+import sqlite3
+from contextlib import closing
 
 import pytest
 
-from peernode.bridges.sql_keep.passive import reader
+from peernode.bridges.sql_keep.passive import overwrite_detector, reader
 from peernode.bridges.sql_keep.passive.obstacles import Obstacle
 from peernode.bridges.sql_keep.passive.open_database import OpenDatabase
 from peernode.bridges.sql_keep.passive.probes import is_recent
@@ -12,10 +15,19 @@ from peernode.bridges.sql_keep.passive.reader import PassiveFile
 
 from ....sim.mutation import caught_by, mutants_of, noop, scripts_of, wrap
 from ....waiting import wait_until
-from .application import REPRICE, SALE, transaction
+from .application import REPRICE, SALE, STATE, Application, transaction
 from .test_reader import WAL, scripted
 
 pytestmark = pytest.mark.fast
+
+
+def disable_inotify(patch):
+    """Leave only the evidence that remains if the user has no inotify instance left."""
+
+    def refuse(**_):
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+    patch.setattr(overwrite_detector, "INotify", refuse)
 
 
 def damage(scene):
@@ -182,21 +194,117 @@ def damage_between_connections(scene):
     expect_suspicion(scene)
 
 
+@scripted(WAL)
+def restored_before_a_checkpoint(scene):
+    restore_in_place(scene, f"PRAGMA wal_checkpoint; {SALE}", "PRAGMA wal_checkpoint(TRUNCATE)")
+
+
+@scripted(WAL)
+def restored_by_a_program_that_keeps_the_file_open(scene):
+    """Only the count of commits shows it."""
+    with scene.path.open("r+b") as file:
+        backup = file.read()
+        scene.app.run(f"{transaction(REPRICE)}; PRAGMA wal_checkpoint; {SALE}")
+        scene.expect_current()
+        os.pwrite(file.fileno(), backup[4096:], 4096)
+        scene.app.disconnect()
+        wait_until(lambda: scene.file.await_snapshot(0))
+    assert scene.file.is_suspect, "noticed: a change without a commit was accepted"
+
+
+@scripted(f"{WAL}; {SALE}")
+def damage_beside_a_query(scene):
+    """The query reads the WAL, as a checkpoint would."""
+    scene.expect_current()
+    with scene.path.open("r+b") as file:
+        scene.app.run(f"PRAGMA shrink_memory; {STATE}")
+        os.pwrite(file.fileno(), b"damage", 20 * 4096 + 4000)
+    scene.app.run("PRAGMA wal_checkpoint")
+    wait_until(lambda: scene.file.await_snapshot(0))
+    assert scene.file.is_suspect, "noticed: the pages were not verified"
+
+
+@scripted(f"{WAL}; {SALE}")
+def equal_counts_of_commits(scene):
+    """Each new or rebuilt WAL index counts one commit, like the one before it."""
+    for end in Application.kill, Application.disconnect, Application.kill:
+        scene.expect_current()
+        end(scene.app)
+        scene.app = scene.start()
+        scene.app.run(f"{SALE}; PRAGMA wal_checkpoint(TRUNCATE)")
+    scene.expect_current()
+
+
+@scripted(WAL)
+def new_index_after_a_scan(scene):
+    """A commit and a new connection come before the snapshot is recorded. Neither index has counted a commit."""
+    scripts = [SALE]
+
+    def reconnect(has_only, *arguments):
+        if scripts:
+            scene.app.run(scripts.pop())
+            scene.app.disconnect()
+            scene.app.open(scene.path, STATE)
+        return has_only(*arguments)
+
+    scene.app.run(STATE)
+    wrap(scene.patch, OpenDatabase, "has_only", reconnect)
+    wait_until(lambda: scene.file.await_snapshot(0))
+    scene.expect_current()
+
+
+@scripted(f"{WAL}; {SALE}")
+def commits_in_another_journal_mode(scene):
+    """The database is in WAL mode again at the next poll."""
+    for mode in "OFF", "DELETE":
+        scene.expect_current()
+        for script in f"PRAGMA journal_mode={mode}", f"PRAGMA journal_mode={mode}; {SALE}; {WAL}":
+            scene.app.run(script)
+            scene.app.disconnect()
+            scene.app.open(scene.path)
+    scene.expect_current()
+
+
+@scripted(f"{WAL}; {SALE}")
+def unused_connection_beside_a_checkpoint(scene):
+    """It causes the same inotify events as an overwrite."""
+    scene.expect_current()
+    for mode in "PASSIVE", "TRUNCATE":
+        with closing(sqlite3.connect(scene.path)):
+            scene.app.run(f"{transaction(REPRICE)}; PRAGMA wal_checkpoint({mode})")
+        scene.expect_current()
+
+
+@caught_by(restored_by_a_program_that_keeps_the_file_open, "noticed")
+def counts_no_commits(patch):
+    """A WAL that has ended may always have had further commits."""
+    patch.setattr(OpenDatabase, "has_only", lambda *_: False)
+
+
+@caught_by(restored_before_a_checkpoint, "noticed")
+def trusts_timestamps(patch):
+    """A checkpoint explains any change of the modification time."""
+    disable_inotify(patch)
+
+
 @caught_by(damage_beside_a_wal, "noticed")
 def never_audits(patch):
     """Only the WAL is read."""
+    disable_inotify(patch)
     patch.setattr(PassiveFile, "audit", noop)
 
 
 @caught_by(restored_beside_a_wal, "noticed")
 def takes_any_write_for_a_checkpoint(patch):
     """The modification time of a file with a WAL is ignored."""
+    disable_inotify(patch)
     patch.setattr(OpenDatabase, "poll_foreign_write", noop)
 
 
 @caught_by(restored_before_a_reset, "noticed")
 def trusts_checkpoints(patch):
     """The pages of a WAL that was reset are assumed to be in the file."""
+    disable_inotify(patch)
     patch.setattr(reader, "LAST_CHANGED_PAGES", 0)
 
 
@@ -218,13 +326,34 @@ OTHERS = (
     touched_beside_a_wal,
     damage_with_a_journal,
     damage_between_connections,
+    damage_beside_a_query,
+    equal_counts_of_commits,
+    new_index_after_a_scan,
+    commits_in_another_journal_mode,
+    unused_connection_beside_a_checkpoint,
+)
+SCRIPTS = [*scripts_of(MUTANTS), *OTHERS]
+NEED_INOTIFY = (
+    restored_before_a_checkpoint,
+    restored_by_a_program_that_keeps_the_file_open,
+    damage_beside_a_query,
 )
 
 
 @pytest.mark.rotating
-@pytest.mark.parametrize("script", [*scripts_of(MUTANTS), *OTHERS], ids=lambda it: it.__name__)
+@pytest.mark.parametrize("script", SCRIPTS, ids=lambda it: it.__name__)
 def test_script(script):
     """The file is suspect if, and only if, something other than a transaction has changed it."""
+    script()
+
+
+@pytest.mark.rotating
+@pytest.mark.parametrize(
+    "script", [it for it in SCRIPTS if it not in NEED_INOTIFY], ids=lambda it: it.__name__
+)
+def test_script_without_inotify(script, monkeypatch):
+    """Timestamps and page checksums suffice, unless a checkpoint follows the overwrite before the next poll."""
+    disable_inotify(monkeypatch)
     script()
 
 
