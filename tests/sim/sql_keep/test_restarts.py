@@ -1,6 +1,5 @@
 """A file has changed while no sender ran. A restore in place is reported, and ordinary work is not."""
 
-import shutil
 import sqlite3
 from contextlib import closing
 
@@ -9,6 +8,7 @@ import pytest
 from peernode.bridges.sql_keep import sent_format, succession
 from peernode.bridges.sql_keep.passive import wal_reader
 
+from ...e2e.bridges.passive.application import Application
 from .conftest import on_member_and_leaf
 from .simulation import simulated
 
@@ -115,7 +115,7 @@ def test_a_doubtful_file_is_sent_and_reported_without_room_for_the_old_version(m
 
 
 @pytest.mark.parametrize("is_restored", [False, True])
-def test_a_wal_that_has_outlasted_the_sender_decides(is_restored, tmp_path, monkeypatch):
+def test_a_wal_that_has_outlasted_the_sender_decides(is_restored, monkeypatch):
     """Every commit overwrites the same row. A restore leaves the WAL in place, with the last of them."""
     monkeypatch.setattr(wal_reader, "OUTDATED_NS", 1 << 63)  # simulated timestamps have no order
     with simulated() as simulation:
@@ -125,13 +125,9 @@ def test_a_wal_that_has_outlasted_the_sender_decides(is_restored, tmp_path, monk
         till.shop.run()
 
         def book_and_crash():
-            with closing(sqlite3.connect(path)) as database:
-                database.executescript(f"PRAGMA synchronous=OFF; {BOOK}")
-                shutil.copy(f"{path}-wal", tmp_path / "wal")
-                content = path.read_bytes()
-            with path.open("r+b") as file:
-                file.write(content)
-            shutil.copy(tmp_path / "wal", f"{path}-wal")
+            with closing(Application()) as app:
+                app.open(path, f"PRAGMA synchronous=OFF; {BOOK}")
+                app.kill()
 
         book_and_crash()
         assert not till.is_reported()
