@@ -14,7 +14,7 @@ import stat
 import threading
 import time
 from collections.abc import Iterable
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from typing import Any
 
 from ...client import Changes, PeernodeError
@@ -166,18 +166,14 @@ class DirectoryMirror:
     def run(self, bar: ProgressBar) -> None:
         bridge = self._bridge
         changes = None
-        responder = None
+        responder = FilesStatusResponder(bridge)
         while not bridge.is_stopped:
             with bridge.tolerating(OSError, sqlite3.OperationalError):
                 changes = changes or self._start_watch()
                 if self._failure is not None:
                     raise self._failure
-                if bridge.may_report and not responder:
-                    responder = FilesStatusResponder(bridge)
                 with (
-                    responder.responding(self._report, self._subtotals)
-                    if responder
-                    else nullcontext() as is_asked,
+                    responder.responding(self._report, self._subtotals) as is_asked,
                     bridge.state.answering(lambda: self._unsent(bridge.state.asked_s)),
                 ):
                     if is_asked and self._watcher.inotify_error:  # only a scan finds the latest changes

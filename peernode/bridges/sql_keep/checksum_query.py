@@ -4,18 +4,14 @@ reports.
 
 from __future__ import annotations
 
-import json
-import threading
-from collections import deque
-from collections.abc import Callable
 from contextlib import suppress
 from itertools import takewhile
 
 from ...bridge_reports import COMMANDS, RECEIVES, SENDS, WRITER_ROLES, Report, refreshed
 from ...bridge_reports import KEEP_TOPIC as TOPIC
-from ...client import Client, Event, PeernodeError
+from ...client import Client, PeernodeError
 from ..cluster_clock import ClusterClock
-from ..main_loop import RESPONSE_TIMEOUT_S, Bridge, request_reports, survey_reports
+from ..main_loop import RESPONSE_TIMEOUT_S, request_reports, survey_reports
 from ..replica_freshness import leaf_doubts
 from .page_checksums import FileHead, FileSnapshot
 from .sender_reports import SenderReport, latest_reports
@@ -29,38 +25,6 @@ It asks for the copies whose keyspaces sort after the rest of the request.
 """
 PAGES_MAX = 256
 """The most paginated status replies that are read from one `sql keep` that receives many databases."""
-REQUESTS_MAX = 64
-"""The most `sql status` requests that wait for a busy `sql keep`. Older ones are dropped."""
-
-
-class SqlStatusResponder:
-    """Serves `sql status` requests within one `sql keep` process. A thread receives them, and wakes the main loop."""
-
-    def __init__(self, bridge: Bridge) -> None:
-        self._bridge, self._queue = bridge, deque[Event](maxlen=REQUESTS_MAX)
-        self._requests = bridge.node.subscribe(TOPIC, answers=True)
-        self._listener = threading.Thread(target=self._listen, daemon=True)
-        self._listener.start()
-
-    @property
-    def is_subscribed(self) -> bool:
-        """Whether requests can still arrive. The subscription ends if the daemon's data directory is lost."""
-        return self._listener.is_alive()
-
-    def close(self) -> None:
-        self._requests.close()
-
-    def respond(self, report: Callable[[], Report]) -> None:
-        """Respond to all queued status requests. `report` is called for each one, and must reread the file."""
-        for _ in range(len(self._queue)):
-            with suppress(PeernodeError):  # the caller has stopped waiting
-                self._requests.reply(self._queue.popleft(), json.dumps(report()).encode())
-
-    def _listen(self) -> None:
-        with suppress(PeernodeError):  # the subscription is closed, or cannot be resumed
-            for request in self._requests:
-                self._queue.append(request)
-                self._bridge.wake()
 
 
 def statuses(node: Client) -> list[Report]:

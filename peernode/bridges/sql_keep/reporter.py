@@ -7,12 +7,12 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from ...bridge_reports import Report
+from ...bridge_reports import KEEP_TOPIC, Report
 from ...client import PeernodeError
 from ...text.progress import ProgressBar
 from ..database_lock import restore_lock_file
 from ..main_loop import REPORT_REFRESH_S, Bridge
-from .checksum_query import SqlStatusResponder
+from ..status_requests import StatusRequests
 from .database import SqliteFile
 from .passive.obstacles import Obstacle
 from .passive.reader import PassiveFile
@@ -45,12 +45,11 @@ class Reporter:
     ) -> None:
         self._bridge, self._file, self._bar, self._describe = bridge, file, bar, describe
         self._omitted: Report = {} if stores_version else {"pages": 0, "total": None, "at_ms": None}
-        self._responder: SqlStatusResponder | None = None
+        self._requests = StatusRequests(bridge, KEEP_TOPIC)
         self._busy_since_s: float | None = None
 
     def close(self) -> None:
-        if self._responder is not None:
-            self._responder.close()
+        self._requests.close()
 
     def publish(self) -> None:
         """Store the status report of this process in the cluster, and answer any `sql status`."""
@@ -73,11 +72,11 @@ class Reporter:
     def _respond(self, stored: Callable[[], Report], current: Callable[[], Report]) -> None:
         if isinstance(self._file, SqliteFile):
             restore_lock_file(self._file.path)
-        if self._responder is None or not self._responder.is_subscribed:
-            self.close()
-            self._responder = SqlStatusResponder(self._bridge)
+        self._requests.subscribe()
         self._bridge.report(stored)
-        self._responder.respond(current)
+        for request in self._requests.take():
+            with suppress(PeernodeError):  # the report may need the daemon
+                self._requests.reply(request, current())
 
     def _current_report(self) -> Report:
         """Reread the file and return a status report. Its checksum, `total`, is None if reading fails."""

@@ -6,11 +6,8 @@ sent a request for confirmation. It responds after examining all changes that it
 
 from __future__ import annotations
 
-import json
-import threading
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
 from ....bridge_reports import (
     NO_MAJORITY_MESSAGE,
@@ -22,12 +19,12 @@ from ....bridge_reports import (
     subtotals_request,
     topic_of,
 )
-from ....client import Client, PeernodeError
-from ....client.answers import Event
+from ....client import Client
 from ....limits import REPORTED_NAMES_MAX
 from ...main_loop import Bridge, request_reports, survey_reports
 from ...replica_freshness import leaf_doubts, reaches_majority
 from ...report_pacing import is_working
+from ...status_requests import StatusRequests
 from ..ignore.rules import IGNORE_FILE
 from ..path_versions import display_path
 
@@ -42,7 +39,6 @@ INTERNAL_FIELDS = (
     "is_emptied",
     "changed_ms",
 )
-REQUESTS_MAX = 64
 
 
 def directory_statuses(node: Client, keyspace: str | None) -> list[Report]:
@@ -121,19 +117,20 @@ def skipped_problem(reasons: dict[bytes, str]) -> str:
 
 
 class FilesStatusResponder:
-    """Serves `files status` requests in a bridge. A thread receives them, and the main loop responds."""
+    """Serves `files status` requests in the main loop of a bridge."""
 
     def __init__(self, bridge: Bridge) -> None:
-        self._bridge, self._requests = bridge, deque[Event](maxlen=REQUESTS_MAX)
-        self._events = bridge.node.subscribe(topic_of(bridge.keyspace), answers=True)
-        threading.Thread(target=self._listen, daemon=True).start()
+        self._bridge = bridge
+        self._requests = StatusRequests(bridge, topic_of(bridge.keyspace))
 
     @contextmanager
     def responding(
         self, report: Callable[[], Report], subtotals: Callable[[set[bytes]], dict[bytes, int]]
     ) -> Iterator[bool]:
         """After the block, answer the status requests that had arrived before it. Yield whether there are any."""
-        requests = [self._requests.popleft() for _ in range(len(self._requests))]
+        if self._bridge.may_report:
+            self._requests.subscribe()
+        requests = self._requests.take()
         yield bool(requests)
         if requests:
             fields = {
@@ -147,11 +144,4 @@ class FilesStatusResponder:
             totals = subtotals(set().union(*asked)) if any(asked) else {}
             for request, paths in zip(requests, asked, strict=True):
                 own = {path.decode(errors="replace"): totals[path] for path in paths & totals.keys()}
-                with suppress(PeernodeError):  # the request has expired
-                    self._events.reply(request, json.dumps(fields | ({"subtotals": own} if own else {})))
-
-    def _listen(self) -> None:
-        with suppress(PeernodeError):  # the status then reports that this bridge does not respond
-            for request in self._events:
-                self._requests.append(request)
-                self._bridge.wake()
+                self._requests.reply(request, fields | ({"subtotals": own} if own else {}))
