@@ -71,7 +71,7 @@ spec:
               app.kubernetes.io/name: peernode
       containers:
         - name: peernode
-          image: registry.example/peernode:0.6.0 # replace with the image that you built
+          image: registry.example/peernode:1.0.0 # replace with the image that you built
           args: [run]
           env:
             - name: PEERNODE_SECRET_FILE

@@ -7,10 +7,11 @@ VERSIONS = {
     "63cf05c": "0.3.0",
     "ab6a6e6": "0.4.0",
     "fc707a0": "0.5.0",
+    "8e71333": "0.6.0",
 }
 """The version that each released commit reports."""
 
-COMMITS = SCHEMA_3, SCHEMA_4, SCHEMA_5, SCHEMA_6, SCHEMA_7, PROTOCOL_8 = tuple(VERSIONS)
+COMMITS = SCHEMA_3, SCHEMA_4, SCHEMA_5, SCHEMA_6, SCHEMA_7, PROTOCOL_8, PROTOCOL_9 = tuple(VERSIONS)
 """The released commits, oldest first. Each is named after the schema that it added, or else after its protocol."""
 
 NEWEST = COMMITS[-1]

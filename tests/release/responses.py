@@ -16,6 +16,7 @@ from .responses_0_2 import SINCE_0_2
 from .responses_0_3 import SINCE_0_3
 from .responses_0_4 import SINCE_0_4
 from .responses_0_5 import SINCE_0_5, absences
+from .responses_0_6 import SINCE_0_6
 
 
 def record_responses(home: Path) -> dict[str, Any]:
@@ -35,6 +36,7 @@ def record_responses(home: Path) -> dict[str, Any]:
                 *SINCE_0_3,
                 *SINCE_0_4,
                 *SINCE_0_5,
+                *SINCE_0_6,
                 members,
             ):
                 exercise(recorder)

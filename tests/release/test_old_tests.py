@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from ..e2e.harness.old_releases import ROOT, NoHistory, extract_commit, skip
-from . import BEFORE_0_3, PROTOCOL_8, SCHEMA_3, SCHEMA_4, SCHEMA_5, SCHEMA_6, SCHEMA_7
+from . import BEFORE_0_3, PROTOCOL_8, PROTOCOL_9, SCHEMA_3, SCHEMA_4, SCHEMA_5, SCHEMA_6, SCHEMA_7
 from .differences import TESTS, WORDING
 from .released import sampled_releases
 
@@ -26,7 +26,7 @@ PYTEST_ARGUMENTS = {
     **dict.fromkeys((SCHEMA_3, SCHEMA_4), (OLD_README_TESTS, *OLD_COMMAND_TESTS)),
     SCHEMA_5: (f"{OLD_README_TESTS}::test_quick_start",),  # its other tests quote messages that were reworded
     **dict.fromkeys(
-        (SCHEMA_6, SCHEMA_7, PROTOCOL_8),
+        (SCHEMA_6, SCHEMA_7, PROTOCOL_8, PROTOCOL_9),
         (
             "--fresh-interpreters",  # the released fork server imports private modules of the current code
             "tests/e2e/docs/test_readme.py",

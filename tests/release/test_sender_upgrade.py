@@ -13,11 +13,11 @@ from ..e2e.bridges.keep import dump, rows, write
 from ..e2e.bridges.running import repeating
 from ..e2e.harness.daemons import cut, environment
 from ..waiting import wait_until
-from . import PROTOCOL_8, SCHEMA_7
+from . import PROTOCOL_8, PROTOCOL_9, SCHEMA_7
 from .released import released, released_code
 from .test_old_bridges import DEADLINE_S, Machine
 
-pytestmark = [pytest.mark.slow, pytest.mark.rotating]
+pytestmark = pytest.mark.slow
 
 KEEP = ("sql", "keep", "-k", "till")
 
@@ -38,6 +38,7 @@ def machines(daemons, code):
         print(machine.log.read_text())  # shown if the test has failed
 
 
+@pytest.mark.rotating
 def test_a_till_writes_through_an_outage_a_reboot_a_power_cut_and_an_upgrade(machines, code):
     """No sale fails, the copy catches up after each fault, and the `sql keep` of 0.4 cannot write the keyspace."""
     shop, hq = machines
@@ -104,6 +105,7 @@ def test_a_till_writes_through_an_outage_a_reboot_a_power_cut_and_an_upgrade(mac
     assert result.returncode and "requires coordinated" in result.stderr
 
 
+@pytest.mark.rotating
 def test_a_sender_of_0_5_is_upgraded_and_downgraded_without_an_upload(daemons, tmp_path_factory):
     """Each sender is killed, so 0.5 leaves a WAL. Today's does not switch the file back, but follows if told to."""
     code = released_code(PROTOCOL_8, tmp_path_factory)
@@ -138,3 +140,31 @@ def test_a_sender_of_0_5_is_upgraded_and_downgraded_without_an_upload(daemons, t
             machine.kill_bridge()
     assert len(images) == 1
     assert not [*daemons.home.rglob("*.lost-*"), *daemons.home.glob(".sql/*/state")]
+
+
+def test_the_directory_of_a_sender_of_0_6_is_used_by_both_versions(daemons, tmp_path_factory):
+    """Each sender is killed, and the next one sends what the till has sold meanwhile, without a new upload."""
+    code = released_code(PROTOCOL_9, tmp_path_factory)
+    with released(code):
+        shop = daemons("shop").start()
+    old, new, receiver = (
+        Machine(shop, code),
+        Machine(shop, ""),
+        Machine(daemons("hq").start("--seed", shop.address), ""),
+    )
+    till, copy, images = old.directory / "till.db", receiver.directory / "shop.db", set()
+    write(till, "CREATE TABLE sale AS SELECT randomblob(2000000) AS receipt")
+    try:
+        receiver.start_bridge(*KEEP, copy, "--receive-only")
+        for machine in (old, new, old):
+            write(till, "INSERT INTO sale VALUES (randomblob(50))")
+            machine.start_bridge(*KEEP, till, "--send-only")
+            wait_until(lambda: dump(copy) == dump(till), DEADLINE_S, "equal files")
+            with shop.connect() as node:
+                images.add(SentStore(node, "till").epochs()[0].base.ref)
+            machine.kill_bridge()
+    finally:
+        for machine in (old, new, receiver):
+            machine.kill_bridge()
+    assert len(images) == len([*daemons.home.glob(".sql/*.sender")]) == 1
+    assert not [*daemons.home.rglob("*.lost-*")]

@@ -25,7 +25,7 @@ from peernode.client import Client
 from peernode.runtime.fault_injection import set_packet_loss
 
 from ...integration.net.certificates import ROOT, Issued, install
-from ...release import NEWEST, SCHEMA_6, SCHEMA_7
+from ...release import NEWEST, PROTOCOL_8, SCHEMA_6, SCHEMA_7
 from ...soak.store_growth import tombstone_gc_prefix
 from ...waiting import wait_until
 from ..access.users import add_user, login_outcome
@@ -582,6 +582,12 @@ def reports_of_anonymous_clients(bed: Testbed, name: str) -> list[str]:
 @fault
 def previous_release(bed: Testbed) -> Moments:
     yield from released_replica(bed, NEWEST)
+
+
+@fault
+def release_0_5(bed: Testbed) -> Moments:
+    """This release does not resume forwarded requests, and may send the rows of a counter in parts."""
+    yield from released_replica(bed, PROTOCOL_8)
 
 
 @fault

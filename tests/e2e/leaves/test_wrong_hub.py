@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from ...release import NEWEST
+from ...release import PROTOCOL_8
 from ...soak.store_growth import tombstone_gc_prefix
 from ...waiting import wait_until
 from ..harness import old_releases
@@ -135,7 +135,7 @@ def test_giving_up_the_last_refused_write_restores_the_claims(daemons: Daemons) 
 def test_what_version_0_5_has_refused_is_not_retried(daemons: Daemons) -> None:
     """That version shows a delete as an empty value, which must not be written."""
     try:
-        old = "env", f"PYTHONPATH={old_releases.code_of(NEWEST, daemons.home / 'release')}"
+        old = "env", f"PYTHONPATH={old_releases.code_of(PROTOCOL_8, daemons.home / 'release')}"
     except old_releases.NoHistory as missing:
         old_releases.skip(missing)
     with (hub := daemons("hub").start()).connect() as office:
