@@ -491,6 +491,11 @@ class NodeQueries:
         return self._components.events.reorder_buffer.heads
 
     @property
+    def events_replayed_by_s(self) -> float:
+        """The time until which peers may still replay events from before this node's start. It can be inf."""
+        return self._components.events.reorder_buffer.replayed_by_s
+
+    @property
     def event_counts(self) -> tuple[int, int]:
         """The number of events delivered since this node started, and the number given up as lost."""
         return self._components.events.replay_buffer.event_count, self._components.events.reorder_buffer.lost

@@ -101,7 +101,7 @@ class AsyncSubscription(AsyncChannel):
             self.path = self._client.path  # a pooled client may fail over to another daemon
             await super().reconnect()
             await self.subscribe()
-            members = await self.call(requests.members()) if self._state.needs_peer_replay else []
+            members = await self.call(requests.members()) if self._state.may_lack_peers else []
             is_subscribed = True
             return members
         finally:

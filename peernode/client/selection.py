@@ -16,7 +16,7 @@ from .errors import NoDaemon, PeernodeError, TimedOut
 class SelectionState:
     """The results of a request so far, and the members that lack one. `wait_s` is the timeout for the next result."""
 
-    needs_peer_replay = False
+    may_lack_peers = False
 
     def __init__(
         self,

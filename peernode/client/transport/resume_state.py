@@ -22,6 +22,9 @@ RUNS_MAX = 40
 It exceeds the number that a daemon tracks, so no further events can arrive from a run that is dropped.
 """
 
+BOOT_ORIGIN_PREFIX = "@"
+"""Begins the origin of the entry that a node adds to `heard` while it expects its peers to replay earlier events."""
+
 EventStreamId = tuple[str, int]
 """(origin, run): identifies the events that one node publishes between a start and the next restart."""
 
@@ -48,8 +51,8 @@ def advance_cursors(cursors: dict[EventStreamId, int], places: Iterable[tuple[st
 class ResumeState(Protocol):
     """The position of one subscription, from which it resumes after a reconnect."""
 
-    needs_peer_replay: bool
-    """Whether notifications missed during a daemon restart can be recovered only from other members."""
+    may_lack_peers: bool
+    """Whether only other members can supply what was missed during a restart, and the daemon may have none."""
 
     def request(self) -> RpcRequest[dict[str, Any]]:
         """Build the request that starts the subscription, or resumes it from the current position."""
@@ -67,7 +70,7 @@ class EventResumeState:
     def __init__(
         self, pattern: str, replay: bool | int, resume: list[Place] | None, answers: bool = False
     ) -> None:
-        self._pattern, self._answers, self.needs_peer_replay = pattern, answers, not answers
+        self._pattern, self._answers, self.may_lack_peers = pattern, answers, not answers
         self._replay, self._resume = replay, resume
         self._cursors: dict[EventStreamId, int] | None = None
         self._replay_heads: dict[EventStreamId, int] = {}
@@ -97,6 +100,8 @@ class EventResumeState:
         return requests.subscribe(self._pattern, bool(self._replay_heads), resume, self._answers)
 
     def on_subscribed(self, response: dict[str, Any]) -> None:
+        expects_peers = any(origin.startswith(BOOT_ORIGIN_PREFIX) for origin, _, _ in response["heard"])
+        self.may_lack_peers = not (self._answers or expects_peers)
         if self._cursors is None:
             places = response["heard"] if self._resume is None else self._resume
             start = {(origin, run): seq for origin, run, seq in places}
@@ -117,12 +122,11 @@ class EventResumeState:
         if notice.method == "lagged":
             self._places_before_loss = self.places
             self._lost += params["lost"]
-            if self._cursors is not None:
-                advance_cursors(self._cursors, params.get("heard", ()))
+        if self._cursors is not None:
+            advance_cursors(self._cursors, params.get("heard", ()))
+        if notice.method == "lagged":
             return None
         event = Event(**{name: params[name] for name in Event._fields if name in params}, lost=self._lost)
-        if heard := params.get("heard"):
-            self._cursors = (self._cursors or {}) | {(origin, run): seq for origin, run, seq in heard}
         if event.seq:
             self._advance((event.origin, event.run), event.seq)
         self._lost = 0
@@ -151,7 +155,7 @@ class EventResumeState:
 class WatchResumeState:
     """The position of a key watch, held as a resume token."""
 
-    needs_peer_replay = False
+    may_lack_peers = False
 
     def __init__(self, prefix: Bytes, keyspace: str | None, token: str | None, changes_only: bool) -> None:
         self._prefix, self._keyspace, self._changes_only = prefix, keyspace, changes_only
@@ -191,7 +195,7 @@ class WatchResumeState:
 class MemberResumeState:
     """The position of a membership subscription: the last run id and state seen for each member."""
 
-    needs_peer_replay = False
+    may_lack_peers = False
 
     def __init__(self) -> None:
         self._last_seen: dict[str, tuple[int, str]] | None = None
@@ -216,7 +220,7 @@ class MemberResumeState:
 class CacheResumeState:
     """The state of a cache invalidation subscription. It records only whether it has subscribed before."""
 
-    needs_peer_replay = False
+    may_lack_peers = False
 
     def __init__(self, pattern: Bytes | None) -> None:
         self._pattern, self._has_subscribed = pattern, False

@@ -3,22 +3,27 @@
 A subscription is a cursor into the node's buffer of recent events (`protocol/features/events/replay_buffer.py`). The
 cursor advances only while the client's send buffer has space. A slow client therefore catches up later, and receives
 a `lagged` notification only if events were lost before it read them, or if it has asked for `positions`.
+
+A node can crash at any time, so a client that resumes must already know which events of other topics it has passed.
+It would otherwise be told that they were lost, once no node has them. Each event carries that part of the position,
+and `PositionUpdates` sends it to the subscribers whose topics are quiet.
 """
 
 from __future__ import annotations
 
 from base64 import b64decode, b64encode
-from collections.abc import Mapping
 from functools import partial
+from math import inf
 from typing import Annotated, Literal, TypedDict
 
 import msgspec
+import trio
 
 from peernode.protocol.core.effects import NewEvents, Shutdown
 from peernode.protocol.errors import DECODE_ERRORS, Outcome, RequestError
 from peernode.protocol.features.events.bus import INTERNAL_TOPIC_PREFIX, Publish, Unsubscribe
 from peernode.protocol.features.events.messages import Claim
-from peernode.protocol.features.events.replay_buffer import BufferedEvent, EventCursor, StreamId
+from peernode.protocol.features.events.replay_buffer import BufferedEvent, EventCursor
 from peernode.protocol.features.events.request_reply import RESERVED_TOPIC_PREFIX, Respond
 from peernode.protocol.inputs import ACKS_WAIT_MS
 from peernode.protocol.invalidation import Glob
@@ -32,15 +37,10 @@ from ...api.api import Api, FeatureState
 from ...api.display_names import name_of
 from ...api.rpc_types import EmptyResponse, Params, Responder, SubscribeResponse
 from ...api.subscriptions import PARSED_BYTES_PER_BYTE, NotificationSink, Subscription
-from .limits import EVENTS_AT_ONCE_MAX
+from .limits import EVENTS_AT_ONCE_MAX, POSITION_DELAY_S, POSITION_LAG_BYTES_MAX
+from .positions import ResumePosition, StreamCursor, named_cursors, start_time_cursors
 
 CLAIM_DECODER = msgspec.msgpack.Decoder(tuple[Id32, Claim])
-
-StreamCursor = tuple[str, int, int]
-"""A position in one publisher's event stream: (node name, run, seq).
-
-It covers the events up to sequence number `seq` that the node published in that run (one start of the daemon).
-"""
 
 
 class EventSubscribers:
@@ -51,11 +51,44 @@ class EventSubscribers:
         """The reader of each event subscription, which tracks its position in the replay buffer."""
         self.event_readers: dict[EventCursor, Subscription] = {}
         """The inverse of `event_subscriptions`."""
-        self.position_readers: dict[EventCursor, Subscription] = {}
-        """The part of `event_readers` whose clients have asked for their position when the node stops."""
+
+
+class PositionUpdates:
+    """Sends positions to the subscribers that have asked for them. Only a new event starts its timer."""
+
+    def __init__(self, api: Api) -> None:
+        self._api = api
+        self.readers: dict[EventCursor, Subscription] = {}
+        self.due: set[EventCursor] = set()
+        """The readers that are sent their position as soon as their send buffer has space."""
+        self._is_scheduled = False
+        self._sent_at_bytes = 0
+        """The replay buffer's `added_bytes` at the last update."""
+
+    def on_new_events(self) -> None:
+        if not self.readers:
+            return
+        if self._api.node.replay_buffer.added_bytes - self._sent_at_bytes >= POSITION_LAG_BYTES_MAX:
+            self.send()
+        elif not self._is_scheduled:
+            self._is_scheduled = True
+            self._api.runtime.start_task(self._send_later)
+
+    def send(self) -> None:
+        """Send each subscriber the part of its position that it lacks, if any."""
+        self._sent_at_bytes = self._api.node.replay_buffer.added_bytes
+        self.due.update(self.readers)
+        for reader, subscription in list(self.readers.items()):
+            send_events(self._api, subscription, reader)
+
+    async def _send_later(self) -> None:
+        await trio.sleep(POSITION_DELAY_S)
+        self._is_scheduled = False
+        self.send()
 
 
 EVENT_SUBSCRIBERS = FeatureState(lambda _: EventSubscribers())
+POSITION_UPDATES = FeatureState(PositionUpdates)
 
 
 class EventPublish(Params, frozen=True):
@@ -70,8 +103,8 @@ class EventSubscribe(Params, frozen=True):
     `replay=True` starts at the oldest buffered event, and `replay=N` starts with the last N matching events.
     `resume` starts after the given cursors. With `answers`, the client receives only requests, and replies to each
     with `event.reply`. With `permits` as well, it calls `event.permit` before it starts a request that has
-    `needs_permit`, and replies to that with `event.answer`. With `positions`, a stopping node sends the client its
-    position, in a `lagged` notification whose `lost` is 0.
+    `needs_permit`, and replies to that with `event.answer`. With `positions`, the client is also told which events of
+    other topics it has passed: with the next event, or in a `lagged` notification whose `lost` is 0.
     """
 
     pattern: bytes
@@ -188,11 +221,15 @@ def start_subscription(
     subscribers = EVENT_SUBSCRIBERS.get(api)
     reader = subscribers.event_subscriptions[subscription] = create_reader(api, params)
     subscribers.event_readers[reader] = subscription
-    if params.positions and not params.answers:
-        subscribers.position_readers[reader] = subscription
+    heard = named_cursors(api, api.node.event_heads)
+    if reader.tracks_position:
+        POSITION_UPDATES.get(api).readers[reader] = subscription
+        POSITION_UPDATES.get(api).due.add(reader)
+        if params.resume is not None or not params.replay:
+            heard += start_time_cursors(api)
     subscription.on_drained = partial(send_events, api, subscription, reader)
     subscription.on_close = partial(unsubscribe, api, subscription)
-    respond({"subscription": subscription.id, "heard": named_cursors(api, api.node.event_heads)})
+    respond({"subscription": subscription.id, "heard": heard})
     if reader.takes_permits:
         sink.notify("responding", {"subscription": subscription.id}, always=True)
     send_events(api, subscription, reader)
@@ -211,13 +248,15 @@ def create_reader(api: Api, params: EventSubscribe) -> EventCursor:
         is_of_client = event.seq > 0 or event.offer_seq > 0
         return (is_of_client or includes_node_events) and not topic.startswith(hidden) and glob.matches(topic)
 
-    resume_seqs = None if params.resume is None else resolve_cursors(api, params.resume)
+    position = None if params.resume is None else ResumePosition(api, params.resume)
     replay_buffer = api.node.replay_buffer
     reader = EventCursor(
         replay_buffer,
         matches,
         replay=bool(params.replay),
-        received=resume_seqs,
+        received=position.received if position else None,
+        since_s=position.since_s if position else -inf,
+        tracks_position=params.positions and not params.answers,
         is_responder=params.answers,
         takes_permits=params.answers and params.permits and not glob.prefix.startswith(BRIDGE_TOPICS),
         prefix=glob.prefix,
@@ -231,7 +270,8 @@ def unsubscribe(api: Api, subscription: Subscription) -> None:
     subscribers = EVENT_SUBSCRIBERS.get(api)
     reader = subscribers.event_subscriptions.pop(subscription)
     del subscribers.event_readers[reader]
-    subscribers.position_readers.pop(reader, None)
+    POSITION_UPDATES.get(api).readers.pop(reader, None)
+    POSITION_UPDATES.get(api).due.discard(reader)
     reader.close()
     if reader.is_responder:
         api.dispatch(Unsubscribe(reader))
@@ -258,26 +298,6 @@ def reply(
     api.dispatch(Respond(on_outcome, reader, request, data, params.error or ""))
 
 
-def named_cursors(api: Api, seqs: Mapping[StreamId, int]) -> list[StreamCursor]:
-    """Convert positions in the nodes' event streams into a client's event cursors, which use node names.
-
-    `seqs` maps (node id, run) to a sequence number. A run is one start of a node.
-    """
-    return [(name_of(api, node), run, seq) for (node, run), seq in seqs.items()]
-
-
-def resolve_cursors(api: Api, cursors: list[StreamCursor]) -> dict[StreamId, int]:
-    """Convert a client's event cursors, which use node names, into a map from (node id, run) to seq.
-
-    If several nodes share a name, each gets an item. The run id ensures that only the intended node's stream
-    matches.
-    """
-    nodes_by_name: dict[str, list[NodeId]] = {}
-    for node in (api.node.node_id, *api.node.members, *api.node.forgotten):
-        nodes_by_name.setdefault(name_of(api, node), []).append(node)
-    return {(node, run): seq for origin, run, seq in cursors for node in nodes_by_name.get(origin, ())}
-
-
 def send_events(api: Api, subscription: Subscription, reader: EventCursor) -> None:
     """Send a batch of buffered events to a subscriber, stopping early if its send buffer fills up.
 
@@ -293,6 +313,7 @@ def send_events(api: Api, subscription: Subscription, reader: EventCursor) -> No
             reader.lost = 0
             reader.skipped.clear()
         if event is None:
+            send_position_if_due(api, subscription, reader)
             return
         payload = event_view(api, event)
         if reader.is_responder:
@@ -309,19 +330,16 @@ def send_events(api: Api, subscription: Subscription, reader: EventCursor) -> No
         reader.advance()
 
 
-def send_positions(api: Api) -> None:
-    """Tell the subscribers that have read all their events how far each publisher has got, before this node stops.
-
-    Their own positions lack the events of other topics, which would count as lost once no node has them. Only
-    those that have asked are told, because others may take any `lagged` notification for a loss.
-    """
-    forgotten = {
-        (NodeId(node), run): seq for (node, run, seq), _ in api.node.replay_buffer.forgotten.values()
-    }
-    heads = forgotten | {stream: seq for stream, seq in api.node.event_heads.items() if seq}
-    for reader, subscription in list(EVENT_SUBSCRIBERS.get(api).position_readers.items()):
-        if heads and reader.peek() is None and not reader.lost:
-            subscription.try_notify("lagged", lost=0, heard=named_cursors(api, reader.skipped | heads))
+def send_position_if_due(api: Api, subscription: Subscription, reader: EventCursor) -> None:
+    """Tell a subscriber that has read all its events which others it has passed since its last notification."""
+    due = POSITION_UPDATES.get(api).due
+    if reader not in due:
+        return
+    reader.catch_up()
+    heard = named_cursors(api, reader.skipped)
+    if not heard or subscription.try_notify("lagged", lost=0, heard=heard):
+        reader.skipped.clear()
+        due.discard(reader)
 
 
 def parse_claim(request_id: str) -> tuple[NodeId, Claim] | None:
@@ -350,6 +368,7 @@ def register_listeners(api: Api) -> None:
         for reader in list(api.node.replay_buffer.active):
             if (subscription := EVENT_SUBSCRIBERS.get(api).event_readers.get(reader)) is not None:
                 send_events(api, subscription, reader)
+        POSITION_UPDATES.get(api).on_new_events()
 
     api.runtime.subscribe(NewEvents, on_new_events)
-    api.runtime.subscribe(Shutdown, lambda _: send_positions(api))
+    api.runtime.subscribe(Shutdown, lambda _: POSITION_UPDATES.get(api).send())

@@ -22,7 +22,7 @@ from ...api.access.control import Login
 from ...api.api import Api, FeatureState
 from ...api.subscriptions import NotificationSink, is_large
 from ...client.transport.resume_state import advance_cursors
-from ...features.events.methods import StreamCursor
+from ...features.events.positions import StreamCursor
 from ...limits import (
     HTTP_HEAD_BYTES_MAX,
     HTTP_HEARTBEAT_S,
@@ -133,12 +133,11 @@ class PublisherCursors:
             self._heads[origin, run] = max(seq, self._heads.get((origin, run), 0))
 
     def format_event(self, method: str, payload: dict[str, Any]) -> Iterator[bytes]:
+        advance_cursors(self._heads, payload.get("heard", ()))
         if method == "lagged":
-            advance_cursors(self._heads, payload.get("heard", ()))
             token, lost = self._shorten_token(), payload["lost"]
             yield format_message(token, "lagged", {"lost": lost}) if lost else format_message(token)
             return
-        self.advance(payload.get("heard", ()))
         advance_cursors(self._heads, [(payload["origin"], payload["run"], payload["seq"])])
         yield format_message(
             self._shorten_token(),

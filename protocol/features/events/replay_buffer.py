@@ -9,7 +9,8 @@ already received.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from math import inf
 
 import msgspec
 
@@ -21,6 +22,9 @@ from .messages import EventBody
 
 StreamId = tuple[NodeId, int]
 """(author, run): identifies the events of one start of one node, which are numbered consecutively."""
+
+ReceivedRuns = Callable[[NodeId], Mapping[int, int]]
+"""Returns the last sequence number that a subscriber has received from each run of a publisher, oldest run first."""
 
 RUNS_PER_AUTHOR = 2
 """For how many of each publisher's latest starts (runs) the events are always tracked.
@@ -113,6 +117,10 @@ class ReplayBuffer:
         """The cursors that may have unread events. The others are idle, and skip events of other topics."""
         self._by_prefix: PrefixIndex[EventCursor] = PrefixIndex()
         self.event_count = 0
+        self.added_bytes = 0
+        """The size of all entries so far, including the evicted ones."""
+        self._latest: dict[StreamId, tuple[int, int]] = {}
+        """The index and sequence number of each tracked stream's latest event, in the order of the indexes."""
 
     @property
     def end(self) -> int:
@@ -134,9 +142,14 @@ class ReplayBuffer:
     def add(self, entry: BufferedEvent | EventGap) -> None:
         for cursor in self.cursors if isinstance(entry, EventGap) else self._candidates(entry):
             if cursor not in self.active:
-                cursor.index, self.active[cursor] = self.end, None
+                cursor.catch_up()
+                self.active[cursor] = None
+        if isinstance(entry, BufferedEvent) and entry.seq:
+            self._latest.pop(entry.stream, None)
+            self._latest[entry.stream] = self.end, entry.seq
         self._entries.append(entry)
         self._bytes += entry.size
+        self.added_bytes += entry.size
         self.event_count += isinstance(entry, BufferedEvent)
         if isinstance(entry, EventGap) and entry.first <= self.evicted_seqs.get(entry.stream, -1) + 1:
             self._note_evicted(entry)
@@ -145,9 +158,21 @@ class ReplayBuffer:
 
     def untrack(self, stream: StreamId) -> None:
         """Drop the state of one start of a publisher, but remember whether events of it were evicted."""
+        for cursor in self.cursors:
+            cursor.catch_up()
+        self._latest.pop(stream, None)
         self.undated.discard(stream)
         self.evicted_published_s.pop(stream, None)
         self._note_evicted_untracked(*stream, self.evicted_seqs.pop(stream, 0))
+
+    def heads_since(self, index: int) -> dict[StreamId, int]:
+        """Return the last sequence number of each stream that has had an event at `index` or later."""
+        heads = {}
+        for stream, (latest_index, seq) in reversed(self._latest.items()):
+            if latest_index < index:
+                break
+            heads[stream] = seq
+        return heads
 
     def responders(self, request: BufferedEvent) -> list[EventCursor]:
         """Return the cursors of the subscribers that offered to reply to this request event."""
@@ -190,7 +215,11 @@ class EventCursor:
     By default, the cursor starts at the next new event, and with `replay` at the oldest buffered one. `received`
     resumes a subscription: it gives the last sequence number received of each stream, and the cursor continues from
     there as far as the events are still buffered. Both together resume a replay, which starts from the oldest
-    buffered event for streams that `received` does not list.
+    buffered event for streams that `received` does not list. It is called again for each event, because a node that
+    has just started may not yet know which publisher a client means. Events that were published before `since_s` are
+    neither delivered nor counted as lost.
+
+    With `tracks_position`, `skipped` also covers the events of other topics.
     """
 
     def __init__(
@@ -199,18 +228,21 @@ class EventCursor:
         matches: Callable[[BufferedEvent], bool],
         *,
         replay: bool = False,
-        received: dict[StreamId, int] | None = None,
+        received: ReceivedRuns | None = None,
+        since_s: float = -inf,
+        tracks_position: bool = False,
         is_responder: bool = False,
         takes_permits: bool = False,
         prefix: bytes = b"",
     ) -> None:
         self._buffer, self._matches, self.is_responder, self.prefix = buffer, matches, is_responder, prefix
         self.takes_permits = takes_permits
-        self._resumes, self._received = received is not None, received or {}
-        self._listed: dict[NodeId, list[StreamId]] = {}
-        """For each publisher, those of its starts for which `received` has a resume position, oldest first."""
-        for stream in sorted(self._received):
-            self._listed.setdefault(stream[0], []).append(stream)
+        self._resumes = received is not None
+        self._received: ReceivedRuns = received or (lambda _: {})
+        self._counted: dict[StreamId, int] = {}
+        """For each stream, the end of the last gap that a resumed cursor has passed, so that none counts twice."""
+        self._since_s = since_s
+        self.tracks_position = tracks_position
         self._replays, self._includes_past = replay, replay or self._resumes
         self.index = buffer.first if self._includes_past else buffer.end
         self.lost = 0
@@ -228,7 +260,8 @@ class EventCursor:
             untracked = {(node, run): seq for node, (run, seq) in buffer.evicted_untracked.items()}
             for (node, run), evicted_seq in (untracked | buffer.evicted_seqs).items():
                 if not self._starts_fresh((node, run)):
-                    self._count_lost(EventGap(node, run, 1, evicted_seq))
+                    published_s = buffer.evicted_published_s.get((node, run))
+                    self._count_lost(EventGap(node, run, 1, evicted_seq, published_s=published_s))
         buffer.attach(self)
 
     def close(self) -> None:
@@ -260,6 +293,15 @@ class EventCursor:
     def advance(self) -> None:
         self.index += 1
 
+    def catch_up(self) -> None:
+        """Move an idle cursor to the end of the buffer, past the events of other topics."""
+        if self in self._buffer.active:
+            return
+        if self.tracks_position:
+            for stream, seq in self._buffer.heads_since(self.index).items():
+                self._pass(stream, seq)
+        self.index = self._buffer.end
+
     def on_evicted(self, entry: BufferedEvent | EventGap) -> None:
         """Step past an unread entry that is about to be evicted, and count the events that the subscriber loses."""
         if isinstance(entry, BufferedEvent) and self.accepts(entry):
@@ -275,7 +317,7 @@ class EventCursor:
             return False
         if event.offer_seq and not self.takes_permits:
             return False
-        if self._received and 0 < event.seq <= self._position(event.stream):
+        if self._resumes and (0 < event.seq <= self._position(event.stream) or self._is_history(event)):
             return False
         return self._matches(event)
 
@@ -288,7 +330,17 @@ class EventCursor:
                 self.lost = max(1, self.lost)
         elif isinstance(entry, EventGap):
             self._count_lost(entry)
+        elif self.tracks_position:
+            self._pass(entry.stream, entry.seq)
         self.index += 1
+
+    def _pass(self, stream: StreamId, seq: int) -> None:
+        """Add an event to `skipped`, unless the subscriber's position already covers it."""
+        if seq > self._position(stream):
+            self.skipped[stream] = seq
+
+    def _is_history(self, entry: BufferedEvent | EventGap) -> bool:
+        return entry.published_s is not None and entry.published_s < self._since_s
 
     def _position(self, stream: StreamId) -> int:
         """Return the sequence number after which a resumed subscription continues in the events of `stream`.
@@ -298,25 +350,29 @@ class EventCursor:
         this node no longer tracks it or tracks two of the listed ones. A subscriber that has not read the earlier
         runs says so by listing run 0.
         """
-        listed, tracked = self._listed.get(stream[0]), self._buffer.evicted_seqs
-        if not listed or stream >= listed[0]:
-            return self._received.get(stream, 0)
-        known = sum(it in tracked for it in listed[-EVENT_OLD_RUNS_MAX:])
-        is_behind = stream not in tracked or known >= RUNS_PER_AUTHOR
-        return COUNTER_MAX if is_behind else self._received.get(stream, 0)
+        author, run = stream
+        listed = self._received(author)
+        if run < next(iter(listed), 0):
+            tracked = self._buffer.evicted_seqs
+            known = sum((author, later) in tracked for later in list(listed)[-EVENT_OLD_RUNS_MAX:])
+            if stream not in tracked or known >= RUNS_PER_AUTHOR:
+                return COUNTER_MAX
+        return max(listed.get(run, 0), self._counted.get(stream, 0))
 
     def _count_lost(self, gap: EventGap) -> None:
         """Count a gap's events as lost. A gap from before this node started counts only if the cursor resumes."""
         if gap.is_past and self._starts_fresh(gap.stream):
             self.skipped[gap.stream] = gap.last
             return
-        lost = max(0, gap.last - max(gap.first - 1, self._position(gap.stream)))
-        self.lost = min(COUNTER_MAX, self.lost + lost)
-        if lost:
-            self.skipped[gap.stream] = gap.last
+        if not self._is_history(gap):
+            lost = max(0, gap.last - max(gap.first - 1, self._position(gap.stream)))
+            self.lost = min(COUNTER_MAX, self.lost + lost)
+        self._pass(gap.stream, gap.last)
         if self._resumes:
-            self._received[gap.stream] = max(gap.last, self._received.get(gap.stream, 0))
+            self._counted[gap.stream] = max(gap.last, self._counted.get(gap.stream, 0))
 
     def _starts_fresh(self, stream: StreamId) -> bool:
         """Return whether the cursor has no position to resume in this stream, so that older events are not losses."""
-        return not self._resumes or (self._replays and stream not in self._received)
+        if not (self._resumes and self._replays):
+            return not self._resumes
+        return stream not in self._counted and stream[1] not in self._received(stream[0])

@@ -26,7 +26,8 @@ from peernode.api.lost_voters import find_voter_losses
 from peernode.api.rpc_types import NoParams, Params
 from peernode.api.subscriptions import Subscription
 from peernode.features.blobs.methods import BlobPut
-from peernode.features.events.methods import EventSubscribe, resolve_cursors
+from peernode.features.events.methods import EventSubscribe
+from peernode.features.events.positions import ResumePosition
 from peernode.features.locks.methods import LockAcquire, ensure_keyspace
 from peernode.frontends.dispatch import METHODS, MethodHandler, Responder
 from peernode.frontends.params import parse_params
@@ -346,7 +347,19 @@ def test_forgotten_member_keeps_its_name() -> None:
     assert gone.node_id in rig.node.components.membership.table.forgotten
     api = cast(Api, SimpleNamespace(node=rig.node.queries))
     assert name_of(api, gone.node_id) == "c"
-    assert resolve_cursors(api, [("c", gone.run, 7)]) == {(gone.node_id, gone.run): 7}
+    assert ResumePosition(api, [("c", gone.run, 7)]).received(gone.node_id) == {gone.run: 7}
+
+
+@pytest.mark.parametrize("is_listed_by_id", [False, True])
+def test_position_matches_a_publisher_before_and_after_its_name_is_known(is_listed_by_id: bool) -> None:
+    """In a large cluster, a publisher's events can reach either of the client's nodes before its member record."""
+    rig, peer = Rig().start(), Peer("b")
+    api = cast(Api, SimpleNamespace(node=rig.node.queries))
+    origin = name_of(api, peer.node_id) if is_listed_by_id else "b"
+    position = ResumePosition(api, [(origin, peer.run, 7), ("c", peer.run + 1, 9)])
+    assert position.received(peer.node_id)[peer.run] == 7
+    rig.join(peer)
+    assert position.received(peer.node_id) == {peer.run: 7}
 
 
 @pytest.mark.parametrize("change", [{"store_id": b"another store...."[:16]}, {"left": True}, {}])

@@ -16,7 +16,7 @@ from peernode.protocol.features.events.messages import (
     ReplayRequest,
     ReplayResponse,
 )
-from peernode.protocol.features.events.replay_buffer import BufferedEvent, EventCursor
+from peernode.protocol.features.events.replay_buffer import BufferedEvent, EventCursor, StreamId
 from peernode.protocol.limits import (
     EVENT_OVERHEAD_BYTES,
     REORDER_BUFFER_BYTES_MAX,
@@ -25,6 +25,7 @@ from peernode.protocol.limits import (
     VALUE_BYTES_MAX,
 )
 from peernode.protocol.outcomes import Published
+from peernode.protocol.types import NodeId
 
 from ..fixtures.node import Peer, Rig, effects_of, outcomes, payloads, sent_messages
 
@@ -49,11 +50,20 @@ def events(first: int, count: int = 1, size: int = 0, topic: str = "t", ack_from
     return EventBatch(first, sent, ack_from)
 
 
-def subscribe(rig: Rig, topic: str = "", **options: object) -> EventCursor:
+def subscribe(
+    rig: Rig, topic: str = "", received: dict[StreamId, int] | None = None, **options: object
+) -> EventCursor:
     """Return a subscriber to `topic`, or to all topics if it is empty."""
+
+    def runs_of(node: NodeId) -> dict[int, int]:
+        return {run: seq for (author, run), seq in sorted((received or {}).items()) if author == node}
+
     return EventCursor(
-        rig.node.components.events.replay_buffer, lambda event: topic in ("", event.body.topic), **options
-    )  # type: ignore[arg-type]
+        rig.node.components.events.replay_buffer,
+        lambda event: topic in ("", event.body.topic),
+        received=None if received is None else runs_of,
+        **options,  # type: ignore[arg-type]
+    )
 
 
 def read_seqs(reader: EventCursor, count: int = 1000) -> list[int | str]:
