@@ -26,6 +26,8 @@ COMMANDS = {"files": "files", "keep": "sql keep", "sync": "sql sync"}
 KEEP_TOPIC = "bridges.keep.status"
 """The topic on which the bridges of `sql keep` tell the current version of their files."""
 SENDS, RECEIVES = "sends", "receives"
+FAILOVER = "failover"
+"""The role in `bridge.state` of a `sql keep` that is the writer or a standby."""
 WRITER_ROLES = ("writes", SENDS)
 """The roles of the `sql keep` whose file has the current version. The other roles are `copy` and `receives`."""
 REPORT_KEY = re.compile(rb"(files|keep|sync)/.+/[0-9a-f]{16}")

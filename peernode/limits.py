@@ -718,6 +718,13 @@ FREE_SPACE_POLL_S = 1.0
 """How often a node that started on a full disk checks for free space."""
 CLOSE_WAIT_S = 2.0
 """How long a stopping daemon waits for its peers to acknowledge that it is leaving."""
+WRITER_HANDOVER_S = 20.0
+"""How long a stopping daemon waits for the failover writers of `sql keep` to send their last commits.
+
+With the rest of the stop, this fits into the 30 s that Kubernetes allows by default.
+"""
+LAST_COMMITS_S = 5.0
+"""The end of that wait, which a writer reserves for sending. It kills an application that is still running then."""
 STOP_CHECK_S = 1.0
 """How long `ok-to-stop` and `leave` repeat their survey of the members, so that writes in flight can arrive."""
 CLAIM_POLL_S = 0.1

@@ -170,6 +170,7 @@ METHOD_TABLE = {
         "admin.bridge_heartbeat.heartbeat", http_alternative=USE_SOCKET
     ),
     "bridge.state": NODE_LOCAL.handled_by("admin.claims.bridges.state", http_alternative=USE_SOCKET),
+    "bridge.lost": NODE_LOCAL.handled_by("admin.claims.bridges.lost", http_alternative=USE_SOCKET),
     "bridge.sent": NODE_LOCAL.handled_by(
         "features.leaves.sender_reports.note_sent", http_alternative=USE_SOCKET
     ),

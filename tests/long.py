@@ -26,8 +26,11 @@ class Part(NamedTuple):
 
 PARTS = {
     "faults": Part(
-        "every claim under every fault, broken catch-ups, and all setups of SQLite beside a sender",
-        ("-n", "3", "tests/e2e/claims", "tests/e2e/interruption", "tests/e2e/bridges/passive"),
+        "every claim under every fault, broken catch-ups, all setups of SQLite beside a sender, and planned stops",
+        (
+            *("-n", "3", "tests/e2e/claims", "tests/e2e/interruption", "tests/e2e/bridges/passive"),
+            "tests/e2e/bridges/test_keep_planned_stops.py",
+        ),
     ),
     "networks": Part("sites behind real routers", ("-n", "3", "--dist", "loadfile", "tests/e2e/nat")),
     "releases": Part("the guard of every release", ("-n", "2", "--dist", "loadfile", "tests/release")),

@@ -33,6 +33,7 @@ LENGTH_EXCEPTIONS = {
     "peernode/bridges/files/merge.py": "`PathMerger` reconciles a path with its versions in the keyspace",
     "peernode/bridges/files/mirror.py": "`DirectoryMirror` decides when each path is examined and merged",
     "peernode/bridges/sql_keep/failover.py": "`SqliteFailover` switches a file between standby and writer",
+    "peernode/bridges/sql_keep/standby.py": "`LocalCopy` brings a file to the cluster's version without losing data",
     "protocol/antientropy/receiver.py": "`SyncReceiver` takes a sync session from its queue to its last chunk",
     "protocol/membership/membership.py": "`Membership` applies every event that can change a member's state",
     "protocol/replica/digests.py": "`StoreDigests` keeps the digests equal to the rows of the store",

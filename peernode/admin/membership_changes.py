@@ -34,12 +34,14 @@ from peernode.protocol.outcomes import Done, MemberForgotten
 from peernode.protocol.types import node_text
 
 from ..api.api import Api
+from ..api.findings import bridge_prefix
 from ..api.rpc_types import EmptyResponse, Params, Responder, Seeds
 from ..features.access.replication import confirm_revocations
 from ..features.access.user import WaitMs
 from ..features.blobs.service import blob_service
 from ..features.leaves.rules import NOT_UPLOADED
 from ..features.surveys import settled_survey
+from ..features.writer_handover import WRITER_HANDOVER
 from ..limits import CLOSE_WAIT_S, LEAVE_DRAIN_S, SEED_PROBE_S, USER_CHANGE_WAIT_MS
 from ..net.address import STREAM_ERRORS, DialError, connect, join_address, split_address
 from ..net.tls_stream import TlsStream
@@ -203,27 +205,48 @@ def leave(api: Api, params: ClusterLeave, respond: Responder[EmptyResponse]) -> 
         api.dispatch(CancelHandoff(lambda outcome: respond({} if isinstance(outcome, Done) else outcome)))
         return
     handoff = blob_service(api.runtime).handoff
-    refusal = api.node.stop_check.leave_refusal
+    handover = WRITER_HANDOVER.get(api)
 
-    async def wait_for_copies() -> None:
-        error = await _bridge_refusal(api)
-        if error is None:
-            own = api.node.own_reports()
-            error = refusal(own, await settled_survey(api, own, refusal))
-        if error is None and blob_service(api.runtime).is_in_use:
-            error = await handoff.wait_for_copies()
-        if error is None:
-            hand_off_shards(api, params, respond)
-        else:
-            handoff.cancel_leave()
+    async def prepare() -> None:
+        # A leave that is bound to be refused should not restart an application.
+        if handover.writers and not params.force and (error := await _data_refusal(api)):
             respond(error)
-        api.runtime.flush_clients()
+            return
+        await handover.run()  # the last commits may need a new blob, which a leaving node refuses
+        handoff.begin_leave()
+        if not params.force and (error := _writer_refusal(api) or await _data_refusal(api)):
+            _stay(api)
+            respond(error)
+        else:
+            hand_off_shards(api, params, respond)
 
-    handoff.begin_leave()
-    if params.force:
-        hand_off_shards(api, params, respond)
-    else:
-        api.runtime.start_task(wait_for_copies)
+    api.runtime.start_task(prepare)
+
+
+def _stay(api: Api) -> None:
+    """Undo the preparations for a `leave` that was refused or cancelled."""
+    blob_service(api.runtime).handoff.cancel_leave()
+    WRITER_HANDOVER.get(api).cancel()
+
+
+def _writer_refusal(api: Api) -> RequestError | None:
+    """Return why `leave` is refused if a failover writer has not finished although it was asked to."""
+    if not (writers := WRITER_HANDOVER.get(api).writers):
+        return None
+    text = bridge_prefix(writers[0].identity.command) + "it has not sent its last commits in time"
+    return RequestError("not_allowed", text, "stop that command first, or pass --force")
+
+
+async def _data_refusal(api: Api) -> RequestError | None:
+    """Return why `leave` is refused if this node or its bridges have data that the remaining members lack."""
+    if error := await _bridge_refusal(api):
+        return error
+    refusal = api.node.stop_check.leave_refusal
+    own = api.node.own_reports()
+    if error := refusal(own, await settled_survey(api, own, refusal)):
+        return error
+    blobs = blob_service(api.runtime)
+    return await blobs.handoff.wait_for_copies() if blobs.is_in_use else None
 
 
 async def _bridge_refusal(api: Api) -> RequestError | None:
@@ -240,7 +263,7 @@ def hand_off_shards(api: Api, params: ClusterLeave, respond: Responder[EmptyResp
 
     def on_decided(outcome: Outcome) -> None:
         if not isinstance(outcome, Done):
-            blob_service(api.runtime).handoff.cancel_leave()
+            _stay(api)
             respond(outcome)
         elif not params.wait:
             respond({})
@@ -251,7 +274,7 @@ def hand_off_shards(api: Api, params: ClusterLeave, respond: Responder[EmptyResp
                 api.runtime.subscribe(Shutdown, on_shutdown)
             transfer_votes_and_leave(api)
         else:
-            blob_service(api.runtime).handoff.cancel_leave()
+            _stay(api)
             if params.wait:
                 respond(outcome)
 

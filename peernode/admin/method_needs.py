@@ -228,5 +228,6 @@ METHOD_NEEDS: dict[str, NeedsRule] = {
     "bridge.heartbeat": _always(Permission(WRITE, Scope.KEYS, REPORTS_KEYSPACE)),
     "bridge.sent": lambda api, params: [key_need(api, WRITE, params.keyspace)],
     "bridge.senders": _always(Permission(READ, Scope.KEYS, REPORTS_KEYSPACE)),
+    "bridge.lost": _always(Permission(WRITE, Scope.KEYS, REPORTS_KEYSPACE)),
     "bridge.state": _always(Permission(WRITE, Scope.KEYS, REPORTS_KEYSPACE)),
 }

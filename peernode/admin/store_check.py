@@ -17,6 +17,7 @@ from ..api.api import Api
 from ..api.findings import CORRUPT_ENTRIES
 from ..api.rpc_types import EmptyResponse, NoParams, Params, Responder
 from ..features.expected_bridges import EXPECTED_BRIDGES
+from ..features.lost_commits import LOST_COMMITS
 from ..features.sharding.shard_api import replica_of
 from ..features.sharding.store_check import check_shards
 from ..runtime.integrity_checks import IntegrityResult
@@ -118,6 +119,7 @@ def seen(api: Api, _: NoParams, respond: Responder[StoreSeenResponse]) -> None:
     """Acknowledge the current reports of lost or corrupt data, and of stopped `files`, `sql` and `reply` commands."""
     problems = [it.text for it in store_problems(api)]
     problems += (f"`{it.command}` has stopped" for it in EXPECTED_BRIDGES.get(api).dismiss(lambda _: True))
+    problems += (file.problem for file in LOST_COMMITS.get(api).acknowledge())
     api.runtime.losses.acknowledge()
     api.runtime.disk.report()
     api.dispatch(AcknowledgeDamage(lambda _: respond({"seen": problems})))

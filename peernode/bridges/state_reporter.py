@@ -1,6 +1,7 @@
 """Tells the daemon that a `files` or `sql` command is running, whether it has unsent changes, and why it exits.
 
-`ok-to-stop` needs an answer from after its own start. See admin/claims/bridges.py for the daemon's side.
+`ok-to-stop` needs an answer from after its own start, and a stopping daemon waits for a failover writer. See
+admin/claims/bridges.py for the daemon's side.
 """
 
 from __future__ import annotations
@@ -37,6 +38,10 @@ class StateReporter:
 
         With a daemon older than version 0.6, it rises at each `bridge.state` call.
         """
+        self.daemon_stops_at_s = math.inf
+        """When the daemon ends its wait for failover writers, in `time.monotonic`. It is finite during a stop."""
+        self._lost_paths: list[str] = []
+        """The saved files that the daemon has yet to learn of."""
         self._question: int | None = None
         self._answered, self._unsent = 0, ""
         self._sent: dict[str, object] = {}
@@ -46,6 +51,23 @@ class StateReporter:
     def is_asked(self) -> bool:
         """Whether the daemon is waiting for this command to have sent all its changes, as for `ok-to-stop`."""
         return self._question is not None and (self._answered, self._unsent) != (self._question, "")
+
+    @property
+    def is_daemon_stopping(self) -> bool:
+        return self.daemon_stops_at_s < math.inf
+
+    def delay_stop(self, warning: str) -> None:
+        """As a failover writer, have a stopping daemon wait for this command. It takes effect with the next `send`.
+
+        `ok-to-stop` shows `warning`. An empty one lets the daemon stop.
+        """
+        self._unsent = warning
+
+    def report_lost(self, path: str) -> None:
+        """Have `health` name a file with commits that a failover has lost."""
+        self._lost_paths.append(path)
+        with suppress(PeernodeError):  # `send` tries again
+            self._send_lost()
 
     @contextmanager
     def answering(self, find_unsent: Callable[[], str]) -> Iterator[None]:
@@ -73,18 +95,31 @@ class StateReporter:
             self.asked_s = time.monotonic()
             self._wake()
         self._question = question
+        self._send_lost()
 
     def send_exit(self, why: str, *, is_orderly: bool, is_retired: bool) -> None:
         with suppress(PeernodeError):  # the daemon then knows only that the bridge is gone
             self._node.timeout_s = min(self._node.timeout_s, EXIT_TIMEOUT_S)
             self._call(exit=why, is_orderly=is_orderly, is_retired=is_retired, is_service=is_service())
 
+    def _send_lost(self) -> None:
+        while self._lost_paths:
+            self._call_if_supported("bridge.lost", path=self._lost_paths[0])
+            del self._lost_paths[0]
+
     def _call(self, **state: object) -> int | None:
-        try:
-            response: dict[str, int | None] = self._node.call("bridge.state", bridge=self._identity, **state)
-        except PeernodeError as error:
-            if error.code != "unknown_method":  # a daemon of version 0.5 or earlier
-                raise
-            response = {}
+        response = self._call_if_supported("bridge.state", **state)
         self.connections += not response.get("is_known")
+        stop_in_ms = response.get("stop_in_ms")
+        self.daemon_stops_at_s = math.inf if stop_in_ms is None else time.monotonic() + stop_in_ms / 1000
         return response.get("question")
+
+    def _call_if_supported(self, method: str, **params: object) -> dict[str, int | None]:
+        """Call a method on behalf of this command. The response is empty if the daemon is too old to have it."""
+        try:
+            response: dict[str, int | None] = self._node.call(method, bridge=self._identity, **params)
+        except PeernodeError as error:
+            if error.code != "unknown_method":
+                raise
+            return {}
+        return response

@@ -1,7 +1,7 @@
 """Starts and stops the trio tasks of a running daemon. peernode/README.md shows the task tree.
 
-At shutdown the node leaves the cluster gracefully, closes its peer and client connections, and then commits the
-queued writes and closes the store.
+At shutdown the node waits for its failover writers, leaves the cluster gracefully, closes its peer and client
+connections, and then commits the queued writes and closes the store.
 """
 
 from __future__ import annotations
@@ -37,12 +37,20 @@ from ..features.leaves.acceptor import LeafAcceptor
 from ..features.leaves.channels import open_channels
 from ..features.leaves.dialer import DIALER, NOT_CONNECTED
 from ..features.leaves.link import LEAF_PREFIX
+from ..features.writer_handover import WRITER_HANDOVER, WriterHandover
 from ..frontends.dns.config import DnsConfig
 from ..frontends.http.config import HttpConfig as HttpSetup
 from ..frontends.redis.config import RedisConfig as RedisSetup
 from ..frontends.remote_clients import serve_remote_client
 from ..frontends.socket.server import serve as serve_clients
-from ..limits import CLOSE_WAIT_S, FIRST_SYNC_S, MEMORY_TIGHT_BYTES, NOT_READY_MAX_S, NOT_READY_S
+from ..limits import (
+    CLOSE_WAIT_S,
+    FIRST_SYNC_S,
+    MEMORY_TIGHT_BYTES,
+    NOT_READY_MAX_S,
+    NOT_READY_S,
+    WRITER_HANDOVER_S,
+)
 from ..log import Log
 from ..memory_budget import FULL_BUDGET, MemoryBudget
 from ..net.address import split_address
@@ -255,8 +263,10 @@ def start_tasks(
     nursery.start_soon(runtime.tick_forever)
     nursery.start_soon(runtime.links.read_loop.serve)
     answer_surveys(runtime)
+    handover = None
     if setup.local is not None:
         api = open_api(runtime, setup, SERVICES)
+        handover = WRITER_HANDOVER.get(api)
         if setup.uplink is None:
             handlers[LEAF_PREFIX] = LeafAcceptor(api, inbound).accept
         else:
@@ -279,7 +289,7 @@ def start_tasks(
     nursery.start_soon(persist_known_peers, runtime, setup.data_dir)
     if setup.on_moved is not None:
         nursery.start_soon(follow_own_address, runtime, setup.address, setup.seeds, setup.on_moved)
-    nursery.start_soon(leave_on_stop, runtime, stop)
+    nursery.start_soon(leave_on_stop, runtime, stop, handover)
     others = tuple(seed for seed in setup.seeds if seed != setup.address)
     nursery.start_soon(show_join_progress, runtime)
     nursery.start_soon(report_ready, runtime, others, on_ready)
@@ -315,9 +325,17 @@ def open_api(runtime: Runtime, setup: DaemonSetup, services: tuple[Service, ...]
     return api
 
 
-async def leave_on_stop(runtime: Runtime, stop: trio.Event) -> None:
+async def leave_on_stop(runtime: Runtime, stop: trio.Event, handover: WriterHandover | None) -> None:
+    """Once `stop` is set, keep serving until the failover writers have finished, and then leave gracefully."""
     await stop.wait()
     runtime.log.event("daemon.stopping")
+    if handover is not None:
+        for writer in handover.writers:
+            runtime.log.event("writer.awaited", command=writer.identity.command)
+            notify(EXTEND_TIMEOUT_USEC=int(2e6 * WRITER_HANDOVER_S))  # a unit's stop timeout may be shorter
+        await handover.run()
+        for writer in handover.writers:
+            runtime.log.warning("writer.unfinished", command=writer.identity.command)
     runtime.dispatch(Leave(CLOSE_WAIT_S, CLOSE_WAIT_S))
 
 

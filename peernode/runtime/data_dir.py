@@ -12,6 +12,7 @@
     uplink/         only on a leaf: its key and certificate for the last ticket, and revocations
     losses          incidents of data loss, until an operator acknowledges them
     own-bridges     the `files`, `sql` and `reply` commands that this node expects to be running
+    lost-commits    the files in which failover writers have saved commits, until an operator acknowledges them
     told-addresses  the addresses that this node has given to its leaves, with their times
     leases          since when each held lock is known (features/locks/lease_file.py)
     address         the port that the daemon last listened on
@@ -273,6 +274,13 @@ class DataDir:
 
     def save_expected_bridges(self, content: bytes) -> None:
         self._write("own-bridges", content)
+
+    def lost_commits(self) -> bytes:
+        """Return the stored list of the files in which failover writers have saved commits. Raises `OSError`."""
+        return (self.path / "lost-commits").read_bytes()
+
+    def save_lost_commits(self, content: bytes) -> None:
+        self._write("lost-commits", content)
 
     def told_addresses(self) -> bytes:
         """Return what the node remembers of the addresses that it has given to leaves. Raises `OSError`."""

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from ..e2e.bridges import ledger
 from ..e2e.docs.machines import parse_examples
 from ..e2e.harness.old_releases import ROOT
 from .booting import Machine, connect
@@ -183,6 +184,52 @@ def test_a_drain_outlasts_the_default_stop_timeout(boot):
     machine.await_output("ls /srv/started", "/srv/started")
     machine.run(f"systemctl stop {unit}; ls /srv/stopped")
     assert property_of(machine, unit, "Result") == "success"
+
+
+@pytest.mark.parametrize("is_daemon_first", [False, True])
+def test_ten_shutdowns_of_a_failover_writer_lose_nothing(boot, is_daemon_first):
+    """The printed unit stops before the daemon. In the other order, the daemon extends its own stop timeout."""
+    standby, writer = boot("standby"), boot("writer")
+    cable = {standby: HUB_ADDRESS, writer: SHOP_ADDRESS}
+    connect(cable)
+    start_system_unit(standby)
+    standby.run("peernode lock first-voter -- true")
+    start_system_unit(writer, f"PEERNODE_TICKET={standby.run('peernode invite').strip()}")
+    writer.run("sqlite3 /srv/app.db", input=ledger.SCHEMA)
+
+    def await_commits(machine):
+        machine.run("rm -f /srv/app.db.told")
+        machine.await_output("head -n 3 /srv/app.db.told | wc -l", "3")
+
+    def keep(machine):
+        machine.write("/srv/ledger.py", Path(ledger.__file__).read_text())
+        return follow_header(
+            machine, "sql keep /srv/app.db --ttl 10m -- python3 /srv/ledger.py /srv/app.db 25"
+        )
+
+    standby.run("peernode keyspace create sql/app.db --policy coordinated --voters standby")
+    unit = keep(writer)
+    await_commits(writer)
+    keep(standby)
+    if is_daemon_first:
+        writer.write("/etc/systemd/system/peernode.service.d/test.conf", "[Service]\nTimeoutStopSec=2\n")
+        writer.run(
+            f"sed -i s/After=peernode/Before=peernode/ /etc/systemd/system/{unit}; systemctl daemon-reload"
+        )
+    for _ in range(10):
+        standby.await_output("peernode sql status | grep -cE 'standby +copy .* (yes|follows)'", "1")
+        writer.power_off()
+        await_commits(standby)
+        told = set((writer.disk / "srv/app.db.told").read_text().split())
+        assert told - set(standby.run("sqlite3 /srv/app.db 'SELECT name FROM entry'").split()) == set()
+        print(f"the standby has all {len(told)} commits")
+        writer.boot()
+        connect(cable)
+        writer.await_output("peernode sql status | grep -cE 'writer +copy .* (yes|follows)'", "1")
+        standby.run(f"systemctl stop {unit}")
+        await_commits(writer)
+        standby.run(f"systemctl start {unit}")
+    assert [machine.run("find /srv -name '*.lost-*'") for machine in cable] == ["", ""]
 
 
 def test_units_wait_for_a_volume_that_is_mounted_late(boot):

@@ -1,6 +1,6 @@
 """Asks this node's `files` and `sql` commands (its bridges) whether they have unsent changes.
 
-This module serves `bridge.state` and `bridge.dismiss`.
+This module serves `bridge.state`, `bridge.lost` and `bridge.dismiss`.
 
 The store cannot show a change that is still in a bridge's directory or database, so the daemon has to ask. While a
 caller such as `ok-to-stop` waits, each response to `bridge.state` has the number of the daemon's latest request. The
@@ -17,7 +17,7 @@ import trio
 
 from ...api.api import Api, FeatureState
 from ...api.findings import bridge_prefix, bridge_problem
-from ...api.rpc_types import Params, Responder
+from ...api.rpc_types import EmptyResponse, Params, Responder
 from ...api.subscriptions import NotificationSink
 from ...features.access.redaction import visible_finding
 from ...features.expected_bridges import (
@@ -27,6 +27,8 @@ from ...features.expected_bridges import (
     BridgeIdentity,
 )
 from ...features.leaves.expected_services import is_needed_by_leaves
+from ...features.lost_commits import LOST_COMMITS, LostFile
+from ...features.writer_handover import WRITER_HANDOVER
 from ...limits import BRIDGE_ANSWER_S, BRIDGE_PROBLEMS_SHOWN_MAX, CLAIM_POLL_S
 from ...responses import NodeFinding
 from ..bridge_heartbeat import BRIDGES
@@ -68,7 +70,8 @@ class BridgeState(Params, frozen=True):
     `unsent` describes the changes that the command had not sent when it answered the daemon's request number
     `answered`. `exit` is set when the command is exiting, and gives the reason. `is_orderly` means that the exit is
     not due to an error, and `is_retired` that no changes are left unsent either. `is_service` means that a service
-    manager runs the command, which is therefore expected to start again.
+    manager runs the command, which is therefore expected to start again. A failover writer sets `unsent` without
+    being asked, for as long as a stop of the daemon could lose its commits. The text then says what a stop will do.
     """
 
     bridge: BridgeIdentity
@@ -86,11 +89,20 @@ class BridgeQuestion(TypedDict):
 
     `question` is the number of the daemon's latest such request, or None if no caller is waiting for an answer.
     `is_known` is false in the first response on a connection, when the daemon lacks the calling command's heartbeat
-    and report.
+    and report. `stop_in_ms` is None unless the daemon is stopping, and then says how much longer it waits for its
+    failover writers.
     """
 
     question: int | None
     is_known: bool
+    stop_in_ms: int | None
+
+
+class BridgeLost(Params, frozen=True):
+    """Parameters of `bridge.lost`. `path` is where a former failover writer has saved its unreplicated commits."""
+
+    bridge: BridgeIdentity
+    path: BoundedText
 
 
 class BridgeDismiss(Params, frozen=True):
@@ -123,7 +135,14 @@ def state(api: Api, params: BridgeState, respond: Responder[BridgeQuestion], sin
         expected.note_running(
             sink, BridgeConnection(params.bridge, params.has_started, answered, params.unsent)
         )
-    respond({"question": questions.latest if questions.askers else None, "is_known": is_known})
+    question = questions.latest if questions.askers else None
+    respond({"question": question, "is_known": is_known, "stop_in_ms": WRITER_HANDOVER.get(api).stop_in_ms})
+
+
+def lost(api: Api, params: BridgeLost, respond: Responder[EmptyResponse]) -> None:
+    """Have `health` name a file with commits that a failover has lost, until an operator acknowledges it."""
+    LOST_COMMITS.get(api).add(LostFile(params.bridge, params.path))
+    respond({})
 
 
 def dismiss(api: Api, params: BridgeDismiss, respond: Responder[Dismissed]) -> None:
@@ -143,6 +162,13 @@ def stopped_bridge_problems(api: Api) -> Iterator[NodeFinding]:
             yield {**bridge_problem(bridge.command, AWAITED), "is_awaited": True}
 
 
+def lost_commit_problems(api: Api) -> Iterator[NodeFinding]:
+    """Yield a finding for each unacknowledged file with commits that a failover has lost."""
+    for file in LOST_COMMITS.get(api).files:
+        remedy = "copy what you need from it, and then run: peernode health --seen"
+        yield bridge_problem(file.bridge.command, f"{file.problem}; {remedy}")
+
+
 async def ask_bridges(
     api: Api, *, counts_stopped: bool = True, stopper: NotificationSink | None = None
 ) -> tuple[list[str], list[str]]:
@@ -153,7 +179,8 @@ async def ask_bridges(
 
     A bridge that has disconnected without giving a reason is waited for too, because it may be reconnecting after a
     restart of the daemon. `stopper` is the client that has called `ok-to-stop`, if any. For that client, the messages
-    say why a bridge has exited, and on a leaf they also name the stopped bridges that only receive.
+    say why a bridge has exited and what a stop does to each failover writer. On a leaf, they also name the stopped
+    bridges that only receive.
     """
     expected, questions = EXPECTED_BRIDGES.get(api), QUESTIONS.get(api)
     counts_receivers = stopper is not None and api.node.config.is_leaf
@@ -185,7 +212,8 @@ async def ask_bridges(
         )
         finding = bridge_problem(bridge.command, text)  # the reason may name a key
         reasons.append((visible_finding(stopper.login, finding) if stopper else finding)["text"])
-    warnings: list[str] = []
+    writers = WRITER_HANDOVER.get(api).writers if stopper else []
+    warnings = [bridge_prefix(writer.identity.command) + writer.unsent for writer in writers]
     # A rolling upgrade of the members restarts each daemon before its bridges.
     (reasons if api.node.config.is_leaf else warnings).extend(
         bridge_prefix(it.heartbeat.name) + TOO_OLD

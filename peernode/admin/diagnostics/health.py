@@ -29,7 +29,7 @@ from ...runtime.foreign_cluster import SAME_SECRET_REMEDY
 from ...store.wal import pinning_readers
 from ...system.disk_usage import UNLIMITED_BYTES, disk_usage
 from ..bridge_heartbeat import bridge_problems
-from ..claims.bridges import stopped_bridge_problems
+from ..claims.bridges import lost_commit_problems, stopped_bridge_problems
 from ..claims.methods import CLAIMS
 from ..members import live_names
 from ..store_check import store_problems
@@ -193,7 +193,7 @@ def check_certificate(api: Api) -> Iterator[NodeFinding]:
 
 
 def check_bridges(api: Api) -> Iterator[NodeFinding]:
-    findings = [*bridge_problems(api), *stopped_bridge_problems(api)]
+    findings = [*bridge_problems(api), *stopped_bridge_problems(api), *lost_commit_problems(api)]
     findings.sort(key=lambda finding: "is_awaited" in finding)  # these must not displace a failure
     yield from findings[:BRIDGE_PROBLEMS_SHOWN_MAX]
     if (more := len(findings) - BRIDGE_PROBLEMS_SHOWN_MAX) > 0:

@@ -1,7 +1,8 @@
 """Lease-based failover for `sql keep`: a bridge is a standby until it acquires the writer lock, then the writer.
 
 The user's command runs, and the file accepts writes, only while the lease is valid. A watchdog process terminates
-the command in time even if this process stalls.
+the command in time even if this process stalls. A daemon that stops on purpose first lets the writer end the command,
+publish the last commits and release the lock. See features/writer_handover.py for the daemon's side.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from ...client.lease_renewer import auto_renew
 from ...limits import (
     BASE_IMAGE_FILE_BYTES_MIN,
     KEEP_TTL_MS_DEFAULT,
+    LAST_COMMITS_S,
     LEASE_PER_OUTAGE,
     LOCK_TTL_MS_MAX,
 )
@@ -37,7 +39,7 @@ from ..child_command import (
     watchdog_for,
 )
 from ..database_lock import locked_for_writing
-from ..main_loop import Bridge, invalid_error, read_reports
+from ..main_loop import Bridge, invalid_error, read_reports, shortened
 from ..sqlite_access import MOUNT_REMEDY
 from ..sqlite_sharing import SecondWal, SharingGuard
 from .checksum_query import ready_applications, refresh_reports
@@ -71,6 +73,8 @@ UNANSWERED_PAUSE_S = 60.0
 The pause begins when such a standby has not answered a status request.
 """
 EXPIRED = "the writer's lease has expired, because the writer lock was not renewed in time"
+STOP_RESTARTS = "this node is the writer, so a stop restarts the application, here or on a standby"
+STOP_ENDS_WRITES = "this node is the writer, so a stop makes the file read-only if a standby can take over"
 LEASE_LOSS_WINDOW_S = 600.0
 """A lease that expires twice within this time is probably too short."""
 REPLACEMENTS_WINDOW_S = 60.0
@@ -166,6 +170,7 @@ class SqliteFailover:
         self._file = local.file
         self._guard = guard
         self._command = command
+        self._stop_warning = STOP_RESTARTS if command else STOP_ENDS_WRITES
         self._ttl_s = ttl_s or KEEP_TTL_MS_DEFAULT / 1000
         self._has_default_ttl = ttl_s is None
         self._lock = f"sql/{bridge.keyspace}"
@@ -191,6 +196,7 @@ class SqliteFailover:
         self._file.on_progress = self._report_progress
         self._file.on_switch = guard.announce_wal_mode
         local.on_rejection = guard.note_saved
+        local.on_lost_commits = lambda saved: bridge.state.report_lost(shortened(str(saved)))
         self._has_logged_reread = False
 
     def run(self) -> int:
@@ -277,7 +283,11 @@ class SqliteFailover:
                 is_due = may_write and boot_time_s() > max(
                     self._lock_attempt_s + LOCK_RETRY_S, self._yields_until_s
                 )
-                if is_due and (lease := self._acquire()) is not None:
+                if (
+                    is_due
+                    and not self._bridge.state.is_daemon_stopping
+                    and (lease := self._acquire()) is not None
+                ):
                     return lease
                 if head is not None:
                     self._bridge.log_state(self._standby_message(head))
@@ -360,6 +370,10 @@ class SqliteFailover:
                 watchdog_for(process_tree) as watchdog,
                 auto_renew(self._node.path, self._node.timeout_s, lease),
             ):
+                self._bridge.state.delay_stop(self._stop_warning)
+                self._bridge.state.send()
+                if self._bridge.state.is_daemon_stopping:
+                    return
                 self._check_sharing()
                 head = self._page_store.head(quorum=True)
                 if head is not None and not self._local.follow(head, quorum=True):
@@ -375,7 +389,7 @@ class SqliteFailover:
                 with self._running_command(process_tree, watchdog, lease) as child:
                     self._run_writer(lease, watchdog, child)
                     self._stop_command(process_tree, child, lease, watchdog)
-                self._step(lease, is_last=True)
+                self._publish_last_commits(lease, watchdog)
         except Conflict as conflict:
             self._bridge.log_state(f"this node is no longer the writer: {conflict.message}")
             if isinstance(conflict, LeaseExpired) or lease.left_s <= 0:
@@ -390,6 +404,7 @@ class SqliteFailover:
             raise invalid_error(text, MOUNT_REMEDY) from None
         finally:
             self._role = "copy"
+            self._bridge.state.delay_stop("")
             if self._local.is_source and not self._bridge.is_stopped and self._exit_code is None:
                 self._has_lost_lease = True
                 self._file.set_read_only()
@@ -467,7 +482,8 @@ class SqliteFailover:
         def may_maintain() -> bool:
             self._check_may_write(lease, watchdog)
             self._publish_status("writes")
-            return not self._bridge.is_stopped and (child is None or child.poll() is None)
+            is_ending = self._bridge.is_stopped or self._bridge.state.is_daemon_stopping
+            return not is_ending and (child is None or child.poll() is None)
 
         while not self._bridge.is_stopped:
             code = None if child is None else child.poll()
@@ -483,10 +499,50 @@ class SqliteFailover:
                         "any other journal_mode, and locking_mode=EXCLUSIVE, from the application's settings"
                     )
                 return
+            is_daemon_stopping = self._bridge.state.is_daemon_stopping
+            if is_daemon_stopping and self._begin_handover():
+                return
             if self._publish(lease, may_maintain):
                 self._bridge.log_state(state)
+                self._bridge.state.delay_stop("" if is_daemon_stopping else self._stop_warning)
                 if self._shipper is not None and self._should_yield(self._shipper.head):
                     return
+
+    def _begin_handover(self) -> bool:
+        """Return whether to give up the writer's role because the daemon is stopping.
+
+        Without a command, the application cannot be ended, so the file is made read-only instead. That affects its
+        connections until they are reopened, and is therefore avoided if no standby could take over.
+        """
+        if self._command:
+            self._bridge.log_state(f"stopping {self._command[0]}, because the daemon is stopping")
+            return True
+        if not self._has_standby():
+            return False
+        self._bridge.log_state(f"making {self._name} read-only, because the daemon is stopping")
+        with self._bridge.tolerating(*TRANSIENT_ERRORS):  # the last commits are published all the same
+            self._file.set_read_only()
+        return True
+
+    def _has_standby(self) -> bool:
+        with suppress(PeernodeError):  # the daemon has stopped
+            return any(
+                (report["keyspace"], report["role"]) == (self._bridge.keyspace, "copy")
+                and report["node"] != self._bridge.name
+                for report in read_reports(self._node, "keep")
+            )
+        return False
+
+    def _publish_last_commits(self, lease: Lease, watchdog: CommandWatchdog) -> None:
+        """Publish what the application has left. Retry after temporary errors while a stopping daemon waits."""
+        is_done = False
+        while not is_done and time.monotonic() < self._bridge.state.daemon_stops_at_s < math.inf:
+            self._check_may_write(lease, watchdog)
+            with self._bridge.tolerating(*TRANSIENT_ERRORS):
+                self._step(lease, is_last=True)
+                is_done = True
+        if not is_done:
+            self._step(lease, is_last=True)
 
     def _should_yield(self, head: FileHead) -> bool:
         """Return whether this writer, which runs no application, should hand over to a standby that can run one.
@@ -525,6 +581,7 @@ class SqliteFailover:
         is_done = False
         try:
             with self._bridge.tolerating(*TRANSIENT_ERRORS):
+                self._bridge.state.send()  # a writer that cannot publish must also learn of the daemon's stop
                 is_busy = self._step(lease)
                 self._publish_status("writes")
                 if self._shipper is not None and may_maintain is not None:
@@ -550,6 +607,12 @@ class SqliteFailover:
 
         def publish(_: float) -> None:
             self._check_may_write(lease, watchdog)
+            is_overdue = time.monotonic() > self._bridge.state.daemon_stops_at_s - LAST_COMMITS_S
+            if is_overdue and process_tree.terminate(0):
+                self._bridge.log(
+                    f"killed {self._command[0]}, because the daemon cannot wait any longer; "
+                    "if it needs more time, stop `sql keep` before the daemon"
+                )
             self._publish(lease)
 
         process_tree.pid = child.pid if child.poll() is None else None  # the pid may have been reused

@@ -112,6 +112,10 @@ class FileHead(NamedTuple):
             it.fence == snapshot.fence and it.end >= snapshot.end for it in (*self.reigns, self.snapshot)
         )
 
+    def lists_term(self, fence: int) -> bool:
+        """Return whether `fence` is the token of the current writer, or of an earlier one that is still recorded."""
+        return any(snapshot.fence == fence for snapshot in (*self.reigns, self.snapshot))
+
     def find_ancestor(self, total: int, snapshots: list[FileSnapshot]) -> FileSnapshot | None:
         """Return the earlier or current version that has the file checksum `total`, or None.
 

@@ -100,6 +100,10 @@ class LocalCopy:
 
         It receives that file's new path and a problem message.
         """
+        self.on_lost_commits: Callable[[Path], None] = lambda _saved: None
+        """A callback that receives the file in which a former writer has saved commits that its successor lacks."""
+        self._has_own_snapshots = False
+        """Whether this node recorded the snapshots as the writer, and has followed no other writer since."""
         self._saved_bookmark: Bookmark | None = None
         self._saved_names: list[str] = []
         """The names of the backups that this copy made before it went back to an older version from its sender.
@@ -245,6 +249,7 @@ class LocalCopy:
             if self.file.salt not in ("", self._salt):
                 self.file.sync()  # `_fetch` recognizes a WAL that a power cut has shortened, but not an emptied one
             self._salt, self._frames = self.file.salt, self.file.frames
+            self._has_own_snapshots = self.is_source
             self._write_sidecar(list(snapshots), is_checkpointed=False)
         self._may_replace = True
 
@@ -266,6 +271,7 @@ class LocalCopy:
         wal = {"salt": self._salt, "frames": self._frames, "checkpointed": is_checkpointed}
         progress = {"bookmark": bookmark.text if bookmark else "", "replaced": self.history.pages_since_image}
         record = {"of": self._owner, "moments": snapshots, **wal, **progress}
+        record |= {"own": True} if self._has_own_snapshots else {}
         record |= {"saved": self._saved_names} if self._saved_names else {}
         content, temporary = json.dumps(record).encode().ljust(SECTOR_BYTES), Path(f"{self._sidecar}.new")
         if self._writer_name or not overwrite_sector(
@@ -293,8 +299,8 @@ class LocalCopy:
         if is_held_back:
             return False
         if file.checksums.total == head.total:
-            self._mark_caught_up(head)
             self.is_source = head.writer == self._writer_name
+            self._mark_caught_up(head)
             return True
         ancestor = self._find_ancestor(head)
         if ancestor is None and file.has_data:
@@ -375,15 +381,17 @@ class LocalCopy:
 
     def _fetch(self, head: FileHead, ancestor: FileSnapshot | None, was_writer: bool) -> bool:
         file = self.file
+        has_lost_commits = ancestor is None and self._has_unreplicated_commits(head)
         if file.first_page and file.page_bytes != head.page_bytes:
-            self._discard_for_page_size(
+            moved = self._discard_for_page_size(
                 head, is_received=self._page_store.has_sender and ancestor is not None
             )
+            if moved and has_lost_commits:
+                self.on_lost_commits(moved)
             ancestor = None
         keeps_local = was_writer and ancestor is None and file.has_data and file.is_intact
         has_same_wal = was_writer and ancestor is None and self._has_same_wal
-        if has_same_wal and file.salt == self._salt and file.frames < self._frames:
-            # A power cut has removed published transactions from the WAL.
+        if has_same_wal and self._is_wal_shortened:
             keeps_local = has_same_wal = False
         if file.first_page and not has_same_wal:
             file.use_wal()
@@ -410,6 +418,8 @@ class LocalCopy:
                     f"saved the local database file, with its unreplicated changes, as {saved}: "
                     f"{differing} pages differ from {head.writer}'s version"
                 )
+                if has_lost_commits:
+                    self.on_lost_commits(saved)
             self.record_snapshots(*([ancestor] if ancestor else []), matched.snapshot)
             if file.first_page:
                 if ancestor is not None:
@@ -426,6 +436,22 @@ class LocalCopy:
                 file.create(patch, matched.pages, mode, self._writer_owner())
         self._mark_caught_up(matched)
         return matched.snapshot == head.snapshot
+
+    def _has_unreplicated_commits(self, head: FileHead) -> bool:
+        """Return whether a file that equals no known ancestor of `head` has this node's commits as a writer.
+
+        A file is also saved as a precaution, if a power cut has set it or its state file back, or if it equals a
+        version that is too old for `head` to list.
+        """
+        unlisted = {snapshot.total for snapshot in self._snapshots if not head.lists_term(snapshot.fence)}
+        return self._has_own_snapshots and not (
+            self._is_wal_shortened or self.file.checksums.total in unlisted
+        )
+
+    @property
+    def _is_wal_shortened(self) -> bool:
+        """Whether a power cut has removed published transactions from the WAL."""
+        return self.file.salt == self._salt and self.file.frames < self._frames
 
     @property
     def _has_same_wal(self) -> bool:
@@ -537,10 +563,11 @@ class LocalCopy:
         self.is_source = True
         return True
 
-    def _discard_for_page_size(self, head: FileHead, *, is_received: bool) -> None:
+    def _discard_for_page_size(self, head: FileHead, *, is_received: bool) -> Path | None:
         """Remove the local file because its page size differs from the cluster's, and cannot be changed in WAL mode.
 
         A file that has data is renamed instead of deleted, unless all of that data `is_received` from the cluster.
+        Returns its new path, if any.
         """
         self.history.save_image()
         file = self.file
@@ -548,13 +575,15 @@ class LocalCopy:
             f"{file.path.name} is replaced by a new file, because the page size has changed from {file.page_bytes} "
             f"to {head.page_bytes}; programs that have it open must reopen it"
         )
-        if file.has_data and not is_received:
-            self._bridge.log(
-                f"saved the local database file, with its unreplicated changes, as {file.move_aside()}: "
-                f"its page size differs from that of {head.writer}'s version"
-            )
-        else:
+        if is_received or not file.has_data:
             file.delete()
+            return None
+        moved = file.move_aside()
+        self._bridge.log(
+            f"saved the local database file, with its unreplicated changes, as {moved}: "
+            f"its page size differs from that of {head.writer}'s version"
+        )
+        return moved
 
     def _mark_caught_up(self, head: FileHead) -> None:
         self.history.mark(head)
@@ -598,6 +627,7 @@ class LocalCopy:
             self._snapshots = [FileSnapshot(*it) for it in sidecar["moments"]]
             self._salt, self._frames = sidecar.get("salt", ""), sidecar.get("frames", 0)
             self._is_checkpointed = sidecar.get("checkpointed", False)
+            self._has_own_snapshots = sidecar.get("own", False)
             self._saved_bookmark = parse_bookmark(sidecar.get("bookmark", ""))
             self._saved_names = [*map(str, sidecar.get("saved", ()))]
             self.history.pages_since_image = int(sidecar.get("replaced", 0))

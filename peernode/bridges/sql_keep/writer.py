@@ -242,8 +242,8 @@ class PageShipper:
         self.head = self._claim(current, current.claimed_by(current.fence, current.writer))
 
     def _claim(self, head: FileHead | None, claimed: FileHead) -> FileHead:
-        self._local.record_snapshots((head or claimed).snapshot, claimed.snapshot)
         self._local.is_source = True
+        self._local.record_snapshots((head or claimed).snapshot, claimed.snapshot)
         self._page_store.commit(head, claimed, {})
         return claimed
 

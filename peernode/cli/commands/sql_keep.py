@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from ...bridge_reports import RECEIVES, SENDS, WRITER_ROLES
+from ...bridge_reports import FAILOVER, RECEIVES, SENDS, WRITER_ROLES
 from ...bridges.database_lock import lock_path
 from ...bridges.main_loop import Bridge
 from ...bridges.sql_keep.collector.loop import collect
@@ -73,7 +73,8 @@ A copy is seldom equal while the file is being written, so a small lag is normal
     type=Duration(),
     default="30s",
     metavar="30s",
-    help="How long CMD may take to exit after SIGTERM before it is killed.",
+    help="How long CMD may take to exit after SIGTERM before it is killed. If the daemon stops first, CMD gets at "
+    "most 15s.",
 )
 @click.option(
     "--discard",
@@ -106,7 +107,8 @@ def keep(
     copies lag by about 0.1 s. If the writer fails, a standby takes over. Changes that the old writer had not
     replicated are saved next to its file as FILE.lost-TIME. Writing requires a majority of the keyspace's voters.
 
-    If CMD exits by itself, this command exits with the same code, and another node takes over.
+    If CMD exits by itself, this command exits with the same code, and another node takes over. If the writer's
+    daemon is stopped, CMD is stopped first, its last changes are replicated, and this command becomes a standby.
 
     With --send-only, FILE is only read, so the application keeps writing whatever happens to peernode or the network.
     Changes that are made offline arrive later. Start the application separately, not as CMD. On each machine that
@@ -140,7 +142,7 @@ def keep(
         raise click.BadParameter(
             "must be at least 1s, because a shorter lease would keep expiring", param_hint="--ttl"
         )
-    role = SENDS if send_only else RECEIVES if receive_only else "failover"
+    role = SENDS if send_only else RECEIVES if receive_only else FAILOVER
     bar = progress_bar(context)
     context = with_timestamps(context, bar)
     with bar, context.connect_persistent() as node:

@@ -132,8 +132,8 @@ def deferred_text(clock: Clock) -> str:
 @click.option(
     "--seen",
     is_flag=True,
-    help="Acknowledge past data loss on this node's disk, and dismiss the `files` and `sql` commands that have "
-    "stopped.",
+    help="Acknowledge past data loss on this node's disk or in a failover of `sql keep`, and dismiss the `files` and "
+    "`sql` commands that have stopped.",
 )
 @ALL
 def health(context: Context, seen: bool, of_all: bool) -> int:
@@ -180,7 +180,8 @@ def ok_to_stop(context: Context, wait: int | None) -> int:
     The exit code is 0 if every keyspace, shard and majority of voters would stay available, and another member has
     every write that was acknowledged before the command began. Otherwise it is 8, and the reasons are listed.
     That includes the changes that a `files`, `sql sync` or `sql keep --send-only` on this node has yet to send.
-    What was configured without redundancy, such as a keyspace with one replica, only causes a warning.
+    What was configured without redundancy, such as a keyspace with one replica, only causes a warning. So does an
+    application under `sql keep`, which the stop will restart, possibly on another machine.
 
     The command reserves nothing, so stop one node at a time, and check again before the next one.
 

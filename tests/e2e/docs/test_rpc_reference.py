@@ -124,6 +124,10 @@ def sample_responses(call: Any) -> Iterator[tuple[str, object]]:
         "cache.invalidate": {"key": "k"},
         "bridge.heartbeat": {"name": "files /etc", "pid": 1},
         "bridge.state": {"bridge": {"kind": "files", "place": "/etc", "keyspace": "k", "role": "receives"}},
+        "bridge.lost": {
+            "bridge": {"kind": "keep", "place": "/a", "keyspace": "k", "role": "failover"},
+            "path": "/b",
+        },
         "bridge.sent": {"keyspace": "k", "version": [1, 2, 3]},
         "bridge.dismiss": {"place": "/etc"},
         "ticket.revoke": {"id": ticket["id"]},

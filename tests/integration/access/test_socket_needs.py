@@ -104,6 +104,10 @@ REQUESTS: list[tuple[str, dict[str, Any]]] = [
     *((f"cache.{verb}", {"key": "c"}) for verb in ("get", "delete", "invalidate")),
     ("cache.invalidate", {"pattern": "c*"}),
     ("bridge.heartbeat", {"name": "files /srv", "pid": 1}),
+    (
+        "bridge.lost",
+        {"bridge": {"kind": "keep", "place": "/a", "keyspace": "k", "role": "failover"}, "path": "/b"},
+    ),
     ("bridge.sent", {"keyspace": "k", "version": [1, 2, 3]}),
     ("bridge.senders", {}),
     ("bridge.state", {"bridge": {"kind": "files", "place": "/srv", "keyspace": "k", "role": "receives"}}),
