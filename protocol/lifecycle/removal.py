@@ -316,6 +316,7 @@ class MemberRemoval(Component):
         membership, dialer = self._membership, self._membership.dialer
         news: defaultdict[LinkId, list[Head]] = defaultdict(list)
         for node, run, incarnation in forgotten.members:
+            self._roster.note_dropped(NodeId(node), (run, incarnation))
             member = membership.table.members.get(NodeId(node))
             if node == self._keys.node_id and run == self._run:
                 self._forgotten_incarnation = max(self._forgotten_incarnation, incarnation)

@@ -74,6 +74,8 @@ class RosterEntry(msgspec.Struct, frozen=True, array_like=True):
 
     The entry of a removed member is kept as a tombstone, for peers that have missed the removal.
     """
+    is_outdated: bool = False
+    """Whether peers have dropped a newer record of the member than this node has, so `has_stopped` is unknown."""
 
     @property
     def was_heard(self) -> bool:
@@ -182,6 +184,11 @@ class Roster(Component):
     def dismiss(self, turn: Turn, member: Head) -> None:
         """Remove a member from the rosters of all nodes, unless it has a newer record than `member` names."""
         self._on_dismissed(turn, None, Dismissed([member]))
+
+    def note_dropped(self, node: NodeId, record_version: tuple[int, int]) -> None:
+        """Note the version of the record with which a peer has dropped a member from its member table."""
+        if (entry := self._entries.get(node)) is not None and entry.record_version < record_version:
+            self._entries[node] = replace(entry, is_outdated=True)
 
     def tick(self, turn: Turn) -> None:
         if turn.now.mono_s >= self._scanned_s + SCAN_MIN_S and not self._has_stopped:

@@ -5,6 +5,7 @@ The decisions are made in protocol/features/claims/. This module requests the re
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 
@@ -15,10 +16,11 @@ from peernode.protocol.features.claims.stopping import OwnReports, StopVerdict
 from peernode.protocol.features.claims.survey import Survey
 from peernode.protocol.features.claims.wording import short_list
 from peernode.protocol.kv.conflicts.siblings import MergedEntry
+from peernode.protocol.kv.keyspace_admin import ID_CHARS_MIN
 from peernode.protocol.lifecycle.roster import Attendance
 from peernode.protocol.membership.table import Member, MemberState
 from peernode.protocol.replica.entry import PackedCollectionEntry
-from peernode.protocol.types import NodeId
+from peernode.protocol.types import NodeId, node_text
 
 from ...api.api import Api
 from ...api.callbacks import result_of
@@ -39,6 +41,11 @@ ISOLATED = (
     "this node is isolated and cannot reach any other member: check this machine's network; "
     "if the other members have new addresses, run: peernode join HOST:PORT"
 )
+DROPPED = "{name} is dead: it is no longer in the member list, but has neither returned nor been forgotten"
+DROPPED_REMEDY = "start {name} again; if it is permanently gone, run: peernode forget {name}"
+MORE_DROPPED = "{count} more members are dead, and no longer in the member list"
+DROPPED_NAMED_MAX = 20
+"""How many dead members `health` names that are no longer in the member list. The roster can hold a whole fleet."""
 
 
 class MemberClaims(NodeClaims):
@@ -65,11 +72,38 @@ class MemberClaims(NodeClaims):
     def findings(self) -> Iterator[NodeFinding]:
         if self.is_cut_off():
             yield problem("members", f"{self._node.config.name} alone", ISOLATED, is_public=True)
+        yield from self._dropped_members()
         for keyspace, key in self._node.crowded_counters(self._api.now()):
             counter = f"the counter {key.decode(errors='backslashreplace')!r} in the keyspace {keyspace!r}"
             remedy = "use one counter for each site or each month, and then delete this one"
             text = f"{counter} is at least half full, and will refuse the increments of leaves: {remedy}"
             yield problem("keyspaces", counter, text)
+
+    def _dropped_members(self) -> Iterator[NodeFinding]:
+        """Report the dead members that the member list has dropped, but the roster still expects back."""
+        roster = {node: row.entry for node, row in self._node.attendance(self._api.now()).items()}
+        names = Counter(entry.name for entry in roster.values())
+        listed = {self._node.node_id, *self._node.members}
+        dead = sorted(
+            (entry.name, node)
+            for node, entry in roster.items()
+            if not (node in listed or entry.has_stopped or entry.is_outdated)
+        )
+        for name, node in dead[:DROPPED_NAMED_MAX]:
+            if names[name] == 1:
+                about, text, remedy = name, DROPPED.format(name=name), DROPPED_REMEDY.format(name=name)
+            else:
+                short_id = node_text(node)[:ID_CHARS_MIN]
+                about, text = f"{name} {short_id}", DROPPED.format(name=f"{name} ({short_id})")
+                remedy = (
+                    f"another member has its name; if that has replaced it, run: peernode forget {short_id}"
+                )
+            yield problem("members", about, text, remedy, is_public=True)
+        if (count := len(dead) - DROPPED_NAMED_MAX) > 0:
+            text = MORE_DROPPED.format(count=count)
+            yield problem(
+                "members", text, text, "to list them, run: peernode members --away 1m", is_public=True
+            )
 
     def completeness(self) -> tuple[str, str]:
         waiting = self._node.claims.first_sync_error

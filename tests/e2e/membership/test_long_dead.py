@@ -1,0 +1,88 @@
+"""A member that has died stays a problem after the member list has dropped it, which normally takes a day."""
+
+from __future__ import annotations
+
+import json
+
+from ...waiting import wait_until
+from ..harness.daemons import Daemon, Daemons
+from ..harness.patched_daemon import patched
+
+SHORT_DAY = patched("""
+from peernode.protocol.lifecycle import removal
+removal.DEPARTED_KEPT_MS = 0
+removal.SCAN_INTERVAL_S = 0.2
+""")
+
+
+def let_a_day_pass(daemon: Daemon) -> None:
+    """Restart `daemon` so that it drops each member from all lists as soon as that is dead or has left."""
+    assert daemon.terminate() == 0
+    daemon.start(prefix=SHORT_DAY)
+
+
+def await_away(daemon: Daemon, name: str) -> None:
+    with daemon.connect() as node:
+        wait_until(
+            lambda: any(row["name"] == name and row["away_ms"] for row in node.roster()),
+            what=f"{daemon.name} to miss {name}",
+        )
+
+
+def await_dropped(daemon: Daemon, *names: str) -> None:
+    wait_until(lambda: not any(map(daemon.state_of, names)), what=f"{daemon.name} to drop {names}")
+
+
+def reasons_of(daemon: Daemon) -> list[str]:
+    with daemon.connect() as node:
+        return node.call("node.health")["reasons"]
+
+
+def await_reported(daemon: Daemon, *names: str) -> None:
+    """Wait until the only problems of `daemon` are that these members are dead."""
+    expected = [f"{name} is dead" for name in names]
+    wait_until(
+        lambda: [reason.partition(":")[0] for reason in reasons_of(daemon)] == expected,
+        what=f"{daemon.name} to report {expected}",
+    )
+
+
+def test_a_dead_member_is_a_problem_until_it_returns_or_is_forgotten(daemons: Daemons) -> None:
+    """`health` and `doctor` name it on every member, also after a restart of that member."""
+    a, b, c = daemons.start("abc")
+    c.kill()
+    await_away(b, "c")
+    let_a_day_pass(a)
+    for daemon in (a, b):
+        await_dropped(daemon, "c")
+        await_reported(daemon, "c")
+    assert daemons.command("health", "--node", "a").returncode == 8
+    doctor = daemons.command("doctor", "--node", "a", "--json")
+    assert (doctor.returncode, json.loads(doctor.stdout)["healthy"]) == (8, False)
+    assert doctor.stdout.count("peernode forget c") == 1
+    assert b.terminate() == 0
+    await_reported(b.start(), "c")
+
+    c.start()
+    await_reported(a)
+    c.kill()
+    await_dropped(a, "c")
+    await_reported(a, "c")
+    assert daemons.command("forget", "c", "--node", "a").returncode == 0
+    for daemon in (a, b):
+        await_reported(daemon)
+
+
+def test_a_member_that_has_stopped_or_left_is_no_problem(daemons: Daemons) -> None:
+    """That also holds on b, which is off meanwhile, and so never learns how c has ended."""
+    a, b, c, _ = daemons.start("abcd")
+    assert b.terminate() == 0
+    assert c.terminate() == 0
+    assert daemons.command("leave", "--node", "d").returncode == 0
+    await_away(a, "c")
+    let_a_day_pass(a)
+    await_dropped(a, "c", "d")
+    b.start()
+    await_dropped(b, "c", "d")
+    for daemon in (a, b):
+        await_reported(daemon)
