@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import errno
 import socket
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,6 +19,7 @@ from ..limits import DNS_DOMAIN_CHARS_MAX
 from ..log import Log
 from ..net.address import is_own_machine, join_address, split_address
 from ..net.certificate_files import CertificateFileError
+from ..net.listen_addresses import Listener, open_client_listener
 from ..net.local_addresses import WILDCARD_HOSTS
 from ..net.server_certificate import ServerCertificate
 from ..run_options import RunOptions
@@ -28,6 +29,7 @@ from ..text.file_names import shown_name
 from ..text.pasted_input import as_utf8
 from .console import print_notice, warn_if_public
 from .fatal_errors import StartError, caused_by_option
+from .listen_errors import listen_error
 
 PASSWORD_BYTES_MAX = 1024
 PASSWORD_FILE_BYTES_MAX = 16 * PASSWORD_BYTES_MAX
@@ -47,11 +49,7 @@ class PortOptions(NamedTuple):
 REDIS = PortOptions("--redis", "password", redis.DEFAULT_PORT, "Redis", "--redis-password-file")
 REDIS_CLUSTER = REDIS._replace(option="--redis-cluster", default=redis.DEFAULT_CLUSTER_PORT)
 HTTP = PortOptions("--http", "token", http.DEFAULT_PORT, "another node", "--http-token-file")
-DNS_HINTS: dict[int | None, str] = {
-    errno.EADDRINUSE: "another program uses that TCP or UDP port, perhaps another node, Consul or a resolver; "
-    "choose a free port: --dns {}",
-    errno.EACCES: "a port below 1024 needs the capability CAP_NET_BIND_SERVICE; grant it, or use: --dns {}",
-}
+DNS_OCCUPANT = "another node, Consul or a resolver, with TCP or UDP"
 
 
 @caused_by_option("tls_cert", "tls_key", "no_tls")
@@ -120,12 +118,12 @@ def open_redis(options: RunOptions) -> redis.RedisConfig | None:
 
 
 @caused_by_option("redis_cluster_advertise")
-def advertised_redis_address(listener: socket.socket, advertise: str | None) -> str:
+def advertised_redis_address(listener: Listener, advertise: str | None) -> str:
     """Return the address of the Redis Cluster port for the member record. Raises `StartError`.
 
     A wildcard host is omitted, so that clients are sent to the host that the node advertises to its peers.
     """
-    host, port = listener.getsockname()[:2]
+    host, port = listener.address
     if advertise is not None:
         try:
             host, port = split_address(advertise, port, host)
@@ -186,16 +184,17 @@ def open_dns(options: RunOptions) -> dns.DnsConfig | None:
         raise StartError(f"--dns: {error}", code=2) from None
     with ExitStack() as opened:
         try:
-            listener = opened.enter_context(open_listener(host, port))
-            datagrams = opened.enter_context(socket.socket(listener.family, socket.SOCK_DGRAM))
-            datagrams.setsockopt(*dns.RECEIVE_DESTINATION[listener.family], 1)
-            datagrams.bind(listener.getsockname())
+            listener = opened.enter_context(open_client_listener(host, port, warn_of_absent_address))
+            datagrams = [
+                opened.enter_context(socket.socket(tcp.family, socket.SOCK_DGRAM)) for tcp in listener.sockets
+            ]
+            for tcp, udp in zip(listener.sockets, datagrams, strict=True):
+                udp.setsockopt(*dns.RECEIVE_DESTINATION[tcp.family], 1)
+                udp.bind(tcp.getsockname())
+                udp.setblocking(False)
         except OSError as error:
-            why = f"cannot listen for DNS on {join_address(host, port)}: {error.strerror}"
-            hint = DNS_HINTS.get(error.errno, "specify an address of this machine: --dns HOST:PORT")
-            raise StartError(why, hint.format(join_address(host, max(port + 1, dns.DEFAULT_PORT)))) from None
+            raise listen_error(error, "--dns", host, port, DNS_OCCUPANT) from None
         opened.pop_all()
-    datagrams.setblocking(False)
     if options.require_user or not is_own_machine(host):
         print_notice(
             f"warning: DNS has no login: any client that reaches {join_address(host, port)} "
@@ -218,8 +217,8 @@ def dns_domain(options: RunOptions) -> str:
 
 def open_port(
     port: PortOptions, address: str, secret_file: Path | None, options: RunOptions
-) -> tuple[socket.socket, bytes | None]:
-    """Return a listening socket and the secret with which its clients must authenticate. Raises `StartError`."""
+) -> tuple[Listener, bytes | None]:
+    """Return a listener and the secret with which its clients must authenticate. Raises `StartError`."""
     try:
         host, number = split_address(address, port.default)
     except ValueError as error:
@@ -232,11 +231,14 @@ def open_port(
     elif not is_own_machine(host):
         check_exposed_port(port, address, options)
     try:
-        return open_listener(host, number), secret
+        return open_client_listener(host, number, warn_of_absent_address), secret
     except OSError as error:
-        free = f"{port.option} 127.0.0.1:{port.default + 1}"
-        hint = f"another program listens on that port, perhaps {port.likely_occupant}; choose a free port: {free}"
-        raise StartError(f"cannot listen on {join_address(host, number)}: {error.strerror}", hint) from None
+        raise listen_error(error, port.option, host, number, port.likely_occupant) from None
+
+
+def warn_of_absent_address(host: str) -> None:
+    if not ip_address(host).is_loopback:  # `localhost` names ::1 even where IPv6 is switched off
+        print_notice(f"warning: not listening on {host}, because this machine does not have that address")
 
 
 def check_no_shared_passwords(options: RunOptions) -> None:
@@ -265,21 +267,6 @@ def check_exposed_port(port: PortOptions, address: str, options: RunOptions) -> 
             "add --tls-cert F --tls-key F, or --no-tls if a proxy or the network encrypts the connections",
             code=2,
         )
-
-
-def open_listener(host: str, port: int) -> socket.socket:
-    """Listen on an address of this machine. Raises OSError."""
-    (family, kind, protocol, _, address), *_ = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    listener = socket.socket(family, kind, protocol)
-    try:
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.bind(address)
-        listener.listen(1024)
-    except OSError:
-        listener.close()
-        raise
-    listener.setblocking(False)
-    return listener
 
 
 def read_password(path: Path, option: str = "--redis-password-file") -> bytes:

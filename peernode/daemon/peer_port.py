@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import socket
+from contextlib import suppress
 
 import trio
 
 from ..net.address import DEFAULT_PORT, join_address, resolve_address, split_address
+from ..net.listen_addresses import ABSENT_ADDRESS_ERRNOS, listen_hosts
 from ..net.listener import open_listener
 from ..net.local_addresses import WILDCARD_HOSTS, reaches_listener
 from ..run_options import RunOptions
 from ..runtime.data_dir import DataDir
 from .advertise import LOOPBACK, own_host
 from .fatal_errors import StartError, caused_by_option
+from .listen_errors import listen_error
 
 DEFAULT_PORTS = range(DEFAULT_PORT, DEFAULT_PORT + 100)
 
@@ -39,17 +42,25 @@ async def listen(options: RunOptions, data_dir: DataDir) -> trio.socket.SocketTy
             if not any(reaches_listener(seed, join_address(host, port)) for seed in seeds)
         ]
         tries = free if last is None else [last, *free]
-    error: OSError | None = None
-    for port in tries:
+    for port in tries[:-1]:
+        with suppress(OSError):
+            return await open_on_name(host, port)
+    try:
+        return await open_on_name(host, tries[-1])
+    except OSError as error:
+        raise listen_error(error, "--listen", host, tries[-1], "another node") from None
+
+
+async def open_on_name(name: str, port: int) -> trio.socket.SocketType:
+    """Listen on the first address of `name` that this machine has. One is enough, because peers try them all."""
+    *preferred, last = listen_hosts(name)
+    for host in preferred:
         try:
             return await open_listener(host, port)
-        except OSError as failed:
-            error = failed
-    assert error is not None
-    where = options.listen or f"any port from {tries[0]} to {tries[-1]}"
-    raise StartError(
-        f"cannot listen on {where}: {error.strerror}", "specify an address of this machine: --listen H:P"
-    )
+        except OSError as error:
+            if error.errno not in ABSENT_ADDRESS_ERRNOS:
+                raise
+    return await open_listener(last, port)
 
 
 @caused_by_option("advertise")

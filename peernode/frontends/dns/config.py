@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import socket
+from collections.abc import Sequence
 from dataclasses import dataclass
+
+from ...net.listen_addresses import Listener
 
 DEFAULT_PORT = 8600
 DEFAULT_DOMAIN = "peernode.internal"
@@ -18,12 +21,13 @@ RECEIVE_DESTINATION = {
 
 @dataclass(frozen=True, slots=True)
 class DnsConfig:
-    """The TCP and the UDP socket of the DNS frontend, which have the same address, and the name of its zone."""
+    """The TCP and the UDP sockets of the DNS frontend, which have the same addresses, and the name of its zone."""
 
-    listener: socket.socket
-    datagrams: socket.socket
+    listener: Listener
+    datagrams: Sequence[socket.socket]
     domain: str
 
     def close(self) -> None:
         self.listener.close()
-        self.datagrams.close()
+        for sock in self.datagrams:
+            sock.close()

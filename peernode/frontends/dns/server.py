@@ -42,8 +42,10 @@ async def serve(config: DnsConfig, api: Api, is_offline: bool) -> None:
     async with trio.open_nursery() as nursery:
         hosts = HostNames(nursery, api.runtime.log)
         server = DnsServer(api, Zone(api, config.domain, hosts, is_offline=is_offline), hosts, nursery)
-        nursery.start_soon(server.serve_udp, config.datagrams)
-        nursery.start_soon(server.serve_tcp, config.listener)
+        for sock in config.datagrams:
+            nursery.start_soon(server.serve_udp, sock)
+        for sock in config.listener.sockets:
+            nursery.start_soon(server.serve_tcp, sock)
 
 
 class DnsServer:

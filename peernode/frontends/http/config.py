@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import socket
 from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
 
 from ...net.address import join_address
+from ...net.listen_addresses import Listener
 from ...net.server_certificate import ServerCertificate
 
 DEFAULT_PORT = 7750
@@ -19,12 +19,12 @@ SCHEME_TAG = "http_scheme"
 
 @dataclass(frozen=True, slots=True)
 class HttpConfig:
-    """The listening socket and access rules of the HTTP frontend.
+    """The listening sockets and access rules of the HTTP frontend.
 
     `token` is None if no authentication is required. `hosts` has the accepted Host header names, in lower case.
     """
 
-    listener: socket.socket
+    listener: Listener
     token: bytes | None
     hosts: frozenset[str]
     certificate: ServerCertificate | None = None
@@ -34,7 +34,7 @@ class HttpConfig:
     @property
     def tags(self) -> dict[str, str]:
         """The member tags that advertise this port."""
-        host, port = self.listener.getsockname()[:2]
+        host, port = self.listener.address
         address = f":{port}" if ip_address(host).is_unspecified else join_address(host, port)
         return {TAG: address} if self.certificate is None else {TAG: address, SCHEME_TAG: "https"}
 

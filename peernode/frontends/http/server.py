@@ -50,11 +50,15 @@ async def serve(config: HttpConfig, api: Api | None) -> None:
         if api is not None:
             api.runtime.log.repeated("http.not_accepted", why=str(error))
 
-    with trio.socket.from_stdlib_socket(config.listener.dup()) as listener:
-        async with trio.open_nursery() as nursery:
-            if config.token is not None or (api is not None and api.node.config.requires_user):
-                nursery.start_soon(port.enforce_login_deadline)
-            if api is not None:
-                nursery.start_soon(BRIDGE_MEMORY.get(api).run)
+    async def accept_clients(sock: socket.socket) -> None:
+        with trio.socket.from_stdlib_socket(sock.dup()) as listener:
             while True:
                 nursery.start_soon(serve_one, *await accept(listener, on_accept_error))
+
+    async with trio.open_nursery() as nursery:
+        if config.token is not None or (api is not None and api.node.config.requires_user):
+            nursery.start_soon(port.enforce_login_deadline)
+        if api is not None:
+            nursery.start_soon(BRIDGE_MEMORY.get(api).run)
+        for sock in config.listener.sockets:
+            nursery.start_soon(accept_clients, sock)

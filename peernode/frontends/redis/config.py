@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import socket
 from dataclasses import dataclass, field
+
+from ...net.listen_addresses import Listener
 
 DEFAULT_PORT = 6379
 DEFAULT_CLUSTER_PORT = 6380
@@ -17,12 +18,12 @@ class RedisConfig:
     overriding the default name.
     """
 
-    listener: socket.socket | None = None
+    listener: Listener | None = None
     password: bytes | None = None
     databases: dict[int, str] = field(default_factory=dict)
     locks: tuple[str, ...] = ()
     """Glob patterns of the keys that are treated as cluster-wide locks (`--redis-locks`)."""
-    cluster_listener: socket.socket | None = None
+    cluster_listener: Listener | None = None
     cluster_address: str = ""
     """The address of `cluster_listener` as it is published in the member record."""
 

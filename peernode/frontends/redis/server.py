@@ -57,13 +57,13 @@ class RedisFrontend(PollLoop[PolledClient]):
     name = "redis"
 
     def __init__(self, config: RedisConfig, api: Api, log: Log, nursery: trio.Nursery) -> None:
-        super().__init__(config.listener, api, log)
+        super().__init__(None, api, log)
         self.context = RequestContext(api, log, dict(COMPAT_SETTINGS))
         self.sessions: dict[int, RedisSession] = {}
         self.locks = LockRouter(config.locks) if config.locks else None
         self.state = FrontendState(config, self.context, self.sessions, nursery)
         self.shards = ShardServices(LocalPrimaries(self.state), Forwarder(api, nursery), nursery)
-        self._cluster_listener = config.cluster_listener
+        self._config = config
         self._port = ClientPort(api.shared.connection_limit, "the Redis port", CLIENTS_MAX)
         self._handshake_turn = trio.Lock()
 
@@ -73,8 +73,9 @@ class RedisFrontend(PollLoop[PolledClient]):
         writable = trio.Event()
         self.api.dispatch(WaitUntilWritable(lambda _: writable.set()))
         await writable.wait()  # before that, writes would be queued and reads would not see them
-        if self._cluster_listener is not None:
-            self.listen(self._cluster_listener, partial(self.on_accept, is_cluster=True))
+        for listener, is_cluster in ((self._config.listener, False), (self._config.cluster_listener, True)):
+            for sock in listener.sockets if listener else ():
+                self.listen(sock, partial(self.on_accept, is_cluster=is_cluster))
         await super().serve()
 
     def start_tasks(self, tasks: trio.Nursery) -> None:

@@ -45,7 +45,7 @@ class FrontendState:
         """Whether clients are served without authentication."""
         self.access = ACCESS.get(context.api)
         self.address, self.cluster_address = (
-            join_address(*listener.getsockname()[:2]) if listener else ""
+            join_address(*listener.address) if listener else ""
             for listener in (config.listener, config.cluster_listener)
         )
         self.connection_count = self.connections_at_reset = self.requests = 0

@@ -193,7 +193,8 @@ def test_port_in_use(daemons, kind):
         assert daemon.wait() == 1
 
     log = daemon.log.read_text()
-    assert f"DNS on 127.0.0.1:{port}: Address already in use" in log and "choose a free port: --dns " in log
+    assert f"--dns: cannot listen on 127.0.0.1:{port}: Address already in use" in log
+    assert "choose a free port: --dns " in log
 
 
 def test_idle_connections_keep_no_client_out(tmp_path):
