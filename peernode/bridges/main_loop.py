@@ -374,7 +374,7 @@ class Bridge:
                 )
                 raise invalid_error(f"{resource} is already synchronized with {other} on this node", hint)
         with suppress(OSError):  # skip this safeguard if the user has no home directory
-            directory.mkdir(0o700, parents=True, exist_ok=True)
+            daemon_registry.make_directories(directory)
             for link in links:
                 link.unlink(missing_ok=True)
                 link.symlink_to(self.location)

@@ -11,6 +11,7 @@ import json
 import os
 import re
 import socket
+import stat
 import struct
 import sys
 from contextlib import suppress
@@ -142,22 +143,40 @@ def hash_path(path: Path | str, size: int) -> str:
     return blake2b(os.fsencode(path), digest_size=size).hexdigest()
 
 
+def make_directories(directory: Path) -> None:
+    """Create a directory and its missing parents, all with mode 0700. Raises `OSError`.
+
+    `Path.mkdir` applies its mode only to the last directory, but a parent such as the home must be private too.
+    """
+    if not directory.parent.exists():
+        make_directories(directory.parent)
+    directory.mkdir(mode=0o700, exist_ok=True)
+
+
 def make_private(directory: Path) -> None:
     """Create a directory with mode 0700, or verify that an existing one is private to this user.
 
     Full group permissions are removed, because orchestrators add them to all files of a volume. Raises
     `PermissionError` if another user owns the directory or has any other access to it.
+
+    This user's directories in /tmp and /dev/shm are checked before their subdirectories, because any user can create
+    them. They are made private unless all can write to them, because version 0.6 created one with the umask's mode.
     """
-    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    fallbacks = (_short_directory(), memory_directory(os.getuid()))
+    if directory.parent in fallbacks:
+        make_private(directory.parent)
+    make_directories(directory)
     status = directory.stat()
     owners = {status.st_uid, directory.lstat().st_uid}  # a symlink's owner could retarget it later
-    if owners == {os.getuid()} and status.st_mode & 0o077 == 0o070:
-        directory.chmod(0o700)
-    elif owners != {os.getuid()} or status.st_mode & 0o077:
+    access = status.st_mode & 0o077
+    is_repairable = access == 0o070 or (directory in fallbacks and not access & stat.S_IWOTH)
+    if owners != {os.getuid()} or (access and not is_repairable):
         raise PermissionError(
             f"{directory} must be owned by you and inaccessible to other users; "
             f"fix it with: chmod 700 {quote(str(directory))}"
         )
+    if access:
+        directory.chmod(0o700)
 
 
 def peer_credentials(sock: socket.socket) -> tuple[int, int] | None:
@@ -182,7 +201,6 @@ def register(registration: Registration) -> None:
     for directory in preferred:
         with suppress(OSError):
             return _write(directory, registration)
-    make_private(last.parent)
     return _write(last, registration)
 
 

@@ -56,7 +56,7 @@ def mirror(
             subdirectory = find_subdirectory(bridge.node, bridge.keyspace, subdirectory)
             break
     state_path = home / ".files" / bridge.id
-    state_path.parent.mkdir(0o700, parents=True, exist_ok=True)
+    daemon_registry.make_directories(state_path.parent)
     if not has_explicit_keyspace:
         bridge.claim_default_keyspace(f"the keyspace {bridge.keyspace!r}")
     with exclusive_lock(state_path.with_suffix(".lock"), str(root)), closing(StateDb(state_path)) as state_db:

@@ -20,6 +20,7 @@ from pathlib import Path
 
 from ...limits import SENT_VERSIONS_SAVED_MAX, WRITER_TERMS_KEPT
 from ...system.atomic_files import replace_file, sync_directory
+from ...system.daemon_registry import make_directories
 from ..database_lock import sender_directory
 from ..sqlite_sharing import saved_copy_path
 from .page_checksums import FileHead
@@ -147,8 +148,7 @@ class SenderFiles:
     def create_directory(self) -> None:
         """Create the sender's directory, with a link that tells which database it belongs to. Raises OSError."""
         if not (link := self.directory / "database").is_symlink():
-            for directory in reversed((self.directory, *self.directory.parents[:2])):
-                directory.mkdir(0o700, parents=True, exist_ok=True)
+            make_directories(self.directory)
             link.symlink_to(self._database)
             sync_directory(self.directory.parent)
 

@@ -158,7 +158,7 @@ class Archive:
         """For recent paths, the last version that was added, because a replacement that fails is retried."""
 
     def open_directory(self) -> AbstractContextManager[int]:
-        self.path.mkdir(0o700, parents=True, exist_ok=True)
+        daemon_registry.make_directories(self.path)
         return open_fd(os.fsencode(self.path), OPEN_DIRECTORY_FLAGS, None)
 
     def has_room(self, size: int, *, leaving: int = 0) -> bool:

@@ -18,6 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ....limits import REPORTED_NAMES_MAX
+from ....system.daemon_registry import make_directories
 from ...database_lock import (
     LOCK_SUFFIX,
     SENDER_SUFFIX,
@@ -112,7 +113,7 @@ class Databases:
         with suppress(OSError):
             if self._senders and socket_name(Path(os.fsdecode(self._root + path))) in self._senders:
                 is_sent = True
-                self._home.mkdir(0o700, parents=True, exist_ok=True)
+                make_directories(self._home)
                 Path(sender).mkdir(0o700)
         return is_sent
 

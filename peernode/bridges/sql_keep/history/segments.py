@@ -18,6 +18,7 @@ from typing import Protocol
 
 from ....limits import FILE_HISTORY_BYTES_MAX
 from ....system.atomic_files import sync_directory
+from ....system.daemon_registry import make_directories
 from ....system.disk_usage import disk_usage
 from ...age_clock import DOWNTIME_SHARE, AgeClock, Reading
 from ...database_lock import home_directory, name_in_home
@@ -192,8 +193,7 @@ class SegmentLog:
             self.sync()
         finally:
             self.close()
-        self.directory.parent.mkdir(0o700, parents=True, exist_ok=True)
-        self.directory.mkdir(0o700, exist_ok=True)
+        make_directories(self.directory)
         self.prune()
         self._clock.advance_to(max(map(start_s, self.sizes), default=0.0) + 0.001)
         name = f"{int(self._clock.now_s() * 1e6):020d}-{round(self._age_s * 1000)}.undo"
