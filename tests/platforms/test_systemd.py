@@ -104,7 +104,8 @@ def test_the_system_unit_is_confined_and_works(boot):
     machine = boot("hub")
     machine.run("groupadd shop; useradd --create-home --groups shop clerk")
     additions = (
-        "SupplementaryGroups=shop\nRuntimeDirectory=peernode\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n"
+        "SupplementaryGroups=shop\nRuntimeDirectory=peernode\nRuntimeDirectoryPreserve=yes\n"
+        "AmbientCapabilities=CAP_NET_BIND_SERVICE\n"
     )
     machine.write("/etc/systemd/system/peernode.service.d/test.conf", CLOCK_PROBE + additions)
     options = ("REDIS=true", "HTTP=true", "DNS=127.0.0.1:53", "SOCKET_GROUP=shop")

@@ -21,7 +21,7 @@ from ...bridges.main_loop import shortened
 from ...bridges.sql_sync import operator_commands
 from ...client import Client, PeernodeError, find_socket
 from ...client.transport.login import PASSWORD_FILE_VARIABLE, password_file
-from ...system import daemon_registry
+from ...system import daemon_registry, socket_group
 from ...system.service_manager import OWN_SOCKET_VARIABLE
 from ...text.file_names import path_variable
 from ...text.url_passwords import URL_PASSWORD
@@ -78,6 +78,13 @@ those errors are permanent.
 
 The restrictions hide no files, because the installation, the data and the socket may be anywhere. The daemon asks
 adjtimex(2) whether the clock is synchronized. Clients get no restrictions, because they run the user's programs.
+"""
+SHARED_SOCKET_SETTINGS = """\
+RuntimeDirectory=peernode
+RuntimeDirectoryPreserve=yes"""
+"""The systemd settings that create /run/peernode for a daemon that cannot, because it does not run as root.
+
+The directory must outlast the daemon, or a container that mounts it would keep the removed one, without the socket.
 """
 CLIENT_SETTINGS = """\
 Type=exec
@@ -195,7 +202,7 @@ def service(
         uninstall(name, parsed, form)
         return
     ticket = given_ticket(parsed, installs)
-    kind = DAEMON_SETTINGS if words[0] == "run" else client_settings(words, parsed.params)
+    kind = daemon_settings(parsed.params) if words[0] == "run" else client_settings(words, parsed.params)
     if ticket is not None:
         words, kind = without_ticket(words), f"EnvironmentFile=-{unit_files.ticket_file(name)}\n{kind}"
     program, *arguments = *own_command(), *words
@@ -331,6 +338,17 @@ def check_secret_files(parsed: click.Context) -> None:
                 f"{name} names no file, so it may be the secret itself, and all users can read a unit file; "
                 "create the file first, or give its absolute path"
             )
+
+
+def daemon_settings(options: dict[str, Any]) -> str:
+    """Return the systemd settings for `run`."""
+    if options["socket"] is None:
+        needs_directory = options["socket_group"] is not None
+    else:
+        needs_directory = Path(options["socket"]).parent == socket_group.DIRECTORY
+    return (
+        f"{DAEMON_SETTINGS}\n{SHARED_SOCKET_SETTINGS}" if needs_directory and os.getuid() else DAEMON_SETTINGS
+    )
 
 
 def client_settings(words: tuple[str, ...], options: dict[str, Any]) -> str:

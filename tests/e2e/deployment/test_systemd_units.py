@@ -314,3 +314,29 @@ def test_install_reports_a_unit_that_does_not_start(units, capsys):
     )
     assert run(["service", "--install", "run"]) == 1
     assert "systemctl restart failed: Job failed." in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("uid", "options", "is_needed"),
+    [
+        (1, "--socket-group shop", True),
+        (1, "--socket-group shop --socket /run/peernode/till.sock", True),
+        (1, "--socket-group shop --socket /srv/till.sock", False),
+        (1, "", False),
+        (0, "--socket-group shop", False),
+    ],
+)
+def test_the_directory_of_a_shared_socket_outlasts_restarts(unit_of, monkeypatch, uid, options, is_needed):
+    """A container that mounts it would keep the removed one. A daemon of root creates it, and never removes it."""
+    monkeypatch.setattr(os, "getuid", lambda: uid)
+    unit = unit_of("run", *options.split())
+    settings = (unit.get("RuntimeDirectory"), unit.get("RuntimeDirectoryPreserve"))
+    assert settings == (("peernode", "yes") if is_needed else (None, None))
+
+
+def test_the_manual_preserves_every_runtime_directory():
+    """No page or manifest sets `RuntimeDirectory=` alone."""
+    texts = [path.read_bytes() for path in (ROOT / "docs").rglob("*") if path.is_file()]
+    assert any(b"RuntimeDirectory=" in text for text in texts)
+    for text in texts:
+        assert text.count(b"RuntimeDirectory=") == text.count(b"RuntimeDirectoryPreserve=yes")
