@@ -52,7 +52,7 @@ AFTER_INTERRUPT = {
     "cluster.leave": "the node continues to leave; to stop its handoff, run: peernode leave --cancel",
     "event.request": "the request has ended, but responders that have started it continue",
     "event.subscribe": "",
-    "lock.acquire": "if the lock is still granted, it is free again after its --ttl",
+    "lock.acquire": "if the lock is still granted, it is free again after 1.23 times its --ttl",
 }
 """By method, the text that tells the user what still goes on after Ctrl-C has interrupted a request.
 

@@ -68,7 +68,7 @@ LockCallback = Callable[[VersionedValue, LockValue], None]
 
 KEYSPACE = LOCKS_KEYSPACE
 FIRST_LOCK_POLL_S = 0.02
-UNKNOWN_OUTCOME_HINT = "try again; a lease that no client renews ends after its TTL"
+UNKNOWN_OUTCOME_HINT = "try again; a lock that no client renews becomes free after 1.23 times its TTL"
 HOLDS_PLAIN_KEYS = RequestError(
     "exists",
     f"locks cannot be used, because plain keys were written to the keyspace {KEYSPACE!r} before the first lock",
