@@ -102,6 +102,12 @@ class ConnectedClocks(NamedTuple):
         return self._reached_by(len(self.offsets_ms) // 2 + 1)
 
     @property
+    def proven_ms(self) -> float:
+        """The latest time that most members' clocks have reached, and at least two, without those that are behind."""
+        count = max(2, self.member_count // 2 + 1)
+        return self.plausible_ms[-count] if count <= len(self.plausible_ms) else -inf
+
+    @property
     def earliest_ms(self) -> float:
         """The lower bound of the median of all members' clocks: the latest time that half of them have reached."""
         return self._reached_by((self.member_count + 1) // 2)

@@ -46,7 +46,8 @@ class ClockSkew(msgspec.Struct, frozen=True):
 
     `jump_ms` is how far the wall clock jumped while this node was running. `is_suspect` means that the difference
     is larger than is normal for clocks. `is_disputed` means that no majority agrees with cluster time, in which case
-    the local clock may be right.
+    the local clock may be right. `is_resumed` means that the clock has gone back since the node's last run, and that
+    cluster time continues from there.
     """
 
     correction_ms: float
@@ -54,6 +55,7 @@ class ClockSkew(msgspec.Struct, frozen=True):
     is_suspect: bool
     is_disputed: bool
     offsets_ms: Mapping[NodeId, float]
+    is_resumed: bool
 
 
 class NodeQueries:
@@ -311,6 +313,7 @@ class NodeQueries:
             cluster_time.is_suspect,
             cluster_time.is_disputed,
             cluster_time.offsets_ms(),
+            cluster_time.is_resumed,
         )
 
     # Keyspaces

@@ -69,8 +69,9 @@ from .kv.writes import KeyWriter
 from .limits import COUNTER_TOMBSTONES_WAITING_MAX
 from .membership.cluster_view import ClusterView
 from .membership.node_ephemeral_keys import EphemeralOwners
-from .recovery.clock_repair import ClockRepair, RetractionCutoffs
+from .recovery.clock_repair import ClockRepair
 from .recovery.first_sync import FirstSync
+from .recovery.future_rewrite import RetractionCutoffs
 from .recovery.seq_reuse import SeqReuseRepair
 from .recovery.write_gate import RunIdentity, WriteGate, fresh_lineage
 from .replica.custody import Custody
@@ -169,11 +170,11 @@ class StoreComponents(CollectionParts, SiblingRules, ABC):
         config, replica, store, cluster = self.config, self.replica, self.store, self.cluster
         self.clock_repair = ClockRepair(
             replica=replica,
-            keyspaces=self.keyspaces,
             time=self.time,
             clock=self.clock,
             store=store,
             cluster=cluster,
+            may_write=self._may_write,
             new_lineage=self._new_lineage,
             publish=self._publish_retractions,
             on_rewritten=self._on_rewritten,
@@ -282,7 +283,7 @@ class StoreComponents(CollectionParts, SiblingRules, ABC):
         replica, keyspaces, store, cluster = self.replica, self.keyspaces, self.store, self.cluster
         renderer, run = self.renderer, self.identity.run
         self.startup_queue = StartupQueue(
-            self.write_gate, self.first_sync, keyspaces, self.vector_compactor, replica.memory, self.disk
+            self.write_gate, self.first_sync, keyspaces, self.vector_compactor, replica, self.disk
         )
         self.key_reader = KeyReader(replica, keyspaces, store, renderer, run, self.readiness)
         self.lww_writer = LwwWriter(replica, self.counter_reset)

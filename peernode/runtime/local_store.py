@@ -90,7 +90,8 @@ class LocalStore:
         A replica that has been alone since it was opened waits once more, for the sync with its first peer.
         """
         components = self._components
-        self._is_writable = self._is_writable or components.startup_queue.try_open(self._open_turn())
+        if not self._is_writable or components.replica.retractions.rewriting:
+            self._is_writable = components.startup_queue.try_open(self._open_turn())
         return self._is_writable and (
             components.keyspaces.completeness.outdated_error is None
             or self._open_turn().now.mono_s >= components.first_sync.wait_until_s

@@ -10,6 +10,7 @@ and the embedded timestamps are replaced too.
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections.abc import Callable
 
 from msgspec.structs import replace
@@ -35,16 +36,20 @@ from .layout import (
 
 
 class TimestampRewriter:
-    """Replaces the future timestamps embedded in the collection rows among `entries`.
+    """Replaces the future timestamps embedded in collection rows, after it has been shown all of them.
 
     `cutoff` is the correct time as a timestamp, and `latest_ms` is the latest time that the wrong clock has shown.
     """
 
-    def __init__(self, entries: list[Entry], cutoff: int, latest_ms: int) -> None:
+    def __init__(self, cutoff: int, latest_ms: int) -> None:
         self._cutoff, self._latest_ms = cutoff, latest_ms
-        orders = {position_of(it)[TIMESTAMP_BYTES:] for it in entries if it.keyspace == MEMBERS_KEYSPACE}
-        future_orders = sorted(it for it in orders if it > order_of(cutoff, 0))
-        self._orders = {it: order_of(cutoff + (n >> 16), n & 0xFFFF) for n, it in enumerate(future_orders)}
+        self._future_orders: list[bytes] = []
+
+    def note(self, entry: Entry) -> None:
+        """Note the insertion order of an entry that will be rewritten, if it is a collection row."""
+        order = position_of(entry)[TIMESTAMP_BYTES:]
+        if entry.keyspace == MEMBERS_KEYSPACE and order > order_of(self._cutoff, 0):
+            insort(self._future_orders, order)  # entries come in the order of writing, so most are appended
 
     def sort_key(self, entry: Entry) -> tuple[int, bool]:
         """Return the key by which entries are sorted for rewriting.
@@ -76,5 +81,7 @@ class TimestampRewriter:
             member = decode_member(entry)
         except MalformedRow:
             return entry.value
-        member = replace(member, order=self._orders.get(member.order, member.order))
+        if member.order > order_of(self._cutoff, 0):
+            rank = bisect_left(self._future_orders, member.order)
+            member = replace(member, order=order_of(self._cutoff + (rank >> 16), rank & 0xFFFF))
         return encode_member(new_timestamp(), full_key[1], member)

@@ -11,7 +11,8 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from ..antientropy.receiver import SyncReceiver
-from ..clock import ClusterTime, split_rank
+from ..clock import ClusterTime
+from ..clock_ranks import split_rank
 from ..core.component import Component
 from ..core.turn import Turn
 from ..limits import TOMBSTONE_AGE_S

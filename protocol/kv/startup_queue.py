@@ -1,7 +1,7 @@
 """Queues client requests, in order, until the node is writable after its start (see recovery/write_gate.py).
 
 Requests whose result depends on the stored data also wait briefly for the first sync, which usually completes
-within milliseconds.
+within milliseconds. All requests wait for a clock repair that takes several commits (recovery/clock_repair.py).
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Protocol
 from ..core.component import Component, InputHandler
 from ..core.disk import DiskView
 from ..core.effects import Reply
-from ..core.memory import StoreMemory
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..gc.vector_compaction import VectorCompactor
@@ -47,6 +46,7 @@ from ..limits import WRITES_WAITING_MAX
 from ..outcomes import Done
 from ..recovery.first_sync import FirstSync
 from ..recovery.write_gate import WriteGate
+from ..replica.replica import Replica
 from ..types import Instant
 from .write_validation import DISK_FULL
 
@@ -102,19 +102,20 @@ class StartupQueue(Component):
         first_sync: FirstSync,
         keyspaces: Keyspaces,
         compactor: VectorCompactor,
-        memory: StoreMemory,
+        replica: Replica,
         disk: DiskView,
     ) -> None:
         self._compactor, self._disk = compactor, disk
         self._write_gate, self._first_sync, self._keyspaces = write_gate, first_sync, keyspaces
         self._waiting: deque[tuple[InputHandler, GatedRequest]] = deque()
-        self._quota = memory.quota("waiting writes", WRITES_WAITING_MAX, lambda: len(self._waiting))
+        self._retractions = replica.retractions
+        self._quota = replica.memory.quota("waiting writes", WRITES_WAITING_MAX, lambda: len(self._waiting))
         self._is_writable = False
         self._atomic_at: Instant | None = None
 
     @property
     def deadline_s(self) -> float:
-        if not self._waiting:
+        if not self._waiting or self._awaits_repair:
             return float("inf")
         return self._first_sync.wait_until_s if self._is_writable else self._write_gate.wait_until_s
 
@@ -122,6 +123,11 @@ class StartupQueue(Component):
     def is_open(self) -> bool:
         """Whether a write that does not depend on the stored data would be handled without waiting."""
         return self._is_writable and not self._waiting
+
+    @property
+    def _awaits_repair(self) -> bool:
+        """Whether a clock repair is under way. It does not advance on a full disk, where requests fail instead."""
+        return self._retractions.rewriting is not None and not self._disk.state.unwritable_reason
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
         return {WaitUntilWritable: lambda turn, wait: turn.emit(Reply(wait.ref, Done()))}
@@ -133,7 +139,7 @@ class StartupQueue(Component):
     def try_open(self, turn: Turn) -> bool:
         """Return whether the startup wait has ended, so that `bypass_for_turn` takes effect."""
         self._is_writable = self._write_gate.try_open(turn)
-        return self._is_writable
+        return self._is_writable and not self._awaits_repair
 
     def bypass_for_turn(self, turn: Turn) -> None:
         """Let the remaining requests of this turn skip the queue, provided that the node is writable.
@@ -151,7 +157,9 @@ class StartupQueue(Component):
         self.tick(turn)
 
     def _admit(self, handler: InputHandler, turn: Turn, request: GatedRequest) -> None:
-        is_open = self._is_writable and turn.now.mono_s >= self._first_sync.wait_until_s
+        is_open = (
+            self._is_writable and turn.now.mono_s >= self._first_sync.wait_until_s and not self._awaits_repair
+        )
         is_atomic = self._is_writable and turn.now is self._atomic_at
         if is_atomic or (not self._waiting and (is_open or self._is_ready(turn, request))):
             self._dispatch(turn, handler, request)
@@ -188,8 +196,7 @@ class StartupQueue(Component):
         return None
 
     def _is_ready(self, turn: Turn, request: GatedRequest) -> bool:
-        self._is_writable = self._write_gate.try_open(turn)
-        return self._is_writable and (
+        return self.try_open(turn) and (
             turn.now.mono_s >= self._first_sync.wait_until_s or not self._depends_on_store(request)
         )
 

@@ -145,7 +145,7 @@ def _supersedes(replica: MergeTarget, turn: Turn, entry: Entry, other: Entry) ->
     if replica.retractions.has_any and (
         is_other_retracted := replica.retractions.is_retracted(other)
     ) != replica.retractions.is_retracted(entry):
-        return is_other_retracted
+        return is_other_retracted and not replica.retractions.outlasts(other, entry)
     if entry.refreshes or other.refreshes:
         for counter, tombstone in ((entry, other), (other, entry)):
             if replica.horizons.counter_supersedes(counter, tombstone, replica.digests.swept_ms):

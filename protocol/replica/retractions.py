@@ -54,6 +54,8 @@ class Retractions:
 
         This is the lowest of the announced, stored and staged cutoffs.
         """
+        self.rewriting: tuple[NodeId, int] | None = None
+        """This node's id and its cutoff, while it has retracted entries that it has yet to rewrite."""
         self.has_any = False
         self.change_count = 0
 
@@ -116,6 +118,14 @@ class Retractions:
         """Return whether the author has retracted `entry`. Entries committed by voters never are."""
         cutoff = self._cutoffs.get(entry.origin) if self._cutoffs else None
         return cutoff is not None and entry.hlc > cutoff and not self._has_voters(entry.keyspace)
+
+    def outlasts(self, retracted: Entry, other: Entry) -> bool:
+        """Return whether this node is about to rewrite a retracted entry, so that it will win against `other`."""
+        return (
+            self.rewriting is not None
+            and retracted.node == self.rewriting[0]
+            and other.hlc <= self.rewriting[1]
+        )
 
     def _update(self, *origins: Origin) -> None:
         sources = self._announced, self._stored, self._staged

@@ -330,6 +330,11 @@ def slow_disk_finding(api: Api, sync_s: float) -> NodeFinding:
 def skew_text(api: Api, skew: ClockSkew) -> str:
     if skew.jump_ms:
         return f"this machine's clock is off: it jumped by {skew.jump_ms / 1000:+.1f} s while this node was running"
+    if skew.is_resumed:
+        return (
+            f"this machine's clock is off: it is {skew.correction_ms / 1000:.0f} s behind the time that the cluster "
+            "had reached before this node started, so the cluster's time continues from there"
+        )
     if skew.is_disputed:
         others = sorted(
             (api.node.label_of(node), ms) for node, ms in skew.offsets_ms.items() if abs(ms) > SUSPECT_MS

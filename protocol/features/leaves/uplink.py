@@ -72,7 +72,7 @@ class Uplink(Component):
         self._awaited = AwaitedCommit()
         """The last commit in which this component has written rows, until it is durable."""
         self._step_at_s = 0.0
-        self._time = LeafTime(root, self.mirror, now)
+        self._time = LeafTime(root, self.mirror)
 
     # Queries
 
@@ -187,7 +187,6 @@ class Uplink(Component):
         return min(step_at_s, push_at_s, inf if connection.round else connection.round_at_s)
 
     def tick(self, turn: Turn) -> None:
-        self._time.tick(turn)
         self._proceed(turn)
         if self.deadline_s <= turn.now.mono_s:  # finding the outbox empty makes the next parked rows due
             self._proceed(turn)

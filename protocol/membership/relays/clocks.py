@@ -106,6 +106,8 @@ class SharedClocks(Component):
         self._time.add_sample(link.peer, round_trip_ms, heartbeat.steady_ms, turn.now, held)
         if link.established.via is None:
             self._on_sample(turn, link.peer)
+        if self._time.has_new_rank:
+            self.review(turn)  # peers that have gone back with the median would soon retract their entries
         self._announce_held_time(turn)
 
     def held_time(self, turn: Turn) -> HeldFields | None:

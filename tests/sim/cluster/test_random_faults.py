@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from peernode.protocol.recovery import future_rewrite
+
 from .fast_clocks import FastClocks
 from .hosts import checkpoint_plan, wrong_clock_plan
 from .simulation import Swarm
@@ -40,7 +42,14 @@ def test_cluster_converges_with_one_wrong_clock(seed: int) -> None:
     Swarm(seed, wrong_clock_plan(seed)).run()
 
 
-@pytest.mark.seeds(30, sample=3)
+@pytest.mark.seeds(40, sample=2)
+def test_clock_repairs_take_many_steps(seed: int, monkeypatch) -> None:
+    """The invariants hold if each step of a repair handles one entry, so that faults fall between the steps."""
+    monkeypatch.setattr(future_rewrite, "REPAIR_STEP_BYTES_MAX", future_rewrite.WRITE_COST_BYTES)
+    Swarm(seed, wrong_clock_plan(seed)).run()
+
+
+@pytest.mark.seeds(300, sample=3)
 def test_fast_clocks_never_take_over(seed: int) -> None:
     """While fast and drifting clocks are a minority, nodes keep the right time through crashes and partitions."""
     FastClocks(seed).run()

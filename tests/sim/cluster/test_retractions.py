@@ -31,9 +31,11 @@ class Script(ScriptedCluster):
         super().__init__(protocol=PROTOCOL_MAX, tombstone_age_s=TOMBSTONE_AGE_S, steps_max=10**6)
 
     def restart(self, *hosts: Host, skew_ms: int = 0) -> None:
+        """Restart nodes with other clocks. A time service sets a fast one back, or it would look stale."""
         for host in hosts:
             self.crash(host, power=False)
         for host in hosts:
+            host.is_synchronized = not skew_ms and (host.is_synchronized or host.skew_ms > 0)
             host.skew_ms = skew_ms
             self.boot(host)
         self.advance(3)

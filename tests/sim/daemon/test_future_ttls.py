@@ -29,17 +29,27 @@ async def write_under_fast_clock(simulation, size, ttl_ms):
     return hosts
 
 
-@pytest.mark.parametrize("is_restarted", [True, False])
-def test_lone_node_names_its_long_ttls(tmp_path, is_restarted):
-    """Nothing shows whether the clock was fast or is stale now. The finding ends when the TTL is set again."""
+def test_lone_node_resumes_after_its_clock_has_gone_back(tmp_path):
+    """Nothing shows whether the clock was fast or is stale now. The TTL holds, and `health` names the clock."""
 
     async def scenario(simulation):
         (host,) = await write_under_fast_clock(simulation, 1, TTL_MS)
-        if is_restarted:
-            await restart([host], 0)
-        else:
-            host.environment.skew_ms = 0
-            await trio.sleep(JUMP_HOLD_S + 2)
+        await restart([host], 0)
+        entry = host.runtime.node.root_store.get("default", b"session", now := host.environment.now())
+        assert 0.9 * TTL_MS < entry.expires_ms - host.runtime.node.time_ms(now) <= TTL_MS
+        assert not ttl_findings(host)
+        assert any("continues from there" in finding["text"] for finding in health_findings(api_of(host)))
+
+    simulate(0, tmp_path, scenario)
+
+
+def test_lone_node_names_its_long_ttls(tmp_path):
+    """No other clock confirms one that is set back by hand. The finding ends when the TTL is set again."""
+
+    async def scenario(simulation):
+        (host,) = await write_under_fast_clock(simulation, 1, TTL_MS)
+        host.environment.skew_ms = 0
+        await trio.sleep(JUMP_HOLD_S + 2)
         (text,) = ttl_findings(host)
         assert "24.0 h" in text
         await host.ask(lambda ref: Touch(ref, "default", b"session", TTL_MS))
@@ -54,7 +64,7 @@ def test_no_finding_without_a_long_ttl(tmp_path, size, ttl_ms):
 
     async def scenario(simulation):
         hosts = await write_under_fast_clock(simulation, size, ttl_ms)
-        await restart(hosts, 0)
+        await restart(hosts, 0, is_synchronized=size > 1)
         await simulation.until(lambda: not any(map(ttl_findings, hosts)), "the end of the finding")
 
     simulate(0, tmp_path, scenario)

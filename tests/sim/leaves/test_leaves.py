@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from peernode.protocol import wiring
 from peernode.protocol.antientropy.pre_horizon import PreHorizonEntries
+from peernode.protocol.clock import ClusterTime
 from peernode.protocol.collections.urgent_header_repair import SupersededHeaders
 from peernode.protocol.features.leaves import leaf_time, mirror, receipts, uplink
 from peernode.protocol.features.leaves.gateway import Gateway
@@ -238,6 +239,12 @@ def stale_time_ignored(patch):
 def stale_time_followed(patch):
     "A leaf follows a member that its own clock shows to be behind."
     patch.setattr(leaf_time, "_is_clock_behind", lambda *_: False)
+
+
+@caught_by(clock_scripts.hub_boots_at_its_shutdown_time, "last write|no rollback")
+def unknowingly_stale_time_followed(patch):
+    "A leaf goes back behind a time on which its clock and its member's have agreed."
+    patch.setattr(ClusterTime, "confirm", noop)
 
 
 @caught_by(clock_scripts.hub_is_set_while_connected, "one time")

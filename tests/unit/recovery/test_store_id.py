@@ -8,7 +8,7 @@ from random import Random
 import pytest
 from msgspec.msgpack import encode
 
-from peernode.protocol.clock import Rank
+from peernode.protocol.clock_ranks import Rank
 from peernode.protocol.commit.transaction import TXN_RECORD, AcceptorState, TxnHeader, TxnId, TxnRecord
 from peernode.protocol.core.effects import Effect
 from peernode.protocol.core.rows import MetaRow, RecordRow

@@ -8,7 +8,7 @@ from random import Random
 import msgspec
 import pytest
 
-from peernode.protocol.clock import Rank
+from peernode.protocol.clock_ranks import Rank
 from peernode.protocol.core.effects import Effect, Reply, Stage
 from peernode.protocol.core.rows import Entry, MetaRow
 from peernode.protocol.errors import RequestError

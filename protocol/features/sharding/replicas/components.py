@@ -10,7 +10,7 @@ from ....core.turn import Turn
 from ....keyspaces.definitions import KeyspaceDefinition
 from ....kv.write_validation import Write
 from ....limits import SHARD_RETRACTIONS_MAX
-from ....recovery.clock_repair import RetractionCutoffs
+from ....recovery.future_rewrite import RetractionCutoffs
 from ....store_wiring import StoreComponents
 from ....types import NodeId
 

@@ -1,0 +1,47 @@
+"""Remembers a time that has certainly passed, so that clocks which have lost time cannot take cluster time back.
+
+Clocks lose time together: in a power cut, or when virtual machines are paused. They then outvote a right clock, and
+its node would retract correct entries (recovery/clock_repair.py). Votes cannot tell such a clock from a fast one, but
+its history can, because a fast clock has never been confirmed. A time is *proven* once a synchronized clock has shown
+it, or this node's clock and those of most members. The proof is advanced by the monotonic clock, and is stored
+(recovery/clock_record.py).
+
+All times here are offsets from the steady time of this node (see clock.py).
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import NamedTuple
+
+SLEW_MS_PER_S = 100.0
+"""How much faster than the true time the monotonic clock may run. chrony slews it by up to a twelfth."""
+
+SETBACK_MS_MAX = 5000
+"""How far cluster time may go back behind a proven time. This is too little to leave any timestamp in the future."""
+
+
+class ProvenTime(NamedTuple):
+    """A lower bound of the true time, which held at the monotonic time `taken_s`. The default proves nothing."""
+
+    offset_ms: float = -inf
+    taken_s: float = 0.0
+    is_synchronized: bool = False
+    """Whether the time came from a synchronized clock, and this node's clock and most others agreed with it."""
+
+    def earliest_ms(self, now_s: float) -> float:
+        """Return the earliest that the true time can be at the monotonic time `now_s`."""
+        return self.offset_ms - SLEW_MS_PER_S * (now_s - self.taken_s)
+
+    def refutes(self, offset_ms: float, now_s: float, *, is_synchronized: bool = False) -> bool:
+        """Return whether a time is too early to be true.
+
+        A time that `is_synchronized` is refuted only by a proof that is too. The kernel of a machine that was paused
+        goes on calling its clock synchronized.
+        """
+        is_comparable = self.is_synchronized or not is_synchronized
+        return is_comparable and offset_ms < self.earliest_ms(now_s) - SETBACK_MS_MAX
+
+    def after_jump(self, jump_ms: int) -> ProvenTime:
+        """Return what remains proven when this node's clock has been set. One that is set back was ahead."""
+        return ProvenTime(self.offset_ms - jump_ms, self.taken_s) if jump_ms > 0 else ProvenTime()
