@@ -105,7 +105,8 @@ def leave(context: Context, force: bool, cancel: bool) -> None:
     """Leave the cluster gracefully and stop the daemon.
 
     The command returns once the node has handed over any writes that only it has, and notified the other members.
-    The node rejoins the cluster on the next `peernode run`.
+    If it is the writer under `sql keep`, the application is stopped first, and a standby takes over. The node rejoins
+    the cluster on the next `peernode run`.
 
     If the node holds replicas of sharded keyspaces, the command waits until other members have taken them over. It
     is refused if too few eligible members would remain. Interrupting the command does not stop the handoff, but

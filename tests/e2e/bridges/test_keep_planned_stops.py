@@ -9,6 +9,7 @@ import pytest
 from ...release import PROTOCOL_9
 from ...release.released import released, released_code
 from ...waiting import wait_until
+from ..access.users import add_user
 from ..harness.patched_daemon import patched
 from .keep import saved, write
 from .kept_ledgers import KeptLedger, entries_of
@@ -157,6 +158,26 @@ def test_a_lone_node_restarts_its_application(daemons, keep):
     writer.daemon.start()
     writer.await_commits()
     assert (writer.starts, writer.told - writer.stored, saved(daemons.home)) == (2, set(), [])
+
+
+def test_a_writer_that_has_logged_in_needs_no_further_grant(daemons, keep):
+    """With the manual's grants, it sends its last commits and releases the lock where users are required."""
+    daemon = daemons("a").start("--require-user")
+    grants = (
+        "admin --keyspace sql/app.db",
+        "write --keyspace bridges",
+        "read --status",
+        "write --locks sql/sql/app.db",
+    )
+    with daemon.connect() as owner:
+        (password_file := daemons.home / "password").touch(0o600)
+        password_file.write_text(add_user(owner, "app", *grants))
+    writer = keep(daemon, prefix=("env", f"PEERNODE_PASSWORD_FILE={password_file}"))
+    assert daemon.terminate() == 0
+    assert not writer.is_application_running
+    daemon.start("--require-user")
+    writer.await_commits()
+    assert (writer.starts, saved(daemons.home)) == (2, [])
 
 
 def test_a_stop_without_a_majority_ends_the_application(daemons, keep):
