@@ -6,6 +6,8 @@ from functools import partial
 
 import pytest
 
+from peernode.bridges.sql_keep.standby import sidecar_path
+
 from ...release import PROTOCOL_9
 from ...release.released import released, released_code
 from ...waiting import wait_until
@@ -250,3 +252,21 @@ def test_health_names_the_commits_that_a_crash_has_lost(daemons, keep):
     assert (health.returncode, str(lost) in health.stdout) == (8, True)
     assert str(lost) in daemons.command("health", "--seen", "--node", "a").stderr
     wait_until(lambda: daemons.command("health", "--node", "a").returncode == 0)
+
+
+def test_a_spare_copy_of_a_standby_raises_no_alarm(daemons, keep):
+    """A power cut can set a standby's state file back. Its database is then saved, but has nothing of its own."""
+    writer, standby = map(keep, start_three(daemons))
+    old_state = sidecar_path(standby.path).read_bytes()
+    writer.await_commits()
+    standby.await_entries_of(writer)
+    standby.bridge.kill()
+    sidecar_path(standby.path).write_bytes(old_state)
+    writer.await_commits()
+    with standby.daemon.connect() as node:  # otherwise the file could equal this node's current version
+        head = node.get("head", keyspace="sql/app.db", level="quorum")
+        wait_until(lambda: node.get("head", keyspace="sql/app.db").version != head.version)
+    standby.bridge.start()
+    standby.await_entries_of(writer)
+    assert len(saved(daemons.home)) == 1
+    wait_until(lambda: daemons.command("health", "--node", "b").returncode == 0)
