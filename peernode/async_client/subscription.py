@@ -189,6 +189,11 @@ class AsyncEvents:
         """The read position in each node's event stream. Pass the list to a later `subscribe` as `resume`."""
         return self._state.places
 
+    @property
+    def is_loss_uncertain(self) -> bool:
+        """Whether the latest event's `lost` is only a possibility, as after a crash of the events' only holder."""
+        return self._state.is_loss_uncertain
+
     async def reply(
         self,
         request: Event,

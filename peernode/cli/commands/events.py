@@ -73,7 +73,9 @@ def subscribe(
     with context.connect_persistent() as node, node.subscribe(pattern, replay=replay) as events:
         context.output.notice("listening; press Ctrl-C to stop")
         for event in islice(context.stream(events.hear), count):
-            if event.lost:
+            if event.lost and events.is_loss_uncertain:
+                context.output.notice("events may have been lost before this event arrived")
+            elif event.lost:
                 context.output.notice(f"{event.lost} events were lost before this event arrived")
             if command:
                 run_handler(context, event, list(command))

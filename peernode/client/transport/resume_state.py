@@ -78,6 +78,8 @@ class EventResumeState:
         self._replay_remaining = inf if replay is True else replay
         """The maximum number of events that the initial replay may still deliver."""
         self._lost = 0
+        self.is_loss_uncertain = False
+        """Whether the latest loss that an event has reported, or will report, may not have happened at all."""
         self._places_before_loss: list[Place] = []
         """The position that the application sees until an event has told it of the latest loss."""
         self.responder = ResponderState()
@@ -121,6 +123,9 @@ class EventResumeState:
             return None
         if notice.method == "lagged":
             self._places_before_loss = self.places
+            if params["lost"]:
+                adds_to_certain_loss = self._lost > 0 and not self.is_loss_uncertain
+                self.is_loss_uncertain = params.get("uncertain", False) and not adds_to_certain_loss
             self._lost += params["lost"]
         if self._cursors is not None:
             advance_cursors(self._cursors, params.get("heard", ()))

@@ -306,11 +306,12 @@ def send_events(api: Api, subscription: Subscription, reader: EventCursor) -> No
     for _ in range(EVENTS_AT_ONCE_MAX):
         event = reader.peek()
         if reader.lost:
-            if not subscription.try_notify(
-                "lagged", lost=reader.lost, heard=named_cursors(api, reader.skipped)
-            ):
+            doubt = {} if reader.is_loss_certain else {"uncertain": True}
+            heard = named_cursors(api, reader.skipped)
+            if not subscription.try_notify("lagged", lost=reader.lost, heard=heard, **doubt):
                 return
             reader.lost = 0
+            reader.is_loss_certain = False
             reader.skipped.clear()
         if event is None:
             send_position_if_due(api, subscription, reader)

@@ -22,14 +22,14 @@ LIVE = HttpResponse(b"ok\n", TEXT)
 
 
 def response_without_node(path: str, activity: str) -> HttpResponse:
-    """Return the response while the node starts, stops or is repaired: 200 for /livez, and otherwise 503."""
-    return LIVE if path == "/livez" else not_ready([f"this node {activity}: see its log"])
+    """Answer /livez while the node starts, stops or is repaired. Raises `HttpError` (503) for other paths."""
+    if path != "/livez":
+        raise not_ready([f"this node {activity}: see its log"])
+    return LIVE
 
 
-def not_ready(reasons: list[str]) -> HttpResponse:
-    return HttpError(
-        RequestError("unavailable", reasons[0], retryable=True, details=(("reasons", reasons),))
-    ).response()
+def not_ready(reasons: list[str]) -> HttpError:
+    return HttpError(RequestError("unavailable", reasons[0], retryable=True, details=(("reasons", reasons),)))
 
 
 async def livez(api: Api, request: HttpRequest) -> HttpResponse:
@@ -54,7 +54,7 @@ async def readyz(api: Api, request: HttpRequest) -> HttpResponse:
     elif full_reason := api.runtime.disk.measure().full_reason:
         reasons.append(f"the database cannot accept writes, or accepts only small ones: {full_reason}")
     reasons += ["this node is leaving the cluster"] if node.is_leaving else []
-    return not_ready(reasons) if reasons else LIVE
+    return not_ready(reasons).response() if reasons else LIVE
 
 
 async def status(api: Api, request: HttpRequest) -> HttpResponse:

@@ -34,6 +34,7 @@ from .messages import JSON, HttpError, HttpRequest, HttpResponse, invalid
 from .node_status import response_without_node
 from .pacer import wait_for_slice
 from .routes import KEY, ROUTES, HttpRoute
+from .streams import empty_stream, is_resuming_browser
 
 TOO_MANY_LARGE_RESPONSES = RequestError(
     "overloaded",
@@ -95,12 +96,17 @@ class HttpSession:
                 self._authenticator.log_out()
 
     async def _serve_request(self) -> bool:
+        headers: dict[str, str] = {}
         try:
-            response = await self._handle_request()
+            head = await self._connection.read_head()
+            headers = headers_of(head)
+            response = await self._handle_request(head, headers)
             if len(response.body) > REPLY_BYTES_ALWAYS:
                 self._reserve_large(TOO_MANY_LARGE_RESPONSES)
         except HttpError as problem:
             response = problem.response()
+            if response.status == HTTPStatus.SERVICE_UNAVAILABLE and is_resuming_browser(headers):
+                response = empty_stream(problem.error.message)
         if self._authenticator is not None:
             response = self._authenticator.with_user_headers(response)
         self._hold(HTTP_STREAM_BYTES if response.stream else len(response.body))
@@ -110,12 +116,11 @@ class HttpSession:
         finally:
             response.on_end()
 
-    async def _handle_request(self) -> HttpResponse:
-        """Read one request and return its route's response. The body is read only after the client is admitted."""
-        api, head = self._api, await self._connection.read_head()
+    async def _handle_request(self, head: h11.Request, headers: dict[str, str]) -> HttpResponse:
+        """Return the response of a request's route. The body is read only after the client is admitted."""
+        api = self._api
         if api is not None:
             api.runtime.notice_suspend()
-        headers = headers_of(head)
         path, _, query = head.target.decode("ascii").partition("?")
         route, key = match_route(head.method.decode("ascii"), path)
         login = None if route.is_probe else self._admit(route, headers)

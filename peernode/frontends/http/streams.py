@@ -135,8 +135,9 @@ class PublisherCursors:
     def format_event(self, method: str, payload: dict[str, Any]) -> Iterator[bytes]:
         advance_cursors(self._heads, payload.get("heard", ()))
         if method == "lagged":
-            token, lost = self._shorten_token(), payload["lost"]
-            yield format_message(token, "lagged", {"lost": lost}) if lost else format_message(token)
+            token = self._shorten_token()
+            loss = {name: value for name, value in payload.items() if name in ("lost", "uncertain")}
+            yield format_message(token, "lagged", loss) if payload["lost"] else format_message(token)
             return
         advance_cursors(self._heads, [(payload["origin"], payload["run"], payload["seq"])])
         yield format_message(
@@ -171,6 +172,17 @@ def format_message(
     """
     lines = [f"{name}: {it}\n".encode() for name, it in (("id", token), ("event", kind)) if it is not None]
     return b"".join([*lines, b"" if payload is None else b"data: " + encode_json(payload), b"\n"])
+
+
+def is_resuming_browser(headers: Mapping[str, str]) -> bool:
+    """Return whether a request has the headers with which a browser resumes a stream."""
+    return headers.get("accept") == EVENTS and "last-event-id" in headers
+
+
+def empty_stream(reason: str) -> HttpResponse:
+    """Return a stream that ends at once, so that a browser tries again. It gives up after any status but 200."""
+    comment = f": {' '.join(reason.split())}\n".encode()
+    return HttpResponse(comment + RETRY + b"\n", EVENTS)
 
 
 class SseStream:

@@ -248,8 +248,10 @@ class EventCursor:
         self.lost = 0
         """The number of lost events that matched the subscription, or may have matched it.
 
-        The caller resets this after notifying the subscriber.
+        The caller resets this after notifying the subscriber, and also `is_loss_certain`.
         """
+        self.is_loss_certain = False
+        """Whether `lost` includes an event that is known to have been published and missed."""
         self.skipped: dict[StreamId, int] = {}
         """For each start of a publisher, the last event that was skipped as lost or as older than this node's start.
 
@@ -306,6 +308,7 @@ class EventCursor:
         """Step past an unread entry that is about to be evicted, and count the events that the subscriber loses."""
         if isinstance(entry, BufferedEvent) and self.accepts(entry):
             self.lost += 1
+            self.is_loss_certain = True
             if entry.seq:
                 self.skipped[entry.stream] = entry.seq
         self._skip(entry)
@@ -367,9 +370,19 @@ class EventCursor:
         if not self._is_history(gap):
             lost = max(0, gap.last - max(gap.first - 1, self._position(gap.stream)))
             self.lost = min(COUNTER_MAX, self.lost + lost)
+            self.is_loss_certain |= lost > 0 and not self._is_presumed(gap)
         self._pass(gap.stream, gap.last)
         if self._resumes:
             self._counted[gap.stream] = max(gap.last, self._counted.get(gap.stream, 0))
+
+    def _is_presumed(self, gap: EventGap) -> bool:
+        """Return whether a gap stands for the unknown number of events, perhaps none, that preceded a crash.
+
+        The publisher reports them as one event of the run id after the crashed one (published_runs.py).
+        """
+        crashed = gap.run - 1
+        is_known = (gap.node, crashed) in self._buffer.evicted_seqs or crashed in self._received(gap.node)
+        return gap.last == 1 and is_known
 
     def _starts_fresh(self, stream: StreamId) -> bool:
         """Return whether the cursor has no position to resume in this stream, so that older events are not losses."""

@@ -81,6 +81,8 @@ class Subscribers:
         self._outages = 0
         self._streamed: Received = []
         self._is_lagged = False
+        self.streamed_losses: list[object] = []
+        """The data of each `lagged` event on the HTTP stream."""
         self.processes: dict[str, SubscribingProcess] = {}
         for kind in ("command", "blocking", "async", "on"):
             self.processes[kind] = SubscribingProcess(web.daemon, kind)
@@ -126,6 +128,8 @@ class Subscribers:
         kind, event = self._stream.next()
         if kind == "message":
             self._streamed.append((event["data"], self._is_lagged))
+        else:
+            self.streamed_losses.append(event)
         self._is_lagged = kind == "lagged"
 
     def _await_notice(self, text: str, count: int) -> None:

@@ -16,6 +16,10 @@ COUNTS_AT_ONCE = (
     "from peernode.protocol.features.events import published_runs\npublished_runs.STORE_INTERVAL_S = 0.01"
 )
 """Code that makes a daemon store the exact number of its events without the usual pause."""
+NEVER_PAUSES = (
+    "from peernode.protocol.features.events import published_runs\npublished_runs.STORE_INTERVAL_S = 3600"
+)
+"""Code that keeps the stored number of a daemon's events inexact, however slowly the test runs."""
 
 
 @pytest.mark.parametrize("has_linked", [False, True])
@@ -100,3 +104,25 @@ def test_other_topics_are_no_loss_after_the_crash_of_a_leaf(daemons):
         subscribers.await_resumption()
         publish(leaf, "later")
         subscribers.assert_received(("later", False))
+
+
+def test_a_crash_soon_after_an_event_is_only_a_possible_loss(daemons):
+    """A single node cannot know whether more events followed. Those that it has counted are a certain loss."""
+    web = HttpClient(daemons("a")).start(prefix=patched(NEVER_PAUSES))
+    with web.stream(f"/v1/events?pattern={TOPIC}") as absent:
+        position = absent.last_id
+    with subscribers_on(web) as subscribers:
+        publish(web.daemon, "handled")
+        subscribers.assert_received(("handled", False))
+        web.ask("PUT", "/v1/kv/commit", b"all that is staged")
+        subscribers.kill_daemon()
+        web.start()
+        subscribers.await_resumption()
+        with web.stream(f"/v1/events?pattern={TOPIC}", last_event_id=position) as absent:
+            assert absent.next() == ("lagged", {"lost": 2})
+        publish(web.daemon, "later")
+        subscribers.assert_received(("handled", False), ("later", True))
+        command = subscribers.processes["command"]
+        assert "events may have been lost" in command.notices
+        assert "events were lost" not in command.notices
+        assert subscribers.streamed_losses == [{"lost": 1, "uncertain": True}]

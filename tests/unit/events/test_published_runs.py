@@ -47,6 +47,28 @@ def test_a_crash_while_publishing_is_a_possible_loss():
     assert read_seqs(subscribe(restart(rig, run=200), received=position)) == []
 
 
+@pytest.mark.parametrize(("seq", "is_certain"), [(0, True), (3, False)])
+def test_a_peer_tells_a_possible_loss_from_a_certain_one(seq, is_certain):
+    """The publisher had counted three events when it crashed, and reports the possible rest under the next run id."""
+    ann = Peer("ann")
+    rig = linked(ann)
+    early = subscribe(rig, received={(ann.node_id, 8): seq})
+    given_up = [(ann.node_id, 8, 3), (ann.node_id, 9, 1)]
+    rig.receive(ann, ann.envelope(ReplayResponse(given_up, [], 0, [60_000, 60_000])))
+    rig.wait(10)
+    for reader in early, subscribe(rig, received={(ann.node_id, 8): seq}):
+        assert (read_seqs(reader), reader.is_loss_certain) == ([f"lost {4 - seq}"], is_certain)
+
+
+def test_a_possible_loss_stays_uncertain_after_the_crashed_run_is_forgotten():
+    """Only the subscriber's position still names that run."""
+    rig = restart(publish_three(Rig().start()))
+    publish_three(rig).handle(Leave(1, 1))
+    me = rig.keys.node_id
+    reader = subscribe(restart(rig, run=200), received={(me, 1): 3, (me, 100): 3})
+    assert (read_seqs(reader), reader.is_loss_certain) == (["lost 1"], False)
+
+
 def test_only_the_first_event_of_a_burst_causes_a_commit():
     """Publishing does not compete with key writes for the disk."""
     rig = Rig().start()

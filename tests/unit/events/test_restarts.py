@@ -160,6 +160,18 @@ def test_an_http_notice_of_loss_has_an_id(lost):
     assert ("data" in fields) == bool(lost)
 
 
+@pytest.mark.parametrize("doubts", [(True, True), (True, False), (False, True)])
+def test_a_loss_is_uncertain_only_if_all_its_parts_are(doubts):
+    """The Python client adds up the notices that precede an event."""
+    client = EventResumeState("*", False, None)
+    client.on_subscribed({"heard": []})
+    for is_uncertain in doubts:
+        client.on_notification(Notice("lagged", {"lost": 1} | ({"uncertain": True} if is_uncertain else {})))
+    client.on_notification(Notice("lagged", {"lost": 0}))
+    assert client.on_notification(Notice("event", event_of(20))).lost == 2
+    assert client.is_loss_uncertain == all(doubts)
+
+
 def test_a_saved_position_passes_a_loss_only_when_the_application_knows_of_it():
     """The Python client reports a loss with the next event."""
     client = EventResumeState("*", False, None)
