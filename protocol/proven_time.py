@@ -28,6 +28,8 @@ class ProvenTime(NamedTuple):
     taken_s: float = 0.0
     is_synchronized: bool = False
     """Whether the time came from a synchronized clock, and this node's clock and most others agreed with it."""
+    member_count_max: float = inf
+    """The size up to which the cluster may grow, so that the clocks that proved the time are still most of them."""
 
     def earliest_ms(self, now_s: float) -> float:
         """Return the earliest that the true time can be at the monotonic time `now_s`."""
@@ -44,4 +46,6 @@ class ProvenTime(NamedTuple):
 
     def after_jump(self, jump_ms: int) -> ProvenTime:
         """Return what remains proven when this node's clock has been set. One that is set back was ahead."""
-        return ProvenTime(self.offset_ms - jump_ms, self.taken_s) if jump_ms > 0 else ProvenTime()
+        if jump_ms < 0:
+            return ProvenTime()
+        return self._replace(offset_ms=self.offset_ms - jump_ms, is_synchronized=False)
