@@ -37,7 +37,12 @@ from ..features.leaves.acceptor import LeafAcceptor
 from ..features.leaves.channels import open_channels
 from ..features.leaves.dialer import DIALER, NOT_CONNECTED
 from ..features.leaves.link import LEAF_PREFIX
-from ..features.writer_handover import WRITER_HANDOVER, WriterHandover
+from ..features.writer_handover import (
+    STOP_NOTICE_KIND,
+    WRITER_HANDOVER,
+    WriterHandover,
+    wait_for_other_writers,
+)
 from ..frontends.dns.config import DnsConfig
 from ..frontends.http.config import HttpConfig as HttpSetup
 from ..frontends.redis.config import RedisConfig as RedisSetup
@@ -267,6 +272,7 @@ def start_tasks(
     if setup.local is not None:
         api = open_api(runtime, setup, SERVICES)
         handover = WRITER_HANDOVER.get(api)
+        runtime.links.bulk.serve(STOP_NOTICE_KIND, handover.answer_notice)
         if setup.uplink is None:
             handlers[LEAF_PREFIX] = LeafAcceptor(api, inbound).accept
         else:
@@ -329,6 +335,7 @@ async def leave_on_stop(runtime: Runtime, stop: trio.Event, handover: WriterHand
     """Once `stop` is set, keep serving until the failover writers have finished, and then leave gracefully."""
     await stop.wait()
     runtime.log.event("daemon.stopping")
+    deadline_s = trio.current_time() + WRITER_HANDOVER_S
     if handover is not None:
         for writer in handover.writers:
             runtime.log.event("writer.awaited", command=writer.identity.command)
@@ -336,6 +343,7 @@ async def leave_on_stop(runtime: Runtime, stop: trio.Event, handover: WriterHand
         await handover.run()
         for writer in handover.writers:
             runtime.log.warning("writer.unfinished", command=writer.identity.command)
+    await wait_for_other_writers(runtime, deadline_s)
     runtime.dispatch(Leave(CLOSE_WAIT_S, CLOSE_WAIT_S))
 
 

@@ -89,8 +89,8 @@ class BridgeQuestion(TypedDict):
 
     `question` is the number of the daemon's latest such request, or None if no caller is waiting for an answer.
     `is_known` is false in the first response on a connection, when the daemon lacks the calling command's heartbeat
-    and report. `stop_in_ms` is None unless the daemon is stopping, and then says how much longer it waits for its
-    failover writers.
+    and report. `stop_in_ms` is None unless the daemon is stopping, or a voter without which a failover writer has no
+    majority. It then says how much longer that node waits for the writer.
     """
 
     question: int | None
@@ -136,7 +136,8 @@ def state(api: Api, params: BridgeState, respond: Responder[BridgeQuestion], sin
             sink, BridgeConnection(params.bridge, params.has_started, answered, params.unsent)
         )
     question = questions.latest if questions.askers else None
-    respond({"question": question, "is_known": is_known, "stop_in_ms": WRITER_HANDOVER.get(api).stop_in_ms})
+    stop_in_ms = WRITER_HANDOVER.get(api).stop_in_ms(params.bridge)
+    respond({"question": question, "is_known": is_known, "stop_in_ms": stop_in_ms})
 
 
 def lost(api: Api, params: BridgeLost, respond: Responder[EmptyResponse]) -> None:

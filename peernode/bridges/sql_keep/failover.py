@@ -75,6 +75,7 @@ The pause begins when such a standby has not answered a status request.
 EXPIRED = "the writer's lease has expired, because the writer lock was not renewed in time"
 STOP_RESTARTS = "this node is the writer, so a stop restarts the application, here or on a standby"
 STOP_ENDS_WRITES = "this node is the writer, so a stop makes the file read-only if a standby can take over"
+STOP_CAUSE = "the daemon is stopping, or a voter that it needs for a majority"
 LEASE_LOSS_WINDOW_S = 600.0
 """A lease that expires twice within this time is probably too short."""
 REPLACEMENTS_WINDOW_S = 60.0
@@ -515,11 +516,11 @@ class SqliteFailover:
         connections until they are reopened, and is therefore avoided if no standby could take over.
         """
         if self._command:
-            self._bridge.log_state(f"stopping {self._command[0]}, because the daemon is stopping")
+            self._bridge.log_state(f"stopping {self._command[0]}, because {STOP_CAUSE}")
             return True
         if not self._has_standby():
             return False
-        self._bridge.log_state(f"making {self._name} read-only, because the daemon is stopping")
+        self._bridge.log_state(f"making {self._name} read-only, because {STOP_CAUSE}")
         with self._bridge.tolerating(*TRANSIENT_ERRORS):  # the last commits are published all the same
             self._file.set_read_only()
         return True

@@ -124,6 +124,32 @@ def test_stopping_the_daemon_and_its_writers_at_once_loses_nothing(daemons, keep
         check_takeover(writer, standby)
 
 
+@pytest.mark.parametrize("order", ["at once", "writer last", "witness ends the majority"])
+def test_stopping_all_machines_loses_nothing(daemons, keep, order):
+    """The voter that ends the majority waits for the writer, so the others can return without the writer."""
+    first = daemons("a").start()
+    second = daemons("b").start("--seed", first.address)
+    options = ["--witness"] if "witness" in order else []
+    third = daemons("c").start("--seed", first.address, *options)
+    writer, standby = (keep(daemon, ttl="10s", last_commits="15") for daemon in (first, second))
+    if order == "at once":
+        for daemon in daemons.all:
+            daemon.process.terminate()
+        assert [daemon.wait() for daemon in daemons.all] == [0, 0, 0]
+    else:
+        assert (standby.bridge.stop(), second.terminate()) == (0, 0)
+        writer.await_commits()
+        assert writer.starts == 1
+        assert third.terminate() == 0
+        assert not writer.is_application_running
+        assert first.terminate() == 0
+        standby.bridge.start()
+    second.launch(listen=second.address)
+    third.launch(*options, listen=third.address)
+    check_takeover(writer, standby)
+    check_return(writer, standby)
+
+
 def test_an_application_that_ignores_sigterm_is_killed_in_time(daemons, keep):
     """The daemon's deadline also shortens a `--stop-timeout` that has begun, so that the last commits are sent."""
     first, second = start_three(daemons, prefix=waiting_for(7))
