@@ -14,11 +14,21 @@ from __future__ import annotations
 from math import inf
 from typing import NamedTuple
 
-SLEW_MS_PER_S = 100.0
-"""How much faster than the true time the monotonic clock may run. chrony slews it by up to a twelfth."""
+from .majority_time import DRIFT_MAX
+
+SLEW_MAX = 0.1
+"""The fraction by which the monotonic clock may run fast for a while. chrony slews it by up to a twelfth."""
+
+SLEWED_MS_MAX = 90_000
+"""How much the monotonic clock may gain in this way. A larger error is corrected by a step."""
 
 SETBACK_MS_MAX = 5000
 """How far cluster time may go back behind a proven time. This is too little to leave any timestamp in the future."""
+
+
+def gain_ms_max(elapsed_s: float) -> float:
+    """Return how much a monotonic clock may have gained on the true time, by drift and by slewing."""
+    return 1000 * elapsed_s * DRIFT_MAX + min(1000 * elapsed_s * SLEW_MAX, SLEWED_MS_MAX)
 
 
 class ProvenTime(NamedTuple):
@@ -33,7 +43,7 @@ class ProvenTime(NamedTuple):
 
     def earliest_ms(self, now_s: float) -> float:
         """Return the earliest that the true time can be at the monotonic time `now_s`."""
-        return self.offset_ms - SLEW_MS_PER_S * (now_s - self.taken_s)
+        return self.offset_ms - gain_ms_max(now_s - self.taken_s)
 
     def refutes(self, offset_ms: float, now_s: float, *, is_synchronized: bool = False) -> bool:
         """Return whether a time is too early to be true.

@@ -45,6 +45,8 @@ def test_each_component_follows_those_whose_results_it_reads():
             it.majority,
             "the majority watermark uses the heads that sync records from a heartbeat",
         ),
+        (it.clock_recorder, it.sharding.in_order()[0], "the clock is stored with the rows of shards too"),
+        (it.clock_repair, it.startup_queue, "queued requests are released when a repair has ended"),
         (it.write_gate, it.startup_queue, "queued requests are released when the gate has opened"),
         (it.first_sync, it.startup_queue, "queued requests are released when the first sync has ended"),
         (it.broadcast, it.transactions, "committed values are sent before the outcome that unlocks them"),

@@ -335,7 +335,7 @@ def skew_text(api: Api, skew: ClockSkew) -> str:
             f"this machine's clock is off: it is {skew.correction_ms / 1000:.0f} s behind the time that the cluster "
             "had reached before this node started, so the cluster's time continues from there"
         )
-    if skew.is_disputed:
+    if skew.is_disputed and skew.offsets_ms:
         others = sorted(
             (api.node.label_of(node), ms) for node, ms in skew.offsets_ms.items() if abs(ms) > SUSPECT_MS
         )

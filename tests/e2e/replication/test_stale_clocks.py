@@ -104,6 +104,31 @@ def test_power_cut_changes_no_data(daemons: Daemons, tmp_path: Path, behind_s, i
     assert any("this machine's clock is off" in reason for reason in reasons)
 
 
+@pytest.mark.parametrize("is_cut", [True, False])
+def test_members_return_behind_after_a_week(daemons: Daemons, tmp_path: Path, is_cut) -> None:
+    """Their clocks have not gone back, and are the majority. The third member may have booted behind too."""
+    clocks = start(daemons, tmp_path, "abc", is_synchronized=False)
+    stayer, *away = nodes = list(clocks)
+    wait_until(lambda: write_on_each(nodes, "before", acks=2) or stayer.state_of("c") == "alive")
+    for node in away:
+        node.terminate()
+    clocks[stayer].let_pass(7 * DAY_S)
+    wait_until(lambda: contents(stayer) == {})
+    write_on_each([stayer], "during", acks=0)
+    expected = contents(stayer)
+    if is_cut:
+        stayer.kill()
+        clocks[stayer].lose_power(40 * 60)
+        stayer.start(prefix=clocks[stayer].prefix)
+    for node in away:
+        clocks[node].set(7 * DAY_S - 40 * 60)
+        node.start("--seed", stayer.address, prefix=clocks[node].prefix)
+    await_clocks(*nodes)
+
+    assert list(expected) == [b"during/a"]
+    assert_unchanged(nodes, expected)
+
+
 @pytest.mark.parametrize("is_synchronized", [True, False])
 def test_paused_machines_change_no_data(daemons: Daemons, tmp_path: Path, is_synchronized) -> None:
     """Two of three machines lose 40 minutes together. The third keeps its time and its entries."""
@@ -126,27 +151,30 @@ def test_paused_machines_change_no_data(daemons: Daemons, tmp_path: Path, is_syn
         write_on_each(nodes, "after", acks=2)
         expected = contents(right)
     assert abs(clock_of(right)["correction_ms"]) < 60_000
+    wait_until(lambda: any(clock_of(node)["suspect"] for node in nodes))
     for node in paused:
         clocks[node].synchronize(40 * 60)
     assert b"during/c" in expected and b"before/c" not in expected
     assert_unchanged(nodes, expected)
 
 
-def test_hub_that_boots_at_its_shutdown_time_changes_no_sale(daemons: Daemons, tmp_path: Path) -> None:
-    """A leaf does not go back to the time of a hub that does not know for how long it was off."""
+@pytest.mark.parametrize("behind_s", [DAY_S, 40 * 60])
+def test_hub_that_boots_behind_changes_no_sale(daemons: Daemons, tmp_path: Path, behind_s) -> None:
+    """A hub was off for a day, so nothing shows it that its clock is behind. The leaf does not follow it back."""
     ((hub, hub_clock),) = start(daemons, tmp_path, "h", is_synchronized=False).items()
     leaf_clock, address = Clock(tmp_path, "shop", 0), hub.address
     leaf = add_leaf(daemons, hub, "shop", "write default", prefix=leaf_clock.prefix)
     write_on_each([hub], "before", acks=0)
     wait_until(lambda: contents(leaf))
     hub.kill()
-    leaf_clock.let_pass(2 * HOUR_S)
+    leaf_clock.let_pass(DAY_S)
     write_on_each([leaf], "during", acks=0)
     expected = contents(leaf)
 
+    hub_clock.set(DAY_S - behind_s)
     hub.start(listen=address, prefix=hub_clock.prefix)
     await_uplink(leaf, 2)
-    hub_clock.synchronize(2 * HOUR_S)
+    hub_clock.synchronize(DAY_S)
     assert list(expected) == [b"during/shop"]
     assert_unchanged([hub, leaf], expected)
 
