@@ -10,7 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from peernode.protocol.core.rows import MetaRow
 from peernode.protocol.inputs import Put
+from peernode.protocol.recovery.clock_record import CLOCK_META_KEY
 
 from ..checks import require
 from ..scripted import (
@@ -487,6 +489,7 @@ def written_with_slow_clock() -> None:
     cluster.crash(a)
     for host in (a, c):
         host.skew_ms -= 8000
+        host.disk.apply((MetaRow(CLOCK_META_KEY, b""),))  # a stored proof would keep the time from going back
         cluster.boot(host)
     cluster.step_until(lambda: c.node.components.replica.horizons.by_keyspace)
     cluster.put(c)
