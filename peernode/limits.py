@@ -725,8 +725,6 @@ With the rest of the stop, this fits into the 30 s that Kubernetes allows by def
 """
 LAST_COMMITS_S = 5.0
 """The end of that wait, which a writer reserves for sending. It kills an application that is still running then."""
-STOP_NOTICE_S = 3.0
-"""How long a stopping voter waits for a member to say whether a failover writer there still needs its vote."""
 STOP_CHECK_S = 1.0
 """How long `ok-to-stop` and `leave` repeat their survey of the members, so that writes in flight can arrive."""
 CLAIM_POLL_S = 0.1

@@ -23,13 +23,16 @@ from peernode.protocol.types import NodeId
 
 from ..api.api import Api, FeatureState
 from ..bridge_reports import FAILOVER
-from ..limits import CLAIM_POLL_S, STOP_NOTICE_S, WRITER_HANDOVER_S
+from ..limits import CLAIM_POLL_S, WRITER_HANDOVER_S
 from ..net.bulk_connection import BulkError
 from ..runtime.runtime import Runtime
 from .expected_bridges import EXPECTED_BRIDGES, BridgeConnection, BridgeIdentity
 
 STOP_NOTICE_KIND = "stopping"
 WRITER_LOCK_PREFIX = b"sql/"
+
+STOP_NOTICE_S = 3.0
+"""How long a stopping voter waits for a member to say whether a failover writer there still needs its vote."""
 
 
 class StopNotice(msgspec.Struct, frozen=True):
