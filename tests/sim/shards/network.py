@@ -71,6 +71,7 @@ class Machine:
         self.disk, self.location = Disk(), b""
         self.node: Node | None = None
         self.skew_ms = self.lost_links = 0
+        self.is_synchronized = False
         self.due_s = self.disk_stalled_until_s = 0.0
         self.fails_commit: Callable[[Stage], bool] | None = None
         self.staged: deque[Stage] = deque()
@@ -114,7 +115,8 @@ class Network:
         self.trace.append((round(self.now_s, 3), *words))
 
     def instant(self, machine: Machine) -> Instant:
-        return Instant(self.now_s, EPOCH_MS + int(self.now_s * 1000) + machine.skew_ms)
+        wall_ms = EPOCH_MS + int(self.now_s * 1000) + machine.skew_ms
+        return Instant(self.now_s, wall_ms, machine.is_synchronized)
 
     # Processes and links
 

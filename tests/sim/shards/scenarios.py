@@ -367,7 +367,7 @@ def wrong_clocks() -> None:
     for skew_ms in (600_000, 0):
         for machine in (a, b):
             cluster.crash(machine)
-            machine.skew_ms = skew_ms
+            machine.skew_ms, machine.is_synchronized = skew_ms, not skew_ms
             cluster.boot(machine)
         cluster.advance(6)
         cluster.overwrite(a)
@@ -382,7 +382,7 @@ def wrong_clocks_with_restarts() -> None:
     for number, (skew_ms, machines) in enumerate(rounds):
         for machine in machines:
             cluster.crash(machine)
-            machine.skew_ms = skew_ms
+            machine.skew_ms, machine.is_synchronized = skew_ms, not skew_ms
             cluster.boot(machine)
         cluster.advance(6 if len(machines) > 1 else 2)
         if number and skew_ms:
