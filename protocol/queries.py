@@ -28,6 +28,7 @@ from .keyspaces.definitions import (
     KeyspaceDefinition,
 )
 from .keyspaces.epochs import NextVoters
+from .keyspaces.placement import Placement
 from .keyspaces.voter_identity import VoterCandidate, VoterId
 from .lifecycle.removal import PreparedRevocation
 from .membership.admission.revocation import REVOCATION_RECORD, Revoked
@@ -391,6 +392,12 @@ class NodeQueries:
     def keyspaces(self) -> list[KeyspaceDefinition]:
         """Return all explicitly created keyspaces, sorted by name."""
         return self._components.keyspaces.all()
+
+    def existing_keyspace(
+        self, name: str, policy: str, voters: tuple[str, ...], placement: Placement | None
+    ) -> KeyspaceDefinition | None:
+        """Return the keyspace that was created with this name and these settings. No `voters` match any."""
+        return self._components.keyspace_admin.find_existing(name, policy, voters, placement)
 
     def is_in_conflict(self, name: str) -> bool:
         """Return whether several keyspaces have this name and none of them takes precedence."""

@@ -6,7 +6,7 @@ from shlex import quote
 from typing import Annotated, TypedDict
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from peernode.protocol.clock import timestamp_ms
 from peernode.protocol.commit.coordinator import VOTERS_LOST_HINT
@@ -39,6 +39,7 @@ from peernode.protocol.outcomes import Done, KeyspaceCreated, KeyspaceDropped, K
 from peernode.protocol.recovery.first_sync import JUST_STARTED
 from peernode.protocol.types import node_text
 
+from ..api.access.control import Login
 from ..api.api import Api
 from ..api.data.txn import to_client_error
 from ..api.display_names import name_of
@@ -67,6 +68,10 @@ class KeyspaceCreate(Params, frozen=True):
     shards: Annotated[int, msgspec.Meta(ge=1, le=SHARDS_MAX)] | None = None
     replicas: Annotated[int, msgspec.Meta(ge=1, le=SHARD_REPLICAS_MAX)] | None = None
     on: tuple[str, ...] | str | dict[str, str | tuple[str, ...]] = ()
+
+
+class RepeatedCreate(KeyspaceCreate, frozen=True):
+    """A `keyspace.create` of a keyspace that exists. It needs no `admin` grant, so it must never create one."""
 
 
 class KeyspaceList(Params, frozen=True):
@@ -135,6 +140,14 @@ def create(api: Api, params: KeyspaceCreate, respond: Responder[Keyspace]) -> No
         else:
             respond(outcome)
 
+    if isinstance(params, RepeatedCreate):
+        existing = find_existing(api, params)  # the request may have waited for a session token
+        on_outcome(
+            KeyspaceCreated(existing, is_new=False)
+            if existing is not None
+            else RequestError("not_found", f"the keyspace {params.name!r} has just been dropped or changed")
+        )
+        return
     placement = requested_placement(params)
     if isinstance(placement, RequestError):
         respond(placement)
@@ -144,6 +157,26 @@ def create(api: Api, params: KeyspaceCreate, respond: Responder[Keyspace]) -> No
         api.dispatch(request)
     else:  # every member is to confirm it
         with_indirect_peers(api, lambda: api.dispatch(request))
+
+
+def as_repeated(api: Api, login: Login | None, params: KeyspaceCreate) -> RepeatedCreate | None:
+    """Return the request as one that changes nothing, if its keyspace exists and the client may use keys of it.
+
+    Any other client is refused alike whether or not the keyspace exists.
+    """
+    existing, leaf = find_existing(api, params), LEAF_RULES.get(api)
+    is_visible = (
+        existing is not None
+        and (login is None or login.rights.covers_part_of(existing.name))
+        and (leaf is None or leaf.holds_part_of(existing.name))
+    )
+    return RepeatedCreate(*astuple(params)) if is_visible else None
+
+
+def find_existing(api: Api, params: KeyspaceCreate) -> KeyspaceDefinition | None:
+    if isinstance(placement := requested_placement(params), RequestError):
+        return None
+    return api.node.existing_keyspace(params.name, params.policy, params.voters, placement)
 
 
 def requested_placement(params: KeyspaceCreate) -> Placement | RequestError | None:

@@ -11,6 +11,7 @@ import msgspec
 
 from peernode.protocol.errors import RequestError
 
+from ..admin.keyspace import KeyspaceCreate, as_repeated
 from ..admin.method_needs import METHOD_NEEDS, needs_of
 from ..api.access.control import ACCESS
 from ..api.api import Api
@@ -146,6 +147,8 @@ def call(
         return
     is_restricted = login is not None or api.node.config.is_leaf
     needs = needs_of(api, name, checked) if is_restricted or name not in DATA_METHODS else None
+    if is_restricted and type(checked) is KeyspaceCreate and (repeated := as_repeated(api, login, checked)):
+        checked, needs = repeated, ()
     if is_restricted and (refusal := REQUEST_GUARD.get(api).check(login, name, needs, checked)) is not None:
         respond(refusal)
         return

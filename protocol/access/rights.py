@@ -97,6 +97,10 @@ class Rights:
             and need.is_grantable
         )
 
+    def covers_part_of(self, keyspace: str) -> bool:
+        """Return whether any grant applies to keys of this keyspace."""
+        return bool(self._all_keys_level) or (Scope.KEYS, keyspace) in self._levels
+
     def first_missing(self, needs: Iterable[Permission]) -> Permission | None:
         """Return the first of a request's needs that no grant covers, or None if the request is allowed."""
         return next((need for need in needs if not self.allows(need)), None)

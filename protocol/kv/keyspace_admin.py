@@ -213,6 +213,19 @@ class KeyspaceAdmin(Component):
         definition = sharded or define(create.name, create.policy, voters)
         return self._check_creation(turn, definition) or KeyspaceCreated(definition, is_new=True)
 
+    def find_existing(
+        self, name: str, policy: str, voters: tuple[str, ...], placement: Placement | None
+    ) -> KeyspaceDefinition | None:
+        """Return the keyspace that already has this name and these settings, so that creating it does nothing."""
+        existing, explicit = self._definitions_of(name), find_members(self._candidates(), voters)
+        if not existing or isinstance(explicit, RequestError):
+            return None
+        if placement is not None:
+            purged = self._keyspaces.shard_directory.purged
+            placement = define_unpurged(existing[0].name, placement, purged).placement
+        outcome = match_existing(existing, policy, explicit, placement)
+        return outcome.definition if isinstance(outcome, KeyspaceCreated) else None
+
     def _candidates(self) -> list[VoterCandidate]:
         own, *others = self._cluster.voter_candidates()
         if not self._write_gate.is_confirmed and not own.ineligible_reason:

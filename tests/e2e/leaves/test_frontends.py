@@ -15,7 +15,8 @@ from peernode.text.grants import grant_warning
 from ...waiting import wait_until
 from ..access.users import grant_params
 from ..harness.daemons import Daemon, Daemons, daemons_in
-from ..harness.leaves import invite_leaf
+from ..harness.leaves import add_leaf, invite_leaf
+from ..harness.ordering import await_in_sync
 from ..http.http_client import HttpClient
 from ..redis.resp import RespClient
 from ..redis.servers import free_port
@@ -185,3 +186,17 @@ def test_a_range_is_unavailable_until_it_is_filled(daemons: Daemons) -> None:
         )
         site.hub.process.send_signal(signal.SIGCONT)
         assert wait_until(lambda: (result := outcome()) != "unavailable" and result) == "found"
+
+
+def test_a_leaf_confirms_a_keyspace_that_exists(daemons: Daemons) -> None:
+    """An application at a site may repeat the creation of a keyspace that its leaf holds, and of no other."""
+    hub = daemons("hub").start()
+    with hub.connect() as owner:
+        for name in ("docs", "secrets"):
+            owner.create_keyspace(name, "manual")
+    await_in_sync(leaf := add_leaf(daemons, hub, "shop", "write docs shop/"))
+    with leaf.connect() as site:
+        assert site.create_keyspace("docs", "manual")["created"] is False
+        for name, policy in (("docs", "fww"), ("secrets", "manual"), ("new", "manual")):
+            with pytest.raises(NotAllowed):
+                site.create_keyspace(name, policy)

@@ -338,3 +338,35 @@ def test_requests_behind_a_failed_login_are_refused(daemon: Daemon) -> None:
         assert [type(it) for it in responses] == [NotAllowed, NotAllowed]
         client.call("auth.login", password=password)
         assert client.get("behind").value == b"old"
+
+
+@pytest.mark.parametrize(
+    "grant", ["read --all-keyspaces", "write --keyspace {}", "read --keyspace {} --prefix a/"]
+)
+def test_creating_an_existing_keyspace_needs_no_admin(daemon: Daemon, grant: str) -> None:
+    """Any grant on its keys lets a user repeat the creation of a keyspace, but not with other settings."""
+    with as_user(daemon, f"app-{len(grant)}", *{grant.format(name) for name in (*KEYSPACES, "new")}) as user:
+        for name, options in KEYSPACES.items():
+            assert user.create_keyspace(name, **options)["created"] is False
+        assert user.create_keyspace("bank", "coordinated", voters=["a"])["created"] is False
+        for params in (
+            {"name": "new"},
+            {"name": "bank"},
+            {"name": "bank", "policy": "coordinated", "voters": ["nobody"]},
+            {"name": "big", "shards": 4, "replicas": 1},
+            {"name": "plain", "shards": 2},
+        ):
+            assert isinstance(outcome(user, "keyspace.create", **params), NotAllowed), params
+
+
+def test_creating_a_keyspace_does_not_reveal_that_it_exists(daemon: Daemon) -> None:
+    """A user without a grant on a keyspace gets the same refusal whether or not it exists."""
+    with as_user(daemon, "stranger", "write --keyspace plain", "read --status") as user:
+        existing, missing = (
+            outcome(user, "keyspace.create", name=name, policy="coordinated") for name in ("bank", "none")
+        )
+    assert isinstance(existing, NotAllowed)
+    assert (existing.message, existing.hint) == (
+        missing.message.replace("none", "bank"),
+        missing.hint.replace("none", "bank"),
+    )
