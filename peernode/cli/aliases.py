@@ -83,7 +83,7 @@ OPTION_SUGGESTIONS = {
     "--ttl": "--expire --expires --expiry --ex -t",
     "--if-absent": "--nx --create --no-clobber",
     "--if-version": "--cas --if-match --version",
-    "--keyspace": "--namespace --db --bucket -k",
+    "--keyspace": "--namespace --db --bucket",
     "--data-dir": "--data --dir --datadir --home -d",
     "--tag": "--tags --label --labels --meta",
     "--follow": "--tail",

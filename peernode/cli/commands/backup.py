@@ -250,6 +250,7 @@ def cluster_clock(node: Client) -> Callable[[], float]:
 @click.argument("source", metavar="FILE|-", callback=argument_parsers.file_name)
 @click.option("--overwrite", is_flag=True, help="Also replace existing keys with their values from FILE.")
 @click.option(
+    "-k",
     "--keyspace",
     metavar="NAME",
     callback=argument_parsers.text,

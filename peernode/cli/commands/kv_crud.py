@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from ...client.answers import Sibling
 
 KEYSPACE = click.option(
+    "-k",
     "--keyspace",
     metavar="NAME",
     callback=argument_parsers.text,

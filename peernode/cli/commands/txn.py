@@ -28,6 +28,7 @@ TRANSACTION_BYTES_MAX = 8 << 20
 @click.option("--set", "puts", multiple=True, metavar=PAIR, help="Set key K to the value V.")
 @click.option("--del", "deletes", multiple=True, metavar="K", help="Delete key K.")
 @click.option(
+    "-k",
     "--keyspace",
     metavar="NAME",
     callback=argument_parsers.text,
@@ -83,6 +84,7 @@ def txn(
 
 @client_command("-")
 @click.option(
+    "-k",
     "--keyspace",
     metavar="NAME",
     callback=argument_parsers.text,

@@ -29,7 +29,7 @@ GRANT_PARAMETERS = (
         "level", metavar="LEVEL", type=click.Choice(("read", "write", "admin"), case_sensitive=False)
     ),
     # Repetitions are collected in order to refuse them. Otherwise all but the last would be ignored.
-    click.option("--keyspace", metavar="NAME", multiple=True, help="The keys of this keyspace."),
+    click.option("-k", "--keyspace", metavar="NAME", multiple=True, help="The keys of this keyspace."),
     click.option(
         "--prefix", metavar="PREFIX", multiple=True, help="With --keyspace: only keys with this prefix."
     ),

@@ -135,6 +135,18 @@ def test_json_and_output_are_one_option(at: click.Context) -> None:
         assert line.call((0, both)) == line.call((line.positions[-1], both)) == line.call((0, last))
 
 
+def test_k_is_short_for_keyspace() -> None:
+    """Every command that takes `--keyspace` also takes `-k`, which has no other meaning."""
+    spellings = {
+        (at.command_path, *param.opts)
+        for at in ALL
+        for param in at.command.params
+        if {"-k", "--keyspace"} & {*param.opts}
+    }
+    assert ("peernode get", "-k", "--keyspace") in spellings
+    assert [spelling for spelling in spellings if spelling[1:] != ("-k", "--keyspace")] == []
+
+
 @by_path
 def test_json_flag_in_any_position_formats_errors(
     at: click.Context, capsys: pytest.CaptureFixture[str]
