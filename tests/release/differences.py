@@ -137,7 +137,12 @@ WORDING = (
     Rewording(
         BEFORE_0_3,
         "only the text of this error changed; its error code and exit code are the same",
-        {"no key 'no/such' here": "no key 'no/such' here: the key was not found in this keyspace"},
+        {"no key 'no/such' here": "no key 'no/such' in this keyspace"},
+    ),
+    Rewording(
+        (SCHEMA_6, SCHEMA_7),
+        "only the text of this error changed; its error code and exit code are the same",
+        {"'no/such' here: the key was not found in this keyspace": "'no/such' in this keyspace"},
     ),
     Rewording(
         (SCHEMA_7,),

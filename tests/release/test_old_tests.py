@@ -37,7 +37,13 @@ PYTEST_ARGUMENTS = {
     ),
 }
 """The tests that are replayed for each release. Tests that patch the daemon cannot be, as they use private names."""
-REWORDED_FILES = ("README.md", "docs/*.md", "docs/guide/*.md", *OLD_COMMAND_TESTS)
+REWORDED_FILES = (
+    "README.md",
+    "docs/*.md",
+    "docs/guide/*.md",
+    "tests/e2e/cli/test_keys.py",
+    *OLD_COMMAND_TESTS,
+)
 DEADLINE_S = 60.0
 """Guards against a hang. It replaces the 15 s of the released tests, which the demo can exceed on a busy machine."""
 

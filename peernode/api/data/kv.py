@@ -510,5 +510,5 @@ def quorum_mget_item(key: bytes, result: Copy) -> ListedKey | MissingKey:
 def not_found(key: bytes) -> RequestError:
     return RequestError(
         "not_found",
-        f"no key {key.decode(errors='backslashreplace')!r} here: the key was not found in this keyspace",
+        f"no key {key.decode(errors='backslashreplace')!r} in this keyspace",
     )

@@ -474,7 +474,7 @@ class SqliteFailover:
     def _run_writer(
         self, lease: Lease, watchdog: CommandWatchdog, child: subprocess.Popen[bytes] | None
     ) -> None:
-        runs = f"; {self._command[0]} runs here, on the writer node" if self._command else ""
+        runs = f"; {self._command[0]} runs on this machine" if self._command else ""
         state = f"{self._bridge.name} writes {self._name} (fencing token {lease.fence}){runs}"
         self._bridge.log_state(state)
         self._warn_if_single_voter()

@@ -533,7 +533,7 @@ class LocalCopy:
             "on the writer first"
         )
         self.problems["pages"] = (
-            f"the pages in the keyspace {self._bridge.keyspace!r} are not all here on this node, "
+            f"the pages in the keyspace {self._bridge.keyspace!r} are not all on this node, "
             f"so this standby is not updated; {remedy}"
         )
         self._bridge.log_state(f"waiting: {self.problems['pages']}")

@@ -244,7 +244,7 @@ def read_backup(
                 raise corruption_error(
                     name,
                     line_number,
-                    "the backup is truncated here, at this line of the file" if is_truncated else reason,
+                    "the backup is truncated at this line" if is_truncated else reason,
                     is_known_format=line_number > 1,
                 )
             else:
@@ -252,18 +252,16 @@ def read_backup(
                 yield record
     except GZIP_ERRORS:
         raise corruption_error(
-            name, line_number + 1, "the compressed file is truncated or damaged here, at this line"
+            name, line_number + 1, "the compressed file is truncated or damaged at this line"
         ) from None
     except UnicodeError:
         raise corruption_error(
-            name, line_number + 1, "the file is truncated or damaged here, at this line"
+            name, line_number + 1, "the file is truncated or damaged at this line"
         ) from None
     if line_number == 0:
         raise corruption_error(name, 1, "the file is empty")
     if is_backup and not has_trailer:
-        raise corruption_error(
-            name, line_number + 1, "the backup is truncated here: the last line is missing"
-        )
+        raise corruption_error(name, line_number + 1, "the backup is truncated: its last line is missing")
 
 
 def verify(name: str, file: BinaryIO, rewind: Callable[[], object], time_ms: Callable[[], float]) -> None:

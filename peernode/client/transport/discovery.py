@@ -41,7 +41,7 @@ def find_socket(
         raise NoDaemon(text, hint="the daemon's log shows what it is waiting for")
     if not daemons:
         where = f" in cluster {cluster}" if cluster else ""
-        raise no_daemon_error(f"no daemon is running here on this machine{where}")
+        raise no_daemon_error(f"no daemon is running on this machine{where}")
     if len(daemons) > 1:
         chosen_cluster = daemons[0].cluster
         names = [

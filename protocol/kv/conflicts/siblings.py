@@ -356,7 +356,7 @@ def parse_context(context: str, full_key: FullKey, versions: KeyVersions) -> Cau
     if digest != _key_digest(full_key):
         return RequestError(
             "invalid",
-            "the given context belongs to another key: it lists the versions that were read from that key",
+            "the given context was read from another key",
             "read this key, and pass the context that is returned",
         )
     return dict(pairs)

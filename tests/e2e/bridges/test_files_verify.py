@@ -110,9 +110,9 @@ def test_verify_names_each_difference(bridges):
         {
             "a": "has different content than the cluster's copy",
             "b": "has mode 600 on this machine, and 644 in the cluster",
-            "extra": "exists only here, in the local directory",
-            "large": "exists only here, in the local directory",
-            "sub/d": "is missing here, in the local directory",
+            "extra": "exists only in the local directory",
+            "large": "exists only in the local directory",
+            "sub/d": "is missing from the local directory",
         },
     )
 

@@ -139,7 +139,7 @@ def test_standby_never_applies_an_inconsistent_snapshot(bridges, mutant):
             standby.stop()
     node.delete(f"log/{1:010}", keyspace=bridges.keyspace)
     standby.start()
-    standby.wait_for_output("copy of n1" if mutant else "are not all here")
+    standby.wait_for_output("copy of n1" if mutant else "are not all on this node")
     assert [(2 if mutant else 1, 0)] == rows(two, "SELECT count(*), (SELECT count(*) FROM u) FROM t")
 
 

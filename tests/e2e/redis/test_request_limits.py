@@ -175,5 +175,5 @@ def test_a_script_that_runs_out_of_memory_inside_a_call_is_stopped(daemons: Daem
         redis("SADD", "set", *range(2000))
         for call in ("redis.call('SMEMBERS', 'set')", "cjson.decode('[[1], [2]]')", "cmsgpack.pack(i, s)"):
             reply = redis("EVAL", f"{fill} for i = 901, 1e9 do t[i] = {call} end", 0)
-            assert b"it needs more than 64 MiB of memory" in reply, call
+            assert b"the script needs more than 64 MiB of memory" in reply, call
         assert redis("EVAL", "return redis.call('SCARD', 'set')", 0) == b":2000\r\n"

@@ -181,14 +181,14 @@ def test_corrupt_backup_restores_nothing(
     bad = {
         "cut between lines": (
             b"".join(lines[:-1]),
-            f":{len(lines)}: the backup is truncated here: the last line is missing",
+            f":{len(lines)}: the backup is truncated: its last line is missing",
         ),
-        "cut in a line": (b"".join(lines[:500])[:-9], ":500: the backup is truncated here"),
+        "cut in a line": (b"".join(lines[:500])[:-9], ":500: the backup is truncated at this line"),
         "a line is missing": (b"".join(lines[:600] + lines[601:]), f":{len(lines) - 1}: "),
         "a value was changed": (b"".join(changed), f":{len(lines)}: checksum mismatch"),
         "packed and cut": (
             compressed[: len(compressed) // 2],
-            "the compressed file is truncated or damaged here",
+            "the compressed file is truncated or damaged at this line",
         ),
         "foreign": (b"name;value\n1;2\n", ":1: invalid JSON"),
         "empty": (b"", ":1: the file is empty"),

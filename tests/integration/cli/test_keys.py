@@ -85,7 +85,7 @@ def test_a_missing_key_is_exit_3(cli: Shell) -> None:
     assert (plain.code, plain.out, plain.err) == (
         3,
         b"",
-        "error: no key 'no/such' here: the key was not found in this keyspace\n",
+        "error: no key 'no/such' in this keyspace\n",
     )
     for form in (("--json",), ("-o", "json"), ("-ojson",), ("--output=jsonl",)):
         assert cli("get", "no/such", "--node", "a", *form).error["code"] == "not_found"

@@ -163,9 +163,9 @@ def has_losers(stored: StoredVersions) -> bool:
 def difference(on_disk: PathState, expected: PathState) -> str:
     """Describe how a path differs from the cluster's version. Owners are left out: only root can set them."""
     if on_disk.kind == ABSENT != expected.kind:
-        return "is missing here, in the local directory"
+        return "is missing from the local directory"
     if expected.kind == ABSENT != on_disk.kind:
-        return "exists only here, in the local directory"
+        return "exists only in the local directory"
     if on_disk.kind != expected.kind:
         return f"is a {on_disk.kind} on this machine, and a {expected.kind} in the cluster"
     if on_disk.content != expected.content:

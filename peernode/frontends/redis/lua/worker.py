@@ -42,7 +42,7 @@ The rest of Lua's memory limit is reserved for passing arguments and results.
 """
 RESULT_BYTES = 64
 """The Lua memory needed for each result of a call into Python, not counting the contents of a string."""
-OUT_OF_MEMORY = f"the script ran out of memory: it needs more than {MEMORY_BYTES_MAX >> 20} MiB of memory"
+OUT_OF_MEMORY = f"the script needs more than {MEMORY_BYTES_MAX >> 20} MiB of memory"
 TIMER_S_MIN = 0.001
 """The minimum duration of the CPU timer, because a timer set to zero would never fire."""
 SHORT_SCRIPT_BYTES_MAX = 4096
