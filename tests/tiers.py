@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from peernode.client import PeernodeError
-from peernode.runtime.fault_injection import CANNOT_DROP_PACKETS
+from peernode.runtime.fault_injection import CANNOT_FILTER_PACKETS
 from peernode.sandbox import ClusterError
 
 SLOW_DIRECTORIES = [Path(__file__).with_name(name) for name in ("bench", "checkers", "e2e", "sim")]
@@ -70,12 +70,12 @@ def interleaved(paths):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call():
-    """Skip a test that partitions real daemons if the kernel does not let this user do that."""
+    """Skip a test that makes real daemons lose some packets if the kernel does not let this user do that."""
     try:
         return (yield)
     except (ClusterError, PeernodeError) as error:
-        if CANNOT_DROP_PACKETS in str(error):
-            pytest.skip(CANNOT_DROP_PACKETS)
+        if CANNOT_FILTER_PACKETS in str(error):
+            pytest.skip(CANNOT_FILTER_PACKETS)
         raise
 
 

@@ -257,7 +257,7 @@ def show_partition(narrator: Narrator, state: SandboxState, a: Client, b: Client
     narrator.step("Partition node c from nodes a and b, and write the same key on both sides.")
     await_full_mesh([a, b, c])
     started_s = time.monotonic()
-    hold_messages(state, {"a": ["c"], "b": ["c"], "c": ["a", "b"]})
+    drop_packets(state, {"a": ["c"], "b": ["c"], "c": ["a", "b"]})
     await_state(a, "c", "suspect", "stalled", "dead")
     narrator.report(f"node a misses the heartbeats of c, and suspects it after {elapsed_ms(started_s)} ms")
     a.put("color", "red")
@@ -267,7 +267,7 @@ def show_partition(narrator: Narrator, state: SandboxState, a: Client, b: Client
     check(split == ["red", "red", "blue"], f"a write has crossed the partition: the nodes read {split}")
     narrator.report(f"node a writes color = red, then node c writes blue: {by_node(split)}")
 
-    hold_messages(state, {"a": [], "b": [], "c": []})
+    drop_packets(state, {"a": [], "b": [], "c": []})
     wait_for("the nodes to agree", lambda: len(set(values_of("color", [a, b, c]))) == 1 or None)
     healed = values_of("color", [a, b, c])
     check(healed == ["blue"] * 3, f"the later write has lost: the nodes read {healed}")
@@ -276,14 +276,11 @@ def show_partition(narrator: Narrator, state: SandboxState, a: Client, b: Client
     )
 
 
-def hold_messages(state: SandboxState, senders: dict[str, list[str]]) -> None:
-    """Make each node in `senders` hold back all messages from the nodes listed for it, and from no others.
-
-    `peernode cluster partition` drops packets instead, which many kernels allow only to root.
-    """
+def drop_packets(state: SandboxState, senders: dict[str, list[str]]) -> None:
+    """Make each node in `senders` drop all packets from the nodes listed for it, and from no others."""
     for receiver, names in senders.items():
         node = state.nodes[receiver]
-        write_json(node.faults_file, {"holds": [state.nodes[name].address for name in names]})
+        write_json(node.faults_file, {"deaf_to": [state.nodes[name].address for name in names]})
         with node.connect(STEP_TIMEOUT_S) as client:
             client.call("faults.reload")
 

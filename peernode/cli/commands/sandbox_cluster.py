@@ -189,7 +189,7 @@ def cut(context: Context, one: str, other: str, one_way: bool, loss: int) -> Non
     """Drop packets between nodes A and B.
 
     By default, all packets are dropped in both directions, before the kernel acknowledges them. The fault lasts
-    until `cluster heal`.
+    until `cluster heal`. On some kernels, a --loss below 100% needs a cluster that was started as root.
 
     \b
     peernode cluster cut n1 n2

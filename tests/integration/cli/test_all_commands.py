@@ -14,7 +14,6 @@ import pytest
 
 from peernode.cli.output import FORMATS
 from peernode.cli.root import run
-from peernode.runtime.fault_injection import can_drop_packets
 
 from ...e2e.harness.clusters import Cluster
 from .command_cases import CASES, PRINT_ON_FAILURE, STREAMS, Placeholders
@@ -50,8 +49,6 @@ def test_every_command_exits_as_documented(
     problems = []
     for command, case in CASES.items():
         for outcome, line in case.lines(command).items():
-            if outcome == "ok" and command in ("cluster cut", "cluster partition") and not can_drop_packets():
-                continue
             named = ChainMap(DUMMY_PLACEHOLDERS, placeholders) if outcome == "no daemon" else placeholders
             for form in formats:
                 words = f"-o {form} {line}".format_map(named).split()

@@ -14,19 +14,17 @@ import pytest
 import trio
 import trio.testing
 
+from peernode.runtime import fault_injection
 from peernode.runtime.fault_injection import (
-    CANNOT_DROP_PACKETS,
+    CANNOT_FILTER_PACKETS,
     DelayedReceiver,
     FaultInjectionError,
     FaultInjector,
-    can_drop_packets,
-    detach_filter,
+    can_filter_packets,
     set_packet_loss,
 )
 
 from ...waiting import DEADLINE_S, wait_until
-
-pytestmark = pytest.mark.skipif(not can_drop_packets(), reason=CANNOT_DROP_PACKETS)
 
 PEER, OTHER = "127.0.0.1:7001", "127.0.0.1:7002"
 UNACKED_OFFSET = 24
@@ -68,9 +66,21 @@ def test_a_cut_stops_the_acknowledgements_too(pair: tuple[socket.socket, socket.
     assert select.select([other], [], [], 0.5) == ([], [], [])
     assert unacked(one) == 1
 
-    detach_filter(other)
+    set_packet_loss(other, 0)
     assert other.recv(100) == b"during"
     wait_until(lambda: unacked(one) == 0, what="the acknowledgement")
+
+
+@pytest.mark.parametrize(("bound", "host"), [("::ffff:127.0.0.1", "127.0.0.1"), ("::1", "::1")])
+def test_cut_covers_both_versions_of_ip(bound: str, host: str) -> None:
+    """An IPv6 socket drops the packets of either version of IP."""
+    with socket.create_server((bound, 0), family=socket.AF_INET6, dualstack_ipv6=True) as server:
+        address = (host, server.getsockname()[1])
+        set_packet_loss(server, 100)
+        with pytest.raises(TimeoutError):
+            socket.create_connection(address, 0.05)
+        set_packet_loss(server, 0)
+        socket.create_connection(address, DEADLINE_S).close()
 
 
 def test_cut_delays_the_peers_close(pair: tuple[socket.socket, socket.socket]) -> None:
@@ -80,7 +90,7 @@ def test_cut_delays_the_peers_close(pair: tuple[socket.socket, socket.socket]) -
     one.close()
     assert select.select([other], [], [], 0.3) == ([], [], [])
 
-    detach_filter(other)
+    set_packet_loss(other, 0)
     assert other.recv(100) == b""
 
 
@@ -110,6 +120,7 @@ def dial(address: tuple[str, int], timeout_s: float, *, drops_all: bool = False)
         return "connected"
 
 
+@pytest.mark.skipif(not can_filter_packets(), reason=CANNOT_FILTER_PACKETS)
 def test_packet_loss_matches_the_configured_rate() -> None:
     """With 30 % injected loss, the kernel drops about that share of the packets at random."""
     with socket.socket(type=socket.SOCK_DGRAM) as receiver, socket.socket(type=socket.SOCK_DGRAM) as sender:
@@ -148,40 +159,59 @@ async def test_injected_delay_keeps_order_and_does_not_accumulate(
     assert received == [(b"a", 0.5), (b"b", 0.7), (b"c", 0.9), (b"", 1.1)]
 
 
+@pytest.fixture
+def holding(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FaultInjector:
+    """An injector that is deaf to PEER, on a system that rejects IP_MINTTL."""
+    monkeypatch.setitem(fault_injection.MINIMUM_TTL, socket.AF_INET, [(socket.IPPROTO_IP, 9999)])
+    write(tmp_path / "faults.json", PEER)
+    return FaultInjector(tmp_path / "faults.json")
+
+
+@pytest.mark.trio
+async def test_held_dial_connects_when_the_fault_is_removed(
+    tmp_path: Path, holding: FaultInjector, listener: socket.socket
+) -> None:
+    """A system that cannot drop packets makes no connection across a cut, so the peer looks unreachable."""
+    with trio.socket.socket() as sock:
+        holding.watch(sock, lambda: PEER)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(sock.connect, listener.getsockname())
+            await trio.testing.wait_all_tasks_blocked()
+            assert select.select([listener], [], [], 0)[0] == []
+            write(tmp_path / "faults.json")
+            holding.reload()
+        assert sock.getpeername() == listener.getsockname()
+
+
 @pytest.mark.trio
 async def test_held_data_arrives_in_order_when_the_fault_is_removed(
-    tmp_path: Path, autojump_clock: trio.testing.MockClock
+    tmp_path: Path, holding: FaultInjector, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """`holds` passes no data, however long it lasts. Its removal releases the data and the end of the stream."""
-    (file := tmp_path / "faults.json").write_text(json.dumps({"holds": [PEER]}))
-    injector, (one, other) = FaultInjector(file), trio.socket.socketpair()
+    """A system that cannot drop packets passes no data across a cut. Healing releases it and its end."""
+    one, other = trio.socket.socketpair()
     with one, other:
-        injector.watch(other, lambda: PEER)
+        holding.watch(other, lambda: PEER)
         for chunk in (b"a", b"b"):
             await one.send(chunk)
             with trio.move_on_after(10) as waited:
                 await other.recv(10)
             assert waited.cancelled_caught
         one.close()
-        file.unlink()
-        injector.reload()
+        write(tmp_path / "faults.json")
+        holding.reload()
         assert [await other.recv(10) for _ in range(3)] == [b"a", b"b", b""]
 
 
 class ProbeSocket:
-    """A UDP socket that can check whether fault injection drops its incoming packets."""
+    """A listening socket that can check whether fault injection drops its incoming packets."""
 
     def __init__(self, stack: contextlib.ExitStack) -> None:
-        self.sock = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
-        self.sock.bind(("127.0.0.1", 0))
+        self.sock = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         self.address: str | None = None
 
     @property
     def can_receive(self) -> bool:
-        with socket.socket(type=socket.SOCK_DGRAM) as sender:
-            sender.sendto(b"x", self.sock.getsockname())
-        ready, _, _ = select.select([self.sock], [], [], 0.05)
-        return bool(ready) and self.sock.recv(1) == b"x"
+        return dial(self.sock.getsockname(), 0.05) == "connected"
 
 
 @pytest.fixture

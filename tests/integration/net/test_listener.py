@@ -15,13 +15,13 @@ from peernode.limits import HANDSHAKE_S
 from peernode.log import Log
 from peernode.net.listener import TLS_HANDSHAKE, PeerListener, open_listener
 from peernode.runtime.fault_injection import (
-    CANNOT_DROP_PACKETS,
+    CANNOT_FILTER_PACKETS,
     DROP,
     JUMP_IF_AT_LEAST,
     KEEP,
     RETURN,
     SO_ATTACH_FILTER,
-    can_drop_packets,
+    can_filter_packets,
 )
 
 from ...waiting import DEADLINE_S
@@ -41,7 +41,7 @@ def lose_large_packets(sock: trio.socket.SocketType) -> None:
     sock.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", len(program), at))
 
 
-@pytest.mark.skipif(not can_drop_packets(), reason=CANNOT_DROP_PACKETS)
+@pytest.mark.skipif(not can_filter_packets(), reason=CANNOT_FILTER_PACKETS)
 @pytest.mark.trio
 async def test_handshake_timeout_resets_the_connection(mock_clock: trio.testing.MockClock) -> None:
     """A dialer that cannot receive the large certificate packet gets a reset when the handshake times out.
