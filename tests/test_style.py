@@ -379,7 +379,7 @@ def imported(path: Path, *, with_types: bool = True) -> Iterator[tuple[str, int]
 
 
 def test_no_module_is_dead() -> None:
-    """Each module is reached by imports from the command line or the client library."""
+    """Each module is reached by imports from the command line or the pytest plugin, which uses the client."""
     paths = {module_name(path): path for path in python_files("protocol", "peernode")}
     commands = {
         f"peernode.cli.commands.{module}" for module in MODULES.values()
@@ -390,7 +390,7 @@ def test_no_module_is_dead() -> None:
         for function in (spec.function, f"features.sharding.{spec.sharded}")
     }
     processes = ("peernode.__main__", "peernode.frontends.redis.lua.worker")
-    waiting = ["peernode.client", *processes, *commands, *methods]
+    waiting = ["peernode.pytest_plugin", "peernode.testing.keeper_process", *processes, *commands, *methods]
     reached: set[str] = set()
     while waiting:
         name = waiting.pop()

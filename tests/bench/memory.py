@@ -16,7 +16,7 @@ from typing import NamedTuple
 import msgpack
 
 from peernode.client import PeernodeError
-from peernode.sandbox.launch import free_port
+from peernode.sandbox.launcher import free_port
 
 from ..e2e.redis.resp import RespClient
 from ..waiting import wait_until

@@ -19,7 +19,7 @@ from pathlib import Path
 from threading import Timer
 from typing import Protocol
 
-from peernode.sandbox.launch import free_port
+from peernode.sandbox.launcher import free_port
 
 from ..e2e.harness.daemons import Daemon
 from ..waiting import wait_until

@@ -58,5 +58,5 @@ def mutant_daemons(name: str) -> Iterator[None]:
     def spawn_broken(command: list[str], environment: dict[str, str], log: Path) -> DetachedProcess:
         return spawn([*prefix, *command], environment, log)
 
-    with patch("peernode.sandbox.launch.spawn", spawn_broken):
+    with patch("peernode.sandbox.launcher.spawn", spawn_broken):
         yield

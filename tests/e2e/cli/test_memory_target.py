@@ -10,7 +10,7 @@ import pytest
 
 from peernode.cli.commands.run_and_init import run
 from peernode.memory_budget import budget_for, default_target
-from peernode.sandbox.launch import free_port
+from peernode.sandbox.launcher import free_port
 from peernode.system.memory import cgroup_limit_bytes, machine_bytes
 
 from ...waiting import wait_until

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from peernode.sandbox import launch
+from peernode.sandbox import launcher
 
 from ...waiting import DEADLINE_S, wait_until
 from .resp import RespClient
@@ -28,7 +28,7 @@ def free_port() -> int:
     workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     while True:
-        port = launch.free_port(_reserved_ports)
+        port = launcher.free_port(_reserved_ports)
         if port % workers == worker % workers:
             _reserved_ports.append(port)
             return port

@@ -197,7 +197,7 @@ class Placeholders(Mapping[str, str]):
         leaving = [f"n{3 + number}" for number in range(formats)]  # `leave` removes one node for each format
         self._cluster, self._directory = cluster, directory
         with patch(
-            "peernode.sandbox.launch.spawn", lambda command, *rest: spawn([*PATIENT, *command], *rest)
+            "peernode.sandbox.launcher.spawn", lambda command, *rest: spawn([*PATIENT, *command], *rest)
         ):
             cluster.up(2 + formats)
         self.node = cluster.connect("n1")
