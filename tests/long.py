@@ -26,10 +26,11 @@ class Part(NamedTuple):
 
 PARTS = {
     "faults": Part(
-        "every claim under every fault, broken catch-ups, all setups of SQLite beside a sender, and planned stops",
+        "every claim under every fault, broken catch-ups, all setups of SQLite beside a sender, and stops",
         (
             *("-n", "3", "tests/e2e/claims", "tests/e2e/interruption", "tests/e2e/bridges/passive"),
             "tests/e2e/bridges/test_keep_planned_stops.py",
+            "tests/e2e/docs/test_webapp.py",
         ),
     ),
     "networks": Part("sites behind real routers", ("-n", "3", "--dist", "loadfile", "tests/e2e/nat")),
