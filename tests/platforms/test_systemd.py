@@ -13,6 +13,7 @@ from ..e2e.bridges import ledger
 from ..e2e.docs.machines import parse_examples
 from ..e2e.harness.old_releases import ROOT
 from .booting import Machine, connect
+from .downloads import pip
 from .namespaces import debian_root, dependency_wheels, unpacked
 
 MANUAL = (ROOT / "docs/operations/deployment.md").read_text()
@@ -122,6 +123,49 @@ def test_the_system_unit_is_confined_and_works(boot):
     machine.reboot()
     assert machine.run("peernode get tea").strip() == "3.50"
     assert machine.run("peernode health") == "healthy\n"
+
+
+def test_the_webapp_outlives_the_daemons_unit(boot, downloads, wheel):
+    """The recipe's shop starts without the daemon, reaches it as another user, and keeps its workers at a stop."""
+    machine, recipe = boot("hub"), ROOT / "docs/recipes/webapp"
+    version = machine.run("python3 -c 'import sysconfig; print(sysconfig.get_python_version())'").strip()
+    wheels = downloads.kept(
+        "webapp",
+        version,
+        lambda target: pip(
+            "download",
+            "--dest",
+            target,
+            "--only-binary=:all:",
+            f"--python-version={version}",
+            "fastapi",
+            "gunicorn",
+        ),
+    )
+    machine.power_off()
+    shutil.copytree(wheels, machine.disk / "wheels")
+    machine.boot().run("groupadd --system peernode-clients; python3 -m venv /opt/webshop")
+    machine.run(f"/opt/webshop/bin/pip install --no-index -f /wheels /wheels/{wheel.name} fastapi gunicorn")
+    machine.write("/opt/webshop/webshop.py", (recipe / "webshop.py").read_text())
+    for text in ((recipe / name).read_text() for name in ("webshop.service", "clients.conf")):
+        machine.write(text.split()[1], text)
+    home = "python3 -c 'from urllib.request import urlopen; print(urlopen(\"http://127.0.0.1:8000\").read().decode())'"
+    processes = "sort /sys/fs/cgroup/system.slice/webshop.service/cgroup.procs"
+
+    machine.run("systemctl enable --now webshop")
+    machine.await_output(home, '{"banner":"Welcome","is_current":false}')
+    machine.await_output(f"{processes} | wc -l", "5")
+    pids = machine.run(processes)
+    start_system_unit(machine)
+    machine.run("peernode set config/banner Sale")
+    machine.await_output(home, '{"banner":"Sale","is_current":true}')
+    machine.run("systemctl stop peernode")
+    machine.await_output(home, '{"banner":"Sale","is_current":false}')
+    machine.run("systemctl start peernode")
+    machine.await_output(home, '{"banner":"Sale","is_current":true}')
+    assert machine.run(processes) == pids
+    machine.reboot()
+    machine.await_output(home, '{"banner":"Sale","is_current":true}')
 
 
 def test_printed_units_work_beside_the_system_unit(boot):
