@@ -3,9 +3,8 @@
 import sqlite3
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import closing
 
-import peernode
 from stage import check, nodes, until
 from users import Users
 
@@ -26,13 +25,12 @@ def request_all(users: list[Users]) -> set[str]:
         return set(threads.map(lambda node: node.name(42), users * REQUESTS))
 
 
-with nodes(3) as home, ExitStack() as clients:
+with nodes(3) as home:
     file = str(home / "users.db")
     with closing(sqlite3.connect(file)) as database, database:
         database.execute("CREATE TABLE user (id INTEGER PRIMARY KEY, name)")
         database.execute("INSERT INTO user VALUES (42, 'Ada')")
-    connected = [clients.enter_context(peernode.connect_sync(node=name)) for name in NAMES]
-    users: list[Users] = [CountedUsers(node, file) for node in connected]
+    users: list[Users] = [CountedUsers(file, name) for name in NAMES]
 
     check(request_all(users) == {"Ada"}, "every request gets the name")
     check(len(queries) == len(users), f"one query per node (got {len(queries)} in total)")

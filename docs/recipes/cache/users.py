@@ -2,20 +2,21 @@
 
 import sqlite3
 import threading
-from contextlib import closing
+from contextlib import closing, suppress
 
 import peernode
 
 
 class Users:
-    def __init__(self, node: peernode.Client, file: str) -> None:
-        self.node, self.file = node, file
+    def __init__(self, file: str, node_name: str | None = None) -> None:
+        self.file = file
+        self.node = peernode.connect_sync(node=node_name, lazy=True, timeout_s=2)
         self.asking = [threading.Lock() for _ in range(64)]
 
     def name(self, user: int) -> str:
         try:
             return self.cached_name(user)
-        except peernode.PeernodeError:  # The daemon is restarting, so bypass the cache.
+        except peernode.PeernodeError:  # The daemon is down, so bypass the cache.
             return self.ask_database(user)
 
     def cached_name(self, user: int) -> str:
@@ -38,7 +39,10 @@ class Users:
     def rename(self, user: int, name: str) -> None:
         with closing(sqlite3.connect(self.file)) as database, database:
             database.execute("UPDATE user SET name = ? WHERE id = ?", [name, user])
-        self.node.cache_invalidate(f"user/{user}")  # After the commit, so that readers load the new name.
+        with suppress(
+            peernode.PeernodeError
+        ):  # Without the daemon, the old name stays cached until its TTL ends.
+            self.node.cache_invalidate(f"user/{user}")  # After the commit, so that readers load the new name.
 
     def ask_database(self, user: int) -> str:
         with closing(sqlite3.connect(self.file)) as database:

@@ -63,8 +63,13 @@ with nodes(3), peernode.connect_sync(node="n2", timeout_s=PATIENCE_S) as n2:
     )
 
     with program(sys.executable, "welcome.py", PEERNODE_NODE="n2") as welcome:
-        welcome.line("listening")
-        command("publish", "user.created", "Ada", "--node", "n3")
+
+        def is_handled() -> bool:
+            """Publish the event. Handlers miss those that precede their first subscription."""
+            command("publish", "user.created", "Ada", "--node", "n3")
+            return "mail" in welcome.output.read_text()
+
+        until(is_handled, "the handlers receive an event")
         print("user.created is published on n3. On n2 it has two handlers:")
         print(f"  {welcome.line('RuntimeError:')}")
         print(f"  {welcome.line('mail')}")

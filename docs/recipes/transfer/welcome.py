@@ -14,11 +14,9 @@ def send_letter(event: peernode.Event) -> None:
 
 
 async def main() -> None:
-    async with peernode.connect() as node:
+    async with peernode.connect(lazy=True) as node:  # The handlers wait for the daemon.
         node.on("user.created", send_letter)
         node.on("user.created", send_mail)
-        await node.info()  # Any call waits until the handlers are subscribed.
-        print("listening", flush=True)
         await asyncio.Event().wait()
 
 
