@@ -17,7 +17,7 @@ from .tasks import open_task_group
 
 @asynccontextmanager
 async def auto_renew(channel: AsyncChannel, lease: Lease) -> AsyncIterator[None]:
-    """Renew `lease` during the block. If the lease is lost, cancel the block and raise `Conflict`."""
+    """Renew `lease` during the block. If the lease is lost, cancel the block and raise `LockLost`."""
     lost: list[Conflict] = []
     async with open_task_group() as tasks:
         tasks.start_soon(renew_loop, channel, lease, lost, tasks.cancel_scope)

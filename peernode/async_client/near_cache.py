@@ -5,10 +5,9 @@ from __future__ import annotations
 import anyio
 
 from ..client.answers import Item
-from ..client.calls.requests import Bytes, NamedKey, get
+from ..client.calls.requests import PING, Bytes, NamedKey, get
 from ..client.errors import Closed, NoDaemon, NotFound, TimedOut
 from ..client.near_cache import (
-    PING,
     POLL_INTERVAL_S,
     STALE_FALLBACK_S,
     NearCache,

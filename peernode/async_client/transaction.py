@@ -46,6 +46,7 @@ class AsyncTransaction(TransactionBuffer):
             return
         await self._channel.ensure_ready()
         try:
+            await self._channel.await_commit(self.request_id)
             response = await self._channel.call_raw(requests.commit(self.params()))
         except (NoDaemon, TimedOut) as error:
             raise unknown_outcome_error(error) from error

@@ -5,6 +5,7 @@ type checkers; a newer daemon may send additional fields. Times are in milliseco
 `since_ms` are Unix timestamps.
 """
 
+from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
 from ..responses import (
@@ -139,6 +140,10 @@ class Event(NamedTuple):
     lost: int = 0
     request: str | None = None
     """Set when the event is a request that this subscription has to answer: pass the event to `reply`."""
+
+
+OnChange = Callable[[bytes, bytes | None], object]
+"""The callback of `follow`. It gets a key and its new value, or None if the key is gone."""
 
 
 class Change(NamedTuple):

@@ -35,7 +35,7 @@ from .blob_format import (
     unpack_chunk_list,
 )
 from .blocking import Client
-from .calls.requests import RpcRequest
+from .calls.requests import Duration, RpcRequest, seconds
 from .errors import NoDaemon, NotAllowed, PeernodeError, TimedOut
 from .limits import CHUNK_BYTES_MAX, CHUNKS_IN_FLIGHT_MAX, OFFERED_CHUNKS_MAX
 from .transport.channel import Channel
@@ -93,9 +93,9 @@ class Blobs:
     """
 
     def __init__(
-        self, client: Client | Channel, keyspace: str | None = None, *, stall_s: float = STALL_S
+        self, client: Client | Channel, keyspace: str | None = None, *, stall_s: Duration = STALL_S
     ) -> None:
-        self._calls = _BlobCalls(client, keyspace, stall_s)
+        self._calls = _BlobCalls(client, keyspace, seconds(stall_s))
 
     def unsupported_reason(self) -> str:
         """Return why this client cannot store blobs in the keyspace at present, or "" if it can."""
@@ -129,9 +129,9 @@ class Blobs:
         """Keep the daemon from collecting a blob, or all blobs, until the block ends or the connection is lost."""
         return self._calls.handle("blob.pin", ref=ref and ref.packed)
 
-    def state(self, ref: BlobRef, wait_s: float = 0) -> BlobState:
+    def state(self, ref: BlobRef, wait_s: Duration = 0) -> BlobState:
         """Return how much of a blob the daemon holds, after waiting up to `wait_s` for it to be complete."""
-        deadline_s = time.monotonic() + wait_s
+        deadline_s = time.monotonic() + seconds(wait_s)
         while True:
             wait_ms = _wait_ms(deadline_s - time.monotonic())
             response = self._calls.call("blob.state", ref=ref.packed, wait_ms=wait_ms)

@@ -23,7 +23,7 @@ from .transport.login import Password
 
 @contextmanager
 def auto_renew(path: Path, timeout_s: float, lease: Lease, password: Password = None) -> Iterator[None]:
-    """Renew `lease` during the block and release it on exit. Raises `Conflict` on exit if it was lost.
+    """Renew `lease` during the block and release it on exit. Raises `LockLost` on exit if it was lost.
 
     In a forked child, exiting the block raises `PeernodeError` and does not release the lock.
     """

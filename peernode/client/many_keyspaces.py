@@ -22,7 +22,7 @@ class ThreadChannels(Channels, threading.local):
 
 
 class ThreadClient(Client):
-    """A client that opens one connection per thread, so that no thread's call waits for another's.
+    """A client that opens one connection per thread, so that no request queues behind another thread's chunks.
 
     It connects to the same daemon as the client `node`.
     """

@@ -69,10 +69,6 @@ def item_from_response(named_key: NamedKey, response: Any) -> Item | None:
     return as_item({"key": named_key[1], **response})
 
 
-PING = RpcRequest[Any]("kv.token", {})
-"""The cheapest request, sent only because any response revalidates the cache."""
-
-
 class NearCacheEntry:
     """A cached read result. `item` is None if the key does not exist.
 

@@ -22,6 +22,7 @@ from contextvars import ContextVar
 from types import FrameType, TracebackType
 from typing import Any, Literal, ParamSpec, Self, TypeVar
 
+from ..client.calls.requests import Duration, seconds
 from ..client.errors import PeernodeError
 from ..client.transport.fork_safety import PerProcess
 
@@ -159,11 +160,12 @@ class CircuitBreaker:
     def __init__(
         self,
         failures: int = 5,
-        timeout_s: float = 60.0,
+        timeout_s: Duration = 60.0,
         *,
         counts: type[Exception] | tuple[type[Exception], ...] = Exception,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
+        timeout_s = seconds(timeout_s)
         if failures < 1 or timeout_s <= 0:
             raise ValueError("a circuit breaker needs `failures` of 1 or more, and `timeout_s` above 0")
         self._circuit = CircuitStateMachine(failures, timeout_s)

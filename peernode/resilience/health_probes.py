@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Literal, Self
 from urllib.parse import SplitResult, quote, unquote_to_bytes, urlsplit
 
+from ..client.calls.requests import Duration, seconds
 from ..client.transport.fork_safety import BackgroundThread, InterruptibleSleep, PerProcess
 from ..system.boot_clock import boot_time_s
 
@@ -63,13 +64,14 @@ class HealthCheck:
         self,
         url: str,
         *,
-        every_s: float = 5.0,
-        healthy_s: float = 0.1,
-        degraded_s: float = 0.5,
-        timeout_s: float = 3.0,
+        every_s: Duration = 5.0,
+        healthy_s: Duration = 0.1,
+        degraded_s: Duration = 0.5,
+        timeout_s: Duration = 3.0,
         host: str | None = None,
     ) -> None:
-        self.url, self.every_s, self.timeout_s = url, every_s, timeout_s
+        self.url = url
+        self.every_s, self.timeout_s = seconds(every_s), seconds(timeout_s)
         self._last_result: tuple[Health, float] = "unknown", 0.0
         """The result of the last probe, and the monotonic time at which it finished."""
         self._probes_started_s: PerProcess[dict[object, float]] = PerProcess(dict)
@@ -78,7 +80,7 @@ class HealthCheck:
         """The response time of the last probe, or None if it failed or no probe has finished."""
         self.failure = ""
         """Why the last probe failed, or empty if the service responded successfully, however slowly."""
-        self._thresholds_s = healthy_s, degraded_s
+        self._thresholds_s = seconds(healthy_s), seconds(degraded_s)
         self._url = parse_url(url)
         self._host = host or str(self._url.hostname)
         self._tls: ssl.SSLContext | None = None

@@ -13,6 +13,7 @@ import signal
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
@@ -102,6 +103,30 @@ def calls(node: peernode.Client, breaks: int) -> None:
         assert [(it.in_flight, it.circuit) for it in node.nodes] == [(0, "closed")] * len(node.nodes)
 
 
+def threads(node: peernode.Client, breaks: int) -> None:
+    """Check that interrupted calls fail no call of the other threads that share their connection."""
+    is_over = threading.Event()
+
+    def count_up(key: str) -> None:
+        for number in count(1):
+            node.cache_put(key, str(number))
+            assert node.cache_get(key).value == b"%d" % number
+            assert node.get("shared").value == b"1"
+            if is_over.is_set():
+                return
+
+    node.put("shared", "1")
+    with ThreadPoolExecutor(3) as pool:
+        pool.submit(node.get, "shared").result()  # from here on, the connection counts as shared
+        others = [pool.submit(count_up, key) for key in "abc"]
+        try:
+            calls(node, breaks)
+        finally:
+            is_over.set()
+        for other in others:
+            other.result()
+
+
 def watch(node: peernode.Client, breaks: int) -> None:
     """Check that a watcher that continues after interruptions misses no change."""
     alarm, received, written = Alarm(is_called_by_peernode), set(), set()
@@ -156,6 +181,8 @@ PROGRAMS: dict[str, Callable[[Path, int], None]] = {
     "calls": lambda path, breaks: calls(peernode.connect_sync(path), breaks),
     "near": lambda path, breaks: calls(peernode.connect_sync(path, near=1 << 20), breaks),
     "cluster": lambda path, breaks: calls(peernode.Cluster([str(path)]), breaks),
+    "threads": lambda path, breaks: threads(peernode.connect_sync(path), breaks),
+    "near-threads": lambda path, breaks: threads(peernode.connect_sync(path, near=1 << 20), breaks),
     "watch": lambda path, breaks: watch(peernode.connect_sync(path), breaks),
     "locks": lambda path, breaks: locks(peernode.connect_sync(path), breaks),
     "asyncio": lambda path, breaks: anyio.run(tasks, path, breaks, backend="asyncio"),

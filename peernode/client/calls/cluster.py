@@ -122,8 +122,8 @@ class ClusterCalls:
     def keyspaces(self) -> RpcRequest[list[Keyspace]]:
         """Return all keyspaces that were created or hold keys, as in `peernode keyspace ls --json`.
 
-        A name appears twice if two nodes created it with different definitions. Such a name is unusable until
-        `keep_keyspace` selects one definition.
+        The list omits `default`, which always exists. A name appears twice if two nodes created it with different
+        definitions. Such a name is unusable until `keep_keyspace` selects one definition.
         """
         return RpcRequest("keyspace.list", {})
 

@@ -69,7 +69,7 @@ def _by_name(
                 f"using node {node} of cluster {first} (others: {', '.join(rest)}); choose with --cluster or --socket"
             )
         return Path(matches[0].socket)
-    text = f"no daemon named {node} runs here on this machine{name_source}"
+    text = f"no daemon named {node} is running on this machine{name_source}"
     others = ", ".join(daemon.name for daemon in daemons)
     raise NoDaemon(text, hint=f"daemons running here: {others}") if others else no_daemon_error(text)
 

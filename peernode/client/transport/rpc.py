@@ -5,7 +5,8 @@ A response is dropped if no caller is waiting for it any more.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import Iterable, MutableSequence
 from typing import TYPE_CHECKING, Any
 
 import msgpack
@@ -43,28 +44,32 @@ class RpcClientState:
         self.responses: dict[int, Any] = {}
         self._pending: dict[int, str] = {}
         """The method of each request that awaits its response, by message id."""
+        self._commits: dict[int, bytes | None] = {}
+        """The request id of each commit that the daemon has not answered, even if no caller waits, by message id."""
+        self._messages: deque[Any] = deque()
+        """The decoded messages that have not been processed yet."""
         self.last_msgid = last_msgid
         self._packer: msgpack.Packer | None = None
         """Reused because creating a packer is slow. None while in use, in case a signal handler makes a call."""
-        self._unpacker = msgpack.Unpacker(
+        self.unpacker = msgpack.Unpacker(
             raw=False, read_size=BUFFER_BYTES, max_buffer_size=RESPONSE_BYTES_MAX, max_ext_len=0
         )
 
-    def queue(self, method: str, params: dict[str, Any]) -> int:
+    def queue(self, method: str, params: dict[str, Any], msgids: MutableSequence[int] | None = None) -> int:
         """Encode a request into `unsent`, omitting parameters that are None, and return its message id.
 
-        Raises `PeernodeError` if the request cannot be encoded or exceeds the daemon's size limit. Sending an
-        oversized request would make the daemon close the connection and fail all other calls on it.
+        The id is also appended to `msgids`. Raises `PeernodeError` if the request cannot be encoded or exceeds the
+        daemon's size limit, at which the daemon would close the connection and fail all other calls on it.
         """
-        self.last_msgid += 1
+        msgid = self.last_msgid = self.last_msgid + 1
         sent_params = {name: value for name, value in params.items() if value is not None}
         if self._session_tracker is not None:
-            sent_params = self._session_tracker.attach_token(self.last_msgid, method, sent_params)
+            sent_params = self._session_tracker.attach_token(msgid, method, sent_params)
         packer, self._packer = self._packer, None
         if packer is None:
             packer = msgpack.Packer()
         try:
-            request = packer.pack((REQUEST, self.last_msgid, method, [sent_params]))
+            request = packer.pack((REQUEST, msgid, method, [sent_params]))
         except OverflowError:
             raise PeernodeError(
                 f"{method}: cannot encode an integer of more than 64 bits", code="invalid"
@@ -79,10 +84,14 @@ class RpcClientState:
                 text, code="too_large", hint=f"a value may have at most {VALUE_BYTES_MAX} bytes"
             )
         if self._near is not None:
-            self._near.on_request(self.last_msgid, sent_params)
-        self._pending[self.last_msgid] = method
+            self._near.on_request(msgid, sent_params)
+        if method == "txn.commit":
+            self._commits[msgid] = sent_params.get("request_id")
+        if msgids is not None:
+            msgids += (msgid,)  # `append` is a call, after which a signal handler may raise
+        self._pending[msgid] = method
         self.unsent += request
-        return self.last_msgid
+        return msgid
 
     @property
     def is_idle(self) -> bool:
@@ -91,6 +100,10 @@ class RpcClientState:
 
     def is_pending(self, msgid: int) -> bool:
         return msgid in self._pending
+
+    def is_committing(self, request_id: bytes) -> bool:
+        """Return whether a commit with `request_id` is unanswered. The protocol forbids repeating it until then."""
+        return request_id in self._commits.values()
 
     def method_of(self, msgid: int) -> str:
         return self._pending[msgid]
@@ -106,15 +119,23 @@ class RpcClientState:
             self._pending.pop(msgid, None)
             self.responses.pop(msgid, None)
 
-    def feed(self, chunk: bytes) -> list[Notice]:
-        """Decode received bytes, store the responses, and return the notifications.
+    def feed(self, chunk: bytes) -> deque[Notice]:
+        """Decode received bytes, store the responses, and return the notifications. Raises as `process` does."""
+        notices: deque[Notice] = deque()
+        self.unpacker.feed(chunk)
+        self.process(notices)
+        return notices
 
-        Raises `PeernodeError` if the daemon reports a connection-level error (message id 0).
+    def process(self, notices: deque[Notice]) -> None:
+        """Store the responses that `unpacker` holds, and append its notifications to `notices`.
+
+        If a signal handler's exception interrupts this method, a further call completes the work. Raises
+        `PeernodeError` if the daemon reports a connection-level error (message id 0).
         """
-        notices: list[Notice] = []
-        self._unpacker.feed(chunk)
-        for message in self._unpacker:
-            match message:
+        messages = self._messages
+        messages += self.unpacker
+        while messages:
+            match messages[0]:
                 case [1, msgid, error, result] if type(msgid) is int:
                     if msgid == 0 and isinstance(error, dict):
                         raise error_from_response(error)
@@ -122,6 +143,8 @@ class RpcClientState:
                         self._near.on_response(msgid, error, result)
                     if self._session_tracker is not None:
                         self._session_tracker.on_response(msgid, error or result)
+                    if self._commits:
+                        self._commits.pop(msgid, None)
                     if msgid in self._pending:
                         self.responses[msgid] = (
                             error_from_response(error) if isinstance(error, dict) else result
@@ -131,5 +154,5 @@ class RpcClientState:
                 case [2, str(method), [dict(params)]]:
                     if self._session_tracker is not None:
                         self._session_tracker.on_notification(params)
-                    notices.append(Notice(method, params))
-        return notices
+                    notices += (Notice(method, params),)
+            del messages[0]

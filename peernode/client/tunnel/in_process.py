@@ -12,12 +12,15 @@ import socket
 import tempfile
 import time
 from collections.abc import Awaitable, Callable
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
 from pathlib import Path
+from threading import TIMEOUT_MAX, RLock
 
 import trio
 
 from ...system.unix_listener import open_listener
+from ..errors import NoDaemon
 from ..transport import fork_safety
 from ..transport.connection import CONNECT_RETRY_S
 from ..transport.fork_safety import BackgroundThread, PerProcess, ProcessId, this_process
@@ -34,18 +37,24 @@ TUNNEL_PATHS: dict[tuple[str, str | None], Path] = {}
 
 Entries are never removed, because subscriptions may outlive their client.
 """
+REDEMPTIONS: PerProcess[dict[str, Future[Credential]]] = PerProcess(dict)
+"""The latest attempt of lazy clients to redeem each ticket. `REDEMPTION_LOCK` guards it."""
+REDEMPTION_LOCK = PerProcess(RLock)
 TASK_STARTERS: dict[ProcessId, Callable[[TunnelTask], None]] = {}
 """For each process, a thread-safe function that starts a task in its tunnel thread."""
 
 
-def path_for(ticket: str, address: str | None, password: Password = None) -> Path:
+def path_for(
+    ticket: str, address: str | None, password: Password = None, wait_s: float | None = None
+) -> Path:
     """Return the virtual path of a tunnel to the cluster of `ticket`, or to its member at `address`.
 
     The tunnel is created on first use. It needs `password` only to list the members, because clients log in
-    themselves. Raises `PeernodeError`.
+    themselves. `wait_s` limits the wait for the ticket to be redeemed. Raises `PeernodeError`.
     """
     if (ticket, address) not in TUNNEL_PATHS:
-        credential, name = credential_for_sync(ticket), f"ticket:{read_ticket(ticket).ticket_id.hex()}"
+        credential = credential_for_sync(ticket) if wait_s is None else redeem_within(ticket, wait_s)
+        name = f"ticket:{read_ticket(ticket).ticket_id.hex()}"
         path = Path(name if address is None else f"{address} by {name}")
         TUNNELS.setdefault(
             path, InProcessTunnel(credential if address is None else credential.pinned_to(address))
@@ -54,6 +63,23 @@ def path_for(ticket: str, address: str | None, password: Password = None) -> Pat
     if password is not None and isinstance(tunnel := TUNNELS[TUNNEL_PATHS[ticket, address]], InProcessTunnel):
         tunnel.password = password
     return TUNNEL_PATHS[ticket, address]
+
+
+def redeem_within(ticket: str, wait_s: float) -> Credential:
+    """Redeem `ticket` in a thread, which all callers share, and which continues after `wait_s`.
+
+    Members that drop packets take seconds each, which no request of a server should wait for. Raises `PeernodeError`.
+    """
+    with REDEMPTION_LOCK():
+        redemption = REDEMPTIONS().get(ticket)
+        if redemption is None or (redemption.done() and redemption.exception()):
+            executor = ThreadPoolExecutor(1)
+            redemption = REDEMPTIONS()[ticket] = executor.submit(credential_for_sync, ticket)
+            executor.shutdown(wait=False)
+    if not wait([redemption], min(wait_s, TIMEOUT_MAX)).done:
+        text = f"no member has accepted the ticket within {wait_s:g} s"
+        raise NoDaemon(text, hint="check that a member is running, and accepts connections from this machine")
+    return redemption.result()
 
 
 class InProcessTunnel:

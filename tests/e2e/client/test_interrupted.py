@@ -11,8 +11,10 @@ from ...soak.interrupted_calls import PROGRAMS
 from ..harness.old_releases import ROOT
 
 
-@pytest.mark.rotating
-@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize(
+    "program",
+    [pytest.param(name, marks=() if name == "threads" else pytest.mark.rotating) for name in PROGRAMS],
+)
 def test_client_stays_usable_after_a_signal(program: str) -> None:
     """An interrupted call raises only the signal handler's exception, and the client remains usable."""
     command = [sys.executable, "-m", "tests.soak.interrupted_calls", program, "--breaks", "500"]

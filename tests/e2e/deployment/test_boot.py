@@ -75,10 +75,7 @@ def test_commands_wait_for_a_daemon_that_is_not_up_yet(daemons: Daemons) -> None
         for waiting in (watch, subscribe, lock):
             line = waiting.stderr.readline()
             message = line.partition("Z ")[2] if waiting is lock else line  # `lock` prints a timestamp
-            assert (
-                message
-                == "no daemon is running on this machine; waiting for it (the daemon) to become available\n"
-            )
+            assert message == "no daemon is running on this machine; waiting for it to become available\n"
         assert daemons.command("lock", "job", "--wait", "0s", "--", "true").returncode == 4
         assert daemons.command("watch", "--timeout", "200ms").returncode == 4
         with a.start().connect() as node:

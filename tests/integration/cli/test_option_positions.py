@@ -93,5 +93,5 @@ def test_node_variable_selects_the_daemon(cli: Shell) -> None:
     unknown = cli("status", "--json", PEERNODE_NODE="c").error
     assert (
         unknown["message"]
-        == "no daemon named c runs here on this machine (the name comes from PEERNODE_NODE)"
+        == "no daemon named c is running on this machine (the name comes from PEERNODE_NODE)"
     )
