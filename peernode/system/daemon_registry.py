@@ -235,10 +235,11 @@ def _file_in(directory: Path, registration: Registration) -> Path:
     return directory / f"{registration.name}-{hash_path(registration.data_dir, 4)}.json"
 
 
-def _registries() -> list[Path]:
+def _registries(base: Path | None = None) -> list[Path]:
     """Return the registry directory, and its fallbacks for a home that is missing, unwritable or full."""
-    name = f"{_as_file_name(home())}.run"
-    return [home() / "run", _short_directory() / name, memory_directory(os.getuid()) / name]
+    base = base or home()
+    name = f"{_as_file_name(base)}.run"
+    return [base / "run", _short_directory() / name, memory_directory(os.getuid()) / name]
 
 
 def _link_to_home() -> Path | None:
@@ -257,9 +258,12 @@ def _as_file_name(path: Path | str) -> str:
     return str(path).replace("/", "%")[-NAME_CHARS_MAX:]
 
 
-def running() -> list[Registration]:
-    """Return this user's running daemons, sorted by name. Among equal names, the cluster `dev` comes first."""
-    return _running_in(*_registries())
+def running(base: Path | None = None) -> list[Registration]:
+    """Return the running daemons of this user's `home`, or of the home `base`.
+
+    They are sorted by name. Among equal names, the cluster `dev` comes first.
+    """
+    return _running_in(*_registries(base))
 
 
 def starting_nodes() -> list[str]:

@@ -10,18 +10,18 @@ import json
 import os
 import random
 import select
-import shutil
 import signal
 import sys
 from importlib import import_module
+from pathlib import Path
 from typing import NoReturn
 
 from peernode.protocol.wiring import build_registry
 
 from ..cli import main
-from ..sandbox.cluster import SIGNAL_TIMEOUT_S
-from ..sandbox.process import DetachedProcess, await_exit
+from ..sandbox.process import DetachedProcess
 from ..system.daemon_registry import process_started
+from .keeper import remove
 
 PRELOADED = (
     "peernode.cli.commands.run_and_init",
@@ -35,7 +35,7 @@ PARENT_POLL_S = 0.2
 """How often to check for the parent. The end of the pipe does not show while a fork of the parent holds it open."""
 
 
-def keep(parent: int, home: str) -> None:
+def keep(parent: int, home: Path) -> None:
     """Serve requests until the parent ends or SIGTERM arrives. Then kill the daemons, and delete `home`."""
     generators = preload()
     daemons: list[DetachedProcess] = []
@@ -50,9 +50,9 @@ def keep(parent: int, home: str) -> None:
             daemons.append(DetachedProcess(pid, process_started(pid) or "ended"))
             os.write(1, f"{pid} {daemons[-1].started}\n".encode())
     finally:
-        await_exit([daemon for daemon in daemons if daemon.send(signal.SIGKILL)], SIGNAL_TIMEOUT_S)
-        shutil.rmtree(home, ignore_errors=True)
-        os.killpg(0, signal.SIGKILL)  # the daemons' children, and this process
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        remove(home, home, daemons)
+        os.killpg(os.getpid(), signal.SIGKILL)  # the daemons' children, and this process
 
 
 def preload() -> list[random.Random]:
@@ -96,4 +96,4 @@ def run_daemon(
 
 
 if __name__ == "__main__":
-    keep(int(sys.argv[1]), sys.argv[2])
+    keep(int(sys.argv[1]), Path(sys.argv[2]))

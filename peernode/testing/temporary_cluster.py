@@ -16,6 +16,8 @@ from ..client.connect import patience_for
 from ..sandbox import ClusterError, LocalCluster, NodeView
 from .keeper import CLUSTER, Keeper
 
+__tracebackhide__ = True  # pytest shows the line of the test instead
+
 T = TypeVar("T")
 
 WAIT_S = 30.0
@@ -101,6 +103,15 @@ class TemporaryCluster:
             raise ClusterError(f"{name} has no {kind} port", code="invalid", hint=hint)
         return address
 
+    def state(self, name: str, *, seen_by: str = "n1") -> str:
+        """Return a node's state in the member list of another: `alive`, `stalled`, `suspect`, `dead` or `left`.
+
+        It is `unknown` if that list lacks the node.
+        """
+        self._node(name)
+        states = {member["name"]: member["state"] for member in self.client(seen_by).members()}
+        return states.get(name, "unknown")
+
     def log(self, name: str = "n1") -> str:
         """Return all that a node has logged."""
         return self._cluster.logs(_names([name]))[name].read_text(errors="replace")
@@ -132,6 +143,7 @@ class TemporaryCluster:
         """Drop all packets between the `groups` of nodes, as in `partition(["n1", "n2"], ["n3"])`.
 
         Unlisted nodes form one more group. Clients still reach every node. This replaces an earlier partition.
+        No node may be paused at this moment.
         """
         for group in groups:
             if isinstance(group, str):
@@ -139,7 +151,10 @@ class TemporaryCluster:
                 raise ClusterError(
                     f"a group must be a list of names, not the string {group!r}", code="invalid", hint=hint
                 )
-        self._cluster.partition([_names(group) for group in groups])
+        sides = [_names(group) for group in groups]
+        # Naming the rest makes a paused node an error: it would receive what crosses the cut before it resumes.
+        rest = [name for name in self.names if not any(name in side for side in sides)]
+        self._cluster.partition([*sides, rest])
 
     def heal(self) -> None:
         """End the partition. The nodes then reconnect, for which `wait_converged` waits."""
@@ -152,9 +167,11 @@ class TemporaryCluster:
 
         A `PeernodeError` that is `retryable` counts as false, so the condition may use a node that is recovering.
         """
-        if not callable(condition) or inspect.iscoroutinefunction(condition):
-            hint = 'pass a plain function, as in: wait_until(lambda: client.get("key") == b"value")'
-            raise ClusterError(f"{condition!r} cannot be used as a condition", code="invalid", hint=hint)
+        if not callable(condition):
+            hint = 'pass a function, as in: wait_until(lambda: client.get("key"))'  # type: ignore[unreachable]
+            raise ClusterError(
+                f"the condition must be a function, not {condition!r}", code="invalid", hint=hint
+            )
         return _wait(condition, "the condition to hold", time.monotonic(), seconds(timeout_s))
 
     def wait_converged(self, timeout_s: Duration = WAIT_S) -> None:
@@ -176,7 +193,7 @@ class TemporaryCluster:
         for one, other in permutations(running, 2):
             client = self.client(other)
             wait(partial(client.token, after=tokens[one]), f"{other} to receive the writes of {one}")
-            wait(partial(_sees_alive, client, one), f"{other} to see {one} as alive")
+            wait(partial(self._sees_alive, other, one), f"{other} to see {one} as alive")
 
     @property
     def _cluster(self) -> LocalCluster:
@@ -186,6 +203,9 @@ class TemporaryCluster:
 
     def _is_healed(self, one: str, other: str) -> bool:
         return one not in self._node(other)["faults"]
+
+    def _sees_alive(self, one: str, other: str) -> bool:
+        return self.state(other, seen_by=one) == "alive"
 
     def _node(self, name: str) -> NodeView:
         return self._cluster.node(*_names([name]))
@@ -215,7 +235,11 @@ def _wait(condition: Callable[[], T | None], goal: str, began_s: float, timeout_
     while True:
         cause = None
         try:
-            if result := condition():
+            if inspect.iscoroutine(result := condition()):
+                result.close()
+                hint = "use a blocking client in it, such as the cluster's client()"
+                raise ClusterError("the condition must not be asynchronous", code="invalid", hint=hint)
+            if result:
                 return result
         except PeernodeError as error:
             if not error.retryable:
@@ -225,10 +249,6 @@ def _wait(condition: Callable[[], T | None], goal: str, began_s: float, timeout_
             reason = f": {cause.message}" if cause else ""
             raise TimedOut(f"waited {timeout_s:g} s for {goal}{reason}") from cause
         time.sleep(WAIT_POLL_S)
-
-
-def _sees_alive(client: Client, name: str) -> bool:
-    return any(member["name"] == name and member["state"] == "alive" for member in client.members())
 
 
 def _tail(log: Path) -> str:

@@ -126,3 +126,13 @@ def test_an_installation_works_beside_another_protocol(installed: VirtualEnv) ->
     installed("peernode", "cluster", "down")
     nodes = json.loads(installed("peernode", "cluster", "status", "--json"))["nodes"]
     assert [node["state"] for node in nodes] == ["stopped"] * 3
+
+
+@pytest.mark.parametrize("source", ["wheel"], indirect=True)
+def test_the_guide_to_testing_works_from_a_wheel(installed: VirtualEnv) -> None:
+    """The guide's tests pass with an installed wheel, whose plugin pytest does not load unless it is asked to."""
+    assert "peernode_client" not in installed("python", "-m", "pytest", "--fixtures", "--ignore=lib")
+    guide = (ROOT / "docs/guide/testing.md").read_text()
+    for name, code in re.findall(r"^```python\n# (\S+)\n(.*?)^```", guide, re.MULTILINE | re.DOTALL):
+        (installed.directory / name).write_text(code)
+    assert "3 passed" in installed("python", "-m", "pytest", "test_visits.py", "test_faults.py")
