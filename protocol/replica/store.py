@@ -96,8 +96,8 @@ class Store(Protocol):
         """
         ...
 
-    def dot_of(self, keyspace: int, key: bytes) -> tuple[Origin, int] | None:
-        """Return the writer and the sequence number that a corrupt row is stored under, if they are known."""
+    def version_of(self, keyspace: int, key: bytes) -> tuple[int, NodeId, int, int] | None:
+        """Return the `Entry.version` that a corrupt row is stored under, if its dot is known. It may be corrupt too."""
         ...
 
     def member_rows(

@@ -216,11 +216,11 @@ class TableReader:
         )
         return self._merge(rows, journaled, BY_KEY.position, corrupt, samples_deleted=True)
 
-    def dot_of(self, keyspace: int, key: bytes) -> tuple[Origin, int] | None:
-        query = self._query("origin, seq", "keyspace = ? AND key = ?")
-        origin_id, seq = self._execute(query, (keyspace, key)).fetchone() or (0, 0)
+    def version_of(self, keyspace: int, key: bytes) -> tuple[int, NodeId, int, int] | None:
+        query = self._query("CAST(hlc AS INTEGER), origin, seq", "keyspace = ? AND key = ?")
+        hlc, origin_id, seq = self._execute(query, (keyspace, key)).fetchone() or (0, 0, 0)
         origin = self._origins.get(origin_id)
-        return (origin, seq) if origin and isinstance(seq, int) and seq > 0 else None
+        return (hlc, *origin, seq) if origin and isinstance(seq, int) and seq > 0 else None
 
     def member_rows(
         self,

@@ -101,5 +101,5 @@ class StoreDamage:
         return replace(page, is_doubtful=self.is_doubtful, purged_ms=purged_ms, lost_ms=self._lost_ms)
 
     def _describe(self, keyspace: int, position: Position) -> DamagedRow:
-        dot = self._store.dot_of(*full_key_at(keyspace, position))
-        return DamagedRow(position, dot and (*dot[0], dot[1]))
+        version = self._store.version_of(*full_key_at(keyspace, position))
+        return DamagedRow(position, version and version[1:])

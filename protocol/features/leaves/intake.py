@@ -29,6 +29,7 @@ from ...kv.write_validation import record_keyspace_name
 from ...replica.entry import outranks
 from ...replica.observers import AdoptedKey
 from ...replica.replica import LIFTED_REFRESH_STEP
+from ...replica.seq_ranges import NO_COVERAGE
 from ...replica.store import holds_keys
 from ...replica.write_provenance import pack_source, source_of
 from ...store_wiring import StoreComponents
@@ -219,8 +220,11 @@ class Intake:
     def _merge(self, turn: Turn, row: Row) -> None:
         replica, current = self._replica, self._replica.newest(row.full_key)
         entry = self._as_own(row, current)
+        is_corrupt = current is None and row.full_key in self._root.store.corrupt_keys
+        if is_corrupt and self._restore(turn, entry):
+            return
         # An increment row has its writer's whole total, so it may replace a corrupt one.
-        repairs = entry.keyspace == COUNTERS_KEYSPACE and row.full_key in self._root.store.corrupt_keys
+        repairs = entry.keyspace == COUNTERS_KEYSPACE and is_corrupt
         if _has_content(current, entry) or (row.continues and not repairs and _is_gone(entry, current)):
             return
         if current is not None and not self._wins(turn, entry, current):
@@ -233,6 +237,25 @@ class Intake:
         pre_horizon = self._root.sync_receiver.pre_horizon
         if pre_horizon.resolve(turn, [entry], synced_until=COUNTER_MAX if row.continues else 0):
             replica.rewrite(turn, entry if current is None else self._ranked_above(entry, current))
+
+    def _restore(self, turn: Turn, entry: Entry) -> bool:
+        """If `entry` is the write whose row is corrupt, store it under that row's dot. Return whether it was stored.
+
+        Under a new dot it could rank below the intact copies of other members. They would keep theirs, until a
+        manifest of this member omitted the old dot, and made them remove it as deleted.
+        """
+        if (version := self._root.store.version_of(entry.keyspace, entry.key)) is None:
+            return False
+        replica, (hlc, node, lineage, seq) = self._replica, version
+        if hlc != entry.hlc or not replica.versions.staged_coverage.get((node, lineage), NO_COVERAGE).covers(
+            seq
+        ):
+            return False
+        source = entry.source and pack_source((node, lineage), seq)
+        original = replace(entry, node=node, lineage=lineage, seq=seq, source=source)
+        if not replica.future.is_mergeable(original, turn.now):
+            return False
+        return replica.merge(turn, original.origin, [original], include_covered=True) > 0
 
     def _as_own(self, row: Row, current: Entry | None) -> Entry:
         """Return an uploaded row as an entry of this member, with its next sequence number.

@@ -213,9 +213,9 @@ class Disk:
     ) -> Iterator[Entry]:
         return (it for it in self.scan(keyspace, prefix, after, corrupt) if is_in_sparse_scan(it, heads))
 
-    def dot_of(self, keyspace: int, key: bytes) -> tuple[Origin, int] | None:
+    def version_of(self, keyspace: int, key: bytes) -> tuple[int, NodeId, int, int] | None:
         entry = self.entries.get((keyspace, key))
-        return entry and (entry.origin, entry.seq)
+        return entry and entry.version
 
     def member_rows(
         self,

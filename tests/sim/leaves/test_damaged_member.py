@@ -1,7 +1,7 @@
 """A member with damaged rows serves the others, misleads no leaf, and gets rows back from leaves that may write them.
 
 - served: the intact keys travel in both directions.
-- kept:   a leaf drops no row because the member cannot read it.
+- kept:   no other node drops a row because the member cannot read it.
 - claims: a leaf that may lack a version is not current, and finds no such key absent or incomplete.
 - repaired: the member gets the version that it had, and no other.
 """
@@ -16,6 +16,7 @@ from peernode.protocol.features.claims.overrides import AcknowledgeDamage
 from peernode.protocol.features.leaves import pages, uplink
 from peernode.protocol.features.leaves.comparison import Comparison
 from peernode.protocol.features.leaves.damaged_store import StoreDamage
+from peernode.protocol.features.leaves.intake import Intake
 from peernode.protocol.features.leaves.messages import Open, decode_update
 from peernode.protocol.features.leaves.rows import hidden_rows
 from peernode.protocol.features.leaves.session import Session
@@ -184,7 +185,7 @@ def increment_of_a_damaged_row():
     world.increment(world.a, COUNTER)
     world.advance(0.5)
     row = next(hidden_rows(hub.disk, hub.disk.get(*stored_as(COUNTER))))
-    hub.disk.dot_of = noop
+    hub.disk.version_of = noop
     world.damage(hub, (row.keyspace, row.key))
     world.increment(world.a, COUNTER)
     world.advance(3)
@@ -204,6 +205,30 @@ def increment_of_a_damaged_counter():
     world.damage(hub, stored_as(COUNTER))
     world.come_back(world.a)
     require(world.shown(hub, COUNTER) == {b"102"}, f"repaired: it counts {world.shown(hub, COUNTER)}")
+
+
+def returned_rows_outlast_a_manifest():
+    """Their author, whose id wins a tie, has been away since before the damage and has missed a purged delete."""
+    world, *members = start(2)
+    hub, author = sorted(members, key=lambda member: member.keys.node_id)
+    for leaf in world.leaves:
+        world.connect(leaf, hub)
+    world.put(author, SALE)
+    world.put(author, SHARED)
+    world.increment(author, COUNTER)
+    world.add(author, SET)
+    world.put(author, MANUAL)
+    world.go_away(author)
+    entries = [hub.disk.get(*stored_as(key)) for key in (COUNTER, SET, MANUAL)]
+    hidden = [(row.keyspace, row.key) for entry in entries for row in hidden_rows(hub.disk, entry)]
+    world.damage(hub, stored_as(SHARED), *hidden)
+    world.until(lambda: not hub.disk.unreadable, 20, "repaired: the rows do not return")
+    purge(world, hub, SALE)
+    world.boot(author)
+    world.step_until(lambda: author.disk.get(*stored_as(SALE)) is None)
+    is_kept = author.disk.entries.keys() >= {stored_as(SHARED), *hidden}
+    require(is_kept, "kept: a member has removed its intact rows")
+    world.finish()
 
 
 def receipt_and_presence():
@@ -336,6 +361,12 @@ def nothing_returns(patch):
 def incomplete_key_kept(patch):
     "A leaf keeps the rows of a key that came before the damaged one."
     patch.setattr(Comparison, "_drop_incomplete", noop)
+
+
+@caught_by(returned_rows_outlast_a_manifest, "kept")
+def returned_under_a_new_dot(patch):
+    "A member stores a returned row as a write of its own."
+    patch.setattr(Intake, "_restore", noop)
 
 
 @caught_by(receipt_and_presence, "once")
