@@ -350,13 +350,14 @@ class Backend(ABC):
         sql = f"INSERT INTO _pn_log (at_ms, id, tbl, key) VALUES (?, ?, ?, {text})"
         self.run(sql, at_ms, os.urandom(ID_BYTES), table.name, *key_parts)
 
-    def is_logged(self, table: SyncedTable, key: Key) -> bool:
+    def is_logged(self, table: SyncedTable, key: Key, *, by_trigger: bool = False) -> bool:
+        """Return whether the change log has a line for a row. With `by_trigger`, only a timestamped one counts."""
         if len(key) != len(table.key):
             return False
         text, key_parts = self.key_text(table, key)
-        return bool(
-            self.run(f"SELECT 1 FROM _pn_log WHERE tbl = ? AND key = {text} LIMIT 1", table.name, *key_parts)
-        )
+        timed = f" AND at_ms <> {UNKNOWN_MS}" if by_trigger else ""
+        sql = f"SELECT 1 FROM _pn_log WHERE tbl = ? AND key = {text}{timed} LIMIT 1"
+        return bool(self.run(sql, table.name, *key_parts))
 
     def key_text(self, table: SyncedTable, key: Key) -> tuple[str, list[object]]:
         """Return an SQL expression, and its arguments, for the text that represents `key` in the change log."""

@@ -125,15 +125,22 @@ class DriftRepair:
                     self._backend.log_row(table, row.key)
 
     def _reset_records(self, table: SyncedTable, rows: list[RowDifference]) -> None:
-        """Treat rows as never synchronized: the cluster's version wins, and a local one is listed as a conflict."""
+        """Treat rows as never synchronized: the cluster's version wins, and a local one is listed as a conflict.
+
+        A row that the application has written since is spared. Without its record, that write would conflict with
+        the version that it replaces.
+        """
+        if not rows:
+            return
+        with self._transaction(True):
+            rows = [row for row in rows if not self._backend.is_logged(table, row.key, by_trigger=True)]
+            for row in rows:
+                self._backend.set_record(row.store_key, RowRecord())
+                self._backend.log_row(table, row.key)
         if rows:
             self._log_message(
                 f"{table.name}: taking {len(rows)} row(s) from the cluster, beginning with {name_of(rows[0])}"
             )
-            with self._transaction(True):
-                for row in rows:
-                    self._backend.set_record(row.store_key, RowRecord())
-                    self._backend.log_row(table, row.key)
 
 
 def drain_batches(rows: list[RowDifference]) -> Iterator[list[RowDifference]]:

@@ -205,3 +205,21 @@ def test_a_table_that_is_reloaded_from_a_dump_is_held(bridges, keeps_triggers):
     for file in (one, two):
         file.has(**rows, deleted="old")
     assert '"old"' in one("SELECT lost FROM _pn_conflicts")[0][0]
+
+
+def test_a_repair_spares_held_rows_that_were_written_since(bridges):
+    """An unsent write of a held row follows the cluster's version, so it does not lose to it under `first`."""
+    one, two = start_pair(bridges, "--policy", "first")
+    one.put(edited="old", deleted="old", vanished="old")
+    two.has(edited="old", deleted="old", vanished="old")
+    two.script("UPDATE item SET mark = 'new' WHERE id = 'edited'; DELETE FROM item WHERE id = 'deleted'")
+    one.has(edited="new", vanished="old")
+    one.unlogged("DELETE FROM item; INSERT INTO item (id, mark) VALUES ('edited', 'old'), ('deleted', 'old')")
+    one.wait_for_rows("SELECT count(held) FROM _pn_rows", [(3,)])
+    assert bridges.all[0].stop() == 0
+    rows = {"edited": "mine", "deleted": "old", "vanished": "mine"}
+    one.put(**rows)
+    bridges.command("sql", "verify", one.path, "--repair")
+    assert one("SELECT * FROM _pn_conflicts") == []
+    for file in (one, two):
+        file.has(**rows)
