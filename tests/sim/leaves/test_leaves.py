@@ -247,6 +247,16 @@ def unknowingly_stale_time_followed(patch):
     patch.setattr(ClusterTime, "confirm", noop)
 
 
+@caught_by(clock_scripts.leaf_resumes_at_a_time_that_was_ahead, "one time")
+def resumed_time_proves(patch):
+    "A leaf takes the time at which it has resumed for that of its own clock."
+
+    def confirm(original, time, now, *, is_synchronized):
+        original(time, now, is_synchronized=is_synchronized or time.is_resumed)
+
+    wrap(patch, ClusterTime, "confirm", confirm)
+
+
 @caught_by(clock_scripts.hub_is_set_while_connected, "one time")
 def jump_not_announced(patch):
     "A member tells its time only when it is asked."
