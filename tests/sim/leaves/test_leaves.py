@@ -229,13 +229,13 @@ def no_clock_repair(patch):
     patch.setattr(ClockRepair, "tick", noop)
 
 
-@caught_by(clock_scripts.hub_was_ahead, "one time|last write")
+@caught_by(clock_scripts.hub_was_ahead_and_long_away, "one time|last write")
 def stale_time_ignored(patch):
     "A leaf never follows a time that is behind its member's timestamps."
     patch.setattr(leaf_time, "_is_clock_behind", lambda *_: True)
 
 
-@caught_by(clock_scripts.hub_boots_behind, "last write|no rollback")
+@caught_by(clock_scripts.hub_resumes_after_a_power_cut, "last write|no rollback")
 def stale_time_followed(patch):
     "A leaf follows a member that its own clock shows to be behind."
     patch.setattr(leaf_time, "_is_clock_behind", lambda *_: False)
@@ -263,7 +263,7 @@ def jump_not_announced(patch):
     patch.setattr(Gateway, "_announce_time", noop)
 
 
-@caught_by(clock_scripts.hub_was_ahead_and_long_away, "last write|no rollback")
+@caught_by(clock_scripts.member_cannot_retract_alone, "last write|no rollback")
 def repaired_below_the_member(patch):
     "A leaf rewrites its timestamps to the time, although the member's are later."
     wrap(patch, Gateway, "_clock_state", lambda state, *arguments: replace(state(*arguments), last_ms=0))
