@@ -62,6 +62,7 @@ class MergeTarget(Protocol):
     def newest_many(self, keyspace: int, keys: Sequence[bytes]) -> Iterable[Entry | None]: ...
     def would_resurrect(self, entry: Entry) -> bool: ...
     def record_purged(self, turn: Turn, tombstone: Entry) -> None: ...
+    def force_watch_resync(self, turn: Turn, keyspace: int) -> None: ...
     def record_replacement(self, pending: PendingCommit, entry: Entry, current: Entry) -> None: ...
 
 
@@ -145,7 +146,13 @@ def _supersedes(replica: MergeTarget, turn: Turn, entry: Entry, other: Entry) ->
     if replica.retractions.has_any and (
         is_other_retracted := replica.retractions.is_retracted(other)
     ) != replica.retractions.is_retracted(entry):
-        return is_other_retracted and not replica.retractions.outlasts(other, entry)
+        wins = is_other_retracted and not replica.retractions.outlasts(other, entry)
+        winner, loser = (entry, other) if wins else (other, entry)
+        is_rewrite = winner.node == loser.node and winner.lineage > loser.lineage
+        if not is_rewrite and outranks(loser, winner):
+            # A watcher from another node may have seen both, and the loser last.
+            replica.force_watch_resync(turn, entry.keyspace)
+        return wins
     if entry.refreshes or other.refreshes:
         for counter, tombstone in ((entry, other), (other, entry)):
             if replica.horizons.counter_supersedes(counter, tombstone, replica.digests.swept_ms):

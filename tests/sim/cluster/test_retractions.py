@@ -255,6 +255,29 @@ def test_schedule_passes_without_mutants(schedule):
     schedule()
 
 
+@pytest.mark.parametrize("arrives_last", ["retracted", "valid"])
+def test_a_watcher_that_has_seen_the_loser_last_starts_over(arrives_last):
+    """It comes from a node that did not know the retraction, and its cursor covers both entries."""
+    cluster = Script()
+    informed, uninformed, author = cluster.nodes
+    cluster.crash(author)
+    cluster.isolate(informed)
+    hlc = cluster.timestamp(-100)
+    valid = Entry(KEYSPACE, KEY, hlc, author.keys.node_id, 8, 1, b"valid")
+    retracted = Entry(KEYSPACE, KEY, hlc + 1, author.keys.node_id, 9, 1, b"retracted")
+    for entry in (valid, retracted):
+        cluster.deliver_entry(uninformed, entry, covers=True)
+    cluster.advance(0.5)
+    cursor = uninformed.node.queries.root_store.watcher(KEYSPACE, b"", None, list_existing=False).cursor
+    cluster.advance(2)
+    cluster.retract(informed, retracted)
+    for entry in (valid, retracted) if arrives_last == "retracted" else (retracted, valid):
+        cluster.deliver_entry(informed, entry, covers=True)
+    cluster.advance(0.5)
+    assert (cluster.value(uninformed), cluster.value(informed)) == (b"retracted", b"valid")
+    assert informed.node.queries.root_store.watcher(KEYSPACE, b"", cursor, list_existing=False).has_gap
+
+
 def test_reuse_found_during_refetch_gets_its_own_refetch():
     """A re-fetch that has listed sequence numbers as held does not count for the repair of reused ones."""
     cluster = Script()
