@@ -212,13 +212,21 @@ def test_other_user_is_informed_of_the_running_daemon(daemons: Daemons) -> None:
     )  # Python may be installed in root's home
     with hosts(1) as (host,), TemporaryDirectory() as home:
         os.chown(home, USER, USER)
-        daemons("a").start(listen=None, prefix=host.prefix)
+        # A client names the first daemon in /proc, so it must not see those that other tests run as other users.
+        own_processes = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
+        first = daemons("a").start(listen=None, prefix=(*host.prefix, *own_processes))
+        beside = (
+            "nsenter",
+            f"--target={first.pid}",
+            "--mount",
+            f"--pid=/proc/{first.pid}/ns/pid_for_children",
+        )
         become = ("setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups", *reading)
         command = [*host.prefix, *become, sys.executable, "-P", "-m", "peernode"]
         env = environment(Path(home))
 
         done = subprocess.run(
-            [*command, "set", "k", "v"], env=env, capture_output=True, text=True, timeout=DEADLINE_S
+            [*beside, *command, "set", "k", "v"], env=env, capture_output=True, text=True, timeout=DEADLINE_S
         )
         assert (done.returncode, "but the user root is running one" in done.stderr) == (4, True)
         assert "ask root to start it with --socket-group GROUP" in done.stderr
