@@ -97,7 +97,7 @@ class Store(Protocol):
         ...
 
     def version_of(self, keyspace: int, key: bytes) -> tuple[int, NodeId, int, int] | None:
-        """Return the `Entry.version` that a corrupt row is stored under, if its dot is known. It may be corrupt too."""
+        """Return the unverified `Entry.version` that a corrupt row is stored under, if its dot is known."""
         ...
 
     def member_rows(
