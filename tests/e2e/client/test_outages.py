@@ -91,7 +91,7 @@ def test_lazy_client_registers_when_its_daemon_starts(daemons: Daemons) -> None:
 
 
 def test_lazy_subscription_outlasts_a_lost_directory(daemons: Daemons) -> None:
-    """A lazy client's watch waits beyond its timeout, even for a node that is set up anew."""
+    """A lazy client's watch waits beyond its timeout, even for a node that is set up again."""
     a = daemons("a").start()
     with peernode.connect_sync(lazy=True) as node, node.watch("config/", changes_only=True) as changes:
         a.kill()
@@ -238,7 +238,7 @@ def test_paused_daemon_does_not_end_a_responder(daemons: Daemons) -> None:
 
 
 def test_callers_do_not_queue_for_a_login(daemons: Daemons) -> None:
-    """While a daemon ignores logins, each of many callers fails after one timeout, and not after everybody's."""
+    """While a daemon ignores logins, each of many callers fails after one timeout, and not after all of theirs."""
     a = daemons("a").start()
     with a.connect() as owner:
         password = add_user(owner, "app", "read --keyspace default")
@@ -265,3 +265,12 @@ def test_callers_do_not_queue_for_a_login(daemons: Daemons) -> None:
 
     with peernode.connect_sync(password=password, timeout_s=DEADLINE_S) as node:
         anyio.run(main)
+
+
+def test_plain_client_does_not_load_the_mirror() -> None:
+    """`connect_sync` stays quick to import, because it leaves out `follow`, with its logging, and the tunnel."""
+    program = "import sys, peernode; peernode.connect_sync(lazy=True); print(*sys.modules)"
+    loaded = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, check=True
+    ).stdout
+    assert not {"peernode.client.mirror", "logging", "trio", "anyio"} & set(loaded.split())
