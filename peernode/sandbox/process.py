@@ -138,12 +138,14 @@ def await_exit(processes: Iterable[DetachedProcess], timeout_s: float) -> list[D
     """Wait up to `timeout_s` for the processes to exit. Return those that are still alive."""
     until_s = time.monotonic() + timeout_s
     remaining = list(processes)
+    pause_s = POLL_S / 10  # a killed process ends within milliseconds
     while remaining and time.monotonic() < until_s:
         for process in [process for process in remaining if not process.is_alive]:
             remaining.remove(process)
             _reap(process.pid)
         if remaining:
-            time.sleep(POLL_S)
+            time.sleep(pause_s)
+            pause_s = min(POLL_S, pause_s * 1.2)
     return remaining
 
 

@@ -11,19 +11,24 @@ import os
 import random
 import select
 import signal
+import ssl
 import sys
 from importlib import import_module
 from pathlib import Path
 from typing import NoReturn
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from peernode.protocol.wiring import build_registry
 
 from ..cli import main
 from ..sandbox.process import DetachedProcess
 from ..system.daemon_registry import process_started
+from ..system.memory import cgroup_limit_bytes
 from .keeper import remove
 
 PRELOADED = (
+    "encodings.idna",
     "peernode.cli.commands.run_and_init",
     "peernode.daemon.main",
     "peernode.frontends.http.server",
@@ -61,6 +66,11 @@ def preload() -> list[random.Random]:
     for name in PRELOADED:
         import_module(name)
     build_registry()  # msgspec keeps what it learns about the message types
+    Ed25519PrivateKey.from_private_bytes(bytes(32)).sign(
+        b""
+    )  # each of the two OpenSSLs starts at its first use
+    ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    cgroup_limit_bytes()  # compiles its patterns
     generators = [found for found in gc.get_objects() if type(found) is random.Random]
     gc.freeze()  # a collection in a daemon would copy every page
     return generators
