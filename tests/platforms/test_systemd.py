@@ -18,6 +18,7 @@ from .namespaces import debian_root, dependency_wheels, unpacked
 
 MANUAL = (ROOT / "docs/operations/deployment.md").read_text()
 [SYSTEM_UNIT] = re.findall(r"```ini\n(.*?)```", MANUAL, re.DOTALL)
+WEBAPP = ROOT / "docs/recipes/webapp"
 HUB_ADDRESS, SHOP_ADDRESS = "192.0.2.1", "192.0.2.2"
 LUA_CLIENT = """
 import socket
@@ -77,6 +78,17 @@ def start_system_unit(machine, *variables):
     machine.run("chmod 600 /etc/peernode.env; systemctl enable --now peernode")
 
 
+def install_recipe_file(machine, name):
+    """Copy a file of the webapp recipe to the path in its first line, and return its text."""
+    text = (WEBAPP / name).read_text()
+    machine.write(text.split()[1], text)
+    return text
+
+
+def share_socket(machine):
+    machine.run(re.search("First run: (.*)", install_recipe_file(machine, "clients.conf"))[1])
+
+
 def follow_header(machine, command):
     """Save and enable a printed unit as its first line says, and return its name."""
     unit = machine.run(f"peernode service {command}")
@@ -103,13 +115,11 @@ def check_lua(machine):
 def test_the_system_unit_is_confined_and_works(boot):
     """The manual's unit rates below 3. Its daemon serves all ports and a group, and survives a crash and a reboot."""
     machine = boot("hub")
-    machine.run("groupadd shop; useradd --create-home --groups shop clerk")
-    additions = (
-        "SupplementaryGroups=shop\nRuntimeDirectory=peernode\nRuntimeDirectoryPreserve=yes\n"
-        "AmbientCapabilities=CAP_NET_BIND_SERVICE\n"
-    )
+    share_socket(machine)
+    machine.run("useradd --create-home --groups peernode-clients clerk")
+    additions = "AmbientCapabilities=CAP_NET_BIND_SERVICE\n"
     machine.write("/etc/systemd/system/peernode.service.d/test.conf", CLOCK_PROBE + additions)
-    options = ("REDIS=true", "HTTP=true", "DNS=127.0.0.1:53", "SOCKET_GROUP=shop")
+    options = ("REDIS=true", "HTTP=true", "DNS=127.0.0.1:53")
     start_system_unit(machine, *(f"PEERNODE_{option}" for option in options))
     assert exposure_of_daemon(machine) < 3
     check_lua(machine)
@@ -127,7 +137,7 @@ def test_the_system_unit_is_confined_and_works(boot):
 
 def test_the_webapp_outlives_the_daemons_unit(boot, downloads, wheel):
     """The recipe's shop starts without the daemon, reaches it as another user, and keeps its workers at a stop."""
-    machine, recipe = boot("hub"), ROOT / "docs/recipes/webapp"
+    machine = boot("hub")
     version = machine.run("python3 -c 'import sysconfig; print(sysconfig.get_python_version())'").strip()
     wheels = downloads.kept(
         "webapp",
@@ -144,11 +154,11 @@ def test_the_webapp_outlives_the_daemons_unit(boot, downloads, wheel):
     )
     machine.power_off()
     shutil.copytree(wheels, machine.disk / "wheels")
-    machine.boot().run("groupadd --system peernode-clients; python3 -m venv /opt/webshop")
+    machine.boot().run("python3 -m venv /opt/webshop")
     machine.run(f"/opt/webshop/bin/pip install --no-index -f /wheels /wheels/{wheel.name} fastapi gunicorn")
-    machine.write("/opt/webshop/webshop.py", (recipe / "webshop.py").read_text())
-    for text in ((recipe / name).read_text() for name in ("webshop.service", "clients.conf")):
-        machine.write(text.split()[1], text)
+    machine.write("/opt/webshop/webshop.py", (WEBAPP / "webshop.py").read_text())
+    install_recipe_file(machine, "webshop.service")
+    share_socket(machine)
     home = "python3 -c 'from urllib.request import urlopen; print(urlopen(\"http://127.0.0.1:8000\").read().decode())'"
     processes = "sort /sys/fs/cgroup/system.slice/webshop.service/cgroup.procs"
 
