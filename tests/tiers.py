@@ -74,7 +74,7 @@ def pytest_runtest_call():
     try:
         return (yield)
     except (ClusterError, PeernodeError) as error:
-        if CANNOT_FILTER_PACKETS in str(error):
+        if "may not attach a filter" in str(error):  # released daemons need the filter for a complete cut too
             pytest.skip(CANNOT_FILTER_PACKETS)
         raise
 
