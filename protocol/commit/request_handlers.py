@@ -31,7 +31,7 @@ from ..inputs import (
     Transact,
     Vouch,
 )
-from ..keyspaces.definitions import LOCKS_KEYSPACE, KeyspaceDefinition
+from ..keyspaces.definitions import DEFAULT_KEYSPACE, LOCKS_KEYSPACE, KeyspaceDefinition
 from ..keyspaces.index import Keyspaces
 from ..keyspaces.policies import COORDINATED
 from ..kv.write_validation import Write, check_item, check_request_id
@@ -417,9 +417,9 @@ class Transactions(Component):
         if isinstance(keyspace, RequestError):
             return keyspace
         if not keyspace.voters:
-            text = (
-                f"the keyspace {name!r} is {keyspace.policy}, but this operation needs a keyspace with voters"
-            )
+            is_known = name == DEFAULT_KEYSPACE or self._keyspaces.is_used(keyspace.name)
+            state = f"is {keyspace.policy}" if is_known else "does not exist"
+            text = f"the keyspace {name!r} {state}, but this operation needs a keyspace with voters"
             return RequestError(
                 "invalid",
                 text,

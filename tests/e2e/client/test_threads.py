@@ -86,6 +86,19 @@ def test_timeouts_fail_no_other_thread(setup: Setup, node: Client) -> None:
         node.put("photo", upload.finish().packed)
 
 
+def test_wait_for_a_token_can_be_short(setup: Setup, node: Client) -> None:
+    """Both clients give up on a useless token after `wait`, and keep their timeout for other calls."""
+
+    async def main() -> None:
+        async with peernode.connect(node.path, timeout_s=DEADLINE_S) as tasks:
+            await tasks.token(after=setup.foreign_token, wait=0.1)
+
+    for call in (lambda: node.token(after=setup.foreign_token, wait=0.1), lambda: anyio.run(main)):
+        with pytest.raises(TimedOut, match=r"within 0\.1 s"):
+            call()
+    assert node.token(after=node.token(), wait=DEADLINE_S)
+
+
 def test_silent_connection_is_replaced(setup: Setup, node: Client) -> None:
     """A connection on which even a ping gets no answer is closed, so that requests do not pile up in it."""
     first = connection_of(node)

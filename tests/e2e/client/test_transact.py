@@ -111,14 +111,23 @@ def test_errors_of_the_work_are_not_repeated(node: Client) -> None:
 
 
 def test_wait_limits_the_attempts(node: Client) -> None:
-    """Work that always conflicts ends with its last `Conflict`."""
+    """Work that always conflicts ends with its last `Conflict`, which a server may treat like an outage."""
 
     def work(transaction: Transaction) -> None:
         add_one(transaction)
         node.transact("stock", add_one)
 
-    with pytest.raises(Conflict):
+    with pytest.raises(Conflict) as raised:
         node.transact("stock", work, wait=timedelta(milliseconds=50))
+    assert raised.value.retryable
+
+
+def test_mistakes_are_named(node: Client) -> None:
+    """A keyspace that was never created is not called `lww`, and a number is refused where it is written."""
+    with pytest.raises(peernode.PeernodeError, match="'stok' does not exist"):
+        node.transact("stok", add_one)
+    with pytest.raises(peernode.PeernodeError, match="'tea' must be text or bytes, not int"):
+        node.transact("stock", lambda transaction: transaction.put("tea", 1))
 
 
 def test_unknown_outcome_is_not_repeated(daemon: Daemon, node: Client) -> None:
