@@ -160,6 +160,8 @@ class Customers:
 
         if wait_until(final_status, what="an order's result") == 200:
             self.orders[order_id] = item
+            if order_id < "4":  # for a quarter of the orders, act as if the response was lost
+                assert wait_until(final_status, what="a repeated order's result") == 200
 
     def _repeat(self, visit: Callable[[Shop], None], shop: Shop) -> None:
         while not self.is_done.wait(0.02):
