@@ -58,6 +58,11 @@ class StoreQueries:
         """
         return self._store.keyspaces.resolve(name)
 
+    @property
+    def keyspaces_version(self) -> int:
+        """A number that increases whenever the result of `resolve` may have changed."""
+        return self._store.keyspaces.version
+
     def resolve_locally(self, name: str) -> KeyspaceDefinition | RequestError:
         """Look up a keyspace name using only local knowledge, which is enough for reading the local replica."""
         return self._store.keyspaces.resolve_local(name)

@@ -7,7 +7,8 @@ the gap.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Protocol
 
 from peernode.protocol.errors import RequestError
@@ -98,6 +99,7 @@ class NotificationSink:
         self._subscriptions: list[Subscription] = []
         self._close_callbacks: dict[object, Callable[[], object]] = {}
         self._is_closed = False
+        self._reused: Subscription | None = None
         self.on_request: Callable[[], None] | None = None
         """Called before each method call on this connection."""
         self.on_hang_up: dict[object, Callable[[], object]] = {}
@@ -144,12 +146,23 @@ class NotificationSink:
         """
         if self._is_closed:
             return RequestError("unavailable", "the connection is closed")
+        if self._reused is not None:
+            return self._reused
         if len(self._subscriptions) >= CLIENT_SUBSCRIPTIONS_MAX:
             text = f"this connection has reached the limit of {CLIENT_SUBSCRIPTIONS_MAX} subscriptions"
             return RequestError("overloaded", text, "open another connection for more")
         self.pin(CLIENT_ITEM_BYTES + state_bytes)
         self._subscriptions.append(Subscription(len(self._subscriptions) + 1, self._send))
         return self._subscriptions[-1]
+
+    @contextmanager
+    def reusing(self, subscription: Subscription) -> Iterator[None]:
+        """Make `subscribe` return `subscription` in the block, so that a new source continues its notifications."""
+        self._reused = subscription
+        try:
+            yield
+        finally:
+            self._reused = None
 
     def notify(self, method: str, params: dict[str, object], *, always: bool = False) -> bool:
         """Send a notification that belongs to no subscription. Return False if the send buffer is full.

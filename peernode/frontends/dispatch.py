@@ -18,6 +18,7 @@ from ..api.api import Api
 from ..api.call_shares import CALL_SHARES, METHODS_WITH_SHARES
 from ..api.data.kv import KvPut
 from ..api.data.put_buffer import PutBuffer
+from ..api.data.watch_names import following_name
 from ..api.rpc_types import Params, Responder
 from ..api.session_tokens import with_session
 from ..api.subscriptions import NotificationSink
@@ -66,6 +67,8 @@ def load_method(name: str) -> MethodHandler:
             function, spec.token_param, reads=spec.is_read_only, sharded=with_shards(name, function)
         )
     )
+    if name == "kv.watch":
+        handler = following_name(handler)
     return MethodHandler(attrgetter(params)(module), handler, bool(sink) or spec.token_param is not None)
 
 

@@ -25,7 +25,7 @@ from peernode.protocol.outcomes import Done
 from peernode.protocol.replica.entry import PackedCollectionEntry
 from peernode.protocol.replica.messages import as_heads, as_vector
 from peernode.protocol.replica.store import corrupt_row_error
-from peernode.protocol.tokens.watch import heads_of_token
+from peernode.protocol.tokens.watch import RESYNC_TOKEN, heads_of_token
 from peernode.protocol.types import NodeId
 from peernode.protocol.wire.fields import Head, Heads
 
@@ -101,7 +101,7 @@ class WatchSubscription:
         self._keyspace, self._prefix = keyspace, prefix
         self._watcher: Watcher | None = None
         """The core's watcher. None while a resumed watch waits for the writes that its token covers."""
-        self._needs_resync = self._awaits_drain = self._is_closed = False
+        self.needs_resync = self._awaits_drain = self._is_closed = False
         self._has_more = True
         subscription.on_drained, subscription.on_close = self.on_drained, self.close
 
@@ -123,10 +123,8 @@ class WatchSubscription:
         def on_caught_up(outcome: Outcome) -> None:
             if self._is_closed:
                 return
-            self._needs_resync = not (
-                isinstance(outcome, Done) and self._api.store.queries.can_resume(cursor)
-            )
-            self.begin(None if self._needs_resync else cursor)
+            self.needs_resync = not (isinstance(outcome, Done) and self._api.store.queries.can_resume(cursor))
+            self.begin(None if self.needs_resync else cursor)
             self.send_changes()
 
         wait_for_heads(self._api, user, tuple(as_heads(cursor.required_heads)), on_caught_up)
@@ -152,11 +150,11 @@ class WatchSubscription:
         self._api.runtime.keepalives.send_if_late()  # hundreds of watches may run before the next heartbeat
         if self._watcher.has_gap:
             self._close_watcher()
-            self._watcher, self._needs_resync = self.begin(None), True
-        if self._needs_resync:
+            self._watcher, self.needs_resync = self.begin(None), True
+        if self.needs_resync:
             payload = {"watch": self._subscription.id, "token": self._encode_token(self._watcher.cursor)}
-            self._needs_resync = not self._subscription.try_notify("resync", **payload)
-        while not self._needs_resync and (batch := self._watcher.peek()) is not None:
+            self.needs_resync = not self._subscription.try_notify("resync", **payload)
+        while not self.needs_resync and (batch := self._watcher.peek()) is not None:
             has_more = batch.feed_index is None or batch.cursor.listed_key is not None
             if batch.changes or has_more or self._has_more:
                 self._awaits_drain = True
@@ -215,7 +213,8 @@ def watch(api: Api, params: KvWatch, respond: Responder[WatchResponse], sink: No
     if isinstance(resolved, RequestError):
         respond(resolved)
         return
-    cursor = None if params.token is None else decode_watch_token(params.token, resolved.id, params.prefix)
+    token = None if params.token == RESYNC_TOKEN else params.token
+    cursor = None if token is None else decode_watch_token(token, resolved.id, params.prefix)
     if isinstance(cursor, RequestError):
         respond(cursor)
         return
@@ -233,7 +232,8 @@ def watch(api: Api, params: KvWatch, respond: Responder[WatchResponse], sink: No
         return
     client_watch = WatchSubscription(api, subscription, resolved.id, params.prefix)
     if cursor is None:
-        client_watch.begin(None, list_existing=not params.changes_only)
+        client_watch.needs_resync = params.token == RESYNC_TOKEN
+        client_watch.begin(None, list_existing=client_watch.needs_resync or not params.changes_only)
     respond(with_resume_token(client_watch.initial_response(cursor), params))
     if cursor is None:
         client_watch.send_changes()

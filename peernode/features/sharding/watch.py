@@ -29,6 +29,7 @@ from ...api.access.forwarding import caller_of
 from ...api.api import Api, FeatureState
 from ...api.call_shares import CALL_SHARES, SHARD_WATCHERS
 from ...api.data.watch import FOREIGN_TOKEN, MALFORMED_TOKEN, KvWatch, WatchResponse, with_resume_token
+from ...api.data.watch_names import WATCH_NAMES
 from ...api.display_names import version_of
 from ...api.rpc_types import Responder
 from ...api.session_tokens import SessionHeads, decode_session_token
@@ -230,6 +231,7 @@ class WatchHub:
             await trio.sleep(TICK_S)
             with self._api.runtime.batch:
                 self.server.tick(self._api.now().mono_s)
+                WATCH_NAMES.get(self._api).check()  # only a watch of the root store causes `NewChanges`
             for subscription in self.watches:
                 if subscription.state.retry_failed():
                     self.schedule(subscription)
