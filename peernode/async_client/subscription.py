@@ -17,6 +17,7 @@ from ..client.answers import Change, Event, Member, Notice, Place
 from ..client.calls import requests
 from ..client.calls.requests import Bytes
 from ..client.errors import NoDaemon, PeernodeError, disconnected_error
+from ..client.transport.connection import is_readable
 from ..client.transport.reconnect import RECONNECT_INTERVAL_S, DaemonOutage, warn_if_single_member
 from ..client.transport.resume_state import EventResumeState, ResumeState, WatchResumeState
 from ..system.boot_clock import boot_time_s
@@ -28,13 +29,15 @@ class AsyncSubscription(AsyncChannel):
 
     kind = "subscription"
 
-    def __init__(self, sock: sockets.socket, path: Path, channel: AsyncChannel, state: ResumeState) -> None:
+    def __init__(
+        self, sock: sockets.socket, path: Path, channel: AsyncChannel, state: ResumeState, uses_session: bool
+    ) -> None:
         super().__init__(
             sock,
             path,
             channel.timeout_s,
             channel.reconnect_policy,
-            session=channel.session,
+            session=channel.session if uses_session else None,
             password=channel.password,
         )
         self._state, self._client = state, channel
@@ -62,6 +65,12 @@ class AsyncSubscription(AsyncChannel):
         while not self._notices:
             await self._read()
         return self._notices.popleft()
+
+    async def has_notice(self) -> bool:
+        """Return whether `next_notice` would return at once."""
+        while not self._notices and self._failure is None and is_readable(self._sock):
+            await self._read()
+        return bool(self._notices)
 
     async def await_daemon(self) -> None:
         async with self._resubscribe_lock:
@@ -232,13 +241,17 @@ class AsyncEvents:
 
 
 @asynccontextmanager
-async def open_subscription(channel: AsyncChannel, state: ResumeState) -> AsyncIterator[AsyncSubscription]:
+async def open_subscription(
+    channel: AsyncChannel, state: ResumeState, *, uses_session: bool = True
+) -> AsyncIterator[AsyncSubscription]:
     """Open a subscription for the client that owns `channel`, and close it when the block exits.
 
-    Raises `PeernodeError`.
+    With `uses_session`, it waits for the writes that a `Cluster` has observed. Raises `PeernodeError`.
     """
     channel.check_usable()
-    with closing(AsyncSubscription(*await channel.open_another(), channel, state)) as subscription:
+    with closing(
+        AsyncSubscription(*await channel.open_another(), channel, state, uses_session)
+    ) as subscription:
         channel.subscriptions.add(subscription)
         try:
             channel.check_usable()  # the client may have been closed while connecting

@@ -48,9 +48,9 @@ class CausalSession:
         self._tokens.add(token)
         self._tokens.difference_update([other for other in superseded if other != token])
 
-    def reset_to(self, token: str) -> None:
-        """Replace all tokens with `token`, giving up the guarantee for writes that it does not cover."""
-        self._tokens = {token}
+    def reset_to(self, *tokens: str) -> None:
+        """Replace all tokens with `tokens`, giving up the guarantee for writes that they do not cover."""
+        self._tokens = {*tokens}
 
 
 class SessionTracker:

@@ -16,7 +16,7 @@ from threading import RLock
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 from ..client.calls.requests import RpcRequest
-from ..client.errors import UNSENT, Closed, NoDaemon, PeernodeError
+from ..client.errors import UNSENT, Closed, NoDaemon, PeernodeError, TimedOut
 from ..client.session_token import BEHIND, CausalSession
 from ..client.transport.fork_safety import PerProcess
 from ..client.transport.reconnect import is_unsynced_error
@@ -94,6 +94,11 @@ class NodeRouter:
         """Return the nodes that are not down and whose circuit breaker is not open."""
         return {it.node for it in self.states() if it.health != "down" and it.circuit != "open"}
 
+    def are_all_behind(self) -> bool:
+        """Return whether nodes are available, and each of them lacks writes that the client has observed."""
+        available = self.available_nodes()
+        return bool(available) and all(map(self._is_behind, available))
+
     @contextmanager
     def last_attempt(self) -> Iterator[None]:
         """Convert a `NoDaemon` raised in the block into `NoNode`, if no node is available."""
@@ -156,6 +161,10 @@ class RoutedCall(Generic[T]):
                 self._route.reset_breaker(node)
         except PeernodeError as failure:
             self._is_sent &= UNSENT not in failure.details
+            if isinstance(failure, TimedOut) and self._route.are_all_behind():
+                # The timeout is shorter than the node's wait for the missing writes, so it never reports them.
+                self._route.session.reset_to()
+                raise
             if not self._can_retry:
                 with nullcontext() if self._is_sent else self._route.last_attempt():
                     raise

@@ -22,8 +22,8 @@ def check_history(state, seed):
     """Readers see only states that the node has had, a current mirror has the latest, and callbacks add up to it."""
     rng, reported, history = Random(seed), {}, [{}]
 
-    def deliver(notice):
-        for key, value in state.update(watch, notice):
+    def deliver(*notices):
+        for key, value in state.update(watch, list(notices)):
             assert reported.get(key) != value
             reported[key] = value
         assert state.values in history
@@ -39,7 +39,7 @@ def check_history(state, seed):
             state.on_failure(NoDaemon("the connection broke"))
             watch = state.begin_watch()
             watch.on_subscribed({"token": "token", "more": True})
-            deliver(None)
+            deliver()
         deliver(notice_of(listing[:2], more=True))
         if rng.random() < 0.3:
             continue

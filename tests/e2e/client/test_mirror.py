@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
+import threading
 
 import anyio
 import pytest
@@ -14,7 +15,7 @@ import peernode
 
 from ...waiting import DEADLINE_S, wait_until
 from ..access.users import add_user
-from ..harness.daemons import Daemons, environment
+from ..harness.daemons import Daemons, cut, environment
 from ..harness.ordering import paused
 
 
@@ -131,14 +132,15 @@ def test_refused_mirror_is_not_current(daemons: Daemons, caplog: pytest.LogCaptu
 
 
 def test_forked_worker_follows_too(daemons: Daemons) -> None:
-    """A mirror from before a fork follows in the worker, and closing it there spares the parent."""
+    """A mirror from before a fork follows in the worker before any read, and closing it there spares the parent."""
     program = """
 import os, time, peernode
 node = peernode.connect_sync(lazy=True, timeout_s=60)
-mirror = node.follow("config/")
+reported = {}
+mirror = node.follow("config/", on_change=reported.__setitem__)
 def change(value):
     node.put("config/color", value)
-    while mirror.get("config/color") != value:
+    while reported.get(b"config/color") != value:
         time.sleep(0.01)
 if not os.fork():
     change(b"child")
@@ -151,3 +153,63 @@ change(b"parent")
     subprocess.run(
         [sys.executable, "-c", program], env=environment(daemons.home), timeout=DEADLINE_S, check=True
     )
+
+
+@pytest.mark.parametrize("options", [{"policy": "coordinated"}, {"shards": 2, "replicas": 1}], ids=str)
+def test_keyspace_may_be_created_later(daemons: Daemons, options: dict) -> None:
+    """A mirror and a watch that precede their keyspace get its keys, and follow the name to the next keyspace."""
+    with (
+        daemons("a").start().connect() as node,
+        node.follow(keyspace="late") as mirror,
+        node.watch(keyspace="late", changes_only=True) as changes,
+    ):
+        created = node.create_keyspace("late", **options)
+        node.put("first", "1", keyspace="late")
+        wait_until(lambda: mirror == {b"first": b"1"})
+        assert [changes.hear(DEADLINE_S).type, next(iter(changes)).key] == ["resync", b"first"]
+        node.drop_keyspace("late", created["id"])
+        node.create_keyspace("late", "fww")
+        node.put("second", "2", keyspace="late")
+        wait_until(lambda: mirror.is_current and mirror == {b"second": b"2"})
+
+
+def test_slow_callback_gets_the_latest_value(daemons: Daemons) -> None:
+    """Changes that arrive during a callback are taken in together, so the mirror is not current with an old one."""
+    values, may_return = [], threading.Event()
+
+    def on_change(_: bytes, value: bytes | None) -> None:
+        values.append(value)
+        may_return.wait(DEADLINE_S)
+
+    with daemons("a").start().connect() as node, node.follow("count", on_change=on_change) as mirror:
+        node.put("count", "0")
+        wait_until(lambda: values)
+        for count in range(1, 30):
+            node.put("count", str(count))
+        for _ in range(2):  # the daemon has then sent its notifications
+            node.token()
+        may_return.set()
+        wait_until(lambda: mirror["count"] == values[-1] == b"29")
+    assert values == [b"0", b"29"]
+
+
+def test_cluster_outlasts_a_write_that_died_with_its_node(daemons: Daemons) -> None:
+    """Mirrors and calls continue without that write, even if the client's timeout is shorter than the node's."""
+    a, b = daemons.start("ab", may_be_cut=True)
+    with peernode.Cluster(["a"], timeout_s=DEADLINE_S) as cluster, cluster.follow("config/") as mirror:
+        cut(b, a)
+        cluster.put("config/color", "lost")
+        wait_until(lambda: mirror)
+        a.kill()
+        cluster.add("b")
+        cluster.timeout_s = 1
+        wait_until(lambda: mirror.is_current and not mirror)
+
+        def is_missing() -> bool:
+            try:
+                return cluster.get("config/color") is None
+            except peernode.PeernodeError as failure:
+                assert failure.retryable
+                return False
+
+        wait_until(is_missing)

@@ -144,6 +144,36 @@ except peernode.PeernodeError as error:
     assert "gevent" in done.stdout and "peernode tunnel" in done.stdout, done.stderr
 
 
+def test_gevent_notices_a_restart_between_calls(daemons: Daemons) -> None:
+    """The first call after a restart of the daemon succeeds, and a fork leaves one quiet follower in the child."""
+    program = """
+from gevent import monkey; monkey.patch_all()
+import os, gevent, peernode
+node = peernode.connect_sync(timeout_s=60)
+mirror = node.follow("g/")
+if not os.fork():
+    node.put("g/child", "1")
+    while not mirror:
+        gevent.sleep(0.01)
+    os._exit(0)
+os.waitpid(-1, 0)
+mirror.close()
+print("ready", flush=True)
+input()
+print(node.get("g/child").value)
+"""
+    a = daemons("a").start()
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen(
+        [sys.executable, "-c", program], env=environment(daemons.home), text=True, **pipes
+    ) as child:
+        child.stdout.readline()
+        a.kill()
+        a.start()
+        output, errors = child.communicate("\n", DEADLINE_S)
+    assert output == "b'1'\n" and "Traceback" not in errors, errors
+
+
 @BACKENDS
 @pytest.mark.parametrize("lazy", [False, True])
 def test_handlers_outlast_the_timeout(
