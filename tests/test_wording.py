@@ -55,7 +55,7 @@ EXCEPTIONS = {
     ("cli/commands/status.py", "written anew"): "a label in the output of `status`",
     ("cli/aliases.py", "expel ban kick"): "words for which the command line suggests `revoke`",
     ("runtime/disk_health.py", "folder="): "a field of the log event `store.slow`",
-    ("sql_keep/page*.py", "reigns"): "a field of `FileHead`, which is stored with its field names",
+    ("sql_keep/shared/page*.py", "reigns"): "a field of `FileHead`, which is stored with its field names",
     ("sql_sync/syncer.py", "made anew"): "a value that `sql sync` stores in the user's database",
     ("release/differences.py", "cannot say goodbye"): "the output of an earlier release",
     ("release/differences.py", "decide anew"): "the output of an earlier release",

@@ -23,7 +23,7 @@ from typing import BinaryIO
 from peernode.protocol.core.blob_format import BlobRef, unpack_chunk_list
 from peernode.protocol.replica.store import CorruptRow
 
-from ..bridges.sql_keep.sent_format import IMAGE_PREFIX, unpack_image
+from ..bridges.sql_keep.shared.sent_format import IMAGE_PREFIX, unpack_image
 from ..client import PeernodeError
 from ..client.calls.requests import RpcRequest
 from ..client.transport.channel import Channel

@@ -9,9 +9,9 @@ from itertools import takewhile
 
 from ..bridges.sql_keep.backups import ConsistentCopy, is_file_key, prepare_restore
 from ..bridges.sql_keep.later_versions import deleted_tail
-from ..bridges.sql_keep.page_store import BASE_KEY, HEAD_KEY, PageStore, unpack_head
-from ..bridges.sql_keep.sent_format import IMAGE_PREFIX, unpack_image
-from ..bridges.sql_keep.sent_store import SentStore
+from ..bridges.sql_keep.shared.page_store import BASE_KEY, HEAD_KEY, PageStore, unpack_head
+from ..bridges.sql_keep.shared.sent_format import IMAGE_PREFIX, unpack_image
+from ..bridges.sql_keep.shared.sent_store import SentStore
 from ..client import Client, Item, NewItem, NotAllowed, PeernodeError
 from .blob_transfer import KeyspaceSaver
 from .formats.directory import Skipped

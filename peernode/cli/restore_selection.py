@@ -9,7 +9,7 @@ from unicodedata import normalize
 from ..bridges.files.path_versions import is_within, parents_of
 from ..bridges.main_loop import survey_reports
 from ..bridges.saved_versions import parse_saved
-from ..bridges.sql_keep.page_store import HEAD_KEY, unpack_head
+from ..bridges.sql_keep.shared.page_store import HEAD_KEY, unpack_head
 from ..client import Client, NewItem, NotFound, PeernodeError
 from .argument_parsers import encoded, lookalike_keys
 from .formats.jsonl import BlobChunk, BlobValue, ParsedLine

@@ -14,7 +14,7 @@ from contextlib import closing
 from itertools import product
 from pathlib import Path
 
-from peernode.bridges.sql_keep.sent_store import SentStore
+from peernode.bridges.sql_keep.shared.sent_store import SentStore
 
 from ..e2e.bridges.keep import rows
 from ..e2e.bridges.running import Bridges, pause_for, repeating, three_nodes

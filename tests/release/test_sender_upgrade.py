@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from peernode.bridges.sql_keep.sent_store import SentStore
+from peernode.bridges.sql_keep.shared.sent_store import SentStore
 
 from ..e2e.bridges.keep import dump, rows, write
 from ..e2e.bridges.running import repeating

@@ -1,8 +1,8 @@
 """`peernode sql keep`: single-writer replication of a SQLite file, with automatic failover or a fixed sender.
 
-The writer ships changed pages through a keyspace to read-only standbys. For failover, start with failover.py and
-page_store.py. For `--send-only` and `--receive-only`, start with sender.py and sent_format.py. A sender
-reads its file through passive/.
+The writer ships changed pages through a keyspace to read-only copies. failover/ and sender/ are the two kinds of
+writer, copies/ receives their pages, and shared/ has what they all use. passive/ reads a file without SQLite. The
+modules beside this one serve other commands, such as `sql verify` and `backup`.
 
 The docstrings here use these terms:
 

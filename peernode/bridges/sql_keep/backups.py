@@ -23,9 +23,9 @@ from ...bridge_reports import keeps
 from ...client import Changes, Client
 from ...limits import PAGES_COMMIT_KEYS_MAX
 from ..main_loop import survey_reports
-from .base_image import unpack_base, unpack_chunk
-from .page_checksums import FileHead, page_checksum
-from .page_store import (
+from .shared.base_image import unpack_base, unpack_chunk
+from .shared.page_checksums import FileHead, page_checksum
+from .shared.page_store import (
     BASE_KEY,
     HEAD_KEY,
     LOG_PREFIX,
@@ -36,7 +36,7 @@ from .page_store import (
     page_prefix,
     unpack_head,
 )
-from .sent_format import IMAGE_PREFIX
+from .shared.sent_format import IMAGE_PREFIX
 
 POLL_S = 0.1
 

@@ -8,8 +8,8 @@ from pathlib import Path
 from ...bridge_reports import SENDS, Report
 from ...client import Client, NotAllowed
 from ..main_loop import own_name, read_reports
-from .sender_state import SenderFiles
-from .standby import keyspace_of
+from .copies.standby import keyspace_of
+from .shared.sender_state import SenderFiles
 
 
 def keyspace_of_file(node: Client, path: Path) -> str | None:

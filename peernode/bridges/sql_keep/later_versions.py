@@ -14,12 +14,12 @@ from ...client import Client, PeernodeError
 from ...text.point_in_time import format_time
 from ..database_lock import home_directory
 from ..main_loop import read_reports
-from .checksum_query import COPIES_AFTER, copies_of, refresh_reports
-from .history.segments import last_mark
-from .page_checksums import FileHead
-from .sender_reports import latest_reports
-from .sent_format import IMAGE_PREFIX
-from .sent_store import SentStore
+from .copies.history.segments import last_mark
+from .shared.checksum_query import COPIES_AFTER, copies_of, refresh_reports
+from .shared.page_checksums import FileHead
+from .shared.sender_reports import latest_reports
+from .shared.sent_format import IMAGE_PREFIX
+from .shared.sent_store import SentStore
 
 
 class CopyPositions:

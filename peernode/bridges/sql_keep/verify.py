@@ -13,17 +13,17 @@ from ..database_lock import is_replicating
 from ..main_loop import invalid_error
 from ..replica_freshness import keys_only_here, staleness_reasons
 from .kept_files import keyspace_of_file, running_sender
-from .page_checksums import FileHead, FileSnapshot
-from .page_collections import PageSet
-from .page_fetcher import PageFetcher
-from .page_patch import PagePatch
-from .page_store import PageStore
 from .passive.obstacles import Obstacle
 from .passive.reader import PassiveFile
-from .sender_reports import latest_reports
-from .sender_state import SenderFiles
-from .sent_store import open_page_store
-from .transfer import ProgressListener
+from .shared.page_checksums import FileHead, FileSnapshot
+from .shared.page_collections import PageSet
+from .shared.page_fetcher import PageFetcher
+from .shared.page_patch import PagePatch
+from .shared.page_store import PageStore
+from .shared.sender_reports import latest_reports
+from .shared.sender_state import SenderFiles
+from .shared.sent_store import open_page_store
+from .shared.transfer import ProgressListener
 
 CATCH_UP_S = 2.0
 """How long a file that is being written may take to match one of the cluster's versions."""

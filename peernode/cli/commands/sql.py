@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from ...bridges.main_loop import Bridge, survey_reports
-from ...bridges.sql_keep.checksum_query import statuses
+from ...bridges.sql_keep.shared.checksum_query import statuses
 from ...bridges.sql_sync import operator_commands
 from ...bridges.sql_sync import verify as verifying
 from ...bridges.sql_sync.row_versions import LAST, POLICIES, as_text

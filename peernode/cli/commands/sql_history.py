@@ -14,16 +14,16 @@ import click
 from ...bridges.cluster_clock import ClusterClock
 from ...bridges.history_space import EVICTED_WARNING, GAP_MS_MIN, WRONG_CLOCK_WARNING, late_arrival_warning
 from ...bridges.main_loop import invalid_error
-from ...bridges.sql_keep.history.reader import Period, State, open_history, periods
-from ...bridges.sql_keep.history.segments import history_path, list_pinned, list_segments
+from ...bridges.sql_keep.copies.history.reader import Period, State, open_history, periods
+from ...bridges.sql_keep.copies.history.segments import history_path, list_pinned, list_segments
+from ...bridges.sql_keep.copies.recovery import await_image, check_target, write_current, write_database
 from ...bridges.sql_keep.kept_files import keyspace_of_file
 from ...bridges.sql_keep.later_versions import CopyPositions, deleted_tail
-from ...bridges.sql_keep.recovery import await_image, check_target, write_current, write_database
-from ...bridges.sql_keep.sender_state import SenderFiles, successor_state, write_sidecar
-from ...bridges.sql_keep.sent_store import SentStore, open_page_store
-from ...bridges.sql_keep.succession import highest_fence
-from ...bridges.sql_keep.tamper_detection import FileTampered
-from ...bridges.sql_keep.transfer import ProgressListener, show_progress
+from ...bridges.sql_keep.sender.succession import highest_fence
+from ...bridges.sql_keep.shared.sender_state import SenderFiles, successor_state, write_sidecar
+from ...bridges.sql_keep.shared.sent_store import SentStore, open_page_store
+from ...bridges.sql_keep.shared.tamper_detection import FileTampered
+from ...bridges.sql_keep.shared.transfer import ProgressListener, show_progress
 from ...client import NoDaemon, NotFound, PeernodeError
 from ...text.point_in_time import format_time
 from .. import argument_parsers

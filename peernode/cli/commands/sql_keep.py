@@ -14,13 +14,14 @@ import click
 from ...bridge_reports import FAILOVER, RECEIVES, SENDS, WRITER_ROLES
 from ...bridges.database_lock import lock_path
 from ...bridges.main_loop import Bridge
-from ...bridges.sql_keep.collector.loop import collect
-from ...bridges.sql_keep.failover import keep as keep_file
-from ...bridges.sql_keep.fixed_roles import receive, send
+from ...bridges.sql_keep.copies.collector.loop import collect
+from ...bridges.sql_keep.copies.receiver import receive
+from ...bridges.sql_keep.failover.roles import keep as keep_file
 from ...bridges.sql_keep.kept_files import running_sender
-from ...bridges.sql_keep.sender_state import SenderFiles
-from ...bridges.sql_keep.standby import sidecar_path
-from ...bridges.sql_keep.transfer import show_progress
+from ...bridges.sql_keep.sender.sending_loop import send
+from ...bridges.sql_keep.shared.preconditions import sidecar_path
+from ...bridges.sql_keep.shared.sender_state import SenderFiles
+from ...bridges.sql_keep.shared.transfer import show_progress
 from ...bridges.sql_keep.verify import differences
 from ...client import Client, NoDaemon, NotAllowed
 from ...limits import FILE_HISTORY_DEFAULT_S

@@ -20,9 +20,9 @@ from unittest.mock import patch
 import msgspec
 import trio
 
-from peernode.bridges.sql_keep.history.segments import history_path
-from peernode.bridges.sql_keep.sent_format import IMAGE_PREFIX, unpack_image
-from peernode.bridges.sql_keep.standby import sidecar_path
+from peernode.bridges.sql_keep.copies.history.segments import history_path
+from peernode.bridges.sql_keep.shared.preconditions import sidecar_path
+from peernode.bridges.sql_keep.shared.sent_format import IMAGE_PREFIX, unpack_image
 from peernode.client import Client, PeernodeError
 from peernode.client.blobs import Blobs, split_value
 from peernode.client.tunnel.client_certificate import read_ticket, redeem_once

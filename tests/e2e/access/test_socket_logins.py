@@ -17,7 +17,7 @@ import msgpack
 import pytest
 
 import peernode
-from peernode.bridges.sql_keep.checksum_query import statuses
+from peernode.bridges.sql_keep.shared.checksum_query import statuses
 from peernode.client import Client
 from peernode.client.calls.requests import RpcRequest
 from peernode.client.errors import NotAllowed, PeernodeError

@@ -24,7 +24,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
-from peernode.bridges.sql_keep import checksum_query
+from peernode.bridges.sql_keep.shared import checksum_query
 from peernode.client import PeernodeError
 
 from ...waiting import wait_until

@@ -27,19 +27,13 @@ from peernode.bridges.files.history.timeline import Timeline
 from peernode.bridges.files.large import transfers
 from peernode.bridges.files.safeguards.root_monitor import RootMonitor
 from peernode.bridges.main_loop import Bridge
-from peernode.bridges.sql_keep import (
-    base_image,
-    base_policy,
-    failover,
-    page_patch,
-    page_store,
-    standby,
-    wal,
-    writer,
-)
-from peernode.bridges.sql_keep.database import SqliteFile
-from peernode.bridges.sql_keep.history import recorder, segments
-from peernode.bridges.sql_keep.transfer import Transfer
+from peernode.bridges.sql_keep.copies import standby
+from peernode.bridges.sql_keep.copies.history import recorder, segments
+from peernode.bridges.sql_keep.failover import base_policy, writer
+from peernode.bridges.sql_keep.failover import roles as failover
+from peernode.bridges.sql_keep.shared import base_image, page_patch, page_store, wal
+from peernode.bridges.sql_keep.shared.database import SqliteFile
+from peernode.bridges.sql_keep.shared.transfer import Transfer
 from peernode.bridges.sql_sync import backend, merge, sqlite, syncer
 from peernode.bridges.sql_sync.syncer import DatabaseSyncer
 from peernode.bridges.version_store import VersionStore

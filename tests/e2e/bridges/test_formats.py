@@ -3,7 +3,7 @@
 import pytest
 
 from peernode.bridges.files import path_versions
-from peernode.bridges.sql_keep import base_image, page_checksums, page_store
+from peernode.bridges.sql_keep.shared import base_image, page_checksums, page_store
 from peernode.bridges.sql_sync import row_versions
 from peernode.bridges.versions import ItemVersion, unpack_version
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from peernode.bridges.child_command import running_pids
-from peernode.bridges.sql_keep import checksum_query
+from peernode.bridges.sql_keep.shared import checksum_query
 
 from ...waiting import wait_until
 from .keep import RESTORES, back_up, check_status, last_state, rows, saved, write

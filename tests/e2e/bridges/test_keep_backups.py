@@ -8,7 +8,7 @@ import pytest
 
 from peernode.bridges.main_loop import read_reports
 from peernode.bridges.sql_keep.backups import ConsistentCopy
-from peernode.bridges.sql_keep.page_store import PageStore
+from peernode.bridges.sql_keep.shared.page_store import PageStore
 
 from ...waiting import wait_until
 from .keep import rows, write

@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from peernode.bridges.sql_keep import sent_store
-from peernode.bridges.sql_keep.sent_format import pack, parse_bookmark, record_key, unpack_record
-from peernode.bridges.sql_keep.sent_store import SentStore
-from peernode.bridges.sql_keep.standby import sidecar_path
+from peernode.bridges.sql_keep.shared import sent_store
+from peernode.bridges.sql_keep.shared.preconditions import sidecar_path
+from peernode.bridges.sql_keep.shared.sent_format import pack, parse_bookmark, record_key, unpack_record
+from peernode.bridges.sql_keep.shared.sent_store import SentStore
 
 from .keep import write
 from .test_keep_roles import start_roles, wait_for_equal

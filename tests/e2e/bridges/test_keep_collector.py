@@ -13,14 +13,14 @@ import pytest
 from peernode.bridge_reports import copy_problem
 from peernode.bridges.cluster_clock import ClusterClock
 from peernode.bridges.main_loop import read_reports
-from peernode.bridges.sql_keep import checksum_query
 from peernode.bridges.sql_keep.backups import prepare_restore
-from peernode.bridges.sql_keep.collector import collected_copy, limits
-from peernode.bridges.sql_keep.collector.collected_copy import CollectedCopy, Collection, Lane, Source
-from peernode.bridges.sql_keep.collector.workers import Workers
-from peernode.bridges.sql_keep.page_store import PageStore
-from peernode.bridges.sql_keep.sent_format import pack, record_key, unpack_record
-from peernode.bridges.sql_keep.sent_store import SentStore
+from peernode.bridges.sql_keep.copies.collector import collected_copy, limits
+from peernode.bridges.sql_keep.copies.collector.collected_copy import CollectedCopy, Collection, Lane, Source
+from peernode.bridges.sql_keep.copies.collector.workers import Workers
+from peernode.bridges.sql_keep.shared import checksum_query
+from peernode.bridges.sql_keep.shared.page_store import PageStore
+from peernode.bridges.sql_keep.shared.sent_format import pack, record_key, unpack_record
+from peernode.bridges.sql_keep.shared.sent_store import SentStore
 
 from ...waiting import wait_until
 from .keep import rows, write

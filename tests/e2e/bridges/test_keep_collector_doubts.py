@@ -2,7 +2,7 @@
 
 import pytest
 
-from peernode.bridges.sql_keep import sent_store
+from peernode.bridges.sql_keep.shared import sent_store
 
 from ..harness.patched_daemon import patched
 from ..leaves.test_bridges import fleet  # noqa: F401 (a fixture)

@@ -13,19 +13,19 @@ from types import SimpleNamespace
 import pytest
 
 from peernode.bridges.cluster_clock import ClusterClock
-from peernode.bridges.sql_keep import database, tamper_detection
-from peernode.bridges.sql_keep.checksum_query import COPIES_AFTER
-from peernode.bridges.sql_keep.collector import collected_copy, limits
-from peernode.bridges.sql_keep.collector.collected_copy import (
+from peernode.bridges.sql_keep.copies.collector import collected_copy, limits
+from peernode.bridges.sql_keep.copies.collector.collected_copy import (
     CollectedCopy,
     Collection,
     Lane,
     Outcome,
     Source,
 )
-from peernode.bridges.sql_keep.collector.loop import Collector
-from peernode.bridges.sql_keep.collector.workers import Workers
-from peernode.bridges.sql_keep.sent_store import SentStore
+from peernode.bridges.sql_keep.copies.collector.loop import Collector
+from peernode.bridges.sql_keep.copies.collector.workers import Workers
+from peernode.bridges.sql_keep.shared import database, tamper_detection
+from peernode.bridges.sql_keep.shared.checksum_query import COPIES_AFTER
+from peernode.bridges.sql_keep.shared.sent_store import SentStore
 from peernode.client.many_keyspaces import WatchGroup
 
 from ...sim.mutation import wrap

@@ -10,13 +10,13 @@ from unittest.mock import Mock
 import pytest
 
 from peernode.bridges import child_command
-from peernode.bridges.sql_keep.base_image import chunk_ranges
-from peernode.bridges.sql_keep.database import SqliteFile
-from peernode.bridges.sql_keep.failover import SqliteFailover
-from peernode.bridges.sql_keep.history.reader import open_history
-from peernode.bridges.sql_keep.page_collections import PageMap, PageSet
-from peernode.bridges.sql_keep.tamper_detection import FileTampered
-from peernode.bridges.sql_keep.wal import checksum, running_checksums
+from peernode.bridges.sql_keep.copies.history.reader import open_history
+from peernode.bridges.sql_keep.failover.roles import SqliteFailover
+from peernode.bridges.sql_keep.shared.base_image import chunk_ranges
+from peernode.bridges.sql_keep.shared.database import SqliteFile
+from peernode.bridges.sql_keep.shared.page_collections import PageMap, PageSet
+from peernode.bridges.sql_keep.shared.tamper_detection import FileTampered
+from peernode.bridges.sql_keep.shared.wal import checksum, running_checksums
 from peernode.client import Conflict
 
 from ...sim.mutation import noop, wrap

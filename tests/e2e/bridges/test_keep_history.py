@@ -6,9 +6,9 @@ import os
 import pytest
 
 from peernode.bridges.history_space import GAP_MS_MIN
-from peernode.bridges.sql_keep import base_image
-from peernode.bridges.sql_keep.history.recorder import IMAGE_FILE_BYTES_MAX
-from peernode.bridges.sql_keep.page_store import PageStore
+from peernode.bridges.sql_keep.copies.history.recorder import IMAGE_FILE_BYTES_MAX
+from peernode.bridges.sql_keep.shared import base_image
+from peernode.bridges.sql_keep.shared.page_store import PageStore
 
 from ...integration.cli.in_process import run_with_streams
 from .keep import dump, rows, write

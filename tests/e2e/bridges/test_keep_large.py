@@ -9,11 +9,11 @@ from random import Random
 
 import pytest
 
-from peernode.bridges.sql_keep import base_image, page_patch
-from peernode.bridges.sql_keep.page_checksums import PageChecksums
-from peernode.bridges.sql_keep.page_fetcher import PageFetcher
-from peernode.bridges.sql_keep.page_patch import PagePatch
-from peernode.bridges.sql_keep.page_store import PageStore
+from peernode.bridges.sql_keep.shared import base_image, page_patch
+from peernode.bridges.sql_keep.shared.page_checksums import PageChecksums
+from peernode.bridges.sql_keep.shared.page_fetcher import PageFetcher
+from peernode.bridges.sql_keep.shared.page_patch import PagePatch
+from peernode.bridges.sql_keep.shared.page_store import PageStore
 from peernode.client.blobs import Blobs, split_value
 from peernode.limits import BASE_IMAGE_FILE_BYTES_MIN
 

@@ -5,9 +5,9 @@ from contextlib import closing
 
 import pytest
 
-from peernode.bridges.sql_keep.database import SqliteFile
-from peernode.bridges.sql_keep.page_collections import PageMap
-from peernode.bridges.sql_keep.tamper_detection import FileTampered
+from peernode.bridges.sql_keep.shared.database import SqliteFile
+from peernode.bridges.sql_keep.shared.page_collections import PageMap
+from peernode.bridges.sql_keep.shared.tamper_detection import FileTampered
 
 from ...sim.mutation import wrap
 from .keep import RESTORES, back_up, write

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from peernode.bridges.sql_keep.standby import sidecar_path
+from peernode.bridges.sql_keep.shared.preconditions import sidecar_path
 
 from ...release import PROTOCOL_9
 from ...release.released import released, released_code

@@ -5,8 +5,8 @@ import sqlite3
 
 import pytest
 
-from peernode.bridges.sql_keep.sent_format import record_key
-from peernode.bridges.sql_keep.sent_store import SentStore
+from peernode.bridges.sql_keep.shared.sent_format import record_key
+from peernode.bridges.sql_keep.shared.sent_store import SentStore
 
 from ...waiting import wait_until
 from .keep import dump, rows, statuses, write

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from peernode.bridges.database_lock import sender_directory
-from peernode.bridges.sql_keep.sent_store import SentStore
+from peernode.bridges.sql_keep.shared.sent_store import SentStore
 
 from ...waiting import wait_until
 from ..harness.daemons import environment

@@ -12,8 +12,8 @@ import pytest
 from peernode.bridge_reports import reports_agree, topic_of
 from peernode.bridges.files.comparison.convergence_check import directory_statuses
 from peernode.bridges.main_loop import read_reports
-from peernode.bridges.sql_keep import checksum_query
-from peernode.bridges.sql_keep.page_store import HEAD_KEY
+from peernode.bridges.sql_keep.shared import checksum_query
+from peernode.bridges.sql_keep.shared.page_store import HEAD_KEY
 from peernode.bridges.sql_sync.row_versions import RowBody
 from peernode.bridges.versions import ItemVersion
 

@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from peernode.bridges.sql_keep.sent_format import IMAGE_PREFIX
+from peernode.bridges.sql_keep.shared.sent_format import IMAGE_PREFIX
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemon

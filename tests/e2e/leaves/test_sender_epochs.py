@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from peernode.bridges.sql_keep.sent_store import SentStore
+from peernode.bridges.sql_keep.shared.sent_store import SentStore
 
 from ..bridges.keep import rows
 from ..harness.leaves import add_leaf, await_empty_outbox, values_of

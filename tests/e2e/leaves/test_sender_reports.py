@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from peernode.bridges.sql_keep import sender_reports
 from peernode.bridges.sql_keep.later_versions import CopyPositions
-from peernode.bridges.sql_keep.sent_store import SentStore
+from peernode.bridges.sql_keep.shared import sender_reports
+from peernode.bridges.sql_keep.shared.sent_store import SentStore
 from peernode.features.leaves import sender_reports as daemon_side
 
 from ..bridges.running import BridgeProcess

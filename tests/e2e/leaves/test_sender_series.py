@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from peernode.bridges.sql_keep.sent_store import SentStore
+from peernode.bridges.sql_keep.shared.sent_store import SentStore
 
 from .test_bridges import Fleet, database, fleet  # noqa: F401 (a fixture)
 from .test_sender_epochs import SCHEMA, sell

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from peernode.bridges.sql_keep.sent_store import Epoch, SentStore
+from peernode.bridges.sql_keep.shared.sent_store import Epoch, SentStore
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons, environment

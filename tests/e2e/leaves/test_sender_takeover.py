@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from peernode.bridges.database_lock import sender_directory
-from peernode.bridges.sql_keep.sent_store import SentStore
+from peernode.bridges.sql_keep.shared.sent_store import SentStore
 from peernode.system.disk_usage import disk_usage
 
 from ..bridges.keep import dump, rows, write

@@ -80,7 +80,7 @@ def test_a_wrong_path_or_keyspace_of_sql_keep_is_a_problem(fleet: Fleet, tmp_pat
     """A sender's file is missing, a service's is a directory, and a copy's keyspace does not exist."""
     leaf = fleet.leaf("shop", "write till", till="lww")
     home = ("env", f"PEERNODE_HOME={fleet.daemons.home}")
-    impatient = patched("import peernode.bridges.sql_keep.fixed_roles as it; it.BEHIND_WARNING_S = 0")
+    impatient = patched("import peernode.bridges.sql_keep.sender.sending_loop as it; it.BEHIND_WARNING_S = 0")
     (tmp_path / "directory").mkdir()
     for node, name, options, prefix in (
         ("shop", "till.db", "-k till --send-only", impatient),

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from peernode.bridges.sql_keep.history import records, segments
-from peernode.bridges.sql_keep.history.recorder import HistoryRecorder
-from peernode.bridges.sql_keep.transfer import ignore_progress
+from peernode.bridges.sql_keep.copies.history import records, segments
+from peernode.bridges.sql_keep.copies.history.recorder import HistoryRecorder
+from peernode.bridges.sql_keep.shared.transfer import ignore_progress
 from peernode.cli.commands import sql_history
 
 from .test_sql_history_trust import DAY_S, apply, check_old_state, copy_on_disk, insert, rewrite, wait

@@ -14,14 +14,14 @@ from types import SimpleNamespace
 import pytest
 
 from peernode.bridges import age_clock
-from peernode.bridges.sql_keep.database import SqliteFile
-from peernode.bridges.sql_keep.history import reader, recorder, records, segments
-from peernode.bridges.sql_keep.history.reader import open_history, periods
-from peernode.bridges.sql_keep.history.recorder import HistoryRecorder
-from peernode.bridges.sql_keep.page_checksums import FileHead
-from peernode.bridges.sql_keep.page_collections import PageMap
-from peernode.bridges.sql_keep.recovery import write_database
-from peernode.bridges.sql_keep.transfer import ignore_progress
+from peernode.bridges.sql_keep.copies.history import reader, recorder, records, segments
+from peernode.bridges.sql_keep.copies.history.reader import open_history, periods
+from peernode.bridges.sql_keep.copies.history.recorder import HistoryRecorder
+from peernode.bridges.sql_keep.copies.recovery import write_database
+from peernode.bridges.sql_keep.shared.database import SqliteFile
+from peernode.bridges.sql_keep.shared.page_checksums import FileHead
+from peernode.bridges.sql_keep.shared.page_collections import PageMap
+from peernode.bridges.sql_keep.shared.transfer import ignore_progress
 from peernode.client import PeernodeError
 
 from ...e2e.harness.full_disk import fill_up, small_disk

@@ -11,8 +11,8 @@ from random import Random
 import pytest
 
 from peernode.bridges import history_space
-from peernode.bridges.sql_keep.history import pinning, recorder, records, segments
-from peernode.bridges.sql_keep.history.reader import State
+from peernode.bridges.sql_keep.copies.history import pinning, recorder, records, segments
+from peernode.bridges.sql_keep.copies.history.reader import State
 from peernode.cli.commands import sql_history
 from peernode.system.disk_usage import DiskUsage, chunk_reserve_bytes
 

@@ -11,8 +11,8 @@ held in any whole epoch must be included in one of these:
 Neither a copy's history nor the file of a replaced sender counts, because both may be gone.
 """
 
-from peernode.bridges.sql_keep.sent_format import IMAGE_PREFIX
-from peernode.bridges.sql_keep.sent_store import SentStore
+from peernode.bridges.sql_keep.shared.sent_format import IMAGE_PREFIX
+from peernode.bridges.sql_keep.shared.sent_store import SentStore
 
 from .nodes import KEYSPACE
 

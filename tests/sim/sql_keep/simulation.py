@@ -25,30 +25,26 @@ from types import SimpleNamespace
 
 from pytest import MonkeyPatch
 
-from peernode.bridges.sql_keep import (
-    base_image,
-    later_versions,
-    recovery,
-    sender_reports,
-    sent_format,
-    standby,
-)
-from peernode.bridges.sql_keep.database import SqliteFile
-from peernode.bridges.sql_keep.fixed_roles import update_copy
-from peernode.bridges.sql_keep.page_checksums import ROLLBACK_MODE, PageChecksums, with_header
-from peernode.bridges.sql_keep.page_fetcher import PageFetcher
-from peernode.bridges.sql_keep.page_patch import PagePatch
+from peernode.bridges.sql_keep import later_versions
+from peernode.bridges.sql_keep.copies import recovery, standby
+from peernode.bridges.sql_keep.copies.receiver import update_copy
+from peernode.bridges.sql_keep.copies.standby import LocalCopy
 from peernode.bridges.sql_keep.passive import file_scan, recent_pages
 from peernode.bridges.sql_keep.passive.obstacles import NoSnapshot
 from peernode.bridges.sql_keep.passive.probes import Stamp
 from peernode.bridges.sql_keep.passive.reader import PassiveFile
-from peernode.bridges.sql_keep.sender import Sender
-from peernode.bridges.sql_keep.sender_reports import RecentReports
-from peernode.bridges.sql_keep.sender_state import SenderFiles
-from peernode.bridges.sql_keep.sent_store import SentStore
-from peernode.bridges.sql_keep.standby import LocalCopy, sidecar_path
-from peernode.bridges.sql_keep.succession import SendingRefused
-from peernode.bridges.sql_keep.transfer import ignore_progress
+from peernode.bridges.sql_keep.sender.sender import Sender
+from peernode.bridges.sql_keep.sender.succession import SendingRefused
+from peernode.bridges.sql_keep.shared import base_image, sender_reports, sent_format
+from peernode.bridges.sql_keep.shared.database import SqliteFile
+from peernode.bridges.sql_keep.shared.page_checksums import ROLLBACK_MODE, PageChecksums, with_header
+from peernode.bridges.sql_keep.shared.page_fetcher import PageFetcher
+from peernode.bridges.sql_keep.shared.page_patch import PagePatch
+from peernode.bridges.sql_keep.shared.preconditions import sidecar_path
+from peernode.bridges.sql_keep.shared.sender_reports import RecentReports
+from peernode.bridges.sql_keep.shared.sender_state import SenderFiles
+from peernode.bridges.sql_keep.shared.sent_store import SentStore
+from peernode.bridges.sql_keep.shared.transfer import ignore_progress
 from peernode.cli.commands import sql_history
 from peernode.client import PeernodeError
 

@@ -7,12 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from peernode.bridges.sql_keep import sent_format, sent_store, standby
-from peernode.bridges.sql_keep.database import SqliteFile
-from peernode.bridges.sql_keep.history.segments import history_path, list_segments
-from peernode.bridges.sql_keep.sent_format import PageCache
-from peernode.bridges.sql_keep.sent_store import Epoch
-from peernode.bridges.sql_keep.standby import sidecar_path
+from peernode.bridges.sql_keep.copies import standby
+from peernode.bridges.sql_keep.copies.history.segments import history_path, list_segments
+from peernode.bridges.sql_keep.shared import sent_format, sent_store
+from peernode.bridges.sql_keep.shared.database import SqliteFile
+from peernode.bridges.sql_keep.shared.preconditions import sidecar_path
+from peernode.bridges.sql_keep.shared.sent_format import PageCache
+from peernode.bridges.sql_keep.shared.sent_store import Epoch
 
 from ..mutation import wrap
 from .simulation import read, simulated

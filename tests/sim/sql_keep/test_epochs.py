@@ -4,10 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from peernode.bridges.sql_keep import recovery, sent_format
-from peernode.bridges.sql_keep.sender_state import SenderFiles
-from peernode.bridges.sql_keep.sent_format import ROW_OVERHEAD_BYTES
-from peernode.bridges.sql_keep.sent_store import SentStore
+from peernode.bridges.sql_keep.copies import recovery
+from peernode.bridges.sql_keep.shared import sent_format
+from peernode.bridges.sql_keep.shared.sender_state import SenderFiles
+from peernode.bridges.sql_keep.shared.sent_format import ROW_OVERHEAD_BYTES
+from peernode.bridges.sql_keep.shared.sent_store import SentStore
 from peernode.client import PeernodeError
 from peernode.client.blobs import BlobState
 

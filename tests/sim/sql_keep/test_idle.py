@@ -8,12 +8,12 @@ from types import SimpleNamespace
 
 from pytest import MonkeyPatch
 
-from peernode.bridges.sql_keep import fixed_roles
 from peernode.bridges.sql_keep.passive.probes import Stamp
 from peernode.bridges.sql_keep.passive.reader import PassiveFile
 from peernode.bridges.sql_keep.passive.write_watcher import WriteWatcher
-from peernode.bridges.sql_keep.sender import Sender
-from peernode.bridges.sql_keep.sent_store import SentStore
+from peernode.bridges.sql_keep.sender import sending_loop
+from peernode.bridges.sql_keep.sender.sender import Sender
+from peernode.bridges.sql_keep.shared.sent_store import SentStore
 
 from .nodes import KEYSPACE
 from .simulation import simulated
@@ -38,10 +38,10 @@ class Loop:
         patch.setattr(time, "sleep", self._sleep)
         patch.setattr(WriteWatcher, "_on_events", lambda _, inotify: inotify.read(timeout=0))
         patch.setattr("peernode.bridges.inotify_listener.time", SimpleNamespace(sleep=float))
-        patch.setattr(fixed_roles, "Reporter", lambda *_, **__: SimpleNamespace(publish=int, close=int))
-        patch.setattr(fixed_roles.SentReporter, "note_sent", lambda *_: None)
-        patch.setattr(fixed_roles.SendingLoop, "_prepare_keyspace", lambda _: None)
-        patch.setattr(fixed_roles.SendingLoop, "_report_progress", lambda *_: None)
+        patch.setattr(sending_loop, "Reporter", lambda *_, **__: SimpleNamespace(publish=int, close=int))
+        patch.setattr(sending_loop.SentReporter, "note_sent", lambda *_: None)
+        patch.setattr(sending_loop.SendingLoop, "_prepare_keyspace", lambda _: None)
+        patch.setattr(sending_loop.SendingLoop, "_report_progress", lambda *_: None)
         for owner, name in ((PassiveFile, "refresh"), (Sender, "step"), (SentStore, "audit"), (os, "pread")):
             patch.setattr(owner, name, self._counting(name, getattr(owner, name)))
         watch = SimpleNamespace(hear=lambda _: self.changes.popleft() if self.changes else None, close=int)
@@ -57,7 +57,7 @@ class Loop:
         self._script, self._until_s = script, self.now_s
         self.shop.files.create_directory()
         with closing(PassiveFile(self.shop.path)) as self.file:
-            fixed_roles.SendingLoop(self.bridge, self.file, None, False).run()
+            sending_loop.SendingLoop(self.bridge, self.file, None, False).run()
 
     @property
     def is_sent(self):

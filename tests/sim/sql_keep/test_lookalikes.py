@@ -7,10 +7,11 @@ from contextlib import closing
 
 import pytest
 
-from peernode.bridges.sql_keep import replaced_rows, sent_format
 from peernode.bridges.sql_keep.passive.reader import PassiveFile
-from peernode.bridges.sql_keep.sender_state import write_sidecar
-from peernode.bridges.sql_keep.sent_store import SentStore
+from peernode.bridges.sql_keep.sender import replaced_rows
+from peernode.bridges.sql_keep.shared import sent_format
+from peernode.bridges.sql_keep.shared.sender_state import write_sidecar
+from peernode.bridges.sql_keep.shared.sent_store import SentStore
 from peernode.limits import WRITER_TERMS_KEPT
 
 from .nodes import KEYSPACE

@@ -5,11 +5,11 @@ from itertools import pairwise
 import pytest
 
 from peernode.bridges.history_space import GAP_MS_MIN
-from peernode.bridges.sql_keep.history.reader import open_history, periods
-from peernode.bridges.sql_keep.history.recorder import HistoryRecorder
-from peernode.bridges.sql_keep.recovery import write_database
-from peernode.bridges.sql_keep.sender import Sender
-from peernode.bridges.sql_keep.transfer import ignore_progress
+from peernode.bridges.sql_keep.copies.history.reader import open_history, periods
+from peernode.bridges.sql_keep.copies.history.recorder import HistoryRecorder
+from peernode.bridges.sql_keep.copies.recovery import write_database
+from peernode.bridges.sql_keep.sender.sender import Sender
+from peernode.bridges.sql_keep.shared.transfer import ignore_progress
 
 from ..mutation import Seeded, after_init, caught_by, mutants_of, noop, wrap
 from .conftest import on_member_and_leaf

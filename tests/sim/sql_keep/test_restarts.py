@@ -5,8 +5,9 @@ from contextlib import closing
 
 import pytest
 
-from peernode.bridges.sql_keep import sent_format, succession
 from peernode.bridges.sql_keep.passive import wal_reader
+from peernode.bridges.sql_keep.sender import succession
+from peernode.bridges.sql_keep.shared import sent_format
 
 from ...e2e.bridges.passive.application import Application
 from .conftest import on_member_and_leaf

@@ -2,9 +2,9 @@
 
 import pytest
 
-from peernode.bridges.sql_keep import standby
-from peernode.bridges.sql_keep.sender_reports import RecentReports
-from peernode.bridges.sql_keep.sent_store import SentStore
+from peernode.bridges.sql_keep.copies import standby
+from peernode.bridges.sql_keep.shared.sender_reports import RecentReports
+from peernode.bridges.sql_keep.shared.sent_store import SentStore
 
 from ..mutation import caught_by, mutants_of, scripts_of
 from .conftest import on_member_and_leaf

@@ -6,15 +6,19 @@ from functools import partial
 
 import pytest
 
-from peernode.bridges.sql_keep import sender, sender_state, sent_store, succession
-from peernode.bridges.sql_keep.base_image import pack_chunk
-from peernode.bridges.sql_keep.file_comparison import Trace
-from peernode.bridges.sql_keep.page_checksums import page_checksum
+from peernode.bridges.sql_keep.copies.standby import LocalCopy
 from peernode.bridges.sql_keep.passive.file_mark import FileMark
 from peernode.bridges.sql_keep.passive.recent_pages import RecentPages
-from peernode.bridges.sql_keep.sender import Sender
-from peernode.bridges.sql_keep.sender_state import SenderFiles, SenderState
-from peernode.bridges.sql_keep.sent_format import (
+from peernode.bridges.sql_keep.sender import sender, succession
+from peernode.bridges.sql_keep.sender.file_comparison import Trace
+from peernode.bridges.sql_keep.sender.sender import Sender
+from peernode.bridges.sql_keep.sender.stored_versions import StoredVersions
+from peernode.bridges.sql_keep.sender.succession import Succession
+from peernode.bridges.sql_keep.shared import sender_state, sent_store
+from peernode.bridges.sql_keep.shared.base_image import pack_chunk
+from peernode.bridges.sql_keep.shared.page_checksums import page_checksum
+from peernode.bridges.sql_keep.shared.sender_state import SenderFiles, SenderState
+from peernode.bridges.sql_keep.shared.sent_format import (
     Commit,
     ImageRecord,
     LogRecord,
@@ -22,11 +26,8 @@ from peernode.bridges.sql_keep.sent_format import (
     position_of,
     record_key,
 )
-from peernode.bridges.sql_keep.sent_store import Epoch, SentStore
-from peernode.bridges.sql_keep.standby import LocalCopy
-from peernode.bridges.sql_keep.stored_versions import StoredVersions
-from peernode.bridges.sql_keep.succession import Succession
-from peernode.bridges.sql_keep.tamper_detection import FileTampered
+from peernode.bridges.sql_keep.shared.sent_store import Epoch, SentStore
+from peernode.bridges.sql_keep.shared.tamper_detection import FileTampered
 
 from ..mutation import Seeded, after_init, caught_by, mutants_of, noop, scripts_of, wrap
 from . import scripts

@@ -2,12 +2,12 @@
 
 import pytest
 
-from peernode.bridges.sql_keep import succession
-from peernode.bridges.sql_keep.sender import Sender
-from peernode.bridges.sql_keep.sender_state import SenderFiles, SenderState
-from peernode.bridges.sql_keep.sent_format import TERM_SHIFT
-from peernode.bridges.sql_keep.sent_store import SentStore
-from peernode.bridges.sql_keep.succession import Succession
+from peernode.bridges.sql_keep.sender import succession
+from peernode.bridges.sql_keep.sender.sender import Sender
+from peernode.bridges.sql_keep.sender.succession import Succession
+from peernode.bridges.sql_keep.shared.sender_state import SenderFiles, SenderState
+from peernode.bridges.sql_keep.shared.sent_format import TERM_SHIFT
+from peernode.bridges.sql_keep.shared.sent_store import SentStore
 from peernode.cli.commands import sql_history
 
 from ..mutation import caught_by, despite, mutants_of, noop, scripts_of, wrap

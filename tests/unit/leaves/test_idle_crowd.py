@@ -12,7 +12,7 @@ import trio
 import trio.testing
 
 from peernode.api.access.control import AccessControl, ClientOrigin, Login
-from peernode.bridges.sql_keep.collector.loop import Collector
+from peernode.bridges.sql_keep.copies.collector.loop import Collector
 from peernode.features.blobs import collector as blobs
 from peernode.features.blobs.auditor import Auditor
 from peernode.features.leaves.acceptor import SWEEP_S, LeafAcceptor
@@ -114,7 +114,9 @@ def test_the_receipt_of_an_upload_does_not_wake_the_observer_of_locks(key: bytes
 @pytest.mark.parametrize(("count", "rest_s"), [(3, 2), (300, 10), (1000, 29)])
 def test_many_keyspaces_are_listed_rarely(monkeypatch: pytest.MonkeyPatch, count: int, rest_s: float) -> None:
     """The interval does not depend on how busy the machine is, and a new keyspace is found within 30 s."""
-    monkeypatch.setattr("peernode.bridges.sql_keep.collector.loop.time", SimpleNamespace(monotonic=float))
+    monkeypatch.setattr(
+        "peernode.bridges.sql_keep.copies.collector.loop.time", SimpleNamespace(monotonic=float)
+    )
     collector = Collector.__new__(Collector)
     collector._bridge, collector._prefix, collector._adopt = Mock(), "till/", Mock()
     collector._bridge.node.keyspaces.return_value = [{"name": "till/a", "defined": True}] * count

@@ -8,8 +8,8 @@ from array import array
 from collections.abc import Callable
 
 from ....client.blobs import chunk_of
-from ..page_checksums import page_checksum
-from ..transfer import ProgressListener, Transfer
+from ..shared.page_checksums import page_checksum
+from ..shared.transfer import ProgressListener, Transfer
 from .obstacles import NoSnapshot
 from .recent_pages import RecentPages
 

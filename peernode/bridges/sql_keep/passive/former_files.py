@@ -19,7 +19,7 @@ from typing import NamedTuple
 from ....system.atomic_files import replace_file
 from ...age_clock import BOOT_ID
 from ...sqlite_locks import SHARED_BYTES, is_locked_from_outside, lock_on
-from ..tamper_detection import is_same_file
+from ..shared.tamper_detection import is_same_file
 from .lock_holders import RECHECK_S, holders_of, locked_descriptor
 from .probes import generation_of
 

@@ -10,8 +10,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from ...sqlite_locks import CHECKPOINT_BYTE, RESERVED_BYTE, SHARED_BYTES, lock_on
-from ..page_checksums import CHANGE_COUNTER_OFFSET, flags_of
-from ..tamper_detection import TruncationTripwire, is_same_file
+from ..shared.page_checksums import CHANGE_COUNTER_OFFSET, flags_of
+from ..shared.tamper_detection import TruncationTripwire, is_same_file
 from .obstacles import NoSnapshot, Obstacle
 from .overwrite_detector import OverwriteDetector
 from .probes import HEADER_BYTES, Stamp, generation_of, is_recent, open_existing, opened

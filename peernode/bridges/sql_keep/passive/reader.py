@@ -23,9 +23,9 @@ from heapq import nlargest
 from itertools import chain
 from pathlib import Path
 
-from .. import page_checksums
-from ..file_permissions import PERMISSIONS
-from ..page_checksums import (
+from ..shared import page_checksums
+from ..shared.file_permissions import PERMISSIONS
+from ..shared.page_checksums import (
     CHANGE_COUNTER_OFFSET,
     FREE_PAGES_OFFSET,
     PAGE_COUNT_OFFSET,
@@ -35,11 +35,11 @@ from ..page_checksums import (
     header_word,
     page_checksum,
 )
-from ..page_collections import PageMap, PageSet
-from ..sent_format import PAGE_SIZES
-from ..tamper_detection import LAST_CHANGED_PAGES
-from ..transfer import ProgressListener, ignore_progress
-from ..wal import FRAME_BYTES
+from ..shared.page_collections import PageMap, PageSet
+from ..shared.sent_format import PAGE_SIZES
+from ..shared.tamper_detection import LAST_CHANGED_PAGES
+from ..shared.transfer import ProgressListener, ignore_progress
+from ..shared.wal import FRAME_BYTES
 from .file_mark import FileMark
 from .file_scan import FileScan
 from .former_files import FormerFiles

@@ -10,11 +10,11 @@ from pathlib import Path
 from ....limits import KEPT_FILE_FREE_BYTES_MIN
 from ....system.disk_usage import disk_usage
 from ....text.progress import size_text
-from ..page_checksums import ROLLBACK_MODE, PageChecksums, PageReader, with_header
-from ..page_collections import PageMap, PageSet
-from ..page_patch import IN_MEMORY_BYTES, PageChunk, PagePatch
-from ..transfer import with_progress
-from ..wal import write_all
+from ..shared.page_checksums import ROLLBACK_MODE, PageChecksums, PageReader, with_header
+from ..shared.page_collections import PageMap, PageSet
+from ..shared.page_patch import IN_MEMORY_BYTES, PageChunk, PagePatch
+from ..shared.transfer import with_progress
+from ..shared.wal import write_all
 from . import recent_pages
 from .obstacles import NoSnapshot
 from .reader import PassiveFile

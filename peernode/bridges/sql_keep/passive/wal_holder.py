@@ -26,9 +26,9 @@ from inotify_simple import INotify, flags
 
 from ...sqlite_access import AccessMonitor, lacks_commits
 from ...sqlite_sharing import is_wal_newer
-from ..page_checksums import page_bytes_of
-from ..tamper_detection import TruncationTripwire, is_same_file
-from ..wal import DatabaseBusy, WalFiles, prevent_checkpoint_on_close
+from ..shared.page_checksums import page_bytes_of
+from ..shared.tamper_detection import TruncationTripwire, is_same_file
+from ..shared.wal import DatabaseBusy, WalFiles, prevent_checkpoint_on_close
 from .probes import HEADER_BYTES, opened
 
 WATCHED_AFTER_S, HELD_AFTER_S = 5.0, 20.0

@@ -15,10 +15,20 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ...sqlite_locks import ATTACHED_BYTE, SHARED_BYTES, lock_on
-from ..page_checksums import page_checksum
-from ..page_collections import PageMap
-from ..transfer import ProgressListener, with_progress
-from ..wal import CHECKSUM, FRAME, FRAME_BYTES, HEADER, HEADER_BYTES, INDEX, MAGIC, WalIndexHeader, checksum
+from ..shared.page_checksums import page_checksum
+from ..shared.page_collections import PageMap
+from ..shared.transfer import ProgressListener, with_progress
+from ..shared.wal import (
+    CHECKSUM,
+    FRAME,
+    FRAME_BYTES,
+    HEADER,
+    HEADER_BYTES,
+    INDEX,
+    MAGIC,
+    WalIndexHeader,
+    checksum,
+)
 from .lock_holders import LockHolders
 from .obstacles import NoSnapshot, Obstacle
 from .probes import Stamp, opened

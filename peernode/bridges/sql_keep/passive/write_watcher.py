@@ -17,7 +17,7 @@ from pathlib import Path
 from inotify_simple import INotify, flags
 
 from ...inotify_listener import ENTRY_EVENTS, InotifyListener
-from ..tamper_detection import SUFFIXES
+from ..shared.tamper_detection import SUFFIXES
 
 PAUSE_RANGE_S = 0.05, 0.5
 """The shortest and longest pause between two checks of a database for new commits.

@@ -3,7 +3,7 @@
 import sqlite3
 from contextlib import closing
 
-from peernode.bridges.sql_keep.page_checksums import ROLLBACK_MODE, with_header
+from peernode.bridges.sql_keep.shared.page_checksums import ROLLBACK_MODE, with_header
 
 from .application import STATE
 

@@ -11,7 +11,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from peernode.bridges.sql_keep.page_collections import PageSet
 from peernode.bridges.sql_keep.passive import file_scan, probes, reader, recent_pages, wal_reader
 from peernode.bridges.sql_keep.passive.file_scan import FileScan
 from peernode.bridges.sql_keep.passive.obstacles import NoSnapshot, Obstacle
@@ -20,6 +19,7 @@ from peernode.bridges.sql_keep.passive.probes import Stamp
 from peernode.bridges.sql_keep.passive.reader import PassiveFile
 from peernode.bridges.sql_keep.passive.spool import Spool
 from peernode.bridges.sql_keep.passive.wal_reader import WalEndFinder, WalFile
+from peernode.bridges.sql_keep.shared.page_collections import PageSet
 
 from ....sim.mutation import caught_by, mutants_of, noop, scripts_of, wrap
 from ....waiting import wait_until

@@ -1,0 +1,78 @@
+"""Decides when the writer stores its database as a new base image (one blob), and when as one key per page."""
+
+from __future__ import annotations
+
+from ....limits import BASE_IMAGE_CHANGE_BYTES_MIN, BASE_IMAGE_FILE_BYTES_MIN
+from ...main_loop import Bridge, read_reports
+from ..shared.base_image import unshared_bytes
+from ..shared.database import SqliteFile
+from ..shared.page_checksums import FileHead
+from ..shared.page_store import PageStore
+
+LOG_COST_RATIO = 16
+"""About how many bytes of a blob can be replicated for the CPU time of one byte in the page log."""
+SHARED_COST_DIVISOR = 5
+"""The divisor for the estimated cost of a chunk that a new full copy of a database shares with the previous one.
+
+Such a chunk is cheaper than a new one, because it is only verified.
+"""
+OVERLAY_DIVISOR = 8
+"""The divisor that decides when the writer renews its stored full copy of the database (the base image).
+
+That is due once the pages that log compaction has written since exceed the image's page count divided by this.
+"""
+
+
+class BasePolicy:
+    """Chooses between storing the writer's file as a base image (one blob) and as one key per page.
+
+    Methods ask the daemon only if the sizes leave a choice.
+    """
+
+    def __init__(self, bridge: Bridge, file: SqliteFile, page_store: PageStore) -> None:
+        self._bridge, self._file, self._page_store = bridge, file, page_store
+
+    def suits_changes(self, head: FileHead) -> bool:
+        """Return whether the file's new changes are cheaper to publish as a full copy than through the log."""
+        checksums, page_bytes = self._file.checksums, self._file.page_bytes
+        changed_bytes = len(self._file.changed) * page_bytes
+        if (
+            len(checksums) * page_bytes < BASE_IMAGE_FILE_BYTES_MIN
+            or changed_bytes < BASE_IMAGE_CHANGE_BYTES_MIN
+        ):
+            return False
+        new_bytes = unshared_bytes(self._page_store.base(head), checksums, page_bytes)
+        cost = new_bytes + (len(checksums) * page_bytes - new_bytes) // SHARED_COST_DIVISOR
+        return cost <= LOG_COST_RATIO * changed_bytes and self._is_possible()
+
+    def should_renew(self, head: FileHead) -> bool:
+        """Return whether a large file needs a new full copy, because it has none, or an outdated or oversized one."""
+        if head.generation:
+            is_due = (
+                head.overlay_writes * OVERLAY_DIVISOR > head.base_pages or head.base_pages > 2 * head.pages
+            )
+        else:
+            is_due = head.pages * head.page_bytes >= BASE_IMAGE_FILE_BYTES_MIN
+        return is_due and self._is_possible()
+
+    def should_drop(self, head: FileHead) -> bool:
+        """Return whether to stop storing the file as a blob: it is small now, or a member cannot store blobs."""
+        is_small = 2 * head.pages * head.page_bytes < BASE_IMAGE_FILE_BYTES_MIN
+        return bool(head.generation and (is_small or self._page_store.blobs().unsupported_reason()))
+
+    def _is_possible(self) -> bool:
+        reports = (
+            it for it in read_reports(self._bridge.node, "keep") if it["keyspace"] == self._bridge.keyspace
+        )
+        return (
+            all("transfer" in it for it in reports)  # a bridge of version 0.2 would stop at a base image
+            and not self._page_store.blobs().unsupported_reason()
+            and not self._depends_on_witness()
+        )
+
+    def _depends_on_witness(self) -> bool:
+        """Return whether the live voters are a majority only with a witness, which stores keys but no blobs."""
+        node = self._bridge.node
+        voters = {it["name"] for it in node.keyspace(self._bridge.keyspace)["voters"]}
+        live = [it for it in node.members() if it["name"] in voters and it["state"] == "alive"]
+        return 2 * sum("witness" not in it["roles"] for it in live) <= len(voters) < 2 * len(live)

@@ -1,0 +1,604 @@
+"""Page-level access to the user's SQLite file: finding changed pages, reading them, and applying replicated ones.
+
+While this node is the writer, `sql keep` never writes to the file or takes its write lock, because SQLite would then
+fail application transactions that begin with a read. Its connection only keeps the WAL in existence, pins a snapshot
+while pages are read, and runs the checkpoints that it keeps a closing application from running.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import time
+from array import array
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import chain
+from itertools import count as count_from
+from pathlib import Path
+
+from ...sqlite_sharing import is_wal_newer, passes_integrity_check, save_without_wal, saved_copy_path
+from . import page_checksums
+from .chunk_reader import ChunkReader
+from .file_permissions import PERMISSIONS, FileOwner, assign_owner, copy_owner
+from .kernel_cache import KernelCache
+from .page_checksums import (
+    CHANGE_COUNTER_OFFSET,
+    FLAGS_OFFSET,
+    PAGE_COUNT_OFFSET,
+    SCHEMA_COOKIE_OFFSET,
+    VALID_FOR_OFFSET,
+    PageChecksums,
+    PageReader,
+    flags_of,
+    header_word,
+    page_checksum,
+    with_header,
+)
+from .page_collections import PageMap, PageSet
+from .page_patch import PagePatch
+from .raw_file_writer import create, remove_logs, rename
+from .tamper_detection import (
+    QUIET_S,
+    FileTampered,
+    RecentChanges,
+    TruncationTripwire,
+    is_same_file,
+    lstat_or_none,
+)
+from .transfer import ProgressListener, copy_reader, ignore_progress, with_progress
+from .wal import DatabaseBusy, WalFiles, WalIndexHeader, has_wal, prevent_checkpoint_on_close
+
+BUSY_TIMEOUT_S = 2.0
+CHECKPOINT_TIMEOUT_MS = 20
+"""How long a standby's checkpoint waits for readers before it leaves the applied changes in the WAL."""
+CHECKPOINT_SHARE = 0.1
+"""The largest fraction of its time that a writer spends on checkpoints."""
+WAL_FRAMES_MAX = 1000
+"""The number of WAL frames above which a checkpoint is allowed to delay new connections.
+
+This is SQLite's default for `wal_autocheckpoint`.
+"""
+AUDIT_PAGES = 256
+"""The number of pages that one call of `SqliteFile.audit` verifies against their checksums."""
+
+
+class SqliteFile:
+    """A local SQLite file, accessed by pages. The file need not exist yet.
+
+    `checksums` reflects the last `snapshot` or `apply_pages`. `changed` accumulates the numbers of the pages that
+    differed between snapshots, until the caller clears it.
+
+    If a file in WAL mode is modified other than through SQLite, methods raise FileTampered until `move_aside` is
+    called.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.checksums, self.changed = path, PageChecksums(), PageSet()
+        self.on_progress: ProgressListener = ignore_progress
+        self.on_switch: Callable[[], None] = lambda: None
+        """A callback that runs when the file has been switched to WAL mode."""
+        self.page_count = 0
+        """The size of the database in pages. Unlike `checksums`, it is known while the pages are being read."""
+        self.first_page = b""
+        self._connection: sqlite3.Connection | None = None
+        self._file, self._signature, self.busy_timeout_s = -1, (0, 0), BUSY_TIMEOUT_S
+        self._wal: WalFiles | None = None
+        self._last_index: WalIndexHeader | None = None
+        self._frames = PageMap()
+        """For each page number, the index of its latest WAL frame as of `_last_index`."""
+        self._tripwire: TruncationTripwire | None = None
+        self.is_overwritten = False
+        """Whether the content of the open file was changed without SQLite."""
+        self._checkpointed = 0
+        """How many WAL frames had been checkpointed into the database file at the last snapshot."""
+        self._signed_progress = b"", 0
+        """The WAL's salt and its number of checkpointed frames when the file's modification time was last noted.
+
+        If that time changes while these do not, a program has written to the file without SQLite.
+        """
+        self._committed_s = self._checkpoint_due_s = 0.0
+        """When a snapshot last found a new commit, and the earliest time for the next `checkpoint`, respectively."""
+        self.reread_count = 0
+        """How often all pages had to be read again, because the WAL was reset before its commits were read."""
+        self._recent = RecentChanges()
+        self._audited = 0
+        self.cache = KernelCache(self._file)
+        self._chunks = ChunkReader(self._file)
+        self._created: tuple[int, int] | None = None
+        """The size and modification time with which `create` left the file, until it is first opened."""
+
+    def close(self) -> None:
+        """Close the database. A WAL is deleted if it belongs to content that another file or `cp` has replaced.
+
+        A file that was only moved away gets the WAL's transactions first. Content that `cp` has written does not.
+        """
+        if self._connection is not None and self._wal is not None and self._tripwire is not None:
+            if self._tripwire.is_tripped:
+                prevent_checkpoint_on_close(self._file)
+                self._wal.unlink()
+            elif self.is_replaced:
+                with suppress(sqlite3.DatabaseError):
+                    self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+                self._wal.unlink()
+        self._disconnect()
+
+    @property
+    def page_bytes(self) -> int:
+        return page_checksums.page_bytes_of(self.first_page)
+
+    @property
+    def mode(self) -> int:
+        return self.status.st_mode & PERMISSIONS
+
+    @property
+    def status(self) -> os.stat_result:
+        return os.fstat(self._file)
+
+    @property
+    def salt(self) -> str:
+        """The WAL's salt in hex, which changes whenever the WAL is reset. It is "" if the WAL is empty."""
+        return self._last_index.salt.hex() if self._last_index and self._last_index.frames else ""
+
+    @property
+    def frames(self) -> int:
+        return self._last_index.frames if self._last_index else 0
+
+    @property
+    def has_data(self) -> bool:
+        return page_checksums.has_data(self.first_page, len(self.checksums))
+
+    @property
+    def is_read_only(self) -> bool:
+        return flags_of(self.first_page) == page_checksums.READ_ONLY_MODE
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether the open database file has been deleted, or replaced by another file at the same path."""
+        return self._connection is not None and not is_same_file(self.path, self._file)
+
+    @property
+    def has_changed(self) -> bool:
+        if self._wal is None:
+            return not self.first_page or self._signature != self._current_signature()
+        self.check()
+        return self._wal.read_index()[0] != self._last_index or self._signature != self._current_signature()
+
+    @property
+    def is_checkpoint_due(self) -> bool:
+        """Whether the WAL has commits that the database file lacks, and the application has closed it or is idle."""
+        now_s = time.monotonic()
+        if self._wal is None or self._checkpointed >= self.frames or now_s < self._checkpoint_due_s:
+            return False
+        return now_s > self._committed_s + QUIET_S or not self._wal.is_shared
+
+    @property
+    def is_intact(self) -> bool:
+        return passes_integrity_check(self._connect())
+
+    def check(self) -> None:
+        """Raise FileTampered if the file or its WAL was replaced, or the file was truncated. Reads no pages."""
+        if self._wal is None or self._tripwire is None:
+            return
+        self.is_overwritten = self.is_overwritten or self._tripwire.is_tripped
+        if self.is_overwritten:
+            raise FileTampered(f"{self.path.name} was overwritten or damaged")
+        if self.is_replaced:
+            raise FileTampered(f"{self.path.name} was removed or replaced")
+        if self._wal.is_replaced:
+            raise FileTampered(f"{self.path.name}-wal or {self.path.name}-shm was removed or replaced")
+
+    def verified(self, number: int, page: bytes) -> bytes:
+        """Verify a page from the current snapshot against its checksum, and return it. Raises FileTampered."""
+        if page_checksum(number, page) != self.checksums.get(number):
+            self.is_overwritten = True
+            self.check()
+        return page
+
+    def verified_range(self, numbers: range, read_verified: PageReader) -> bytes:
+        """Return the concatenated pages of one chunk of the current snapshot. Raises FileTampered.
+
+        If the database file has the very bytes from which the current checksums were computed, those are the pages.
+        Otherwise they are read one by one with `read_verified`.
+        """
+        unchanged = self._chunks.read_unchanged(numbers, self.page_bytes, self.checksums)
+        return unchanged or b"".join(map(read_verified, numbers))
+
+    def audit(self) -> None:
+        """Compare the next few pages with their checksums, to find changes that have left no other trace."""
+        if self._wal is not None:
+            with self.snapshot() as read:
+                start = self._audited if self._audited < len(self.checksums) else 0
+                self._audited = min(start + AUDIT_PAGES, len(self.checksums))
+                self.cache.prefetch(start * self.page_bytes, AUDIT_PAGES * self.page_bytes)
+                for number in range(start + 1, self._audited + 1):
+                    self.verified(number, read(number))
+
+    def assign_owner(self, owner: FileOwner | None) -> list[str]:
+        """Chown a root-owned database file to `owner`, and give the WAL the same owner as the file.
+
+        Returns the user and group names that do not exist on this machine.
+        """
+        if self._wal is None:
+            return []
+        missing = assign_owner(self._file, owner) if owner else []
+        self._wal.copy_owner(self.status)
+        return missing
+
+    def refresh(self) -> None:
+        """Bring the page checksums up to date. Raises sqlite3.Error if the file is not a database."""
+        if self.has_changed and (self._connection is not None or self.path.exists()):
+            with self.snapshot():
+                pass
+
+    @contextmanager
+    def snapshot(self) -> Iterator[PageReader]:
+        """Yield a function that reads pages from a transaction-consistent snapshot of the database.
+
+        A read transaction is held during the block. A checkpoint copies no frame that is newer than an open reader,
+        and the WAL is reset only after all frames are copied (sqlite.org/wal.html, 2.2). The snapshot's pages
+        therefore stay intact, even if they are newer than that read transaction.
+        """
+        self.check()
+        connection = self._connect()
+        connection.execute("BEGIN")
+        try:
+            with self._noticing_damage():
+                connection.execute("PRAGMA schema_version").fetchall()
+            yield self._scan_changes()
+        finally:
+            connection.rollback()
+
+    @contextmanager
+    def verified_snapshot(self) -> Iterator[PageReader]:
+        """Yield a reader that verifies each page of a snapshot, and returns zeros beyond the end of the file."""
+        with self.snapshot() as read:
+            count = len(self.checksums)
+            self.changed.truncate(count)
+            yield lambda it: self.verified(it, read(it)) if it <= count else bytes(self.page_bytes)
+
+    def sync(self) -> None:
+        """Make all commits so far survive a power cut, whatever the application's setting of `synchronous`."""
+        if self._wal is not None:
+            self._wal.sync()
+        os.fsync(self._file)
+
+    def checkpoint(self) -> bool:
+        """Copy the WAL into the file without the write lock. Return whether no frame is left to copy.
+
+        The file is then complete by itself. The next commit resets the WAL, and until then SQLite ignores it.
+        """
+        assert self._wal is not None
+        began_s, copied = time.monotonic(), self._checkpointed
+        self._copy_frames()
+        if self._checkpointed < self.frames > WAL_FRAMES_MAX:  # the application commits faster than that
+            with suppress(DatabaseBusy), self._wal.holding_off_connections():
+                self._copy_frames()
+        self._checkpoint_due_s = began_s + (time.monotonic() - began_s) / CHECKPOINT_SHARE
+        if self.frames > self._checkpointed == copied:  # a reader still needs the old pages
+            self._checkpoint_due_s += QUIET_S
+        return self._checkpointed == self.frames
+
+    def _copy_frames(self) -> None:
+        self.refresh()
+        with self._noticing_damage():
+            self._connect().execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+        with self.snapshot():
+            pass
+
+    def use_wal(self) -> None:
+        """Switch the file to WAL mode."""
+        if self._wal is None:
+            run = self._connect().execute
+            if run("PRAGMA journal_mode").fetchall() != run("PRAGMA journal_mode=WAL").fetchall():
+                self.on_switch()
+            with self.snapshot():
+                if self._wal is None:
+                    raise OSError(f"SQLite cannot enable WAL mode for {self.path}")
+        if flags_of(self.first_page) == page_checksums.ROLLBACK_MODE:
+            # SQLite has found a WAL, and has left the header unchanged.
+            self._commit(PageMap(), lambda _: b"", len(self.checksums), False, is_new_schema=False)
+
+    def set_read_only(self, is_read_only: bool = True) -> None:
+        """Set or clear the header flag that makes SQLite refuse all writes to the file.
+
+        A connection that has seen the flag stays read-only until it is reopened.
+        """
+        self.refresh()
+        if self.first_page and self.is_read_only != is_read_only and not self.is_replaced:
+            self.use_wal()
+            until_s = time.monotonic() + self.busy_timeout_s
+            while True:
+                try:
+                    self._commit(
+                        PageMap(), lambda _: b"", len(self.checksums), is_read_only, is_new_schema=False
+                    )
+                    return
+                except DatabaseBusy:
+                    if time.monotonic() > until_s:
+                        raise
+                    time.sleep(0.001)
+                    self.refresh()
+
+    def apply_pages(self, checksums: PageMap, read: PageReader, count: int, is_new_schema: bool) -> None:
+        """Replace the pages listed in `checksums` in one transaction, and leave the file read-only.
+
+        `read` supplies their content, and `count` is the new size of the database in pages.
+        """
+        self._commit(checksums, read, count, True, is_new_schema)
+
+    def create(self, patch: PagePatch, count: int, mode: int, owner: FileOwner | None) -> None:
+        """Write a read-only database of `count` pages in place of a missing or empty file."""
+
+        def prepare(file: int) -> None:
+            os.fchmod(file, (owner.mode if owner else mode) & PERMISSIONS | 0o600)
+            if owner:
+                assign_owner(file, owner)
+
+        self.close()
+        first_page = with_header(patch.read(1), page_checksums.READ_ONLY_MODE, count, 1, 1)
+        status = patch.install(self.path, first_page, count, prepare)
+        if status is None:
+            copied = copy_reader(first_page, patch.read, count, self.on_progress)
+            create(self.path, self._temporary, copied, count, prepare)
+        else:
+            self.checksums.update(patch.checksums, count)
+            self._created = status.st_size, status.st_mtime_ns
+        try:
+            self.refresh()
+        finally:
+            if not self.first_page:  # the checksums must not describe a file that could not be opened
+                self.close()
+
+    def save_copy(self, read: PageReader, count: int) -> Path:
+        """Write `count` pages from `read` to a new database, `FILE.lost-TIME`, and return its path."""
+        name = saved_copy_path(self.path)
+        first_page = with_header(read(1), page_checksums.ROLLBACK_MODE, count, 1, 1)
+        copied = copy_reader(first_page, read, count, self.on_progress)
+        create(name, self._temporary, copied, count, partial(copy_owner, self.status))
+        return name
+
+    def wal_pages(self) -> PageSet:
+        """Return the numbers of the pages that the WAL holds."""
+        return PageSet(self._wal.committed()[1].pages if self._wal else ())
+
+    def unpublished(self) -> tuple[Callable[[int], bytes | None], int] | None:
+        """Return a reader for the WAL's pages and the database's page count, to salvage unreplicated commits.
+
+        Used after FileTampered. Returns None if every change in the WAL has been published, and so cleared from
+        `changed`.
+        """
+        assert self._wal is not None
+        wal, seen = self._wal, self._last_index
+        salt, (pages, pages_after) = wal.committed()
+        if not self.changed and (not pages or (seen and (seen.salt, seen.frames) == (salt, len(pages)))):
+            return None
+        latest = PageMap(zip(pages, count_from()))
+        count = pages_after[-1] if pages else len(self.checksums)
+        return lambda number: None if (at := latest.get(number)) is None else wal.page(at), count
+
+    def read_page(self, number: int) -> bytes:
+        """Return the page that `checksums` describes, without a transaction, or b"" if that content is gone."""
+        expected, page = self.checksums.get(number), self.read_file_page(number)
+        if page_checksum(number, page) == expected:
+            return page
+        if self._wal is None or (at := self._frames.get(number)) is None:
+            return b""
+        page = self._wal.page(at).ljust(self.page_bytes, b"\0")
+        return page if page_checksum(number, page) == expected else b""
+
+    def read_file_page(self, number: int) -> bytes:
+        """Read a page directly from the main database file, ignoring any newer version in the WAL."""
+        return self._chunks.read(range(number, number + 1), self.page_bytes)
+
+    def move_aside(self) -> Path | None:
+        """Rename whatever is at the path, and close the database. Return the new name, or None if nothing was there.
+
+        A file that has replaced the database is separated from the old WAL. It is renamed before the connection is
+        closed, because SQLite would otherwise checkpoint that WAL into it. If the application has gone on with the
+        new file, the WAL has its commits and stays with it.
+        """
+        if self._has_adopted_wal:
+            save_without_wal(self.path)
+        elif self._wal is not None and (self.is_overwritten or self.is_replaced):
+            self._wal.unlink()
+        name = saved_copy_path(self.path) if lstat_or_none(self.path) else None
+        if name:
+            rename(self.path, name)
+        self._disconnect()
+        return name
+
+    def delete(self) -> None:
+        """Delete and close the database, and make the next query of every open connection fail.
+
+        Those connections would otherwise show its last state forever. A header of zeros is committed to the deleted
+        WAL, so a transaction that is in progress keeps its snapshot.
+        """
+        self.use_wal()
+        assert self._wal is not None
+        with self._wal.write_lock() as end:
+            self.path.unlink()
+            remove_logs(self.path)
+            try:
+                self._wal.commit(end, (), bytes(self.page_bytes), len(self.checksums))
+            except OSError:  # a full disk must not keep the file from being closed
+                os.ftruncate(self._file, 0)
+        self._disconnect()
+
+    @property
+    def _has_adopted_wal(self) -> bool:
+        """Whether the file was replaced after a full checkpoint, and the new file has used the old WAL since."""
+        is_complete = self._wal is not None and self._checkpointed == self.frames
+        return (
+            is_complete and self.is_replaced and self.path.is_file() and is_wal_newer(self.path, self._file)
+        )
+
+    @property
+    def _temporary(self) -> Path:
+        return Path(f"{self.path}-saving")
+
+    def _disconnect(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+            os.close(self._file)
+        for it in (self._wal, self._tripwire):
+            if it is not None:
+                it.close()
+        self._connection = self._wal = self._tripwire = self._last_index = None
+        self.checksums, self.first_page, self.is_overwritten = PageChecksums(), b"", False
+        self.page_count, self._created, self._frames = 0, None, PageMap()
+        self.changed.clear()
+
+    def _connect(self) -> sqlite3.Connection:
+        if self._connection is None:
+            self._file = os.open(self.path, os.O_RDWR | os.O_NOFOLLOW)
+            self.cache, self._chunks = KernelCache(self._file), ChunkReader(self._file)
+            self._connection = sqlite3.connect(  # the workers of a collector take turns with a file
+                self.path, timeout=self.busy_timeout_s, isolation_level=None, check_same_thread=False
+            )
+            self._connection.execute("PRAGMA writable_schema=ON")  # the schema may come from a newer SQLite
+        return self._connection
+
+    def _scan_changes(self) -> PageReader:
+        """Record the pages changed since the last snapshot, and return a page reader. Needs a read transaction."""
+        signature, header = self._current_signature(), os.pread(self._file, 100, 0)
+        size = self.page_bytes if self._last_index else page_checksums.page_bytes_of(header)
+        if (
+            self._wal is None
+            and header
+            and (header[FLAGS_OFFSET + 1 : FLAGS_OFFSET + 2] == b"\2" or has_wal(self.path))
+        ):
+            self._tripwire = self._tripwire or TruncationTripwire(self._file)
+            self._wal = WalFiles(self.path, size)
+        wal, before = self._wal, self._last_index
+        now, checkpointed = wal.read_index() if wal else (None, 0)
+        progress = now.salt if now else b"", checkpointed
+        written = wal.pages_written(before, now) if wal and before and now else None
+        if wal and now:
+            if not now.is_valid:
+                raise DatabaseBusy("SQLite is rebuilding the WAL index")
+            known_frames = before.frames if before and before.salt == now.salt and written is not None else 0
+            begin = max(known_frames, checkpointed)
+            added = wal.frames(now.salt, begin, now.frames).pages
+            self._frames = self._frames if known_frames else PageMap()
+            self._frames.update(zip(added, count_from(begin)))
+            if signature == self._created and not now.frames:
+                written = PageSet()
+        self._created = None
+
+        def read(number: int) -> bytes:
+            if wal and (at := self._frames.get(number)) is not None and at >= checkpointed:
+                return wal.page(at)
+            return os.pread(self._file, size, (number - 1) * size).ljust(size, b"\0")
+
+        if wal and before and now and written is not None and signature != self._signature:
+            suspects = (
+                self._recent.sample(len(self.checksums))
+                if wal.has_checkpoint_since(*self._signed_progress)
+                else range(1, len(self.checksums) + 1)
+            )
+            for number in self._reading(suspects, size):
+                if number not in written and number <= (now.pages or number):
+                    self.verified(number, read(number))
+        first_page, count = (read(1), os.fstat(self._file).st_size // size) if header else (b"", 0)
+        if header_word(first_page, CHANGE_COUNTER_OFFSET) == header_word(
+            first_page, VALID_FOR_OFFSET
+        ) and header_word(first_page, PAGE_COUNT_OFFSET):
+            count = min(header_word(first_page, PAGE_COUNT_OFFSET), max(count, now.pages if now else 0))
+        self.page_count = count
+        if written is None:
+            self.reread_count += before is not None
+            found = self._chunks.checksum_all(read, self._frames, count, size, self.on_progress)
+        else:
+            written.update(range(len(self.checksums) + 1, count + 1))
+            found = ((it, page_checksum(it, read(it))) for it in self._reading(written, size) if it <= count)
+        checksums = PageMap(
+            (it for it in found if it[1] != self.checksums.get(it[0])) if self.checksums else found
+        )
+        self.check()  # last, so that all frames that were read precede any tampering
+        self._record_pages(first_page, checksums, count)
+        self.changed.update(checksums)
+        if now != before:
+            self._committed_s = time.monotonic()
+        self._last_index, self._checkpointed = now, checkpointed
+        self._signature, self._signed_progress = signature, progress
+        return read
+
+    def _reading(self, numbers: PageSet | range, page_bytes: int) -> Iterable[int]:
+        return with_progress(numbers, len(numbers), page_bytes, "reading", self.on_progress)
+
+    def _record_pages(self, first_page: bytes, checksums: PageMap, count: int) -> None:
+        self.first_page, self.page_count = first_page, count
+        self.checksums.update(checksums, count)
+        self._recent.add(checksums)
+
+    def _commit(
+        self,
+        checksums: PageMap,
+        read: PageReader,
+        count: int,
+        is_read_only: bool,
+        is_new_schema: bool,
+    ) -> None:
+        """Append the given pages and an updated header page to the WAL as one transaction, then checkpoint.
+
+        Readers reload the schema when the schema cookie changes. Two successive writers may have used one cookie
+        value for different schemas, so each file increments its own cookie instead of copying the writer's.
+        """
+        assert self._wal is not None and self._connection is not None
+        counter = header_word(self.first_page, CHANGE_COUNTER_OFFSET) + 1
+        schema = header_word(self.first_page, SCHEMA_COOKIE_OFFSET) + is_new_schema
+        flags = page_checksums.READ_ONLY_MODE if is_read_only else page_checksums.WAL_MODE
+        first_page = with_header(
+            read(1) if 1 in checksums else self.first_page, flags, count, counter, schema
+        )
+        self.check()
+        with self._wal.write_lock() as end:
+            if end != self._last_index or self._signature != self._current_signature():
+                raise DatabaseBusy("another process has just written to the database")
+            numbers = array("I", (it for it in checksums if 1 < it <= count))
+            written = with_progress(numbers, len(numbers), self.page_bytes, "writing", self.on_progress)
+            self._last_index = self._wal.commit(end, ((it, read(it)) for it in written), first_page, count)
+        self._frames = self._frames if end.frames else PageMap()
+        self._frames.update(zip(chain(numbers, [1]), count_from(end.frames)))
+        last_changed = self._recent.latest(count, self._frames)
+        self._record_pages(first_page, checksums, count)
+        self.check()
+        is_trusted = self._signature == self._current_signature() and self._checkpoint(last_changed)
+        index, checkpointed = self._wal.read_index()
+        self._signed_progress = index.salt, checkpointed
+        if not is_trusted:
+            self._signature = 0, 0  # the next snapshot verifies all pages
+
+    def _checkpoint(self, last_changed: list[int]) -> bool:
+        """Checkpoint and truncate the WAL, unless readers prevent it.
+
+        Returns False if another program may have written to the file meanwhile. The modification time cannot show
+        that, so the header and the pages `last_changed`, which the WAL does not hold, are verified.
+        """
+        assert self._connection is not None and self._wal is not None
+        with self._noticing_damage():
+            self._connection.executescript(
+                f"PRAGMA busy_timeout={CHECKPOINT_TIMEOUT_MS}; PRAGMA wal_checkpoint(TRUNCATE);"
+                f"PRAGMA busy_timeout={self.busy_timeout_s * 1000:.0f}"
+            )
+        self._signature = self._current_signature()
+        index, checkpointed = self._wal.read_index()
+        has_header = checkpointed < index.frames or self.read_file_page(1) == self.first_page
+        return has_header and all(map(self.read_page, last_changed))
+
+    @contextmanager
+    def _noticing_damage(self) -> Iterator[None]:
+        """Raise FileTampered if SQLite finds the file corrupt in WAL mode, as it does while `cp` overwrites it."""
+        try:
+            yield
+        except sqlite3.DatabaseError as error:
+            if self._wal is not None and not isinstance(error, sqlite3.OperationalError):
+                self.is_overwritten = True
+            self.check()
+            raise
+
+    def _current_signature(self) -> tuple[int, int]:
+        status = os.fstat(self._file)
+        return status.st_size, status.st_mtime_ns
