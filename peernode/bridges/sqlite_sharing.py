@@ -26,7 +26,7 @@ import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
-from itertools import count, zip_longest
+from itertools import count
 from pathlib import Path
 
 from ..client import PeernodeError
@@ -111,7 +111,7 @@ class SharingGuard:
         """
         index = self._files.get("-shm")
         is_shared = index is not None and is_read_locked(index, ATTACHED_BYTE)
-        self._monitor.update(lacks_commits=lacks_commits(index), is_shared=is_shared)
+        self._monitor.update(is_shared=is_shared)
         if time.monotonic() >= self._sample_due_s:
             self._sample()
             self._report()
@@ -259,18 +259,9 @@ class SharingGuard:
         hazard = self._mount_hazard() or self._dotfile_hazard() or self._owner_hazard()
         self._bridge.warn("sharing", "; ".join(hazard or self._link_hazard() or ()))
         self._bridge.warn("attached", self._attached_problem())
-        problems = self._monitor.problems if self._monitor.is_started else [self._unwatched_problem]
-        for topic, problem in zip_longest(("access", "other access"), problems, fillvalue=""):
-            self._bridge.warn(topic, problem)
+        self._bridge.warn("access", self._monitor.problem)
         self._saved = {path: problem for path, problem in self._saved.items() if path.exists()}
         self._bridge.warn("saved", next(reversed(self._saved.values()), ""))
-
-    @property
-    def _unwatched_problem(self) -> str:
-        return (
-            f"cannot watch the directory of {self._path.name}, so stale copies of that file go unnoticed; "
-            "let this user read the directory, or raise fs.inotify.max_user_instances and max_user_watches"
-        )
 
     def _attached_problem(self) -> str:
         other, at_s = self._attached

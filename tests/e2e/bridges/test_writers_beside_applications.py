@@ -333,15 +333,17 @@ def test_checkpoints_of_failover_fail_no_transaction_of_a_busy_application(shop)
     shop.await_replica("first", "second")
 
 
-@pytest.mark.rotating
 @both_bridges
-def test_a_copy_before_the_checkpoint_is_reported(shop):
-    """The application has closed the file, so `cp` would have worked without the bridge."""
+def test_a_read_before_the_checkpoint_is_no_alarm(shop):
+    """A nightly `tar` or `rsync` reads the file at any moment. The later hard link shows that reports are current."""
     shop.start()
     with shop.paused():
         write(shop.path, sale("second"))
         assert not shop.is_copy_whole("first", "second")
-    shop.await_problem("repeat it with VACUUM INTO")
+    shop.await_replica("first", "second")
+    shop.path.with_name("link.db").hardlink_to(shop.path)
+    shop.await_problem("has a hard link")
+    assert shop.problems().count(str(shop.path)) == 1
 
 
 @pytest.mark.rotating

@@ -24,12 +24,11 @@ from pathlib import Path
 
 from inotify_simple import INotify, flags
 
-from ...sqlite_access import AccessMonitor, lacks_commits
 from ...sqlite_sharing import is_wal_newer
 from ..shared.page_checksums import page_bytes_of
 from ..shared.tamper_detection import TruncationTripwire, is_same_file
 from ..shared.wal import DatabaseBusy, WalFiles, prevent_checkpoint_on_close
-from .probes import HEADER_BYTES, opened
+from .probes import HEADER_BYTES
 
 WATCHED_AFTER_S, HELD_AFTER_S = 5.0, 20.0
 """How long snapshots must keep failing before the sender takes each step to preserve the WAL.
@@ -70,12 +69,10 @@ class WalHolder:
 
         That can damage the new file.
         """
-        self._monitor = AccessMonitor(path, reads_wal=True)
 
     def close(self) -> None:
         """Close the idle connection that preserves the WAL, if there is one, and wait until that is done."""
         self._stop_counting()
-        self._monitor.close()
         self._release()
 
     def _release(self) -> None:
@@ -91,16 +88,11 @@ class WalHolder:
             f"{self._path.name} was replaced while this sender kept its WAL open, and may be damaged; "
             "run PRAGMA integrity_check, let the application keep a connection open, and restart this command"
         )
-        return [replaced] * self._was_replaced + self._monitor.problems
+        return [replaced] * self._was_replaced
 
     @property
     def is_holding(self) -> bool:
         return self._process is not None
-
-    @property
-    def is_active(self) -> bool:
-        """Whether `update` must be called often: the idle connection is open, or a `cp` may be running."""
-        return self.is_holding or self._monitor.is_started
 
     @property
     def awaits_snapshot(self) -> bool:
@@ -115,7 +107,6 @@ class WalHolder:
         if self._process is not None and self._process.poll() is not None:
             self._stop_counting()
             self._release()
-        self._look_for_copies()
         if self._process is not None:
             if not (is_starved or self._has_told) and self._process.stdin:
                 self._has_told = True
@@ -131,20 +122,8 @@ class WalHolder:
 
     def _connect(self) -> None:
         self._stop_counting()
-        self._monitor.start()
         command = sys.executable, "-P", "-m", __name__, str(self._path)
         self._process, self._has_told = subprocess.Popen(command, 0, stdin=subprocess.PIPE), False
-
-    def _look_for_copies(self) -> None:
-        """Watch for a `cp` of the database while the idle connection is open, and until such a copy has ended.
-
-        The copy would lack the commits that the connection keeps in the WAL.
-        """
-        if self._monitor.is_started:
-            with opened(self._path, "-shm") as index:
-                self._monitor.update(lacks_commits=lacks_commits(index), is_shared=True)
-            if not (self.is_holding or self._monitor.is_being_read):
-                self._monitor.close()
 
     def _may_connect(self) -> bool:
         """Return whether the files that SQLite creates for this user would have the owner of the database."""

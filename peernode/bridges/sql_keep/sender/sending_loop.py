@@ -138,7 +138,7 @@ class SendingLoop:
         file needs only a brief pause in those writes.
         """
         file, began_s = self._file, time.monotonic()
-        if file.obstacle == Obstacle.BUSY or self._awaited == Obstacle.BUSY or self._holder.is_active:
+        if file.obstacle == Obstacle.BUSY or self._awaited == Obstacle.BUSY or self._holder.is_holding:
             self._writes.note_activity()
         shortest_s = BUSY_POLL_S if file.awaits_pause else POLL_S
         is_woken = self._bridge.wait(BUSY_POLL_S if file.awaits_pause else self._writes.pause_s)

@@ -92,7 +92,7 @@ def test_short_connections_get_company_until_their_first_pause(bridges):
     wait_for_last_commit(till, copy)
 
 
-def test_a_copy_that_the_connection_has_made_stale_is_reported(tmp_path):
+def test_the_connection_leaves_the_file_stale_only_until_a_pause(tmp_path):
     """The connection completes the file at the next pause, although it still awaits a snapshot."""
     write(till := tmp_path / "till.db", f"{SCHEMA}; {WAL}")
     with closing(wal_holder.WalHolder(till)) as holder:
@@ -107,9 +107,8 @@ def test_a_copy_that_the_connection_has_made_stale_is_reported(tmp_path):
 
         assert is_copy_whole() and not holder.problems
         wait_until(lambda: write(till, f"PRAGMA busy_timeout=5000; {SALE}") or not is_copy_whole())
-        assert "repeat it with VACUUM INTO" in holder.problems[0]
         wait_until(is_copy_whole, wal_holder.PATIENCE_S / 2)
-        assert holder.awaits_snapshot
+        assert holder.awaits_snapshot and not holder.problems
 
 
 def test_the_connection_ends_when_vacuum_into_begins(tmp_path):
