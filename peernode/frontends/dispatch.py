@@ -18,13 +18,13 @@ from ..api.api import Api
 from ..api.call_shares import CALL_SHARES, METHODS_WITH_SHARES
 from ..api.data.kv import KvPut
 from ..api.data.put_buffer import PutBuffer
-from ..api.data.watch_names import following_name
 from ..api.rpc_types import Params, Responder
 from ..api.session_tokens import with_session
 from ..api.subscriptions import NotificationSink
 from ..features.access.admin_calls import audited, is_administrative
 from ..features.access.user_requests import responder_for, with_private_request_id
 from ..features.sharding.methods import with_shards
+from ..features.watch_names import following_name
 from ..limits import ECHOED_CHARS_MAX, MESSAGE_BYTES_MAX, UNNORMALIZED_CHARS_MAX
 from ..method_table import METHOD_TABLE, TEST_ONLY_METHODS
 from .param_sizes import check_sizes

@@ -29,11 +29,11 @@ from ...api.access.forwarding import caller_of
 from ...api.api import Api, FeatureState
 from ...api.call_shares import CALL_SHARES, SHARD_WATCHERS
 from ...api.data.watch import FOREIGN_TOKEN, MALFORMED_TOKEN, KvWatch, WatchResponse, with_resume_token
-from ...api.data.watch_names import WATCH_NAMES
 from ...api.display_names import version_of
 from ...api.rpc_types import Responder
 from ...api.session_tokens import SessionHeads, decode_session_token
 from ...api.subscriptions import NotificationSink, Subscription
+from ..watch_names import WATCH_NAMES
 from .routing import ROUTER
 from .services import UNKNOWN_RESULT, ServiceCall
 from .shard_api import replica_of

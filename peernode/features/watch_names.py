@@ -16,10 +16,10 @@ from peernode.protocol.core.effects import NewChanges
 from peernode.protocol.errors import RequestError
 from peernode.protocol.tokens.watch import RESYNC_TOKEN
 
-from ..api import Api, FeatureState
-from ..rpc_types import Responder
-from ..subscriptions import NotificationSink, Subscription
-from .watch import KvWatch, WatchResponse
+from ..api.api import Api, FeatureState
+from ..api.data.watch import KvWatch, WatchResponse
+from ..api.rpc_types import Responder
+from ..api.subscriptions import NotificationSink, Subscription
 
 StartWatch = Callable[[Api, KvWatch, Responder[WatchResponse], NotificationSink], None]
 """Handles `kv.watch` for any kind of keyspace."""
