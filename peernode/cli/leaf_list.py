@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from ..client import Client, PeernodeError
 from ..text.leaves import Leaf, MemberProblems
@@ -14,6 +15,31 @@ PROBLEM_COLUMNS_MAX = 900
 
 Together with the site's name, the text must fit into one line of an email header.
 """
+
+
+class Patience(NamedTuple):
+    """The values of --problems and --away: for how long a site may have a problem, and for how long it may be away.
+
+    Without `away_ms`, an absence is a problem like any other. That is also so with a daemon of version 0.6, whose
+    rows have only `problem_ms`.
+    """
+
+    problem_ms: int
+    away_ms: int | None = None
+
+    def is_absent(self, site: Leaf | MemberProblems) -> bool:
+        """Return whether the site is away, and that has its own limit."""
+        return self.away_ms is not None and site.get("absence_ms", 0) > 0
+
+    def counted_ms(self, site: Leaf | MemberProblems) -> int:
+        """Return the duration that is compared with a limit."""
+        if self.away_ms is None:
+            return site["problem_ms"]
+        return site.get("absence_ms") or site.get("other_problem_ms", site["problem_ms"])
+
+    def is_exceeded(self, site: Leaf | MemberProblems) -> bool:
+        limit_ms = self.away_ms if self.away_ms is not None and self.is_absent(site) else self.problem_ms
+        return self.counted_ms(site) > limit_ms
 
 
 def all_leaves(node: Client, *, with_expected: bool = False) -> Iterator[Leaf]:
@@ -45,12 +71,12 @@ def member_problems(node: Client) -> list[MemberProblems]:
     return members
 
 
-def problem_text(site: Leaf | MemberProblems) -> str:
+def problem_text(site: Leaf | MemberProblems, patience: Patience) -> str:
     """Return the duration and the problems of a site as one line, which is safe to pass to a mail command.
 
     It never begins with an option or an escape of `mail`, and has no backslash that `echo` could make a line break.
     """
-    text = f"for {format_age(site['problem_ms'])}: {'; '.join(site['site_problems'])}"
+    text = f"for {format_age(patience.counted_ms(site))}: {'; '.join(site['site_problems'])}"
     plain = "".join(
         char if char.isprintable() and char != "\\" else "?" for char in text[: PROBLEM_COLUMNS_MAX + 1]
     )

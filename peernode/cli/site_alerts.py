@@ -15,7 +15,7 @@ from ..client.errors import NoDaemon, PeernodeError, TimedOut
 from ..system.service_manager import Stage, report_stage
 from ..text.leaves import CALM_MAX_S, Leaf, MemberProblems
 from .global_options import Context
-from .leaf_list import all_leaves, member_problems
+from .leaf_list import Patience, all_leaves, member_problems
 
 POLL_SHARE = 0.02
 """The largest fraction of the time for which `members watch` keeps the daemon busy with listing leaves."""
@@ -32,7 +32,8 @@ RETRY_MAX_S = 900.0
 class Alert:
     """The state of a site whose problems have been reported, and which has not recovered yet.
 
-    `failing_s` is the last time at which a poll found that its problems had lasted longer than the alert threshold.
+    `failing_s` is the last time at which a poll found that its problems had lasted longer than the alert threshold,
+    or found the site absent.
     """
 
     name: str
@@ -55,10 +56,11 @@ class Alert:
 
 
 class SiteAlerts:
-    """Decides when to report that a site has had problems for longer than `problem_ms`, and when it has recovered."""
+    """Decides when to report that a site has had problems for too long, and when it has recovered."""
 
-    def __init__(self, problem_ms: int) -> None:
-        self._problem_ms, self._calm_s = problem_ms, min(problem_ms / 1000, CALM_MAX_S)
+    def __init__(self, patience: Patience) -> None:
+        self._patience, self._problem_ms = patience, patience.problem_ms
+        self._calm_s = min(patience.problem_ms / 1000, CALM_MAX_S)
         self._alerts: dict[str, Alert] = {}
         self._recovered_s: dict[str, float] = {}
         """When each site's recovery was reported. No new alert follows until `problem_ms` has passed since then."""
@@ -79,7 +81,7 @@ class SiteAlerts:
                 self._alerts[replacement] = alert
         self._recovered_s = {key: at_s for key, at_s in self._recovered_s.items() if key in by_key}
         for key, site in by_key.items():
-            is_failing, problems = site["problem_ms"] > self._problem_ms, site["site_problems"]
+            is_failing, problems = self._patience.is_exceeded(site), site["site_problems"]
             if key not in self._alerts:
                 if is_failing and 1000 * (now_s - self._recovered_s.get(key, -inf)) > self._problem_ms:
                     self._alerts[key] = Alert(site["name"], now_s)
@@ -91,6 +93,9 @@ class SiteAlerts:
                     problems, now_s, max(self._problem_ms / 1000, CALM_MAX_S)
                 ):
                     yield {**site, "site_problems": [*dict.fromkeys(news + problems)]}, "problem"
+            elif self._patience.is_absent(site):  # whether it has recovered shows only after its return
+                self._alerts[key].failing_s = now_s
+                self._alerts[key].unreported_s.clear()
             elif not problems and now_s >= self._alerts[key].failing_s + self._calm_s:
                 del self._alerts[key]
                 self._recovered_s[key] = now_s
@@ -170,6 +175,8 @@ def poll_sites(context: Context, interval_s: float, start_wait_s: float) -> Iter
         "last_seen_ms": None,
         "site_problems": [],
         "problem_ms": 0,
+        "absence_ms": 0,
+        "other_problem_ms": 0,
     }
     sites, has_answered = [host], False
     while (began_s := time.monotonic()) < deadline_s:
@@ -190,12 +197,22 @@ def poll_sites(context: Context, interval_s: float, start_wait_s: float) -> Iter
                 failed_s = began_s
                 context.output.notice(f"{error.message}; waiting for the daemon")
             problems = [f"its daemon does not answer: {error.message}"]
-            sites = [{**it, "site_problems": problems, "problem_ms": 0} for it in sites]
-            sites[0]["problem_ms"] = round(1000 * (time.monotonic() - failed_s))
+            sites = [_with_problems(it, problems, 0) for it in sites]
+            sites[0] = _with_problems(sites[0], problems, round(1000 * (time.monotonic() - failed_s)))
         yield sites
         pause_s = max(interval_s, min(listing_s / POLL_SHARE, POLL_PAUSE_MAX_S, 10 * interval_s))
         time.sleep(max(0.0, min(pause_s, deadline_s - time.monotonic())))
     raise TimedOut(f"timed out after {context.timeout_s:g} s")
+
+
+def _with_problems(site: MemberProblems, problems: list[str], for_ms: int) -> MemberProblems:
+    return {
+        **site,
+        "site_problems": problems,
+        "problem_ms": for_ms,
+        "absence_ms": 0,
+        "other_problem_ms": for_ms,
+    }
 
 
 def _as_member(leaf: Leaf) -> MemberProblems:
@@ -206,4 +223,6 @@ def _as_member(leaf: Leaf) -> MemberProblems:
         "last_seen_ms": leaf["last_contact_ms"],
         "site_problems": leaf["site_problems"],
         "problem_ms": leaf["problem_ms"],
+        "absence_ms": leaf.get("absence_ms", 0),
+        "other_problem_ms": leaf.get("other_problem_ms", leaf["problem_ms"]),
     }

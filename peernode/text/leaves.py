@@ -51,6 +51,10 @@ class Leaf(TypedDict):
     """Everything that is wrong with the site now, worst first. The texts are untrusted."""
     problem_ms: int
     """For how long the site has been away or has had any problem, or 0 if it is fine."""
+    absence_ms: int
+    """For how long this member has seen the site away, or 0 if it is not away."""
+    other_problem_ms: int
+    """Like `problem_ms`, but without the site's absences. It is 0 during one."""
     replaced: bool
     """Whether this is the old identity of a machine that has been replaced. It then has no `site_problems`."""
     name: str
@@ -72,7 +76,8 @@ class LeafPage(TypedDict):
 class MemberProblems(TypedDict):
     """One member's problems, as an item of the response to `members.problems`.
 
-    `site_problems` and `problem_ms` have the same meaning as in `Leaf`.
+    `site_problems` and the durations have the same meaning as in `Leaf`. Only a member that was stopped has an
+    absence. The death of one counts among its other problems.
     """
 
     name: str
@@ -81,6 +86,8 @@ class MemberProblems(TypedDict):
     last_seen_ms: int | None
     site_problems: list[str]
     problem_ms: int
+    absence_ms: int
+    other_problem_ms: int
 
 
 def leaf_state(leaf: Leaf) -> str:

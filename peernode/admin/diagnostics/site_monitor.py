@@ -14,6 +14,7 @@ from math import inf
 import msgspec
 
 from peernode.protocol.errors import DECODE_ERRORS
+from peernode.protocol.membership.table import MemberState
 from peernode.protocol.types import node_text
 
 from ...api.api import Api, FeatureState
@@ -106,8 +107,13 @@ class MemberMonitor:
                 label = f"files {report['place']}".encode(errors="backslashreplace").decode()
                 busy = Trouble(f"{label}: busy", f"{label} {report['total']}", BUSY_UNLISTED_S)
                 troubles[ids[report["node"]]].append(busy)
+        # A member that has died has a problem, as in `health`. One that was stopped is only absent.
+        stopped = {it["id"] for it in roster if not it["present"] and it["state"] == MemberState.LEFT.value}
         verdicts = self.clock.observe(
-            {it["id"]: absent.get(it["id"]) or troubles[it["id"]] for it in roster}, {}, api.now().mono_s
+            {it["id"]: absent.get(it["id"]) or troubles[it["id"]] for it in roster},
+            {},
+            api.now().mono_s,
+            stopped,
         )
         return [
             {
@@ -117,6 +123,8 @@ class MemberMonitor:
                 "last_seen_ms": it["last_seen_ms"],
                 "site_problems": verdicts[it["id"]].problems[:SITE_PROBLEMS_MAX],
                 "problem_ms": max(verdicts[it["id"]].problem_ms, it["away_ms"] * (not it["present"])),
+                "absence_ms": verdicts[it["id"]].absence_ms,
+                "other_problem_ms": verdicts[it["id"]].other_problem_ms,
             }
             for it in roster
         ]

@@ -16,7 +16,7 @@ from ...client.errors import NotAllowed
 from ...text.leaves import Leaf, LeafBridge, leaf_remarks, leaf_state
 from ...text.terminal import one_line, truncate
 from ..global_options import Context, Duration, client_command, plain_group
-from ..leaf_list import PROBLEM_COLUMNS_MAX, all_leaves, member_problems, problem_text
+from ..leaf_list import PROBLEM_COLUMNS_MAX, Patience, all_leaves, member_problems, problem_text
 from ..output import EXIT_DEGRADED, format_age
 from .members import tags_text
 
@@ -35,7 +35,8 @@ def leaf() -> None:
     "away_ms",
     type=Duration(),
     metavar="10m",
-    help="List only leaves that have been away for longer than this, and exit with 8 if there are any.",
+    help="List only leaves that have been away for longer than this, and exit with 8 if there are any. With "
+    "--problems, this is the limit for absences, and that one applies to all other problems.",
 )
 @click.option(
     "--problems",
@@ -58,6 +59,7 @@ def list_leaves(context: Context, away_ms: int | None, problem_ms: int | None) -
     \b
     peernode leaf list
     peernode leaf list --problems 10m
+    peernode leaf list --problems 10m --away 2d
     peernode leaf list --away 10m --json
     """
     with context.connect() as node:
@@ -65,11 +67,12 @@ def list_leaves(context: Context, away_ms: int | None, problem_ms: int | None) -
         with suppress(PeernodeError):  # a user who may not read the reports still gets the list
             reports = survey_reports(node, "files")[0]
         leaves, members = list(all_leaves(node, with_expected=problem_ms is not None)), []
-        if away_ms is not None:
-            leaves = [it for it in leaves if it["away_ms"] > away_ms and not it.get("replaced")]
+        patience = Patience(problem_ms or 0, away_ms)
         if problem_ms is not None:
-            members = [it for it in member_problems(node) if it["problem_ms"] > problem_ms]
-            leaves = [it for it in leaves if it["problem_ms"] > problem_ms]
+            members = list(filter(patience.is_exceeded, member_problems(node)))
+            leaves = list(filter(patience.is_exceeded, leaves))
+        elif away_ms is not None:
+            leaves = [it for it in leaves if it["away_ms"] > away_ms and not it.get("replaced")]
         confirm_equality(node, leaves, reports)
         time_ms = node.info()["time_ms"]
     output = context.output
@@ -78,24 +81,24 @@ def list_leaves(context: Context, away_ms: int | None, problem_ms: int | None) -
     elif output.form == "jsonl":
         output.lines(leaves)
     elif leaves and problem_ms is not None:
-        output.table(("USER", "STATE", "FOR", "ID", "PROBLEMS"), list(map(problem_row, leaves)))
+        output.table(("USER", "STATE", "FOR", "ID", "PROBLEMS"), [problem_row(it, patience) for it in leaves])
     elif leaves:
         header = ("USER", "STATE", "MEMBER", "CONTACT", "UPLOAD", "ID", "VERSION", "TAGS", "DETAILS")
         output.table(header, [leaf_row(it, time_ms) for it in leaves])
-    elif away_ms is not None:
+    elif problem_ms is None and away_ms is not None:
         output.notice("no leaf has been away for that long")
     elif problem_ms is None:
         output.notice("no leaf of a current user has connected")
     elif not members:
         output.notice("no site has had a problem for that long")
     for member in members:
-        output.notice(f"the member {one_line(member['name'])}: {problem_text(member)}")
+        output.notice(f"the member {one_line(member['name'])}: {problem_text(member, patience)}")
     return EXIT_DEGRADED if members or (leaves and (away_ms, problem_ms) != (None, None)) else 0
 
 
-def problem_row(row: Leaf) -> tuple[str, ...]:
+def problem_row(row: Leaf, patience: Patience) -> tuple[str, ...]:
     problems = truncate(one_line("; ".join(row["site_problems"])), PROBLEM_COLUMNS_MAX)
-    return row["user"], leaf_state(row), format_age(row["problem_ms"]), row["id"][:8] or "-", problems
+    return row["user"], leaf_state(row), format_age(patience.counted_ms(row)), row["id"][:8] or "-", problems
 
 
 def confirm_equality(node: Client, leaves: list[Leaf], reports: list[Report]) -> None:

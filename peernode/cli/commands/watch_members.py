@@ -16,7 +16,7 @@ from ...client.answers import RosterMember
 from ...text.leaves import Leaf
 from ...text.point_in_time import format_time
 from ..global_options import ClientCommand, Context, Duration, client_command
-from ..leaf_list import all_leaves, problem_text
+from ..leaf_list import Patience, all_leaves, problem_text
 from ..output import one_line
 from ..polling import poll
 from ..site_alerts import COMMAND_MAX_S, Outbox, SiteAlerts, poll_sites
@@ -34,7 +34,7 @@ Within this range, the interval is a tenth of the duration that was given to the
 
 
 class WatchCommand(ClientCommand):
-    """The command `members watch`, which accepts only one of --state, --away and --problems.
+    """The command `members watch`, which does not accept --state together with --away or --problems.
 
     It checks that while parsing, so that `peernode service` rejects such a combination too.
     """
@@ -48,8 +48,6 @@ class WatchCommand(ClientCommand):
                 raise click.UsageError(
                     f"{option} reports members in any state, so it cannot be used with --state", context
                 )
-            if has_away and has_problems:
-                raise click.UsageError("--problems includes absences, so omit --away", context)
         return rest
 
 
@@ -66,7 +64,8 @@ class WatchCommand(ClientCommand):
     "away_ms",
     type=Duration(),
     metavar="10m",
-    help="Report instead when a member or a leaf has been away for longer than this, and when it returns.",
+    help="Report instead when a member or a leaf has been away for longer than this, and when it returns. With "
+    "--problems, this is the limit for absences, and that one applies to all other problems.",
 )
 @click.option(
     "--problems",
@@ -101,13 +100,16 @@ def watch(
     causes on one line. A further cause that lasts is reported too, and so is a daemon that does not answer. CMD is
     killed after two minutes, and is repeated until it succeeds.
 
+    Give both options if sites are switched off at times. The states are those of --problems. A leaf that is away, or
+    a member that was stopped, is then reported only after the time of --away. A member that has died is a problem.
+
     \b
     peernode members watch
     peernode members watch --state dead -- sh -c 'mail -s "$PEERNODE_MEMBER_NAME is dead" me < /dev/null'
-    peernode members watch --problems 10m -- ./notify.sh
+    peernode members watch --problems 10m --away 2d -- ./notify.sh
     """
     if problem_ms is not None:
-        watch_problems(context, problem_ms, list(command))
+        watch_problems(context, Patience(problem_ms, away_ms), list(command))
         return
     if away_ms is not None:
         watch_absences(context, away_ms, list(command))
@@ -137,18 +139,19 @@ def watch_absences(context: Context, away_ms: int, command: list[str]) -> None:
             report(context, change, command, {"last_seen": "" if seen_ms is None else format_time(seen_ms)})
 
 
-def watch_problems(context: Context, problem_ms: int, command: list[str]) -> None:
+def watch_problems(context: Context, patience: Patience, command: list[str]) -> None:
     def deliver(change: dict[str, Any]) -> bool:
         last_seen = "" if change["last_seen_ms"] is None else format_time(change["last_seen_ms"])
         return report(
             context, change, command, {"problem": change["why"], "last_seen": last_seen}, COMMAND_MAX_S
         )
 
-    interval_s = min(max(problem_ms / 10_000, POLL_MIN_S), POLL_MAX_S)
-    alerts, outbox = SiteAlerts(problem_ms), Outbox(deliver, 4 * interval_s)
-    for sites in poll_sites(context, interval_s, problem_ms / 1000):
+    shortest_ms = min(it for it in patience if it is not None)
+    interval_s = min(max(shortest_ms / 10_000, POLL_MIN_S), POLL_MAX_S)
+    alerts, outbox = SiteAlerts(patience), Outbox(deliver, 4 * interval_s)
+    for sites in poll_sites(context, interval_s, patience.problem_ms / 1000):
         for site, state in alerts.changes(sites, time.monotonic()):
-            problem = problem_text(site) if state == "problem" else ""
+            problem = problem_text(site, patience) if state == "problem" else ""
             outbox.add({**site, "state": state, "why": problem, "at_ms": int(time.time() * 1000)})
         outbox.flush()
 

@@ -122,13 +122,16 @@ def leaf_views(api: Api, leaves: Iterable[KnownLeaf]) -> list[Leaf]:
         _position(it): [Trouble(NEVER_CONNECTED), *missing[it["user"]]] for it in views[len(sites) :]
     }
     away_ms = {_position(it): it["away_ms"] for it in views}
-    verdicts = state.clock.observe(troubles, away_ms, api.now().mono_s)
+    absent = {_position(it.view) for it in sites if not it.leaf.is_connected}
+    verdicts = state.clock.observe(troubles, away_ms, api.now().mono_s, absent)
     for view in views:
         if verdict := verdicts.get(_position(view)):
-            view["site_problems"], view["problem_ms"] = (
-                verdict.problems[:SITE_PROBLEMS_MAX],
-                verdict.problem_ms,
-            )
+            view |= {
+                "site_problems": verdict.problems[:SITE_PROBLEMS_MAX],
+                "problem_ms": verdict.problem_ms,
+                "absence_ms": verdict.absence_ms,
+                "other_problem_ms": verdict.other_problem_ms,
+            }
     return views
 
 
@@ -192,6 +195,8 @@ def _blank_view(user: str) -> Leaf:
         "away_ms": 0,
         "site_problems": [],
         "problem_ms": 0,
+        "absence_ms": 0,
+        "other_problem_ms": 0,
         "replaced": False,
         "name": "",
         "version": "",

@@ -4,11 +4,13 @@ Only this node's monotonic clock is used, so neither a wrong wall clock nor the 
 duration. The time during which this node was stopped does not count, and a pause counts as at most `STEP_MAX_S`. A
 site's problems form one *episode*, whatever their causes, until the site has been healthy for about as long as the
 episode has lasted.
+
+For sites that are switched off at times, the current absence and the other problems are also measured separately.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from math import inf
 from typing import NamedTuple
@@ -55,8 +57,12 @@ class Trouble(NamedTuple):
 
 
 class Verdict(NamedTuple):
+    """A site's problems and their durations, as in the fields of `Leaf`."""
+
     problems: list[str]
     problem_ms: int
+    absence_ms: int = 0
+    other_problem_ms: int = 0
 
 
 class Episode(msgspec.Struct, array_like=True):
@@ -73,12 +79,26 @@ class Episode(msgspec.Struct, array_like=True):
 
 
 class SiteHistory(msgspec.Struct, array_like=True):
-    """One site's current period of faults, if any, and the age of each of its transient states, such as busy."""
+    """One site's current period of faults, if any, and the age of each of its transient states, such as busy.
+
+    `while_present` is the same history on a clock that is paused while the site is absent.
+    """
 
     episode: Episode | None = None
     delays_s: dict[str, float] = {}
+    absence_s: float = 0.0
+    while_present: SiteHistory | None = None
 
-    def advance(self, troubles: Sequence[Trouble], step_s: float, away_s: float) -> Verdict:
+    def advance(self, troubles: Sequence[Trouble], step_s: float, away_s: float, is_absent: bool) -> Verdict:
+        verdict = self._advance(troubles, step_s, away_s)
+        if is_absent:
+            self.absence_s += step_s
+            return verdict._replace(absence_ms=max(1, round(1000 * self.absence_s)))
+        self.absence_s = 0.0
+        self.while_present = self.while_present or SiteHistory()
+        return verdict._replace(other_problem_ms=self.while_present._advance(troubles, step_s, 0).problem_ms)
+
+    def _advance(self, troubles: Sequence[Trouble], step_s: float, away_s: float) -> Verdict:
         earlier = {progress: age_s + step_s for progress, age_s in self.delays_s.items()}
         self.delays_s = {it.progress: earlier.get(it.progress, 0.0) for it in troubles if it.progress}
         delay_s = max(self.delays_s.values(), default=0.0)
@@ -118,17 +138,22 @@ class ProblemClock:
         self._saved_sites = self._episodes().keys()
 
     def observe(
-        self, troubles: Mapping[str, Sequence[Trouble]], away_ms: Mapping[str, int], now_s: float
+        self,
+        troubles: Mapping[str, Sequence[Trouble]],
+        away_ms: Mapping[str, int],
+        now_s: float,
+        absent: Collection[str] = (),
     ) -> dict[str, Verdict]:
         """Record the current problems of all sites, and return the problems to list for each, with their duration.
 
         Sites that are not in `troubles` are forgotten. `away_ms` says for how long each site has been disconnected. A
-        new period of faults is backdated by that time, but not to before the previous call.
+        new period of faults is backdated by that time, but not to before the previous call. The sites in `absent`
+        may simply be switched off.
         """
         step_s, self._observed_s = min(now_s - self._observed_s, STEP_MAX_S), now_s
         self._sites = {site: self._sites.get(site) or SiteHistory() for site in troubles}
         return {
-            site: history.advance(troubles[site], step_s, away_ms.get(site, 0) / 1000)
+            site: history.advance(troubles[site], step_s, away_ms.get(site, 0) / 1000, site in absent)
             for site, history in self._sites.items()
         }
 

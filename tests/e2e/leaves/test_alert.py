@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from peernode.cli.leaf_list import problem_text
+from peernode.cli.leaf_list import Patience, problem_text
 from peernode.client import PeernodeError
 
 from ...waiting import DEADLINE_S, wait_until
@@ -359,7 +359,9 @@ FAULTS = {
 
 def await_alert(shop: Shop, fault: Fault) -> None:
     def names_cause(row: dict[str, Any]) -> object:
-        return (fault.silences or shop.is_latest(row)) and re.search(fault.cause, problem_text(row))
+        return (fault.silences or shop.is_latest(row)) and re.search(
+            fault.cause, problem_text(row, Patience(0))
+        )
 
     shop.server.await_row(shop.user, names_cause)
     with shop.server.watching() as messages:

@@ -18,6 +18,7 @@ from peernode.api.api import Api
 from peernode.api.callbacks import result_of
 from peernode.api.subscriptions import NotificationSink
 from peernode.bridge_reports import REPORTS_KEYSPACE, Report
+from peernode.cli.leaf_list import Patience
 from peernode.cli.site_alerts import SiteAlerts
 from peernode.daemon import serve
 from peernode.daemon.bootstrap import create_cluster
@@ -137,7 +138,7 @@ class Chain:
         await self.shop.start(parse(ticket["ticket"]))
 
     async def watch(self) -> None:
-        alerts = SiteAlerts(1000 * THRESHOLD_S)
+        alerts = SiteAlerts(Patience(1000 * THRESHOLD_S))
         while True:
             await trio.sleep(5)
             if self.server.is_up and self.server.is_ready:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import pytest
 
-from peernode.cli.leaf_list import PROBLEM_COLUMNS_MAX, problem_text
+from peernode.cli.leaf_list import PROBLEM_COLUMNS_MAX, Patience, problem_text
 from peernode.cli.site_alerts import Outbox, SiteAlerts
 from peernode.features.leaves.problem_clock import ProblemClock, Trouble
 from peernode.text.leaves import MemberProblems
@@ -24,10 +24,12 @@ def site(problems: list[str], problem_ms: int, key: str = "a") -> MemberProblems
 
 def messages(script: Script, for_s: int = 3600) -> list[tuple[int, str]]:
     """Return the second and the state of each message of a watch with a threshold of ten minutes."""
-    clock, alerts, sent = ProblemClock(b"", 0), SiteAlerts(600_000), []
+    clock, alerts, sent = ProblemClock(b"", 0), SiteAlerts(Patience(600_000)), []
     for now_s in range(for_s):
         verdict = clock.observe({"a": script(now_s)}, {}, now_s)["a"]
-        sent += [(now_s, state) for _, state in alerts.changes([site(*verdict)], now_s)]
+        sent += [
+            (now_s, state) for _, state in alerts.changes([site(verdict.problems, verdict.problem_ms)], now_s)
+        ]
     return sent
 
 
@@ -64,6 +66,73 @@ def test_one_message_when_a_site_fails_and_one_when_it_recovers(name: str) -> No
     assert messages(script) == expected
 
 
+HOUR_S, DAY_S = 3600, 86_400
+
+
+def nightly(by_day: Script) -> Script:
+    """The shop is on for the first ten hours of each day. Its services stop first, and it returns behind."""
+
+    def script(now_s: int) -> list[Trouble]:
+        if (of_day_s := now_s % DAY_S) >= 10 * HOUR_S:
+            return AWAY + STOPPED
+        is_in_transition = not 60 <= of_day_s < 10 * HOUR_S - 60
+        return by_day(now_s) + STOPPED * is_in_transition + [Trouble("behind", "behind")] * (of_day_s < 300)
+
+    return script
+
+
+def messages_with_away(script: Script, restarts_s: Collection[int] = ()) -> list[tuple[int, str]]:
+    """Return the minute and the state of each message of `--problems 10m --away 2d` in four days.
+
+    The server and the watch restart at the times in `restarts_s`.
+    """
+    patience = Patience(600_000, 2000 * DAY_S)
+    clock, alerts, sent = ProblemClock(b"", 0), SiteAlerts(patience), []
+    for now_s in range(0, 4 * DAY_S, 30):
+        if now_s in restarts_s:
+            clock, alerts = ProblemClock(clock.take_unsaved(is_final=True), now_s), SiteAlerts(patience)
+        troubles = script(now_s)
+        verdict = clock.observe({"a": troubles}, {}, now_s, ["a"] * (AWAY[0] in troubles))["a"]
+        row = site(verdict.problems, verdict.problem_ms) | verdict._asdict()
+        sent += [(now_s // 60, state) for _, state in alerts.changes([row], now_s)]
+    return sent
+
+
+NIGHTS: dict[str, tuple[Script, list[tuple[int, str]]]] = {
+    "ordinary nights": (nightly(lambda s: []), []),
+    "a holiday": (
+        lambda s: AWAY if HOUR_S <= s < 3 * DAY_S else nightly(lambda s: [])(s),
+        [(2940, "problem"), (4325, "fine")],
+    ),
+    "a fault that lasts for two nights": (
+        nightly(lambda s: [Trouble("edited")] * (HOUR_S <= s < 2 * DAY_S + HOUR_S)),
+        [(70, "problem"), (2942, "fine")],
+    ),
+    "a fault that begins in the night": (
+        nightly(lambda s: [Trouble("edited")] * (s >= DAY_S)),
+        [(1449, "problem")],
+    ),
+    "a broken shop that is on for five minutes in each hour": (
+        lambda s: STOPPED if s % HOUR_S < 300 else AWAY,
+        [(120, "problem")],
+    ),
+}
+
+
+@pytest.mark.parametrize("name", NIGHTS)
+def test_an_absence_has_its_own_limit(name: str) -> None:
+    """Neither the night nor catching up after it is reported, and neither hides nor ends another problem."""
+    script, expected = NIGHTS[name]
+    assert messages_with_away(script) == expected
+
+
+def test_restarts_in_the_night_send_nothing_and_do_not_prolong_an_absence() -> None:
+    """The server and the watch restart each night."""
+    restarts_s = range(20 * HOUR_S, 4 * DAY_S, DAY_S)
+    assert messages_with_away(nightly(lambda s: []), restarts_s) == []
+    assert messages_with_away(lambda s: AWAY, restarts_s[:2]) == [(2881, "problem")]
+
+
 def test_a_duration_survives_a_restart_and_omits_a_pause() -> None:
     """A crash loses at most a tenth. An episode that had ended does not come back."""
     clock, saved = ProblemClock(b"", 0), b""
@@ -78,14 +147,14 @@ def test_a_duration_survives_a_restart_and_omits_a_pause() -> None:
 
 def test_a_new_box_ends_the_alert_of_the_old_one() -> None:
     """The old identity vanishes from the list, and the new one is reported as fine."""
-    alerts = SiteAlerts(1000)
+    alerts = SiteAlerts(Patience(1000))
     assert [state for _, state in alerts.changes([site(["away"], 2000, "old")], 0)] == ["problem"]
     assert [state for _, state in alerts.changes([site([], 0, "new")], 5)] == ["fine"]
 
 
 def test_a_leafs_text_stays_one_line_of_text() -> None:
     """That holds also after the `echo` of a shell, which interprets backslashes."""
-    text = problem_text(site(["~!id\r\nBcc: a\0\x1b\u2028\\n~!id", "é" * 4000], 60_000))
+    text = problem_text(site(["~!id\r\nBcc: a\0\x1b\u2028\\n~!id", "é" * 4000], 60_000), Patience(0))
     echoed = subprocess.run(
         ["sh", "-c", 'echo "$0"', text], capture_output=True, text=True, check=True
     ).stdout
