@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 import os
 import select
-import selectors
 import shutil
 import signal
 import socket
@@ -21,6 +20,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from io import FileIO
 from math import inf
 from pathlib import Path
 from threading import Thread
@@ -37,6 +37,8 @@ PIPE_BYTES = 1 << 16
 STDERR_TAIL_BYTES = 4096
 OUTPUT_WAIT_S = 0.5
 """How long after a command's exit to wait for the end of an output, which a background process may keep open."""
+READER_SCRIPT = "exec 3<&0 4<&1 >/dev/null; (read -r line <&3; exec cat <&4) &"
+"""Waits in the background for the end of its standard input, and then empties the pipe that is its descriptor 1."""
 GRACE_S = 5.0
 """How long a command may take to exit after SIGTERM before it is killed."""
 LEASE_GRACE_S = 0.25
@@ -177,23 +179,25 @@ def run_capturing(
     `variables` are added to its environment, and a termination signal to this process terminates it. Its stderr is
     also copied to this process's, for as long as any process that the command has left behind writes to it.
 
-    After `kill_after_s`, a command that still runs is terminated with all its descendants. If it has exited, only the
-    background processes that still have its stdout open are terminated, except for daemons (see `_drain`).
+    After `kill_after_s`, a command that still runs is terminated with all its descendants. If it has exited, its
+    background processes are left alone.
     """
     tail, deadline_s = deque[int](maxlen=STDERR_TAIL_BYTES), time.monotonic() + kill_after_s
     with supervised(
         command, variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
     ) as (process, tree):
-        assert process.stdout is not None
+        assert process.stdout is not None and process.stderr is not None
         pipe_inode = os.fstat(process.stdout.fileno()).st_ino
-        copier = Thread(target=_pass_on, args=(process.stderr, tail), daemon=True)
+        copier_ended, copier_runs = map(FileIO, os.pipe(), "rw")
+        errors = FileIO(os.dup(process.stderr.fileno()))
+        copier = Thread(target=_pass_on, args=(errors, tail, copier_runs), daemon=True)
         copier.start()
         Thread(target=_feed, args=(process.stdin, stdin), daemon=True).start()
         output = _read_until_exit(process, stdout_bytes_max, deadline_s)
         with suppress(subprocess.TimeoutExpired):
             process.wait(None if deadline_s == inf else deadline_s - time.monotonic())
         is_overdue = process.returncode is None
-        Thread(target=_drain, args=(process.stdout, inf if is_overdue else deadline_s), daemon=True).start()
+        _leave_reader(process.stdout)
         if is_overdue:
             killer = Thread(
                 target=tree.terminate, args=(GRACE_S, time.sleep, _writers_of(pipe_inode)), daemon=True
@@ -201,6 +205,8 @@ def run_capturing(
             killer.start()
             killer.join(2 * GRACE_S)  # a process that waits for a broken disk survives SIGKILL
     copier.join(OUTPUT_WAIT_S)
+    with copier_ended:
+        _leave_reader(process.stderr, copier_ended)
     return Captured(process.poll(), output, bytes(tail.copy()), is_overdue)
 
 
@@ -222,21 +228,25 @@ def _read_until_exit(process: subprocess.Popen[bytes], bytes_max: int, deadline_
     return output
 
 
-def _drain(pipe: IO[bytes], deadline_s: float) -> None:
-    """Read and discard the rest of a pipe, so that a background process neither blocks nor dies of SIGPIPE.
+def _leave_reader(pipe: IO[bytes], go_ahead: IO[bytes] | int = subprocess.DEVNULL) -> None:
+    """Close a pipe. If a background process still writes to it, first start a process that discards the rest.
 
-    The processes that still write to it at the deadline are terminated, unless they would survive a logout: one that
-    has its own session or ignores SIGHUP is a daemon that was meant to stay.
+    The writer then neither blocks nor dies of SIGPIPE, even after this process has exited. The reader begins once
+    `go_ahead` has reached its end, and exits with the last writer.
     """
-    with pipe, selectors.PollSelector() as selector:
-        selector.register(pipe, selectors.EVENT_READ)
-        while True:
-            if (left_s := deadline_s - time.monotonic()) <= 0:
-                writers = _writers_of(os.fstat(pipe.fileno()).st_ino)
-                ProcessTree().terminate(GRACE_S, known={it for it in writers if not _ignores_hang_up(it)})
-                deadline_s = inf
-            elif selector.select(min(left_s, 3600)) and not os.read(pipe.fileno(), PIPE_BYTES):
-                return
+    poller = select.poll()
+    poller.register(pipe, select.POLLHUP)
+    with pipe, suppress(OSError):  # no process can be started
+        if not poller.poll(0):
+            subprocess.call(
+                READER_SCRIPT,
+                shell=True,
+                stdin=go_ahead,
+                stdout=pipe,
+                stderr=subprocess.DEVNULL,
+                cwd="/",
+                start_new_session=True,
+            )
 
 
 def _writers_of(pipe_inode: int) -> set[int]:
@@ -252,21 +262,14 @@ def _writers_of(pipe_inode: int) -> set[int]:
     return writers
 
 
-def _ignores_hang_up(pid: int) -> bool:
-    try:
-        mask = (PROC_DIR / f"{pid}/status").read_bytes().partition(b"\nSigIgn:")[2].split()[0]
-    except (OSError, IndexError):
-        return False
-    return bool(int(mask, 16) >> (signal.SIGHUP - 1) & 1)
-
-
 def _feed(pipe: IO[bytes], data: bytes) -> None:
     with suppress(BrokenPipeError), pipe:
         pipe.write(data)
 
 
-def _pass_on(pipe: IO[bytes], tail: deque[int]) -> None:
-    with pipe:
+def _pass_on(pipe: IO[bytes], tail: deque[int], held: IO[bytes]) -> None:
+    """Copy a pipe to standard error, keep its end in `tail`, and finally close `held`."""
+    with pipe, held:
         while chunk := os.read(pipe.fileno(), PIPE_BYTES):
             tail.extend(chunk[-STDERR_TAIL_BYTES:])
             with suppress(OSError):  # a closed standard error must not block the command

@@ -5,6 +5,8 @@ from __future__ import annotations
 import codecs
 import os
 import signal
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -58,16 +60,32 @@ def test_no_output_or_exit_code_hides_the_deadline(script: bytes) -> None:
     assert run(script, 0.2).is_overdue
 
 
-@pytest.mark.rotating
-def test_a_finished_command_keeps_only_its_daemons(pids: Path, tmp_path: Path) -> None:
-    """A process that merely holds the output ends at the deadline. One that was detached in any way stays."""
-    (holder := tmp_path / "holder").touch()
-    daemon = SLEEP.format(pids=pids)
-    script = f"setsid {daemon} &\nnohup {daemon} &\n{daemon} >/dev/null &\nsleep 600 & echo $! >{holder}"
-    result = run(script.encode(), 3)
-    assert (result.exit_code, result.is_overdue) == (0, False)
-    wait_until(lambda: not alive(holder))
-    wait_until(lambda: len(alive(pids)) == 3)
+RESPONDER = """
+import sys
+from peernode.bridges.child_command import run_capturing
+
+assert run_capturing(["sh", "-c", sys.argv[1]], {}, b"", 1000, 1).exit_code == 0
+assert run_capturing(["sleep", "600"], {}, b"", 1000, 1).is_overdue  # the first deadline has now passed too
+"""
+
+
+def test_a_finished_command_keeps_its_background_processes(pids: Path, tmp_path: Path) -> None:
+    """They outlive the deadline, a later command that is killed and the responder, and can still write.
+
+    Like Node.js, one of them restores the default action of SIGHUP, which `nohup` has set to be ignored.
+    """
+    flood = "head -c 1000000 /dev/zero"
+    (program := tmp_path / "till").write_text(
+        f"echo $$ >>{pids}; until [ -e {tmp_path}/go ]; do sleep 0.05; done\n"
+        f"{flood} && {flood} >&2 && echo $$ >>{tmp_path}/done"
+    )
+    (done := tmp_path / "done").touch()
+    forms = ("nohup env --default-signal=HUP", "setsid", "")
+    script = "\n".join(f"{form} sh {program} &" for form in forms)
+    subprocess.run([sys.executable, "-c", RESPONDER, script], capture_output=True, check=True)
+    wait_until(lambda: len(alive(pids)) == len(forms))
+    (tmp_path / "go").touch()
+    wait_until(lambda: len(done.read_text().split()) == len(forms))
 
 
 @pytest.mark.parametrize("shell", ["sh", "bash"])
