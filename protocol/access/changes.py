@@ -80,5 +80,7 @@ def _plan_credential(
     valid_count = sum(it.kind is new.kind and not it.is_expired(time_ms) for it in user.credentials.values())
     if new.kind is not CredentialKind.CLIENT and valid_count >= USER_CREDENTIALS_MAX:
         text = f"the user {user.name} has {USER_CREDENTIALS_MAX} valid {new.kind}s, which is the limit"
+        if new.kind is CredentialKind.TICKET:  # revoking one would lock out those who have joined with it
+            return RequestError("too_large", text, "wait until some expire")
         return RequestError("too_large", text, f"revoke unused ones: peernode user revoke {user.name} ID")
     return ()

@@ -8,7 +8,7 @@ import click
 
 from ...text.point_in_time import format_time
 from .. import argument_parsers
-from ..confirmations import call_confirmed
+from ..confirmations import call_confirmed, confirm_lockout
 from ..global_options import Context, Duration, client_command, plain_group
 
 TTL = click.option(
@@ -126,10 +126,14 @@ def print_tickets(context: Context, tickets: list[dict[str, Any]]) -> None:
 def revoke(context: Context, ticket_id: str) -> None:
     """Revoke a ticket, so that it can no longer be used to join.
 
-    The clients of a user's ticket lose their access, and are disconnected. Those of any other ticket keep it; the
-    command prints how to remove them.
+    The leaves and clients that have joined with a user's ticket lose their access, even if the ticket has expired.
+    The command names them first, and on a terminal asks whether to go on. The clients of any other ticket keep their
+    access; the command prints how to remove them.
+
+    A ticket that is used up or has expired admits no further machine, and need not be revoked.
     """
     with context.connect() as node:
+        confirm_lockout(context, node, ticket_id)
         response = call_confirmed(context, node, "ticket.revoke", id=ticket_id)
     if context.output.is_json:
         context.output.document(response)

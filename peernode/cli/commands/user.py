@@ -14,7 +14,7 @@ from ...text.json_bytes import jsonable
 from ...text.pasted_input import as_utf8, normalize_pasted
 from ...text.point_in_time import format_time
 from .. import argument_parsers
-from ..confirmations import confirmation_wait_ms
+from ..confirmations import confirm_lockout, confirmation_wait_ms
 from ..global_options import Context, Duration, client_command, plain_group
 
 PAGE_ROWS = 1000
@@ -222,7 +222,12 @@ def revoke(context: Context, name: str, credential_id: str) -> None:
 
     `peernode user show NAME` lists the ids. Exit code 5 means that some members have not confirmed the revocation
     yet. Repeat the command to wait again.
+
+    Revoking a ticket also locks out the leaves and clients that have joined with it. The command names them first,
+    and on a terminal asks whether to go on.
     """
+    with context.connect() as node:
+        confirm_lockout(context, node, credential_id, name)
     response = change(context, "user.revoke", name=name, id=credential_id)
     report(context, response, f"revoked {response['id']}", f"{response['id']} was revoked already")
 

@@ -245,7 +245,7 @@ class Invitations(Component):
             error = RequestError(
                 "overloaded",
                 f"this member already has {TICKETS_MAX} active tickets, which is the limit",
-                "revoke unused tickets",
+                "wait until some expire, or create one ticket for several machines with --uses",
             )
             turn.reply_after_commit(command.ref, error)
             return
