@@ -35,6 +35,7 @@ from ..limits import BRIDGE_PROBLEM_CHARS_MAX, BRIDGE_PROBLEMS_MAX, BRIDGE_RETRY
 from ..system import daemon_registry
 from ..system.service_manager import Stage, report_stage
 from ..text.grants import grant_warning
+from ..text.terminal import elide
 from ..text.url_passwords import without_passwords
 from .child_command import TERMINATION_SIGNALS
 from .cluster_clock import ClusterClock
@@ -500,10 +501,8 @@ def own_name(node: Client) -> str:
 
 
 def shortened(text: str) -> str:
-    """Return the text as valid Unicode of limited length. Its end is kept, because the remedy is there."""
-    text = text.encode(errors="backslashreplace").decode()
-    half = (BRIDGE_PROBLEM_CHARS_MAX - len("...")) // 2
-    return text if len(text) <= BRIDGE_PROBLEM_CHARS_MAX else f"{text[:half]}...{text[-half:]}"
+    """Return the text as valid Unicode of a length that the daemon accepts from a bridge."""
+    return elide(text, BRIDGE_PROBLEM_CHARS_MAX)
 
 
 def _short_hash(*names: str) -> str:

@@ -7,13 +7,14 @@ from typing import NamedTuple
 
 from ..client import Client, PeernodeError
 from ..text.leaves import Leaf, MemberProblems
-from ..text.terminal import truncate
+from ..text.terminal import elide
 from .output import format_age
 
-PROBLEM_COLUMNS_MAX = 900
+PROBLEM_CHARS_MAX = 870
 """The maximum length, in characters, of the text that lists a site's problems.
 
-Together with the site's name, the text must fit into one line of an email header.
+Together with the site's name, the duration and the number of omitted problems, the text must fit into one line of
+an email header.
 """
 
 
@@ -76,8 +77,15 @@ def problem_text(site: Leaf | MemberProblems, patience: Patience) -> str:
 
     It never begins with an option or an escape of `mail`, and has no backslash that `echo` could make a line break.
     """
-    text = f"for {format_age(patience.counted_ms(site))}: {'; '.join(site['site_problems'])}"
-    plain = "".join(
-        char if char.isprintable() and char != "\\" else "?" for char in text[: PROBLEM_COLUMNS_MAX + 1]
-    )
-    return truncate(plain, PROBLEM_COLUMNS_MAX)
+    text = f"for {format_age(patience.counted_ms(site))}: {joined_problems(site)}"
+    return "".join(char if char.isprintable() and char != "\\" else "?" for char in text)
+
+
+def joined_problems(site: Leaf | MemberProblems) -> str:
+    """Join as many of a site's problems as fit whole, so that none loses its remedy, and count the others."""
+    problems = [elide(problem, PROBLEM_CHARS_MAX) for problem in site["site_problems"]]
+    more = ""
+    while len(text := "; ".join(problems)) > PROBLEM_CHARS_MAX:
+        problems.pop()
+        more = f"; and {len(site['site_problems']) - len(problems)} more"
+    return text + more

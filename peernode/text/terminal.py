@@ -53,6 +53,16 @@ def truncate(text: str, width: int) -> str:
     return "".join(prefix) + "…"
 
 
+def elide(text: str, chars_max: int) -> str:
+    """Return a text as valid Unicode of at most `chars_max` characters.
+
+    A longer one loses its middle, because a problem begins with its subject and ends with its remedy.
+    """
+    text = text.encode(errors="backslashreplace").decode()
+    half = (chars_max - len("...")) // 2
+    return text if len(text) <= chars_max else f"{text[:half]}...{text[-half:]}"
+
+
 def graphemes(text: str) -> Iterator[str]:
     grapheme = ""
     for char in text:

@@ -16,7 +16,7 @@ from ...client.errors import NotAllowed
 from ...text.leaves import Leaf, LeafBridge, leaf_remarks, leaf_state
 from ...text.terminal import one_line, truncate
 from ..global_options import Context, Duration, client_command, plain_group
-from ..leaf_list import PROBLEM_COLUMNS_MAX, Patience, all_leaves, member_problems, problem_text
+from ..leaf_list import Patience, all_leaves, joined_problems, member_problems, problem_text
 from ..output import EXIT_DEGRADED, format_age
 from .members import tags_text
 
@@ -97,7 +97,7 @@ def list_leaves(context: Context, away_ms: int | None, problem_ms: int | None) -
 
 
 def problem_row(row: Leaf, patience: Patience) -> tuple[str, ...]:
-    problems = truncate(one_line("; ".join(row["site_problems"])), PROBLEM_COLUMNS_MAX)
+    problems = one_line(joined_problems(row))
     return row["user"], leaf_state(row), format_age(patience.counted_ms(row)), row["id"][:8] or "-", problems
 
 

@@ -22,11 +22,14 @@ from ...api.access.reserved_topics import BRIDGE_TOPICS
 from ...api.api import Api
 from ...bridge_reports import COMMANDS, OUT_OF_SYNC_FIELDS, REPORTS_KEYSPACE, SENDS, Report, decode_report
 from ...responses import NodeFinding
+from ...text.terminal import elide
 from ..expected_bridges import EXPECTED_BRIDGES, BridgeIdentity
 from .token_bucket import TokenBucket
 
 TEXT_CHARS_MAX = 200
-"""The most characters of each text in a leaf's status report. The leaf's own `health` has the whole text."""
+"""The most characters of each name or path in a leaf's status report."""
+PROBLEM_CHARS_MAX = 400
+"""The most characters of each problem in a leaf's status report. The leaf's own `health` has the whole text."""
 ITEMS_MAX = 32
 """The length to which a list in a leaf's status report is first truncated if the report is too large."""
 LOCAL_TOPICS = "local/"
@@ -135,7 +138,8 @@ def summarize(api: Api, findings: list[NodeFinding]) -> Summary:
     cause another report to be sent.
     """
     troubled = {it["bridge"] for it in findings if "bridge" in it}
-    problems = [_short(re.sub(r"(?<![\w./-])\d[\d.]*(?![\w/-])", "#", it["text"])) for it in findings]
+    texts = (re.sub(r"(?<![\w./-])\d[\d.]*(?![\w/-])", "#", finding["text"]) for finding in findings)
+    problems = [elide(text, PROBLEM_CHARS_MAX) for text in texts]
     bridges = list(_bridge_summaries(api, troubled))
     bridges.sort(key=lambda it: (it.state not in ("stuck", "stopped"), it.command, it.place))
     running = (it.identity for it in EXPECTED_BRIDGES.get(api).running.values())

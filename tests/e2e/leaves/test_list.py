@@ -65,13 +65,15 @@ def test_a_leafs_text_is_escaped_and_needs_a_grant(daemons: Daemons) -> None:
         assert ('peernode_leaves{state="current"} 1.0' in metrics, "salary" in metrics) == (True, False)
 
 
-def test_a_long_problem_ends_with_a_whole_word_and_an_ellipsis(daemons: Daemons) -> None:
-    """The reader can tell that the leaf's own `health` has more."""
+def test_a_long_problem_keeps_its_remedy(daemons: Daemons) -> None:
+    """It loses its middle, and the reader can tell that the leaf's own `health` has more."""
+    remedy = "to undo all such changes: peernode files verify --repair /srv"
     hub = daemons("hub").start()
     with start_leaf(daemons("shop"), "--ticket", invite_leaf(hub, "shop")).connect() as node:
-        node.call("bridge.heartbeat", name="files /srv", pid=1, problems=["troublesome " * 25])
+        node.call("bridge.heartbeat", name="files /srv", pid=1, problems=["troublesome " * 40 + remedy])
         wait_until(lambda: "troublesome" in str(listed(hub, "problems")))
-        assert " troublesome…" in daemons.command("leaf", "list", "--node", "hub").stdout
+        table = daemons.command("leaf", "list", "--problems", "0s", "--node", "hub").stdout
+        assert ("..." in table, table.endswith(f"{remedy}\n")) == (True, True)
 
 
 @pytest.mark.rotating

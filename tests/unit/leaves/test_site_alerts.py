@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from peernode.cli.leaf_list import PROBLEM_COLUMNS_MAX, Patience, problem_text
+from peernode.cli.leaf_list import Patience, problem_text
 from peernode.cli.site_alerts import Outbox, SiteAlerts
 from peernode.features.leaves.problem_clock import ProblemClock, Trouble
 from peernode.text.leaves import MemberProblems
@@ -152,13 +152,22 @@ def test_a_new_box_ends_the_alert_of_the_old_one() -> None:
     assert [state for _, state in alerts.changes([site([], 0, "new")], 5)] == ["fine"]
 
 
+@pytest.mark.parametrize(("count", "length"), [(1, 4000), (3, 350), (16, 100)])
+def test_an_alert_never_cuts_a_remedy(count: int, length: int) -> None:
+    """Each problem is either there with its subject and its remedy, or is counted."""
+    text = problem_text(site([f"subject {'x' * length} remedy"] * count, 60_000), Patience(0))
+    shown = text.count("subject")
+    assert (text.count("remedy"), shown > 0, len(text) <= 900) == (shown, True, True)
+    assert text.endswith("remedy" if shown == count else f"remedy; and {count - shown} more")
+
+
 def test_a_leafs_text_stays_one_line_of_text() -> None:
     """That holds also after the `echo` of a shell, which interprets backslashes."""
     text = problem_text(site(["~!id\r\nBcc: a\0\x1b\u2028\\n~!id", "é" * 4000], 60_000), Patience(0))
     echoed = subprocess.run(
         ["sh", "-c", 'echo "$0"', text], capture_output=True, text=True, check=True
     ).stdout
-    assert (echoed, text.isprintable(), len(text)) == (text + "\n", True, PROBLEM_COLUMNS_MAX)
+    assert (echoed, text.isprintable(), len(text) <= 900) == (text + "\n", True, True)
     assert text.startswith("for ")
 
 
