@@ -17,21 +17,24 @@ groups:
           summary: "{{ $labels.member }} has been away for {{ $value | humanizeDuration }}"
           description: "Run 'peernode members --away 10m' to see when it was last heard. If it is permanently gone, run 'peernode forget NAME'."
       - alert: PeernodeLeafAway
-        # One alert for each leaf. The wait gives the leaves time to reconnect to a member that was down, and the
-        # range bridges failed scrapes.
-        expr: min by (job, user, id) (last_over_time(peernode_leaf_away_seconds[5m])) > 600
+        # One alert for each leaf. Two days cover a night and a Sunday: if your sites are always on, write 600.
+        # The wait gives the leaves time to reconnect to a member that was down, and the range bridges failed scrapes.
+        expr: min by (job, user, id) (last_over_time(peernode_leaf_away_seconds[5m])) > 172800
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The leaf of {{ $labels.user }} has been away for {{ $value | humanizeDuration }}"
           description: "Run 'peernode leaf list --away 10m' to see its last contact. If it is permanently gone, run 'peernode user revoke NAME ID'."
       - alert: PeernodeSiteProblem
-        # This includes absences, and sites whose leaf has never connected. The range keeps it firing while a site flaps.
-        expr: max by (job, user, id) (max_over_time(peernode_leaf_problem_seconds[5m])) > 600
+        # This includes sites whose leaf has never connected. The range keeps it firing while a site flaps.
+        # A daemon of version 0.6 has only the second metric, which counts absences too.
+        expr: >-
+          max by (job, user, id) (max_over_time(peernode_leaf_other_problem_seconds[5m])
+          or max_over_time(peernode_leaf_problem_seconds[5m])) > 600
         labels: {severity: warning}
         annotations:
           summary: "The site of {{ $labels.user }} has had a problem for {{ $value | humanizeDuration }}"
-          description: "Run 'peernode leaf list --problems 10m' to see the causes."
+          description: "Run 'peernode leaf list --problems 10m --away 2d' to see the causes."
       - alert: PeernodeUnhealthy
         # This covers the bridges of a member, whose failure affects all sites.
         expr: last_over_time(peernode_healthy[5m]) == 0
@@ -49,31 +52,37 @@ groups:
           summary: "Prometheus reaches no peernode daemon, so no other alert can fire"
           description: "Run 'systemctl status peernode' on the hub, and check its network."
       - alert: PeernodeIsolated
+        # The wait covers a reboot of all machines, after which one is the first.
         expr: peernode_isolated == 1
-        for: 1m
+        for: 5m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot reach any other member"
           description: "Check the node's network. If the other members have new addresses, run 'peernode join HOST:PORT' on it."
       - alert: PeernodeBehind
-        expr: min_over_time(peernode_sync_behind[5m]) > 0 and delta(peernode_sync_behind[5m]) >= 0
+        # The writes in a snapshot count only once all of it has arrived.
+        expr: >-
+          min_over_time(peernode_sync_behind[5m]) > 0 and delta(peernode_sync_behind[5m]) >= 0
+          unless on (job, instance) delta(peernode_transfer_remaining_bytes{kind="snapshot"}[5m]) < 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is missing writes that {{ $labels.member }} has, and is not catching up"
           description: "Run 'peernode sync status' on the node to see how many writes are missing, and when it last synced."
       - alert: PeernodeDiskFull
-        # The prediction is unreliable with less than an hour of data.
+        # The prediction uses the smallest hourly loss of the last three hours, so a backup or a large file is no trend.
         expr: >-
           peernode_store_writable == 0
-          or (predict_linear(peernode_disk_free_bytes[6h], 86400) < 0 and peernode_disk_free_bytes offset 1h)
+          or (peernode_disk_free_bytes + 24 * max_over_time(delta(peernode_disk_free_bytes[1h])[130m:5m]) < 0
+          and peernode_disk_free_bytes offset 3h)
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "The disk of {{ $labels.instance }} is full, or will be within a day"
           description: "Free space on the disk of the data directory, which 'peernode status' shows. The node recovers without a restart."
       - alert: PeernodeNoFailureTolerance
-        expr: peernode_keyspace_failure_tolerance <= 0
+        # One or two voters never tolerate a failure, so one must have failed.
+        expr: peernode_keyspace_failure_tolerance <= 0 unless peernode_keyspace_unavailable_voters == 0
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -211,6 +211,14 @@ def leaf_metrics(api: Api, status: Status) -> Iterator[Metric]:
     yield gauge("leaf_away_seconds", "Time since a leaf's last contact.", away_s, "user", "id")
     problem_s = {labels: it["problem_ms"] / 1000 for labels, it in listed.items()}
     yield gauge("leaf_problem_seconds", "How long a site has had any problem.", problem_s, "user", "id")
+    other_s = {labels: leaf["other_problem_ms"] / 1000 for labels, leaf in listed.items()}
+    yield gauge(
+        "leaf_other_problem_seconds",
+        "How long a site has had a problem, apart from absences.",
+        other_s,
+        "user",
+        "id",
+    )
     yield gauge("leaf_current", "Whether a leaf has been sent every change.", current, "user", "id")
     yield gauge("leaf_cloned", "Whether two machines use a leaf's identity.", cloned, "user", "id")
     yield gauge("leaf_healthy", "Whether a leaf has last reported no problem.", healthy, "user", "id")
@@ -285,9 +293,15 @@ def shard_metrics(api: Api) -> Iterator[Metric]:
 
 def voting_metrics(api: Api) -> Iterator[Metric]:
     tolerance: dict[tuple[str, ...], float] = {}
+    unavailable: dict[tuple[str, ...], float] = {}
     for keyspace in api.node.keyspaces():
         if voters := api.node.voters(keyspace.id):
-            tolerance[keyspace.name,] = count_available_voters(api, keyspace.id) - majority(len(voters))
+            available = count_available_voters(api, keyspace.id)
+            tolerance[keyspace.name,] = available - majority(len(voters))
+            unavailable[keyspace.name,] = len(voters) - available
+    yield gauge(
+        "keyspace_unavailable_voters", "Voters of a keyspace that cannot vote.", unavailable, "keyspace"
+    )
     yield gauge(
         "keyspace_failure_tolerance",
         "Number of additional voter failures that a keyspace tolerates. Negative if it has no quorum.",

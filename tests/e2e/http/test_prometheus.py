@@ -35,7 +35,7 @@ def programs() -> None:
 def prometheus(directory: Path, first: HttpClient) -> Iterator[Callable[[str], list[Any]]]:
     """Run Prometheus, and yield a function that returns the series of a PromQL expression."""
     rules = re.sub(r"for: \w+", "for: 0s", (FILES / "alerts.yml").read_text()).replace("[5m]", "[2s]")
-    rules = rules.replace("> 600", "> 1")
+    rules = re.sub(r"> (600|172800)", "> 1", rules)
     config = (FILES / "prometheus.yml").read_text().replace("15s", "300ms").replace(":7750", f":{first.port}")
     (directory / "alerts.yml").write_text(rules)
     (directory / "prometheus.yml").write_text(config)
@@ -100,9 +100,11 @@ def test_each_alert_fires_for_its_fault(daemons: Daemons, tmp_path: Path) -> Non
             leaf = start_leaf(daemons("shop"), "--ticket", invite_leaf(a.daemon, "shop"))
             await_uplink(leaf)
             wait_until(lambda: query("peernode_leaf_current == 1"), what="the leaf")
+            with leaf.connect() as on_leaf:
+                on_leaf.call("bridge.heartbeat", name="files /srv", pid=1, problems=["it is stuck"])
+                fires("PeernodeSiteProblem", "shop", "user")
             leaf.kill()
             fires("PeernodeLeafAway", "shop", "user")
-            fires("PeernodeSiteProblem", "shop", "user")
 
             clock.set(600)
             fires("PeernodeClockSuspect", "b")
@@ -130,13 +132,13 @@ def test_each_alert_fires_for_its_fault(daemons: Daemons, tmp_path: Path) -> Non
 def test_disk_alert_fires_a_day_ahead(tmp_path: Path) -> None:
     """For disks that lose 1 GB per hour, the alert fires with 20 GB free but not with 40 GB."""
     series = [
-        {"series": f'peernode_disk_free_bytes{{instance="{name}"}}', "values": f"{gb}e9-17e6x130"}
+        {"series": f'peernode_disk_free_bytes{{instance="{name}"}}', "values": f"{gb}e9-17e6x200"}
         for name, gb in (("small", 20), ("large", 40))
     ]
     labels = 'ALERTS{alertname="PeernodeDiskFull",alertstate="firing",instance="small",severity="critical"}'
     expected = {
         "expr": 'ALERTS{alertname!="PeernodeDown"}',
-        "eval_time": "2h",
+        "eval_time": "190m",
         "exp_samples": [{"labels": labels, "value": 1}],
     }
     test = {"interval": "1m", "input_series": series, "promql_expr_test": [expected]}
@@ -189,7 +191,12 @@ UP = 'up{job="peernode"}'
     ("alert", "series", "values", "firing_at", "silent_at"),
     [
         pytest.param(
-            "LeafAway", AWAY, "0+60x20 stale 1320+60x3 0x9", (20, 21, 22), (10, 26), id="a failed scrape"
+            "LeafAway",
+            AWAY,
+            "172200+60x20 stale 173520+60x3 0x9",
+            (20, 21, 22),
+            (10, 26),
+            id="a failed scrape",
         ),
         pytest.param(
             "SiteProblem", PROBLEM, "0+60x20 stale _ 1380 0x9", (11, 21, 22), (10, 30), id="a problem"
@@ -232,10 +239,84 @@ def test_site_alerts_last_as_long_as_their_cause(
     subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
 
 
+DISK, SNAPSHOT = "disk_free_bytes", 'transfer_remaining_bytes{kind="snapshot"}'
+TOLERANCE, UNAVAILABLE = "keyspace_failure_tolerance", "keyspace_unavailable_voters"
+NIGHT = {
+    "leaf_away_seconds": "0x9 0+60x840 0x19",
+    "leaf_problem_seconds": "0x9 0+60x843 0x16",
+    "leaf_other_problem_seconds": "0x850 0+60x2 0x16",
+}
+DAYS: dict[str, tuple[dict[str, str], str]] = {
+    "one step from 5 GB to 4 GB": ({DISK: "5e9x190 4e9x70"}, ""),
+    "a backup takes 3 GB for half an hour": ({DISK: "5e9x190 2e9x30 5e9x190"}, ""),
+    "a large file takes an hour": ({DISK: "5e9x190 5e9-5e7x60 2e9x70"}, ""),
+    "a large file follows an outage": ({DISK: "5e9x9 _x200 5e9-5e7x60 2e9x70"}, ""),
+    "a new member receives its data": ({DISK: "5e9-5e7x60 2e9x150"}, ""),
+    "a short disk grows slowly": ({DISK: "1e9-1e4x200"}, ""),
+    "a job takes 1 GB in each hour": ({DISK: " ".join(f"{gb}e9x59" for gb in range(9, 4, -1))}, "DiskFull"),
+    "a lock on a sole server": ({TOLERANCE: "0x60", UNAVAILABLE: "0x60"}, ""),
+    "one of three voters reboots": ({TOLERANCE: "1 0x2 1x9", UNAVAILABLE: "0 1x2 0x9"}, ""),
+    "one of three voters is down": ({TOLERANCE: "1 0x60", UNAVAILABLE: "0 1x60"}, "NoFailureTolerance"),
+    "the only voter is down": ({TOLERANCE: "0 -1x60", UNAVAILABLE: "0 1x60"}, "NoFailureTolerance"),
+    "a voter is down, seen by version 0.6": ({TOLERANCE: "1 0x60"}, "NoFailureTolerance"),
+    "a shop is off at night": (NIGHT, ""),
+    "a shop has a fault": ({"leaf_other_problem_seconds": "0+60x20"}, "SiteProblem"),
+    "all machines reboot, and this one is first": (
+        {
+            "isolated": "0x9 stale _ 1x3 0x20",
+            "healthy": "1x9 stale _ 0x4 1x20",
+            'members{state="dead"}': "0x9 stale _ 2x3 0x20",
+            "member_away_seconds": "0x9 stale _ 0+60x3 0x20",
+            'shards{state="unavailable"}': "0x9 stale _ 8x3 0x20",
+            "clock_suspect": "0x9 stale _ 1x3 0x20",
+            "sync_behind": "0x9 stale _ 9x4 0x20",
+        },
+        "",
+    ),
+    "a node stays cut off": ({"isolated": "0 1x9"}, "Isolated"),
+    "a snapshot takes an hour": ({"sync_behind": "9x60 0x9", SNAPSHOT: "6e8-1e7x60 0x9"}, ""),
+    "a snapshot is stuck": ({"sync_behind": "9x60", SNAPSHOT: "6e8x60"}, "Behind"),
+}
+"""The metrics in each minute of a situation, and the alert that must fire in it."""
+
+
+def minutes_in(values: str) -> int:
+    """Return the length of a series in promtool's notation."""
+    return sum(1 + int(word.partition("x")[2] or 0) for word in values.split())
+
+
+def test_ordinary_days_are_quiet(tmp_path: Path) -> None:
+    """No rule fires at any time of an ordinary day, and the fault that resembles it fires only its own."""
+    fired = (
+        'group by (alertname) (count_over_time(ALERTS{alertstate="firing",alertname!="PeernodeDown"}[1d]))'
+    )
+    tests = [
+        {
+            "name": name,
+            "interval": "1m",
+            "input_series": [{"series": f"peernode_{key}", "values": row} for key, row in series.items()],
+            "promql_expr_test": [
+                {
+                    "expr": fired,
+                    "eval_time": f"{max(map(minutes_in, series.values()))}m",
+                    "exp_samples": [{"labels": f'{{alertname="Peernode{alert}"}}', "value": 1}] * bool(alert),
+                }
+            ],
+        }
+        for name, (series, alert) in DAYS.items()
+    ]
+    (tmp_path / "test.yml").write_text(
+        json.dumps({"rule_files": [str(FILES / "alerts.yml")], "tests": tests})
+    )
+
+    subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
+
+
 def test_metrics_are_valid_accurate_and_documented(web: HttpClient) -> None:
     """Metrics pass promtool, count reads served from the response cache, and are all documented."""
     with web.daemon.connect() as node:
         node.put("k", "v")
+        node.create_keyspace("bank", "coordinated", voters=[web.daemon.name])
         node.publish("news", "")
         assert [node.get("k").value for _ in range(3)] == [b"v"] * 3
     web.get("/v1/kv/none")
@@ -247,6 +328,7 @@ def test_metrics_are_valid_accurate_and_documented(web: HttpClient) -> None:
         'requests_total{code="not_found",method="kv.get"} 1.0',
         'request_duration_seconds_count{method="kv.get"} 4.0',
         'members{state="alive"} 2.0',
+        'keyspace_unavailable_voters{keyspace="bank"} 0.0',
         "keys 1.0",
     ):
         assert f"\npeernode_{line}\n" in text
