@@ -295,6 +295,7 @@ def test_a_failed_backup_is_mailed(chain):
     """The timer's service saves the server, and keeps that backup when the next one fails."""
     server = chain.server
     server.write("/usr/local/bin/mail", MAIL)
+    server.run("mkdir -p /srv/backups; mount -t tmpfs backups /srv/backups")
     server.run("chmod +x /usr/local/bin/mail\n" + "\n".join(chain.recipe.commands("Back")))
     assert "backup-server.service" in server.run("systemctl list-timers")
     saved = server.run("sha256sum /srv/backups/*/*")

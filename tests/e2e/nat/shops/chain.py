@@ -47,7 +47,7 @@ PROGRAMS = {
 }
 MOUNTS = (
     'mount -n --bind "$1" /etc/hosts && mount -n --bind units /etc/systemd/system && mount -n --bind srv /srv '
-    '&& exec sh -ec "$2"'
+    '&& { [ ! -d /srv/backups ] || mount -n --bind /srv/backups /srv/backups; } && exec sh -ec "$2"'
 )
 SCHEMA = """
     CREATE TABLE sale (id INTEGER PRIMARY KEY AUTOINCREMENT, receipt, at, total);
@@ -93,7 +93,7 @@ class Box:
         self.host, self.name, self.router, self._chain = host, name, router, chain
         self.root = chain.directory / str(len(chain.boxes))
         self.srv, self.till = self.root / "srv", self.root / "srv/till/till.db"
-        for directory in ("bin", "units", "srv", "opt"):
+        for directory in ("bin", "units", "srv/backups", "opt"):
             (self.root / directory).mkdir(parents=True)
         for program, text in PROGRAMS.items():
             write_program(self.root / "bin" / program, f"#!/bin/sh\nroot={self.root}\n{text}\n")

@@ -70,15 +70,16 @@ def close_on_both(chain: Chain, shop: Box, *servers: Box) -> None:
 
 @pytest.mark.rotating
 def test_a_failed_backup_is_mailed(chain: Chain) -> None:
-    """The daemon is down at the time, and the backup before it stays."""
+    """The disk is not mounted, or the daemon is down at the time, and the backup before it stays."""
     server = chain.server
     server.run("backup-server --install 'you@example.com; true'", code=2)
     server.run(*chain.recipe.commands("Back"))
     saved = server.run("sha256sum /srv/backups/*/*")
     assert (len(saved.splitlines()), chain.mail()) == (4, [])
+    server.run("umount -n /srv/backups; systemctl start backup-server", code=1)
     server.run("systemctl power-cut")
     server.run("systemctl start backup-server", code=1)
-    assert (server.run("sha256sum /srv/backups/*/*"), chain.mail()) == (saved, ["backup failed"])
+    assert (server.run("sha256sum /srv/backups/*/*"), chain.mail()) == (saved, ["backup failed"] * 2)
 
 
 class Backups:
@@ -95,7 +96,8 @@ class Backups:
 
     def make(self, time: str, fault: str = "") -> int:
         """Run the script at a time, and return its exit code. `fault` is shell code that replaces a stand-in."""
-        stand_ins = f"date() {{ echo {time}; }}; sync() {{ :; }}; peernode() {{ echo {time} >$3; }}\n{fault}"
+        stand_ins = f"date() {{ echo {time}; }}; sync() {{ :; }}; peernode() {{ echo {time} >$3; }}"
+        stand_ins += f"\nmountpoint() {{ :; }}\n{fault}"
         write_program(self._root / "script", f"#!/bin/sh\n{stand_ins}\n{self._script}")
         return subprocess.call(self._root / "script")
 
@@ -123,6 +125,7 @@ def test_the_last_backups_of_seven_days_are_kept(tmp_path: Path) -> None:
         "peernode() { echo half >$3; kill -KILL $$; }",
         "tar() { return 2; }",
         "sync() { return 1; }",
+        "unset -f mountpoint",  # the disk is not mounted
     ],
 )
 def test_an_incomplete_backup_displaces_none(tmp_path: Path, fault: str) -> None:

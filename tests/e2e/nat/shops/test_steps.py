@@ -46,8 +46,9 @@ def test_owner_follows_the_page(chain: Chain) -> None:
     replace_the_server(chain, first, second)
     chain.await_total(first.total() + second.total() + closed.total())
 
-    in_test_servers = {*chain.recipe.commands("Add"), *chain.recipe.commands("Add", 1)}
-    assert chain.recipe.all_commands() - chain.used - in_test_servers == set()
+    in_other_tests = (("Add", 0), ("Add", 1), ("Test", 0), ("6", 2))
+    chain.used.update(*(chain.recipe.commands(*block) for block in in_other_tests))
+    assert chain.recipe.all_commands() - chain.used == set()
     for box in (chain.server, first, second):
         assert [name for name, pid in box.services().items() if not pid and name != "till"] == []
 
