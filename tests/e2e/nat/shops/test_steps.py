@@ -151,7 +151,7 @@ def undo_mistakes(chain: Chain, shop: Box) -> None:
 def replace_a_stolen_box(chain: Chain, stolen: Box) -> Box:
     """Steps 7 and 9. The new box has a slow link. The thief starts the old one after its user was added again."""
     add_receipts(chain, stolen)
-    chain.server.run(*chain.recipe.commands("7"), replacing={"10m": "2s"})
+    chain.server.run(*chain.recipe.commands("7"), replacing={"10m": "2s", "2d": "2s"})
     stolen.run("systemctl power-cut")
     wait_until(lambda: "shop17 problem" in chain.mail(), what="the alert")
     chain.server.run(*chain.recipe.commands("9"))
