@@ -60,7 +60,7 @@ class SavedVersion(NamedTuple):
         past = nearest_ancestors((it.change for it in parents), *(it.past for it in parents))
         body = self._row_body(stored) if self.table else self._path_body(now_ms)
         version = ItemVersion(os.urandom(ID_BYTES), past, now_ms, node, body)
-        return version.as_edit_of(f"restore on {node}", *stored.versions)
+        return version.as_edit_of(f"restore on {node}", *stored.versions, now_ms=now_ms)
 
     def _path_body(self, now_ms: int) -> path_versions.PathState:
         body = path_versions.body_of(self.version)

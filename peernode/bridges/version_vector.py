@@ -3,6 +3,10 @@
 A version lists only its nearest ancestors. A stored version that does not list the one that a bridge last saw can
 therefore be far ahead of it, far behind it, or concurrent with it. The vector tells these cases apart.
 
+For files, a bridge's count is a hybrid logical clock: the time of its last change, or one more than before if that is
+higher. A machine that was restored from a snapshot would repeat a plain count, and a receive-only directory would
+take its new edits for old ones.
+
 It is stored as one more element of the version's `past`, which bridges before 0.3 take for an ancestor that they
 have never seen. They may copy it to a later version, so it begins with the id of the change that it describes.
 """
@@ -19,11 +23,11 @@ from ..limits import BRIDGE_AUTHORS_MAX
 HEADER = struct.Struct(">8s8s??")
 """The start of a serialized `EditHistory`: change id, root id, `is_complete` and `is_resent`."""
 COUNT = struct.Struct(">IQ")
-"""One serialized version-vector element: the hash of a bridge's id, and that bridge's change count."""
+"""One serialized version-vector element: the hash of a bridge's id, and that bridge's count."""
 
 
 class EditHistory(NamedTuple):
-    """The version vector of a file or row: how many changes each bridge has made since the version `root`.
+    """The version vector of a file or row: a count for each bridge that has changed it since the version `root`.
 
     A bridge is identified by a hash of its id. Counts are comparable only if they have the same root. `is_complete`
     means that every ancestor descends from the root. `is_resent` marks a version that was sent again because a
@@ -48,11 +52,10 @@ class EditHistory(NamedTuple):
         """Whether this history certainly misses a change of the other."""
         return not self.includes(other) if self.root == other.root else self.is_complete
 
-    def changed_by(self, name: str) -> EditHistory:
+    def changed_by(self, name: str, at_ms: int) -> EditHistory:
         author = crc32(name.encode(errors="replace"))
-        return EditHistory(
-            self.root, {**self.counts, author: self.counts.get(author, 0) + 1}, self.is_complete
-        )
+        count = max(self.counts.get(author, 0) + 1, at_ms)
+        return EditHistory(self.root, {**self.counts, author: count}, self.is_complete)
 
     def packed(self, change: bytes) -> tuple[bytes, ...]:
         """Serialize this history as zero or one elements to append to the `past` of the version `change`.

@@ -59,10 +59,13 @@ class ItemVersion(NamedTuple):
         """Return this version with a `date_ms`. An empty `past` marks a first version, so it stays empty."""
         return self._replace(past=(*self.past, DATE.pack(date_ms, self.change))) if self.past else self
 
-    def as_edit_of(self, author: str, *parents: ItemVersion | None) -> ItemVersion:
-        """Return this new version with the version vector of `author`'s edit of `parents`."""
+    def as_edit_of(self, author: str, *parents: ItemVersion | None, now_ms: int = 0) -> ItemVersion:
+        """Return this new version with the version vector of `author`'s edit of `parents`.
+
+        With `now_ms`, the edit also follows those that `author` has forgotten in a restore.
+        """
         history = merged(it.history for it in parents if it)
-        return self._with_history(history and history.changed_by(author))
+        return self._with_history(history and history.changed_by(author, now_ms))
 
     def with_merged_history(self, siblings: Iterable[ItemVersion]) -> ItemVersion:
         """Return this conflict winner with the merged version vector of `siblings`, which must include it."""
@@ -104,8 +107,8 @@ class StoredVersions(NamedTuple):
     def unreplaced(self) -> list[ItemVersion]:
         """The versions that no other one lists in its `past`. There are none if they list each other in a cycle.
 
-        Version vectors count only against a version that was resent. A bridge whose own state was restored repeats
-        its counts, so they cannot prove that a new edit is obsolete.
+        Version vectors count only against a version that was resent. A bridge whose own state was restored may
+        repeat its counts, so they cannot prove that a new edit is obsolete.
         """
         superseded = {
             change for version in self.versions for change in version.past if change != version.change

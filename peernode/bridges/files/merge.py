@@ -482,7 +482,7 @@ class PathMerger:
         past = nearest_ancestors(record.seen_changes)
         body = record.body_to_send(on_disk)
         version = ItemVersion(os.urandom(ID_BYTES), past, at_ms, self._node, body)
-        return version.as_edit_of(self._bridge_id, record.version)
+        return version.as_edit_of(self._bridge_id, record.version, now_ms=self._clock.now_ms())
 
     def _conflict_copies(self, path: bytes, losers: list[ItemVersion], plan: MergePlan) -> list[VersionWrite]:
         """Return the puts that store each losing version under the first free conflict-copy name.

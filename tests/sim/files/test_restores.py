@@ -9,7 +9,7 @@ from peernode.bridges.version_vector import EditHistory
 from peernode.bridges.versions import ItemVersion, StoredVersions
 from peernode.limits import ANCESTORS_KEPT, BRIDGE_AUTHORS_MAX
 
-from ..mutation import caught_by, mutants_of
+from ..mutation import caught_by, mutants_of, wrap
 from .simulation import NAME, in_new_home, simulation_in
 
 pytestmark = pytest.mark.fast
@@ -66,6 +66,41 @@ def test_edits_that_a_restore_lost_are_sent_again(tmp_path, shared, lost, concur
 def knows_only_nearest_ancestors(patch):
     """A version has no version vector."""
     patch.setattr(EditHistory, "packed", lambda *_: ())
+
+
+def edit_after_a_snapshot(home, lost):
+    """Restore a machine with its bridge's state, and the store of a receive-only machine. The next edit arrives."""
+    with simulation_in(home) as simulation:
+        server, shop, _ = simulation.machines
+        shop._merger._is_receive_only = True
+
+        def publish():
+            content = edit(server, 1)
+            shop.replica.pull(server.replica)
+            shop.run_bridge()
+            assert shop.files == {NAME: content}, "a new edit is ignored"
+
+        publish()
+        restores, commits = [backup_of(server), backup_of(shop)], list(server._commits)
+        for _ in range(lost):
+            publish()
+        for restore in restores:
+            restore()
+        server._commits = commits
+        server._start_bridge()
+        publish()
+
+
+@pytest.mark.parametrize("lost", [1, 3, MANY])
+def test_the_first_edit_after_a_disk_snapshot_counts(tmp_path, lost):
+    """A receive-only directory takes the new edit, however many edits the restored machine has forgotten."""
+    edit_after_a_snapshot(tmp_path, lost)
+
+
+@caught_by(in_new_home(edit_after_a_snapshot, 3), "a new edit is ignored")
+def counts_without_the_time(patch):
+    """A bridge only counts its edits, and so repeats its counts after a restore."""
+    wrap(patch, EditHistory, "changed_by", lambda changed_by, history, name, _: changed_by(history, name, 0))
 
 
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
