@@ -19,9 +19,11 @@ class Round(msgspec.Struct):
     """The progress of one comparison of all of a leaf's keys with the member's, page by page.
 
     The comparison `is_spoiled` if changes were missed in the meantime, or a failed commit has lost rows.
+    `was_ahead` says that the leaf had rows that the member lacked when the comparison began.
     """
 
     spans: deque[FullKey]
+    was_ahead: bool
     after: Position = START
     is_whole: bool = False
     is_spoiled: bool = False

@@ -111,6 +111,8 @@ class Mirror:
         self.refused = RefusedWrites(root, self.outbox, self.state.names)
         self.differs = False
         """Set when the leaf's rows are known to differ from the member's, until a new comparison begins."""
+        self.is_ahead = False
+        """Set instead of `differs` if the leaf keeps a row of another member, which this one has yet to receive."""
         self.changed: set[int] = set()
         """The keyspaces in which rows were replaced or dropped since `Uplink` last cleared this set."""
         self.erased_until: FullKey = (SYSTEM_KEYSPACE, b"")
@@ -169,8 +171,8 @@ class Mirror:
         if local is not None and entry is not None and self._is_old_total(row.owner, entry, local):
             self._restate_total(turn, entry, local)
         elif local is not None and not self._yields(row.owner, local, entry):
-            is_visible = local.value is not None or row.value is not None
-            self.differs |= is_visible and not self.outbox.is_waiting(local)
+            if local.value is not None or row.value is not None:
+                self._note_kept(local)
         elif entry is None:
             if local is not None:
                 self._drop_absent(turn, row, local)
@@ -182,6 +184,13 @@ class Mirror:
                 self.differs |= generation_of(local) > generation_of(entry)
             replica.put_mirrored(turn, entry, local, row.keyspace)
             self.changed.add(row.keyspace)
+
+    def _note_kept(self, local: Entry) -> None:
+        """Record why the leaf keeps a row that the member lacks, unless it only waits for upload."""
+        if local.node != self._me and not self.outbox.is_lost(local):
+            self.is_ahead = True
+        elif not self.outbox.is_waiting(local):
+            self.differs = True
 
     def _is_old_total(self, owner: FullKey, entry: Entry, local: Entry) -> bool:
         """Return whether `entry` would overwrite this leaf's running total for a counter with an earlier total.

@@ -128,11 +128,15 @@ class Uplink(Component):
     def is_uploaded(self, keyspace: str, keys: Iterable[bytes], *, counts_refused: bool = True) -> bool:
         """Return whether a member has received all of this leaf's writes to these keys.
 
-        That is not so if a write is waiting for upload or, with `counts_refused`, if one was refused.
+        That is not so if a write is waiting for upload or, with `counts_refused`, if one was refused. Nor is it if
+        the leaf has the key from another member, and this one lacks it.
         """
         resolved = self._root.keyspaces.resolve_local(keyspace)
+        is_ahead = self._connection is not None and self._is_ahead(self._connection)
         return not isinstance(resolved, RequestError) and not any(
-            self._outbox.has_waiting_rows(owner) or (counts_refused and self.mirror.refused.has(owner))
+            self._outbox.has_waiting_rows(owner)
+            or (counts_refused and self.mirror.refused.has(owner))
+            or (is_ahead and not all(map(self._outbox.is_seen, self._outbox.rows_of(owner))))
             for owner in ((resolved.id, key) for key in keys)
         )
 
@@ -152,7 +156,14 @@ class Uplink(Component):
         return is_defined and is_within(span, self._state.filled) and not is_regranted
 
     def _is_current(self, connection: Connection) -> bool:
+        """Return whether the leaf lacks nothing that the member has. It may have more."""
         return connection.is_complete and not self.mirror.differs
+
+    def _is_ahead(self, connection: Connection) -> bool:
+        return self.mirror.is_ahead or (connection.round is not None and connection.round.was_ahead)
+
+    def _is_equal(self, connection: Connection) -> bool:
+        return self._is_current(connection) and not self._is_ahead(connection)
 
     @property
     def _has_local_work(self) -> bool:
@@ -320,11 +331,11 @@ class Uplink(Component):
         """
         connection, changed = self._connection, self.mirror.changed
         if connection is not None and connection.is_open:
-            is_current = self._is_current(connection)
-            if is_current:
+            if self._is_current(connection):
+                self._report_compared(turn, connection)
+            if self._is_equal(connection):
                 for origin, head in connection.heads.items():
                     self._replica.versions.advance(turn, origin, head)
-                self._report_compared(turn, connection)
             elif connection.round is None:
                 is_full = bool(self._root.disk.state.unwritable_reason)
                 delay_s = STEP_S if connection.was_full and not is_full else connection.round_retry_s
@@ -480,7 +491,8 @@ class Uplink(Component):
         self._comparison.begin_round(turn)
         connection.is_complete &= not self.mirror.differs
         connection.compared = None
-        connection.round, self.mirror.differs = Round(deque(self.mirror.ranges.spans)), False
+        connection.round = Round(deque(self.mirror.ranges.spans), self.mirror.is_ahead)
+        self.mirror.differs = self.mirror.is_ahead = False
         self._pull(turn, connection, connection.round, self._origins())
 
     def _pull(
@@ -518,8 +530,8 @@ class Uplink(Component):
     def _end_round(self, turn: Turn, connection: Connection, round_: Round) -> None:
         connection.round, connection.is_complete = None, not round_.is_spoiled
         connection.round_at_s = turn.now.mono_s + ROUND_INTERVAL_S
-        self._comparison.end_round(turn, is_current=self._is_current(connection))
-        if self._is_current(connection):
+        self._comparison.end_round(turn, is_current=self._is_equal(connection))
+        if self._is_equal(connection):
             connection.round_retry_s = ROUND_RETRY_S[0]
         else:
             connection.round_retry_s = min(2 * connection.round_retry_s, ROUND_RETRY_S[1])

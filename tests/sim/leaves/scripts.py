@@ -249,6 +249,28 @@ def member_is_behind(world: World, first: Host, second: Host) -> None:
 
 
 @script(members=2)
+def member_has_missed_writes_of_all_kinds(world: World, first: Host, second: Host) -> None:
+    for write in (world.put, world.delete):  # the second member gets only the first pass
+        for keyspace in ("data", "first", "both"):
+            write(first, (keyspace, b"prices/2"))
+        world.put(first, ("both", b"prices/1"))
+        world.increment(first, ("data", b"prices/c"))
+        world.add(first, ("data", b"prices/s"))
+        world.advance(0.3)
+        cut(world, second)
+    world.put(first, PRICE)
+    world.put(first, SHARED)
+    world.advance(0.3)
+    world.connect(world.a, second)
+    world.put(world.a, SALE)
+    world.advance(1)
+    for _ in range(100):  # also during the repeated rounds
+        require(world.is_settled(world.a), "ahead: a leaf that lacks nothing does not count as current")
+        require(not world.is_uploaded(world.a, PRICE), "ahead: a member is said to hold what it has missed")
+        world.advance(0.02)
+
+
+@script(members=2)
 def only_a_leaf_has_the_write(world: World, first: Host, second: Host) -> None:
     world.put(second, PRICE)
     world.advance(0.3)

@@ -163,7 +163,19 @@ def no_digest(patch):
 @caught_by(scripts.only_a_leaf_has_the_write, "converges")
 def no_second_pull(patch):
     "A leaf that has kept a row against the member does not compare again."
-    patch.setattr(Uplink, "_is_current", lambda _, connection: connection.is_complete)
+    patch.setattr(Uplink, "_is_equal", lambda _, connection: connection.is_complete)
+
+
+@caught_by(scripts.member_has_missed_writes_of_all_kinds, "ahead")
+def ahead_is_behind(patch):
+    "A leaf that has more than its member does not count as current."
+    patch.setattr(Mirror, "_note_kept", lambda self, _: setattr(self, "differs", True))
+
+
+@caught_by(scripts.member_has_missed_writes_of_all_kinds, "ahead")
+def ahead_is_equal(patch):
+    "A leaf takes a member that has missed writes for one that holds them."
+    patch.setattr(Uplink, "_is_ahead", noop)
 
 
 @caught_by(scripts.only_a_leaf_has_the_write, "converges")

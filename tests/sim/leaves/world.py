@@ -10,6 +10,7 @@
                grant returns. After a restore or damage, the members get back what a leaf has and may write.
 - moved:       after a change of cluster or user, a leaf uploads nothing old, and keeps the keys that differ.
 - passes:      one key's trouble delays no other key, and a leaf with a waiting key does not count as current.
+- ahead:       a leaf that has more than its member counts as current, and does not say that the member has it all.
 - one time:    after the faults, each leaf has the time of its member.
 - quiet:       after convergence, a new link transfers no rows.
 """
