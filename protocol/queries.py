@@ -371,6 +371,11 @@ class NodeQueries:
     def is_over_share(self, user: str, now: Instant) -> bool:
         return self._components.gateway.uploads.space.is_over_share(user, now)
 
+    def is_short_of_space_for_leaves(self, now: Instant) -> bool:
+        """Return whether this member has leaves, and too little free disk space to take all of their uploads."""
+        parts = self._components
+        return parts.gateway.uploads.space.is_short(now) and bool(parts.presences.known_leaves(now))
+
     def is_known_leaf(self, client: NodeId) -> bool:
         return self._components.presences.has_any(client)
 

@@ -32,6 +32,7 @@ from peernode.protocol.features.events.selected import RequestMembers
 from peernode.protocol.features.leaves.link import (
     AnswerLeaf,
     AskMember,
+    ChargeLeafChunk,
     LeafBlobFetched,
     LeafConnected,
     LeafLinkDown,
@@ -316,6 +317,7 @@ INPUTS: dict[type[Input], st.SearchStrategy[Input]] = {
     LeafLinkDrained: st.builds(LeafLinkDrained, links),
     AnswerLeaf: st.builds(AnswerLeaf, links, st.builds(Standing, texts, st.booleans(), st.just([]))),
     LeafLinkDown: st.builds(LeafLinkDown, links),
+    ChargeLeafChunk: st.builds(ChargeLeafChunk, ref, links, *[st.integers(0, 1 << 40)] * 3),
     LeafBlobFetched: st.builds(LeafBlobFetched, links, texts),
     SetLeafSummary: st.builds(SetLeafSummary, links, st.binary(max_size=8)),
     Unsubscribe: st.builds(Unsubscribe, ref),

@@ -80,6 +80,9 @@ TTL_REMEDY = (
     "enable time synchronization (timedatectl set-ntp true) or connect the other members, and the node corrects "
     "the TTLs; otherwise check `date`, and set the TTLs again"
 )
+SHORT_DISK = (
+    "the disk is short of space: each site gets a daily share of its last fifth, and further uploads wait"
+)
 SLOW_DISK_REMEDY = (
     "stop the node, move its data directory to a faster disk, and pass the new path with --data-dir"
 )
@@ -286,6 +289,8 @@ def check_disk(api: Api) -> Iterator[NodeFinding]:
         yield full_disk_finding(
             api, f"the database cannot accept writes, or accepts only small ones: {reason}"
         )
+    elif api.node.is_short_of_space_for_leaves(api.now()):
+        yield full_disk_finding(api, SHORT_DISK)
     if api.runtime.disk.health.is_slow:
         yield slow_disk_finding(api, api.runtime.disk.health.sync_s)
     size, readers = pinning_readers(api.runtime.data_dir.database)

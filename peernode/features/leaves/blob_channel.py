@@ -199,7 +199,7 @@ class BlobChannel(ChannelHandler):
         link, keyspace, ref, problem = transfers.link, effect.keyspace, effect.ref, ""
         source, may_read = BlobOnLink(transfers, ref), self._may_read(link, keyspace)
         try:
-            await self._leaf_transfers.receive(source, link.peer, effect.referrer, keyspace, ref, may_read)
+            await self._leaf_transfers.receive(source, link.peer, effect, may_read)
         except (BlobError, BulkError) as error:
             problem = f"the member cannot fetch the blob that a write names: {error}"
         await rest_after(trio.current_time(), 0)

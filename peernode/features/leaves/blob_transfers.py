@@ -18,16 +18,18 @@ from math import inf
 import trio
 
 from peernode.protocol.core.blob_format import BlobRef, Chunk
-from peernode.protocol.core.disk import LOW_SPACE_DIVISOR
+from peernode.protocol.errors import RequestError
 from peernode.protocol.features.blobs.catalog import ChunkLease, KeyspaceBlobs
 from peernode.protocol.features.blobs.delta import SimilarChunks
-from peernode.protocol.features.leaves.space import COPIES, FILE_BYTES
+from peernode.protocol.features.leaves.link import ChargeLeafChunk, FetchLeafBlob
 from peernode.protocol.limits import BLOB_COLLECT_DELAY_S
+from peernode.protocol.types import LinkId
 
+from ...api.callbacks import result_of
 from ..blobs.context import BlobContext, LinkSource
 from ..blobs.disk import parse_list
 from ..blobs.exchange import ChunkExchange
-from ..blobs.types import unavailable
+from ..blobs.types import BlobError, unavailable
 from .limits import LEAF_BASE_CANDIDATES_MAX, LEAF_BLOB_BYTES_PER_S, LEAF_BLOB_RESUME_S, LEAF_CHUNK_COST_BYTES
 
 MayRead = Callable[[bytes], bool]
@@ -47,14 +49,13 @@ class LeafTransfers:
         referrers = reversed(self._context.catalog[keyspace].referrers.items())
         return any(blob in blobs and may_read(referrer) for referrer, blobs in referrers)
 
-    async def receive(
-        self, source: LinkSource, leaf: bytes, referrer: bytes, keyspace: int, ref: BlobRef, may_read: MayRead
-    ) -> None:
-        """Fetch a blob from a leaf, which is uploading a reference to it under the key `referrer`.
+    async def receive(self, source: LinkSource, leaf: bytes, fetch: FetchLeafBlob, may_read: MayRead) -> None:
+        """Fetch a blob from a leaf, which is uploading a reference to it, and charge its user for the new chunks.
 
         Calls for one leaf must not overlap. A `ChunkLease` records the chunks that the leaf has proved to have, so a
         later call resumes an interrupted one.
         """
+        keyspace, ref = fetch.keyspace, fetch.ref
         space, is_readable = self._context.catalog[keyspace], self.is_readable(keyspace, ref, may_read)
         if is_readable and self._context.catalog.is_complete(keyspace, ref):
             return
@@ -63,10 +64,10 @@ class LeafTransfers:
         lease.expires_s = inf
         try:
             with ExitStack() as pins:
-                if (base := ref if is_readable else _base_of(space, referrer, may_read)) is not None:
+                if (base := ref if is_readable else _base_of(space, fetch.referrer, may_read)) is not None:
                     pinned = space.pin(base, trio.current_time())
                     pins.callback(lambda: space.unpin(pinned, trio.current_time()))
-                await self._receive_chunks(source, lease, keyspace, ref, base)
+                await self._receive_chunks(source, lease, fetch, base)
             await self._disk.sync(keyspace)
             space.set_complete(blob := space.pin(ref, trio.current_time()))
             space.unpin(blob, trio.current_time())
@@ -75,8 +76,9 @@ class LeafTransfers:
             lease.expires_s = trio.current_time() + LEAF_BLOB_RESUME_S
 
     async def _receive_chunks(
-        self, source: LinkSource, lease: ChunkLease, keyspace: int, ref: BlobRef, base: BlobRef | None
+        self, source: LinkSource, lease: ChunkLease, fetch: FetchLeafBlob, base: BlobRef | None
     ) -> None:
+        keyspace, ref = fetch.keyspace, fetch.ref
         old = (await self._disk.read_list(keyspace, base) if base else None) or []
         new = await self._disk.read_list(keyspace, ref) if ref.hash in lease.hashes else None
         listed = None
@@ -88,19 +90,27 @@ class LeafTransfers:
         self._context.catalog[keyspace].schedule_collection(trio.current_time() + BLOB_COLLECT_DELAY_S)
         lost = set(await self._disk.missing(keyspace, [it for it in new if it.hash in known]))
         needed = [it for it in dict.fromkeys(new) if it.hash not in known or it in lost]
-        # A user's share covers one file, and the declared size several times, but not any number of tiny chunks.
-        is_fragmented = (len(needed) - 1) * FILE_BYTES > COPIES * ref.size
-        kept = self._context.owner.node.disk.state.total_bytes // LOW_SPACE_DIVISOR
-        overhead = len(needed) * FILE_BYTES + kept if is_fragmented else 0
-        self._disk.require_space(sum(chunk.size for chunk in needed) + overhead)
+        bytes_left = sum(chunk.size for chunk in needed)
         if listed is not None:
+            await self._charge(fetch.link, len(listed), len(needed) + 1, bytes_left + len(listed))
             await self._disk.write(keyspace, ref.hash, listed)
+        self._disk.require_space(bytes_left)
         similar = await self._disk.run(lambda: SimilarChunks(old, new))
-        for chunk in needed:
+        for index, chunk in enumerate(needed):
+            await self._charge(fetch.link, chunk.size, len(needed) - index, bytes_left)
             if len(data := await self._get(source, keyspace, chunk.hash, similar)) != chunk.size:
                 raise unavailable("a chunk does not have the size that its blob gives")
             lease.hashes.add(chunk.hash)
             await self._disk.write(keyspace, chunk.hash, data)
+            bytes_left -= chunk.size
+
+    async def _charge(self, link: LinkId, size: int, chunks_left: int, bytes_left: int) -> None:
+        dispatch = self._context.owner.dispatch
+        outcome: object = await result_of(
+            lambda reply: dispatch(ChargeLeafChunk(reply, link, size, chunks_left, bytes_left))
+        )
+        if isinstance(outcome, RequestError):
+            raise BlobError(outcome)
 
     async def _get(
         self, source: LinkSource, keyspace: int, chunk_hash: bytes, similar: SimilarChunks

@@ -201,10 +201,6 @@ class BlobCatalog(dict[int, KeyspaceBlobs]):
         self.bytes_stored = Counter[int]()
         """The size of each keyspace's chunk files, which the I/O layer keeps up to date."""
 
-    def repeated_bytes(self, keyspace: int) -> int:
-        """Return the bytes that deduplication saves in a keyspace: the blobs' sizes minus the stored chunks."""
-        return max(0, self[keyspace].declared_bytes - self.bytes_stored[keyspace]) if keyspace in self else 0
-
     def __missing__(self, keyspace: int) -> KeyspaceBlobs:
         return self.setdefault(keyspace, KeyspaceBlobs(keyspace))
 

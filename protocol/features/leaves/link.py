@@ -118,6 +118,19 @@ class FetchLeafBlob(Notification, frozen=True):
     ref: BlobRef
 
 
+class ChargeLeafChunk(Input, frozen=True):
+    """On a member: count the next chunk of a `FetchLeafBlob`, of `size` bytes, against its user's share of the disk.
+
+    `chunks_left` and `bytes_left` include that chunk. Answered by `Done`, or `RequestError` unless all of them fit.
+    """
+
+    ref: object
+    link: LinkId
+    size: int
+    chunks_left: int
+    bytes_left: int
+
+
 class LeafBlobFetched(Input, frozen=True):
     """On a member: the leaf has shown that it has the blob, and the member holds it, unless there is a `problem`."""
 

@@ -2,20 +2,23 @@
 
 Uploads are unlimited while they leave a fifth of the disk free. Below that, each user has an equal daily share of the
 rest. What a user has spent is a replicated row, so a new link, a restart or another member gives no new share.
+
+A blob costs only the chunks that the member has to fetch. A backup writes it once for each reference, though, so
+references cost their size as far as they exceed `COPIES` times the chunks of their keyspace.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter
 from itertools import filterfalse
-from math import exp
+from math import exp, inf
 from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from ...collections.layout import is_header
-from ...core.blob_format import BLOB_BYTES_MAX, BlobRef
+from ...core.blob_format import BLOB_BYTES_MAX
 from ...core.disk import LOW_SPACE_DIVISOR
 from ...core.rows import Entry
 from ...core.turn import Turn
@@ -28,7 +31,8 @@ from ...store_wiring import StoreComponents
 from ...types import Instant
 from ..blobs.catalog import BlobCatalog
 from .blobs import blobs_named
-from .messages import KEY_ROWS_MAX, Message, Row, encode
+from .link import ChargeLeafChunk
+from .messages import Message, Row, encode
 from .ranges import Ranges
 
 ACCOUNT_PREFIX = b"\0leaf-space"
@@ -46,6 +50,8 @@ SETTLE_S = 60.0
 
 The measurement shows an upload only after a delay.
 """
+TURNED_AWAY_S = 120.0
+"""How long an upload that did not fit counts as waiting. Its leaf repeats it at least every 30 s."""
 DAY_MS = 24 * 3600 * 1000
 CONTEXT_SLACK_BYTES = 512
 """By how many bytes a delete may exceed its key's stored versions, and still not count against a disk quota."""
@@ -53,7 +59,7 @@ OVER_SHARE = "the member's disk is short of space, and this write exceeds the us
 
 
 class Price(NamedTuple):
-    """The bytes that uploads count against a disk quota, and whether they have blobs or only remove data."""
+    """The bytes that uploads count against a disk quota, and whether they add to the blobs or only remove data."""
 
     total: int = 0
     has_blobs: bool = False
@@ -78,13 +84,13 @@ class Account(Message, frozen=True):
 class Bill:
     """What the uploads of one commit count against a user's disk quota.
 
-    `prepaid` has the blobs that were already counted when they were fetched.
+    `declared_bytes` has the total size of the blobs that they refer to, by keyspace.
     """
 
     def __init__(self, user: str, ranges: Ranges) -> None:
         self.user, self.ranges = user, ranges
         self.price = Price()
-        self.prepaid: set[tuple[int, BlobRef]] = set()
+        self.declared_bytes = Counter[int]()
 
 
 class Space:
@@ -92,30 +98,28 @@ class Space:
 
     def __init__(self, root: StoreComponents, blobs: BlobCatalog) -> None:
         self._root, self._replica, self._blobs = root, root.replica, blobs
-        self._fetched = defaultdict[str, dict[tuple[int, BlobRef], int]](dict)
-        """The cost of each blob that a user has been charged for today, and that no stored row refers to yet."""
-        self._day = 0
+        self._turned_away = 0, -inf
+        """The space that the last upload that did not fit has asked for, and when it was tried."""
         self._unsettled_bytes = self._unsettled_s = 0.0
         self._user_count = -1, 0
 
     def admits(self, turn: Turn, bill: Bill, rows: list[Row]) -> bool:
         """Add the cost of one key's rows to `bill`, and return whether the total fits into its user's disk quota."""
-        if (day := self._today(turn.now)) != self._day:
-            self._day = day
-            self._fetched.clear()
-        bill.price = price = bill.price.plus(self._price(bill, rows))
-        if not price.total or self._is_ample(turn.now, bill, price):
-            return True
-        account = self._account(bill.user, turn.now)
-        if self._is_within_share(account, bill, price):
-            return True
-        if account.waiting is None:
-            self._write(turn, bill.user, replace(account, waiting=price))
-        return False
+        bill.price = bill.price.plus(self._price(bill, rows))
+        return self._fits(turn, bill)
+
+    def take_chunk(self, turn: Turn, bill: Bill, chunk: ChargeLeafChunk) -> bool:
+        """Charge for the next chunk of a blob, and return True, if the rest of that blob fits into the disk quota.
+
+        The chunk takes space even if no row ever refers to it.
+        """
+        bill.price = _chunks_price(chunk.chunks_left, chunk.bytes_left)
+        if fits := self._fits(turn, bill):
+            bill.price = _chunks_price(1, chunk.size)
+            self.charge(turn, bill)
+        return fits
 
     def charge(self, turn: Turn, bill: Bill) -> None:
-        for blob in bill.prepaid:
-            self._fetched[bill.user].pop(blob)
         price, now = bill.price, turn.now
         if not (price.total and self._root.disk.state.total_bytes):
             return
@@ -128,18 +132,28 @@ class Space:
         if account != old:
             self._write(turn, bill.user, account)
 
-    def charge_fetch(self, turn: Turn, bill: Bill, keyspace: int, ref: BlobRef) -> None:
-        """Count a blob against the user's quota before it is fetched, because its chunks take space in any case."""
-        if (keyspace, ref) not in (fetched := self._fetched[bill.user]):
-            if len(fetched) > KEY_ROWS_MAX:
-                fetched.clear()
-            bill.price = _blob_price(ref)
-            self.charge(turn, bill)
-            fetched[keyspace, ref] = bill.price.total
+    def is_short(self, now: Instant) -> bool:
+        """Return whether the quotas apply: to all uploads, or to a large one that is waiting."""
+        (cost, tried_s), disk = self._turned_away, self._root.disk.state
+        wanted = cost + self._unsettled(now) if now.mono_s < tried_s + TURNED_AWAY_S else 0
+        return bool(disk.total_bytes) and disk.free_bytes - wanted < disk.total_bytes // LOW_SPACE_DIVISOR
 
     def is_over_share(self, user: str, now: Instant) -> bool:
         """Return whether an upload of a user has exceeded today's disk quota, and is not known to fit by now."""
         return self._account(user, now).waiting is not None
+
+    def _fits(self, turn: Turn, bill: Bill) -> bool:
+        """Return whether a bill fits into its user's disk quota, and record it as waiting if not."""
+        price = bill.price
+        if not price.total or self._is_ample(turn.now, bill, price):
+            return True
+        account = self._account(bill.user, turn.now)
+        if self._is_within_share(account, bill, price):
+            return True
+        self._turned_away = price.total + self._backup_bytes(bill, price), turn.now.mono_s
+        if account.waiting is None:
+            self._write(turn, bill.user, replace(account, waiting=price))
+        return False
 
     def _price(self, bill: Bill, rows: list[Row]) -> Price:
         """Return what the rows of one key count against a disk quota.
@@ -152,12 +166,19 @@ class Space:
         price = self._versions_price(list(filter(_is_version, new)))
         for row in filterfalse(_is_version, new):
             price = price.plus(self._row_price(row))
-        for ref in blobs_named(new):
-            if (blob := (rows[0].keyspace, ref)) in self._fetched[bill.user] and blob not in bill.prepaid:
-                bill.prepaid.add(blob)
-            else:
-                price = price.plus(_blob_price(ref))
+        if refs := blobs_named(new):
+            keyspace, declared = rows[0].keyspace, bill.declared_bytes
+            before = self._repeated_bytes(keyspace, declared[keyspace])
+            # A false size must not overflow an account.
+            declared[keyspace] += sum(min(ref.size, BLOB_BYTES_MAX) for ref in refs)
+            cost = COPIES * (self._repeated_bytes(keyspace, declared[keyspace]) - before)
+            price = price.plus(Price(cost, has_blobs=cost > 0, only_removes=False))
         return price
+
+    def _repeated_bytes(self, keyspace: int, added_bytes: int = 0) -> int:
+        """Return by how much a keyspace's references to blobs, with new ones, exceed `COPIES` times its chunks."""
+        declared = self._blobs[keyspace].declared_bytes if keyspace in self._blobs else 0
+        return max(0, declared + added_bytes - COPIES * self._blobs.bytes_stored[keyspace])
 
     def _row_price(self, row: Row) -> Price:
         entry, old = row.entry, self._replica.newest(row.full_key)
@@ -210,15 +231,12 @@ class Space:
         return account.spent + price.total <= (2 * share if price.only_removes else share)
 
     def _free_bytes(self, bill: Bill, price: Price) -> int:
-        """Return the free disk space that an upload may use.
+        return self._root.disk.state.free_bytes - self._backup_bytes(bill, price)
 
-        For an upload with blobs, the user's other blobs count at their declared size, which a backup has to write.
-        """
-        free = self._root.disk.state.free_bytes
-        if not price.has_blobs:
-            return free
-        repeated = sum(map(self._blobs.repeated_bytes, {keyspace for keyspace, _ in bill.ranges.writable}))
-        return free - COPIES * repeated - sum(self._fetched[bill.user].values())
+    def _backup_bytes(self, bill: Bill, price: Price) -> int:
+        """Return the space that an upload must leave for a backup of its user's repeated references to blobs."""
+        keyspaces = {keyspace for keyspace, _ in bill.ranges.writable} if price.has_blobs else ()
+        return COPIES * sum(map(self._repeated_bytes, keyspaces))
 
     def _unsettled(self, now: Instant) -> float:
         return self._unsettled_bytes * exp(min(0.0, self._unsettled_s - now.mono_s) / SETTLE_S)
@@ -238,9 +256,8 @@ class Space:
         self._replica.put(turn, (SYSTEM_KEYSPACE, ACCOUNT_PREFIX + user.encode()), encode(account), 0)
 
 
-def _blob_price(ref: BlobRef) -> Price:
-    size = min(ref.size, BLOB_BYTES_MAX)  # a false size must not overflow an account
-    return Price(COPIES * size + 2 * FILE_BYTES, has_blobs=True, only_removes=False)
+def _chunks_price(count: int, size: int) -> Price:
+    return Price(COPIES * size + count * FILE_BYTES, has_blobs=True, only_removes=False)
 
 
 def _is_version(row: Row) -> bool:

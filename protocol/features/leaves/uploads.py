@@ -147,9 +147,9 @@ class Uploads:
     ) -> Objection | None:
         if objection := self.intake.objection(upload.rows, session.ranges, limit):
             return objection
-        if not self.space.admits(turn, bill, upload.rows):
-            return Verdict.WAITS, OVER_SHARE
-        return self._missing_blob(session, upload.rows) and LACKS_BLOB
+        if self._missing_blob(session, upload.rows):
+            return LACKS_BLOB
+        return None if self.space.admits(turn, bill, upload.rows) else (Verdict.WAITS, OVER_SHARE)
 
     def _store(self, turn: Turn, session: Session, upload: Upload) -> list[Row]:
         """Merge the uploaded rows of one key, and return those that this member's state has overruled."""
@@ -209,7 +209,6 @@ class Uploads:
         if session.awaited_blob is not None or len(session.supplied) > KEY_ROWS_MAX:
             raise LinkFault("too many blobs at once", LeafCloseReason.PROTOCOL)
         session.awaited_blob = blob
-        self.space.charge_fetch(turn, Bill(session.user_name, session.ranges), blob.keyspace, blob.ref)
         turn.emit(FetchLeafBlob(session.link, owner[0], referrer_for(owner, session.ranges), blob.ref))
 
     def _unwritable_reason(self) -> str:

@@ -159,7 +159,7 @@ def test_blobs_count_at_their_declared_size(daemons: Daemons, hub: Daemon) -> No
     with Thief(stolen.directory, hub) as thief:
         assert push_blob(thief.open(), b"huge", [CHUNK] * 200).problem == OVER_SHARE
         assert push_blob(thief, b"many", [CHUNK] * 4, keys=200).problem == OVER_SHARE
-        assert "needs" in push_blob(thief, b"crumbs", [b"%d" % it for it in range(20_000)]).problem
+        assert OVER_SHARE in push_blob(thief, b"crumbs", [b"%d" % it for it in range(20_000)]).problem
     taken = []
     for start in (b"a", b"b", b"c"):  # a restart forgets recent uploads, but not the blobs that they named
         hub.terminate()
