@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 
 import msgspec
 
+from .clock import AHEAD_MAX_MS
 from .commit.transaction import TxnId, VoterGroup
 from .core.effects import Dial
 from .errors import RequestError
@@ -47,8 +48,9 @@ class ClockSkew(msgspec.Struct, frozen=True):
 
     `jump_ms` is how far the wall clock jumped while this node was running. `is_suspect` means that the difference
     is larger than is normal for clocks. `is_disputed` means that no majority agrees with cluster time, in which case
-    the local clock may be right. `is_resumed` means that the clock has gone back since the node's last run, and that
-    cluster time continues from there.
+    the local clock may be right. On a leaf, it means that no time service speaks for the member's clock alone.
+    `is_resumed` means that the clock has gone back since the node's last run, and that cluster time continues from
+    there.
     """
 
     correction_ms: float
@@ -308,11 +310,17 @@ class NodeQueries:
     @property
     def skew(self) -> ClockSkew:
         cluster_time = self._components.time
+        is_suspect, is_disputed = cluster_time.is_suspect, cluster_time.is_disputed
+        if (
+            self.uplink is not None
+        ):  # a leaf's clock moves no other, and members merge timestamps within this margin
+            is_suspect = max(abs(cluster_time.correction_ms), abs(cluster_time.jump_ms)) > AHEAD_MAX_MS
+            is_disputed &= cluster_time.is_synchronized() or not self.uplink.time.is_member_synchronized
         return ClockSkew(
             cluster_time.correction_ms,
             cluster_time.jump_ms,
-            cluster_time.is_suspect,
-            cluster_time.is_disputed,
+            is_suspect,
+            is_disputed,
             cluster_time.offsets_ms(),
             cluster_time.is_resumed,
         )

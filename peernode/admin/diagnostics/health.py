@@ -75,6 +75,8 @@ NO_RELAY_REMEDY = (
     "{name} and this node need a member that both can connect to, and that relays: check that such a member "
     "and the machine of {name} are running; for details, run: peernode doctor"
 )
+COMPARE_CLOCKS = "compare the output of `date` on each machine"
+NO_MAJORITY = f"and no majority agrees on the time: {COMPARE_CLOCKS}"
 CLOCK_REMEDY = "enable time synchronization on the machine whose clock is wrong: timedatectl set-ntp true"
 TTL_REMEDY = (
     "enable time synchronization (timedatectl set-ntp true) or connect the other members, and the node corrects "
@@ -340,16 +342,19 @@ def skew_text(api: Api, skew: ClockSkew) -> str:
             f"this machine's clock is off: it is {skew.correction_ms / 1000:.0f} s behind the time that the cluster "
             "had reached before this node started, so the cluster's time continues from there"
         )
-    if skew.is_disputed and skew.offsets_ms:
-        others = sorted(
-            (api.node.label_of(node), ms) for node, ms in skew.offsets_ms.items() if abs(ms) > SUSPECT_MS
-        )
+    others = sorted(
+        (api.node.label_of(node), ms) for node, ms in skew.offsets_ms.items() if abs(ms) > SUSPECT_MS
+    )
+    if skew.is_disputed and others:
         offsets = ", ".join(f"{name} {ms / 1000:+.1f} s" for name, ms in others[:CLOCKS_NAMED_MAX])
-        return (
-            f"other members' clocks differ from this machine's ({offsets}), "
-            "and no majority agrees on the time: compare the output of `date` on each machine"
-        )
-    return f"this machine's clock is off: the cluster's time differs by {skew.correction_ms / 1000:+.1f} s"
+        return f"other members' clocks differ from this machine's ({offsets}), {NO_MAJORITY}"
+    difference = f"{skew.correction_ms / 1000:+.1f} s"
+    if skew.is_disputed and api.node.config.is_leaf:
+        advice = "check the member's clock first" if api.now().is_synchronized else COMPARE_CLOCKS
+        return f"the time of this leaf's member differs from this machine's clock by {difference}: {advice}"
+    if skew.is_disputed and skew.offsets_ms:
+        return f"the cluster's time differs from this machine's clock by {difference}, {NO_MAJORITY}"
+    return f"this machine's clock is off: the cluster's time differs by {difference}"
 
 
 CHECKS = (

@@ -111,15 +111,13 @@ def clock_text(clock: Clock) -> str:
     if clock["jump_ms"]:
         return f"suspect: this clock jumped by {clock['jump_ms'] / 1000:+.1f} s while the node was running"
     offsets = ", ".join(f"{name} {ms / 1000:+.1f} s" for name, ms in sorted(clock["offsets_ms"].items()))
-    if clock.get("disputed"):
+    if clock.get("disputed") and offsets:
         return (
             "suspect: this clock differs from other members' clocks, "
             f"and no majority agrees on the time (others: {offsets})"
         )
-    return (
-        "suspect: cluster time differs from this clock by "
-        f"{clock['correction_ms'] / 1000:+.1f} s (others: {offsets})"
-    )
+    text = f"suspect: cluster time differs from this clock by {clock['correction_ms'] / 1000:+.1f} s"
+    return f"{text} (others: {offsets})" if offsets else text
 
 
 def deferred_text(clock: Clock) -> str:

@@ -72,7 +72,7 @@ class Uplink(Component):
         self._awaited = AwaitedCommit()
         """The last commit in which this component has written rows, until it is durable."""
         self._step_at_s = 0.0
-        self._time = LeafTime(root, self.mirror)
+        self.time = LeafTime(root, self.mirror)
 
     # Queries
 
@@ -218,7 +218,7 @@ class Uplink(Component):
         """
         self.mirror.stored.on_commit_failed()
         self._comparison.stored.on_commit_failed()
-        self._time.on_commit_failed(turn)
+        self.time.on_commit_failed(turn)
         if self._awaited.is_pending:
             self._awaited.cancel()
             self._step_at_s = turn.now.mono_s + PUSH_RETRY_S[1]
@@ -325,7 +325,7 @@ class Uplink(Component):
         return self._replica.is_backlogged and self._awaited.is_pending
 
     def _settle(self, turn: Turn, earlier_rows: int) -> None:
-        """Adopt the member's version vector if the leaf is up to date, or else schedule another comparison of keys.
+        """Adopt the member's version vector if their rows are equal, or else schedule another comparison of keys.
 
         This method runs after each step of work. It also records which keyspaces are only partly synced.
         """
@@ -421,7 +421,7 @@ class Uplink(Component):
 
     def _follow_clock(self, turn: Turn, connection: Connection, update: Update) -> None:
         kind = Open if update.opened else Push if update.pushed else Pull
-        for owner in self._time.follow(turn, update, connection.asked_s.get(kind, turn.now.mono_s)):
+        for owner in self.time.follow(turn, update, connection.asked_s.get(kind, turn.now.mono_s)):
             self._refill(connection, owner)
 
     def _set_progress(self, turn: Turn, progress: Progress) -> None:
