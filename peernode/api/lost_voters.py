@@ -31,12 +31,21 @@ class VoterLoss(NamedTuple):
     """A report that a keyspace has lost one or more voters.
 
     `is_quorum_lost` is True if the remaining live voters are not a majority. Otherwise the keyspace still works,
-    with reduced fault tolerance.
+    with reduced fault tolerance, and each lost voter has its own report.
     """
 
     keyspace: str
-    message: str
+    names: list[str]
     is_quorum_lost: bool
+
+    @property
+    def message(self) -> str:
+        return f"{' and '.join(self.names)} cannot vote on the keyspace {self.keyspace}"
+
+    @property
+    def subject(self) -> str:
+        """What the finding is about. While the keyspace works, that is the lost member, which may only be away."""
+        return self.keyspace if self.is_quorum_lost else f"{self.names[0]} {self.keyspace}"
 
     @property
     def hint(self) -> str:
@@ -63,8 +72,10 @@ def find_voter_losses(api: Api) -> Iterator[VoterLoss]:
                 for it in with_store
                 if it.node not in members or members[it.node].state is MemberState.ALIVE
             ]
-            message = f"{' and '.join(lost_names)} cannot vote on the keyspace {keyspace.name}"
-            yield VoterLoss(keyspace.name, message, len(alive) < majority(len(voters)))
+            if len(alive) < majority(len(voters)):
+                yield VoterLoss(keyspace.name, lost_names, is_quorum_lost=True)
+            else:
+                yield from (VoterLoss(keyspace.name, [name], is_quorum_lost=False) for name in lost_names)
 
 
 def explain_lost_quorum(api: Api, error: RequestError, keyspaces: tuple[str, ...]) -> RequestError:

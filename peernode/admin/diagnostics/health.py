@@ -126,7 +126,7 @@ def check_keyspaces(api: Api) -> Iterator[NodeFinding]:
     for error in api.node.keyspace_errors():
         yield problem("keyspaces", error.message, f"{error.message}; {error.hint}", is_public=True)
     for lost in find_voter_losses(api):
-        yield problem("keyspaces", lost.keyspace, f"{lost.message}; {lost.hint}", is_public=True)
+        yield problem("keyspaces", lost.subject, f"{lost.message}; {lost.hint}", is_public=True)
 
 
 def check_divergence(api: Api) -> Iterator[NodeFinding]:
