@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import site
+import sqlite3
 import subprocess
 import sys
 import zipfile
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -17,7 +20,7 @@ from peernode.client import Client
 from ....waiting import DEADLINE_S, wait_until
 from ...docs.machines import write_program
 from ...harness.daemons import environment
-from .chain import PROGRAMS, Chain, Recipe
+from .chain import PAGE, PROGRAMS, Chain, Recipe
 
 
 @pytest.mark.parametrize("servers", [1, pytest.param(2, marks=pytest.mark.rotating)])
@@ -45,6 +48,16 @@ def test_a_backup_is_tested_beside_the_running_server(chain: Chain, servers: int
     assert (done.returncode, done.stdout, done.stderr[:8]) == (8, "shop17: 14 sales\n", "shop18: ")
     server.run("truncate -s -100 /srv/backups/latest/server.tar.gz")
     server.run(*chain.recipe.commands("Test"), code=1)
+
+
+def test_a_backup_is_tested_without_the_collations_of_its_till(tmp_path: Path) -> None:
+    """SQLite counts rows in the smallest index, which only the till may be able to open."""
+    with closing(sqlite3.connect(tmp_path / "till.db")) as till:
+        till.create_collation("own", lambda left, right: 0)
+        till.executescript("CREATE TABLE sale (item, total); CREATE INDEX by_item ON sale (item COLLATE own)")
+    [query] = re.findall("'(SELECT .* FROM sale.*)'", PAGE.with_name("test-backup").read_text())
+    with closing(sqlite3.connect(tmp_path / "till.db")) as copy:
+        assert copy.execute(query).fetchall() == [(0,)]
 
 
 def write_wheel(file: Path) -> None:
