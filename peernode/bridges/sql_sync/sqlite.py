@@ -13,6 +13,7 @@ from typing import Any
 
 from ..database_lock import locked_for_writing, restore_lock_file
 from ..main_loop import invalid_error
+from ..sqlite_damage import Verdict, judge_file
 from ..sqlite_sharing import SharingGuard, is_wal_newer, passes_integrity_check, save_without_wal
 from . import primary_key_changes
 from .backend import (
@@ -193,7 +194,10 @@ class SqliteBackend(Backend):
             raise FileOverwritten
 
     def is_intact(self, table: SyncedTable) -> bool:
-        return self.run(f"PRAGMA integrity_check({table.sql})") == [("ok",)]
+        if self.run(f"PRAGMA integrity_check({table.sql})") == [("ok",)]:
+            return True
+        judgement = judge_file(self._path)  # the check of one table stops after 100 findings
+        return judgement.is_finished and judgement.verdict != Verdict.DAMAGED
 
     def has_table(self, name: str) -> bool:
         return bool(self.run("SELECT 1 FROM sqlite_master WHERE name = ?", name))

@@ -20,6 +20,7 @@ from ....limits import SENT_VERSIONS_SAVED_MAX
 from ....system.atomic_files import SECTOR_BYTES, overwrite_sector, replace_file
 from ....system.boot_clock import boot_time_s
 from ...main_loop import CopyHost, invalid_error
+from ...sqlite_damage import Verdict, judge_file
 from ..shared.database import SqliteFile
 from ..shared.file_permissions import RECEIVED_PERMISSIONS, FileOwner
 from ..shared.page_checksums import FileHead, FileSnapshot, PageChecksums, PageReader
@@ -386,7 +387,11 @@ class LocalCopy:
             if moved and has_lost_commits:
                 self.on_lost_commits(moved)
             ancestor = None
-        keeps_local = was_writer and ancestor is None and file.has_data and file.is_intact
+        keeps_local = was_writer and ancestor is None and file.has_data
+        if keeps_local:
+            keeps_local = judge_file(file.path, lambda: self._bridge.is_stopped).verdict != Verdict.DAMAGED
+            if self._bridge.is_stopped:
+                return False
         has_same_wal = was_writer and ancestor is None and self._has_same_wal
         if has_same_wal and self._is_wal_shortened:
             keeps_local = has_same_wal = False

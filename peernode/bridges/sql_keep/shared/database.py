@@ -18,7 +18,7 @@ from itertools import chain
 from itertools import count as count_from
 from pathlib import Path
 
-from ...sqlite_sharing import is_wal_newer, passes_integrity_check, save_without_wal, saved_copy_path
+from ...sqlite_sharing import is_wal_newer, save_without_wal, saved_copy_path
 from . import page_checksums
 from .chunk_reader import ChunkReader
 from .file_permissions import PERMISSIONS, FileOwner, assign_owner, copy_owner
@@ -172,10 +172,6 @@ class SqliteFile:
         if self._wal is None or self._checkpointed >= self.frames or now_s < self._checkpoint_due_s:
             return False
         return now_s > self._committed_s + QUIET_S or not self._wal.is_shared
-
-    @property
-    def is_intact(self) -> bool:
-        return passes_integrity_check(self._connect())
 
     def check(self) -> None:
         """Raise FileTampered if the file or its WAL was replaced, or the file was truncated. Reads no pages."""
