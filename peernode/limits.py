@@ -374,6 +374,8 @@ FILE_UNSYNCED_BYTES_MAX = 32 << 20
 FILE_HISTORY_DEFAULT_S = 7 * 86400
 """How long `peernode files` keeps a replaced or deleted version, unless `--keep-deleted` is given. It is also the
 default of `sql keep --keep-history`."""
+COPY_CHECK_INTERVAL_S = 86400
+"""How often `sql keep --receive-only` checks a copy that has changed for damage. A check reads the whole file."""
 OVERWRITTEN_FILE_BYTES_MAX = 64 << 20
 """The largest file that `files` keeps in the history when a local edit overwrites it. The edit waits for the copy."""
 FILE_HISTORY_BYTES_MAX = 1 << 30

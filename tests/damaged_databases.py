@@ -50,6 +50,11 @@ def lose_an_index_write(path):
     _overwrite(path, offset, stale)
 
 
+def orphan_an_index(path):
+    """Commit a transaction that leaves the page of an index without an owner, which a sender sends like any other."""
+    migrate(path, "PRAGMA writable_schema=ON; DELETE FROM sqlite_master WHERE name = 'sale_item'")
+
+
 def _offset_of(path, name):
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("PRAGMA writable_schema=ON")

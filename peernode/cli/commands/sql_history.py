@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -12,10 +12,18 @@ from typing import Any
 import click
 
 from ...bridges.cluster_clock import ClusterClock
+from ...bridges.database_lock import home_directory
 from ...bridges.history_space import EVICTED_WARNING, GAP_MS_MIN, WRONG_CLOCK_WARNING, late_arrival_warning
 from ...bridges.main_loop import invalid_error
+from ...bridges.sql_keep.copies.damage_check import RECORD_SUFFIX, read_record, recovery_command
 from ...bridges.sql_keep.copies.history.reader import Period, State, open_history, periods
-from ...bridges.sql_keep.copies.history.segments import history_path, list_pinned, list_segments
+from ...bridges.sql_keep.copies.history.segments import (
+    PINNED,
+    SOUND,
+    history_path,
+    list_pinned,
+    list_segments,
+)
 from ...bridges.sql_keep.copies.recovery import await_image, check_target, write_current, write_database
 from ...bridges.sql_keep.kept_files import keyspace_of_file
 from ...bridges.sql_keep.later_versions import CopyPositions, deleted_tail
@@ -24,6 +32,7 @@ from ...bridges.sql_keep.shared.sender_state import SenderFiles, successor_state
 from ...bridges.sql_keep.shared.sent_store import SentStore, open_page_store
 from ...bridges.sql_keep.shared.tamper_detection import FileTampered
 from ...bridges.sql_keep.shared.transfer import ProgressListener, show_progress
+from ...bridges.sqlite_damage import Verdict, judge_file
 from ...client import NoDaemon, NotFound, PeernodeError
 from ...text.point_in_time import format_time
 from .. import argument_parsers
@@ -96,11 +105,12 @@ def recover(
 ) -> int:
     """Write an earlier or the current state of a database of `sql keep` to a new file.
 
-    The command creates NEW as an ordinary SQLite database, verifies its checksum, and changes nothing else. With
+    The command creates NEW as an ordinary SQLite database, checks it for damage, and changes nothing else. With
     --before, it reads the history of FILE, which is this machine's copy, and needs no daemon.
 
-    It exits with code 3 if the requested state does not exist. It exits with code 8 if NEW may hold another state
-    than the requested one: that state is lost, this node may be behind, or only the writer's clock vouches for it.
+    It exits with code 3 if the requested state does not exist. It exits with code 8 if NEW is damaged, or may
+    hold another state than the requested one: that state is lost, this node may be behind, or only the writer's clock
+    vouches for it.
 
     \b
     peernode sql recover app.db --before 14:05 --to before.db
@@ -124,6 +134,13 @@ def recover(
             )
         else:
             result = recover_current(context, file, keyspace, target, listener, take_over=take_over)
+        verdict, reason, _ = judge_file(target, is_unused=True)
+        if verdict == Verdict.DAMAGED:
+            result["degraded"] = True
+            remedy = sound_state_hint(context, file, keyspace, listener)
+            result["warnings"].append(f"{target} is damaged ({reason!r:.200}); {remedy}")
+        elif verdict == Verdict.UNCHECKED:
+            result["warnings"].append(f"{target} could not be fully checked for damage ({reason!r:.200})")
     if context.output.is_json:
         context.output.document({"file": str(target.absolute()), "time": iso_time(result["at_ms"]), **result})
     else:
@@ -131,6 +148,31 @@ def recover(
         for warning in result["warnings"]:
             context.output.notice(warning)
     return EXIT_DEGRADED if result["degraded"] else 0
+
+
+def sound_state_hint(
+    context: Context, file: Path | None, keyspace: str | None, listener: ProgressListener
+) -> str:
+    """Say how to recover the last state that passed a check, on one of this machine's copies of the database."""
+    path = file and file.resolve()
+    if path and not keyspace:
+        with suppress(PeernodeError), context.connect() as node:
+            keyspace = keyspace_of_file(node, path)
+    for record in filter(None, map(read_record, home_directory().glob(f"*{RECORD_SUFFIX}"))):
+        if record.keyspace == keyspace or Path(record.path) == path:
+            with (
+                suppress(OSError, sqlite3.Error, FileTampered),
+                open_history(Path(record.path), listener) as reader,
+            ):
+                if state := reader.with_checksum(record.passed_total):
+                    command = recovery_command(record.path, state.mark.arrived_ms)
+                    return (
+                        f"for the last sound state, that of {format_time(state.mark.at_ms)}, run: {command}"
+                    )
+    return (
+        "this user has no copy here with a state that passed a check; repeat this command where a copy is kept, "
+        "or choose an earlier state from `peernode sql history COPY` with --before"
+    )
 
 
 def recover_earlier(
@@ -154,7 +196,7 @@ def recover_earlier(
     warnings = []
     if lost is not None:
         warnings.append(f"the later state of {format_time(lost.mark.at_ms)} is lost; try another copy")
-    elif state.precedes_eviction:
+    elif state.precedes_eviction and not (by_arrival and state.mark.arrived_ms == before_ms - 1):
         warnings.append(EVICTED_WARNING)
     if doubt := clock_warning(state, arrived, before_ms):
         warnings.append(doubt)
@@ -272,7 +314,7 @@ def recover_current(
 def with_history(file: Path) -> Path:
     """Return the resolved path of a file that has a history. Raises NotFound."""
     directory = history_path(file := file.resolve())
-    if not (list_segments(directory) or list_pinned(directory)):
+    if not (list_segments(directory) or list_pinned(directory, (PINNED, SOUND))):
         raise NotFound(
             f"there is no history of {file} in {directory.parent}",
             hint="only copies keep one; use the path, the Unix user and the PEERNODE_HOME of their `sql keep`",

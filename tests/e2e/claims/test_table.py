@@ -1,5 +1,5 @@
 """Every claim of columns.py and bridge_columns.py under every fault of rows.py and hub_rows.py, through each member.
-A leaf has the claims of leaf_columns.py, and the faults of leaf_rows.py and wrong_hub_rows.py.
+A leaf has the claims of leaf_columns.py, and the faults of leaf_rows.py, till_rows.py and wrong_hub_rows.py.
 Both also have faults in age_rows.py.
 
 By default, a sample of the faults runs. These commands run all of them, and one:
@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from . import age_rows, hub_rows, wrong_hub_rows  # noqa: F401 (they add rows to FAULTS and LEAF_FAULTS)
+from . import age_rows, hub_rows, till_rows, wrong_hub_rows  # noqa: F401 (they add the faults)
 from .bridge_columns import BRIDGE_CLAIMS
 from .bridged_testbed import BridgedTestbed
 from .columns import CLAIMS, Claim

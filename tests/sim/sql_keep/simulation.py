@@ -27,7 +27,6 @@ from pytest import MonkeyPatch
 
 from peernode.bridges.sql_keep import later_versions
 from peernode.bridges.sql_keep.copies import recovery, standby
-from peernode.bridges.sql_keep.copies.receiver import update_copy
 from peernode.bridges.sql_keep.copies.standby import LocalCopy
 from peernode.bridges.sql_keep.passive import file_scan, recent_pages
 from peernode.bridges.sql_keep.passive.obstacles import NoSnapshot
@@ -280,7 +279,10 @@ class Office(Machine):
                 reports=RecentReports(self.node),
             )
         with suppress(Stuck):
-            update_copy(self.role, self.store)
+            self.role.refresh()
+            if (head := self.store.head()) is not None and self.role.follow(head):
+                self.file.set_read_only()
+            self.role.audit()
         if self.path.exists():
             before, self.content, writers = self.content, read(self.path), self.simulation.committed
             assert self.content in writers, (

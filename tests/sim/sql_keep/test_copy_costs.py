@@ -58,7 +58,7 @@ class Chain:
 
     def gap(self, from_s=0):
         """Return what the copy reports after two looks."""
-        return [self.office.store.lasting_gap(from_s + it) for it in (0, 100)][-1]
+        return [self.office.store.look_for_gap(from_s + it) for it in (0, 100)][-1]
 
 
 @pytest.fixture

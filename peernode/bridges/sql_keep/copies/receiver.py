@@ -1,32 +1,32 @@
-"""The main loop of `sql keep FILE --receive-only`, whose role never changes."""
+"""`sql keep FILE --receive-only`: a collector's loop, with one copy whose errors and status are the command's."""
 
 from __future__ import annotations
 
+import math
 import sqlite3
+import threading
 import time
-from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 from ....bridge_reports import RECEIVES, Report
-from ....client import Changes, PeernodeError
+from ....client.answers import Event
 from ....text.progress import ProgressBar
-from ...main_loop import Bridge, invalid_error
+from ...database_lock import restore_lock_file
+from ...main_loop import RESPONSE_TIMEOUT_S, Bridge, invalid_error
 from ..shared.database import SqliteFile
 from ..shared.page_checksums import FileHead
 from ..shared.page_store import PageStore
-from ..shared.preconditions import exclusive_use
-from ..shared.reporter import Reporter
-from ..shared.sender_reports import RecentReports
-from ..shared.sender_state import SenderFiles
-from ..shared.sent_store import SentStore, open_page_store
+from ..shared.reporter import IN_TRANSFER, TRANSFER_REPORTED_AFTER_S
+from ..shared.sent_store import GAP_INTERVAL_S, open_page_store
 from ..shared.tamper_detection import FileTampered
+from ..shared.transfer import TransferCancelled, show_progress
+from .collector.collected_copy import CollectedCopy, Collection, Lane, Outcome, Source, opened_copy
+from .collector.limits import TICK_S
+from .collector.loop import Collector
+from .history.recorder import PRUNE_INTERVAL_S
 from .standby import LocalCopy
 
-POLL_S = 0.05
-"""The interval at which a copy answers `sql status`."""
-CHECK_INTERVAL_S = 0.5
-"""How often `--receive-only` rereads the keyspace on the local node."""
 MISSING_WARNING_S = 30.0
 """How long the keyspace may be missing before that is reported as a problem."""
 
@@ -35,27 +35,11 @@ def receive(bridge: Bridge, bar: ProgressBar, *, may_discard: bool, history_s: f
     """Run `sql keep FILE --receive-only` until it is stopped. Return the exit code. Raises PeernodeError."""
     with opened_copy(Path(bridge.location), may_discard=may_discard) as file:
         if (store := await_store(bridge)) is not None:
-            reports = RecentReports(bridge.node)
-            local = LocalCopy(
-                bridge, file, store, may_discard, history_s, is_receive_only=True, reports=reports
-            )
-            with closing(local.history):
-                ReceivingLoop(bridge, local, store, bar).run()
+            shared = Collection(bridge, bridge.node, may_discard=may_discard, history_s=history_s)
+            source = Source("", store.has_sender)
+            with closing(Receiver(shared, SoleCopy(shared, file), source, bar)) as receiver:
+                receiver.run()
     return bridge.exit_code
-
-
-@contextmanager
-def opened_copy(path: Path, *, may_discard: bool) -> Iterator[SqliteFile]:
-    """Open a file as a receive-only copy, and lock out other `sql keep` commands in the block.
-
-    Raises PeernodeError.
-    """
-    if (files := SenderFiles(path)).load() is not None and path.exists() and not may_discard:
-        hint = "pass --send-only, or pass --discard to save the file and replace it"
-        raise invalid_error(f"{path} was last used with --send-only", hint)
-    with exclusive_use(path, []), closing(SqliteFile(path)) as file:
-        files.forget()
-        yield file
 
 
 def await_store(bridge: Bridge) -> PageStore | None:
@@ -82,75 +66,124 @@ def await_store(bridge: Bridge) -> PageStore | None:
                 )
                 bridge.warn("keyspace", problem + ", or create the directory" * bridge.keyspace.endswith("*"))
             bridge.report(lambda: {"role": RECEIVES, "pages": 0, "total": None, "at_ms": None})
-        bridge.wait(CHECK_INTERVAL_S)
+        bridge.wait(TICK_S)
     return None
 
 
-class ReceivingLoop:
-    """The main loop of `sql keep FILE --receive-only`, which keeps a read-only copy up to date.
+class SoleCopy(CollectedCopy):
+    """The only copy of a process, in `file`. It need not leave time or space to others.
 
-    The changes come from a `sql keep --send-only`, or from the current writer of a file that has failover.
+    A turn that fails leaves its exception in `error`, for the main thread to raise.
     """
 
-    def __init__(self, bridge: Bridge, local: LocalCopy, store: PageStore, bar: ProgressBar) -> None:
-        self._bridge, self._local, self._store = bridge, local, store
-        self._reporter = Reporter(bridge, local.file, bar, self._describe, stores_version=False)
-        local.file.on_progress = self._reporter.report_progress
+    def __init__(self, collection: Collection, file: SqliteFile) -> None:
+        super().__init__(collection, collection.bridge.keyspace, file.path)
+        self.file, self._reach = file, Lane.SLOW
+        self.error: Exception | None = None
+        self.began_s, self.turn_ended = math.inf, threading.Event()
 
-    def run(self) -> None:
-        with closing(self._reporter):
-            while not self._bridge.is_stopped:
-                # The next `refresh` handles tampering.
-                with (
-                    self._bridge.tolerating(OSError, sqlite3.DatabaseError),
-                    suppress(FileTampered),
-                    self._store.watch_head() as changes,
-                ):
-                    while not self._bridge.is_stopped:
-                        self._bridge.log_state(update_copy(self._local, self._store))
-                        self._report_gap()
-                        self._await_change(changes)
-            leave_writable(self._local)
+    @property
+    def lane(self) -> Lane:
+        return Lane.SLOW
 
-    def _report_gap(self) -> None:
-        gap = self._store.lasting_gap(time.monotonic()) if isinstance(self._store, SentStore) else ""
-        self._bridge.warn("gap", gap_problem(self._local.file.path, gap))
+    @property
+    def problems(self) -> list[str]:
+        current = self._opened[1].problems.copy() if self._opened else {}
+        return [*filter(None, (self.schedule.problem, *current.values()))]
 
-    def _await_change(self, changes: Changes) -> None:
-        until_s = time.monotonic() + CHECK_INTERVAL_S
-        while time.monotonic() < until_s and not self._bridge.is_stopped:
-            with self._bridge.tolerating():  # a node with a full disk stores no report
-                self._reporter.publish()
-            if changes.hear(POLL_S) is not None:
-                while time.monotonic() < until_s and changes.hear(0) is not None:
-                    pass
-                return
+    def take_turn(self, reach: Lane) -> None:
+        changes, self.began_s = self.changes, time.monotonic()
+        outcome, awaited = self.outcome._replace(total=None, signature=self.signature()), "another attempt"
+        try:
+            with self._lock, suppress(FileTampered, TransferCancelled):  # the next turn handles tampering
+                outcome, awaited = self._update()
+        except Exception as error:  # noqa: BLE001
+            self.error = error
+        now_s, self.began_s = time.monotonic(), math.inf
+        self.outcome, self.transfer = outcome._replace(changes=changes), None
+        self._audit_due_s = min(self._audit_due_s, now_s + GAP_INTERVAL_S)
+        self.due_s = now_s + TICK_S if awaited else min(now_s + PRUNE_INTERVAL_S, self._next_turn_s(now_s, 0))
+        self.turn_ended.set()
 
-    def _describe(self) -> Report:
-        return {"role": RECEIVES, "at_ms": self._local.at_ms, "problems": [*self._local.problems.values()]}
+    def wait(self, timeout_s: float) -> None:
+        time.sleep(timeout_s)
 
+    def log_state(self, state: str) -> None:
+        self._collection.bridge.log_state(state)
 
-def update_copy(local: LocalCopy, store: PageStore) -> str:
-    """Bring a receive-only copy to the version that this node holds, and return a description of its state."""
-    local.refresh()
-    if (head := store.head()) is not None and local.follow(head):
-        local.file.set_read_only()
-    local.audit()
-    return copy_state(local, head)
+    def _log(self, text: str) -> None:
+        self._collection.bridge.log(text)
 
+    def _open_file(self, path: Path, stack: ExitStack) -> SqliteFile:
+        return self.file
 
-def copy_state(local: LocalCopy, head: FileHead | None) -> str:
-    if head is None or not local.file.first_page:
-        return f"waiting for the first version of {local.file.path.name}"
-    return f"receiving a read-only copy of {head.writer}'s database"
+    def _check_growth(self, local: LocalCopy, head: FileHead) -> None:
+        """Allow any size."""
+
+    def _judge(self, local: LocalCopy, store: PageStore, head: FileHead | None) -> tuple[Outcome, str]:
+        local.audit()
+        return super()._judge(local, store, head)
 
 
-def gap_problem(path: Path, gap: str) -> str:
-    return gap and f"{path.name} may be outdated, because {gap}; a running sender repairs that"
+class Receiver(Collector):
+    """Keeps `copy` up to date with `source`, which has a sender or failover, and shows its transfers on `bar`."""
 
+    def __init__(self, collection: Collection, copy: SoleCopy, source: Source, bar: ProgressBar) -> None:
+        super().__init__(collection)
+        self._copy, self._source, self._bar = copy, source, bar
+        self._copies[copy.keyspace] = copy
 
-def leave_writable(local: LocalCopy) -> None:
-    """Turn a copy that is no longer updated into an ordinary database, if that is possible."""
-    with suppress(OSError, sqlite3.DatabaseError, FileTampered, PeernodeError):
-        local.refresh()
-        local.file.set_read_only(False)
+    def close(self) -> None:
+        """Turn the copy into an ordinary, writable database, however long its last update takes."""
+        for group in self._watches.values():
+            group.close()
+        self._workers.close()
+        self._copy.close(leaves_writable=self._bridge.is_stopped)
+
+    def _survey(self) -> None:
+        self._watch(self._copy.keyspace, self._source)
+        self._survey_due_s = math.inf
+        self._await_turn()
+
+    def _step(self) -> None:
+        super()._step()
+        copy = self._copy
+        restore_lock_file(copy.path)
+        self._bridge.warn("gap", copy.gap_problem)
+        if transfer := copy.transfer:
+            show_progress(self._bar, copy.path.name, transfer)
+        else:
+            self._bar.finish()
+        self._raise_error()
+
+    def _await_turn(self) -> None:
+        """Request a turn, and wait until it has ended or has become a transfer."""
+        copy, until_s = self._copy, time.monotonic() + RESPONSE_TIMEOUT_S
+        copy.changes = wanted = copy.changes + 1
+        self._workers.request(copy)
+        while copy.outcome.changes < wanted and not self._is_in_transfer and time.monotonic() < until_s:
+            copy.turn_ended.wait(TRANSFER_REPORTED_AFTER_S)
+            copy.turn_ended.clear()
+
+    @property
+    def _is_in_transfer(self) -> bool:
+        return bool(self._copy.transfer) and time.monotonic() > self._copy.began_s + TRANSFER_REPORTED_AFTER_S
+
+    def _raise_error(self) -> None:
+        """Raise the error of the last turn, unless another turn may succeed."""
+        if (error := self._copy.error) is not None:
+            self._copy.error = None
+            with self._bridge.tolerating(OSError, sqlite3.DatabaseError):
+                raise error
+
+    def _report(self) -> Report:
+        transfer = self._copy.transfer if self._is_in_transfer else None
+        version = {"pages": 0, "total": None, "at_ms": None, "transfer": transfer and transfer._asdict()}
+        return {"role": RECEIVES, **version, "answers": True, "problems": self._copy.problems}
+
+    def _answer(self, request: Event) -> Report:
+        self._await_turn()
+        report, outcome = self._report(), self._copy.outcome
+        version = {"pages": self._copy.file.page_count, "at_ms": outcome.at_ms or 0}
+        total = IN_TRANSFER if report["transfer"] else outcome.total
+        return report | version | {"place": self._bridge.location, "total": total}

@@ -201,13 +201,13 @@ class SqliteFile:
         unchanged = self._chunks.read_unchanged(numbers, self.page_bytes, self.checksums)
         return unchanged or b"".join(map(read_verified, numbers))
 
-    def audit(self) -> None:
-        """Compare the next few pages with their checksums, to find changes that have left no other trace."""
+    def audit(self, count: int = AUDIT_PAGES) -> None:
+        """Compare the next `count` pages with their checksums, to find changes that have left no other trace."""
         if self._wal is not None:
             with self.snapshot() as read:
-                start = self._audited if self._audited < len(self.checksums) else 0
-                self._audited = min(start + AUDIT_PAGES, len(self.checksums))
-                self.cache.prefetch(start * self.page_bytes, AUDIT_PAGES * self.page_bytes)
+                start = self._audited if max(self._audited, count) < len(self.checksums) else 0
+                self._audited = min(start + count, len(self.checksums))
+                self.cache.prefetch(start * self.page_bytes, count * self.page_bytes)
                 for number in range(start + 1, self._audited + 1):
                     self.verified(number, read(number))
 

@@ -12,7 +12,6 @@ the log is decoded from its start.
 from __future__ import annotations
 
 import heapq
-import math
 import zlib
 from array import array
 from collections.abc import Callable, Iterator
@@ -163,13 +162,6 @@ class SentStore(PageStore):
         self._epochs: list[Epoch] = []
         self._decoded: tuple[Epoch, int, PageCache] | None = None
         """Where `read_log` has stopped, so that it can continue from there."""
-        self._gaps, self._gap_due_s = ("", ""), -math.inf
-        """The results of the last two searches for missing log records, and the time at which the next one is due."""
-        self._gap_heads: list[FileHead] = []
-        """The latest version in each stored log at the last search for missing records.
-
-        If these versions change, the missing records may have arrived.
-        """
         self.bookmark: Bookmark | None = None
         """The position in the sender's log up to which the local copy has applied it."""
         self._is_for_copy = self._has_skipped = False
@@ -260,17 +252,6 @@ class SentStore(PageStore):
             return f"the record {key.decode(errors='replace')!r} of the log is missing or damaged"
         return ""
 
-    def lasting_gap(self, now_s: float) -> str:
-        """Return a message if the same part of the log was missing twice in a row, and so is not merely late.
-
-        Otherwise the result is "". The searches are rate-limited.
-        """
-        heads = [it.head for it in self._epochs]
-        if now_s >= self._gap_due_s or (all(self._gaps) and heads != self._gap_heads):
-            self._gaps, self._gap_heads = (self._gaps[1], self.look_for_gap(now_s)), heads
-            self._gap_due_s = now_s + self.audit_rest_s + (GAP_LASTING_S if self._gaps[1] else GAP_INTERVAL_S)
-        return self._gaps[0] if self._gaps[0] == self._gaps[1] else ""
-
     def look_for_gap(self, now_s: float) -> str:
         """Search the log for missing records, as `gap` does, if that is cheap, overdue or suggested by a sample.
 
@@ -279,7 +260,7 @@ class SentStore(PageStore):
         self._scanned_s = now_s if self._scanned_s is None else self._scanned_s
         is_due = now_s >= self._scanned_s + min(LONG_LOG_REST_RATIO * self.audit_rest_s, LONG_LOG_REST_S_MAX)
         is_short = sum(it.records for it in self._epochs) <= LONG_LOG_RECORDS
-        if not (is_short or is_due or self._gaps[1] or self._has_unread_records()):
+        if not (is_short or is_due or self._has_unread_records()):
             return ""
         self._scanned_s = now_s
         if self._has_skipped:

@@ -26,13 +26,17 @@ from .....text.progress import size_text
 from ....database_lock import lock_path, restore_lock_file
 from ....history_space import SpaceNeeded
 from ....main_loop import TRANSIENT_CODES, Bridge, invalid_error
+from ....sqlite_damage import Verdict
+from ...shared.database import SqliteFile
 from ...shared.page_checksums import FileHead
 from ...shared.page_store import PageStore
+from ...shared.preconditions import exclusive_use
 from ...shared.sender_reports import RecentReports
+from ...shared.sender_state import SenderFiles
 from ...shared.sent_store import GAP_LASTING_S, SentStore
 from ...shared.tamper_detection import FileTampered, lstat_or_none
 from ...shared.transfer import Activity, Transfer, TransferCancelled
-from ..receiver import copy_state, gap_problem, leave_writable, opened_copy
+from ..damage_check import Check, CheckSchedule
 from ..standby import LocalCopy
 from . import limits
 
@@ -81,13 +85,13 @@ class Collection:
         self._holders: dict[tuple[int, int], tuple[str, Path]] = {}
         """The keyspace and the path of each open copy, by the device and inode of its lock file."""
         self._expiry_due_s = -math.inf
-        self._directory = Path(bridge.location).stat()
+        self._directory = Path(bridge.location).stat() if Path(bridge.location).is_dir() else None
 
     @property
     def has_directory(self) -> bool:
         """Whether the path DIR of `sql keep DIR` still names the directory that the command locked at its start."""
         with suppress(OSError):
-            return os.path.samestat(self._directory, Path(self.bridge.location).stat())
+            return not self._directory or os.path.samestat(self._directory, Path(self.bridge.location).stat())
         return False
 
     @contextmanager
@@ -132,8 +136,8 @@ class Collection:
 class CollectedCopy:
     """The local copy of the database in `keyspace`, as one of many that a process receives.
 
-    Only the worker thread that is updating the copy uses the file. Other threads set `source`, `changes` and
-    `is_written`, and read `outcome` and `transfer`.
+    The file is used only under a lock, by `take_turn`, `begin_check` and `close`. Other threads set `source`,
+    `changes` and `is_written`, and read `outcome`, `transfer` and `schedule`.
     """
 
     def __init__(self, collection: Collection, keyspace: str, path: Path) -> None:
@@ -169,6 +173,18 @@ class CollectedCopy:
         That time applies only if the version has changed since.
         """
         self._behind_since_s = math.inf
+        self._lock = threading.RLock()
+        self.schedule = CheckSchedule(Path(self._file), keyspace, self._log)
+        self._check: Check | None = None
+
+    @property
+    def problems(self) -> list[str]:
+        return [*filter(None, (self.schedule.problem, *self.outcome.problems))]
+
+    @property
+    def gap_problem(self) -> str:
+        name, gap = Path(self._file).name, self._gap
+        return gap and f"{name} may be outdated, because {gap}; a running sender repairs that"
 
     @property
     def is_open(self) -> bool:
@@ -195,7 +211,8 @@ class CollectedCopy:
         """
         began_s, changes, was_open = time.monotonic(), self.changes, self.is_open
         self._reach, self._progress_s, self._is_postponed = reach, began_s, False
-        outcome, awaited = self._attempt()
+        with self._lock:
+            outcome, awaited = self._attempt()
         now_s, self.transfer = time.monotonic(), None
         self._behind_since_s = min(self._behind_since_s, now_s) if awaited else math.inf
         if awaited and not outcome.problems and now_s > self._behind_since_s + BRIDGE_RETRY_S:
@@ -216,13 +233,31 @@ class CollectedCopy:
         self.rest_until_s = now_s + min(now_s - began_s, limits.RETRY_RANGE_S[1]) * took_long
         self.due_s = now_s if self._is_postponed else self._next_turn_s(now_s, now_s - began_s)
 
+    def begin_check(self) -> Check | None:
+        """Return a check of the file, which the caller must run, or None if the copy is busy or cannot be read."""
+        if not self._lock.acquire(timeout=limits.CHECK_WAIT_S):
+            return None
+        try:
+            self.schedule.due_s = math.inf
+            if self._opened is None or self._check is not None:
+                return None
+            self._check = Check(self._opened[1].file, self.schedule.fence)
+            return self._check
+        except sqlite3.Error:  # a later turn makes the check due again
+            return None
+        finally:
+            self._lock.release()
+
     def close(self, *, leaves_writable: bool = True) -> None:
-        if self._opened is not None and leaves_writable and self._collection.has_directory:
-            leave_writable(self._opened[1])
-        self._opened = None
-        self._gap = self._suspected_gap = ""
-        with suppress(OSError, sqlite3.Error, FileTampered):
-            self._resources.close()
+        with self._lock:
+            if self._check is not None:
+                self._check.cancel()
+            if self._opened is not None and leaves_writable and self._collection.has_directory:
+                leave_writable(self._opened[1])
+            self._opened = self._check = None
+            self._gap = self._suspected_gap = ""
+            with suppress(OSError, sqlite3.Error, FileTampered):
+                self._resources.close()
 
     def wait(self, timeout_s: float) -> None:
         """Sleep while pages are missing, or raise TransferCancelled if waiting would not help.
@@ -302,6 +337,7 @@ class CollectedCopy:
         else:
             self._wants_gap_search = False
         self.log_state(copy_state(local, head))
+        self._schedule_check(local, store, head)
         return self._judge(local, store, head)
 
     def _open(self, source: Source) -> tuple[Source, LocalCopy, PageStore]:
@@ -311,8 +347,7 @@ class CollectedCopy:
             (SentStore if source.has_sender else PageStore)(shared.node, self.keyspace),
         )
         with ExitStack() as stack:
-            stack.enter_context(shared.reserving(path, self.keyspace))
-            file = stack.enter_context(opened_copy(path, may_discard=shared.may_discard))
+            file = self._open_file(path, stack)
             local = LocalCopy(
                 self,
                 file,
@@ -323,9 +358,31 @@ class CollectedCopy:
                 reports=shared.reports,
             )
             stack.enter_context(closing(local.history))
-            file.on_progress, file.busy_timeout_s = self._on_progress, limits.LOCK_WAIT_S
+            if self.schedule.record.path != self._file:
+                self.schedule = CheckSchedule(path, self.keyspace, self._log)
+            file.on_progress = self._on_progress
             self._resources, self._wants_gap_search = stack.pop_all(), True
         return source, local, store
+
+    def _open_file(self, path: Path, stack: ExitStack) -> SqliteFile:
+        stack.enter_context(self._collection.reserving(path, self.keyspace))
+        file = stack.enter_context(opened_copy(path, may_discard=self._collection.may_discard))
+        file.busy_timeout_s = limits.LOCK_WAIT_S
+        return file
+
+    def _schedule_check(self, local: LocalCopy, store: PageStore, head: FileHead | None) -> None:
+        """Record the result of a check for damage that has ended, and set the time of the next."""
+        if (check := self._check) is not None and (judgement := check.judgement) is not None:
+            if judgement.verdict == Verdict.DAMAGED and check.size > limits.SMALL_TRANSFER_BYTES:
+                self._require_slow_lane()
+            self._check = None
+            self.schedule.conclude(check, judgement, local)
+        if head is not None and head.total == local.file.checksums.total:
+            # A restarted sender inherits the last version under its own token, before it sends what has changed.
+            epoch = store.epoch_of(head) if isinstance(store, SentStore) else None
+            self.schedule.fence = epoch.segment_of(head.end - 1).fence if epoch else head.fence
+        if local.file.is_read_only and self._check is None:
+            self.schedule.plan(local.file.checksums.total)
 
     def _check_growth(self, local: LocalCopy, head: FileHead) -> None:
         size, file = head.pages * head.page_bytes, local.file
@@ -371,7 +428,7 @@ class CollectedCopy:
         else:
             awaited = "" if is_equal else "the stored pages do not match the checksum of their version"
         problems = local.problems | {"history": local.history.problem or local.history.loss}
-        texts = tuple(filter(None, (*problems.values(), gap_problem(file.path, self._gap))))
+        texts = tuple(filter(None, (*problems.values(), self.gap_problem)))
         is_current = is_equal and not (awaited or self._suspected_gap)
         found = file.page_count, file.checksums.total, local.at_ms or None
         position = (head.fence, head.end) if head and is_equal else None
@@ -401,6 +458,33 @@ class CollectedCopy:
         if self._reach < Lane.SLOW:
             self._is_postponed = True
             raise TransferCancelled
+
+
+@contextmanager
+def opened_copy(path: Path, *, may_discard: bool) -> Iterator[SqliteFile]:
+    """Open a file as a receive-only copy, and lock out other `sql keep` commands in the block.
+
+    Raises PeernodeError.
+    """
+    if (files := SenderFiles(path)).load() is not None and path.exists() and not may_discard:
+        hint = "pass --send-only, or pass --discard to save the file and replace it"
+        raise invalid_error(f"{path} was last used with --send-only", hint)
+    with exclusive_use(path, []), closing(SqliteFile(path)) as file:
+        files.forget()
+        yield file
+
+
+def copy_state(local: LocalCopy, head: FileHead | None) -> str:
+    if head is None or not local.file.first_page:
+        return f"waiting for the first version of {local.file.path.name}"
+    return f"receiving a read-only copy of {head.writer}'s database"
+
+
+def leave_writable(local: LocalCopy) -> None:
+    """Turn a copy that is no longer updated into an ordinary database, if that is possible."""
+    with suppress(OSError, sqlite3.DatabaseError, FileTampered, PeernodeError):
+        local.refresh()
+        local.file.set_read_only(False)
 
 
 def signature_of(path: Path) -> tuple[int, int, int] | None:

@@ -27,6 +27,13 @@ REST_RATIO = 10
 
 The delay of an update is limited by `RETRY_RANGE_S`, and does not apply if its keyspace changes.
 """
+CHECK_WAIT_S, CHECK_REST_S_MAX = 0.1, 10.0
+"""How long a check for damage waits for an update of its copy, and the longest pause before the next copy's check.
+
+Otherwise the pause is as long as the check took, so that the checks of many copies use at most half a core.
+"""
+CHECK_ROUND_S = 5.0
+"""How long the checks follow one order of the copies that are due, before that order is determined again."""
 SLOW_TURN_S = 1.0
 """The duration above which an update of a database copy counts as slow.
 
@@ -55,7 +62,7 @@ A larger file may grow only if free space of its own size remains, so that no se
 PROBLEMS_DETAILED_MAX = 3
 """The most database copies whose problems `health` shows in detail. One further message names the other copies."""
 TROUBLED_BYTES_MAX, TROUBLED_CHARS_MAX = 48_000, 160
-"""The most bytes of the copies' problems in the stored status report, and the most characters for each copy."""
+"""The most bytes of the copies' problems in the stored status report, and of each copy's if they do not all fit."""
 TURN_OVERDUE_S = 120.0
 """A copy is reported as behind if its update has been pending for this long."""
 STOP_TURNS_S, STOP_CLOSING_S = 15.0, 45.0

@@ -91,6 +91,7 @@ class Collector:
         for copy in self._copies.values():
             if copy.due_s <= now_s and not self._workers.has(copy):
                 self._workers.request(copy)
+        self._workers.check(self._copies.values())
         self._note_waiting(now_s)
 
     def _note_waiting(self, now_s: float) -> None:
@@ -212,10 +213,10 @@ class Collector:
             name in self._waiting and time.monotonic() > self._waiting[name][1] + limits.TURN_OVERDUE_S
         )
         overdue = f"{self._copies[name].path.name} is behind: its update has not finished for minutes"
-        return [*self._copies[name].outcome.problems] or [overdue] * is_overdue
+        return self._copies[name].problems or [overdue] * is_overdue
 
     def _report(self) -> Report:
-        failed = (name for name, copy in self._copies.items() if copy.outcome.problems)
+        failed = (name for name, copy in self._copies.items() if copy.problems)
         troubled = sorted(filter(self._problems, {*self._refusals, *self._waiting, *failed}))
         detailed, others = troubled[: limits.PROBLEMS_DETAILED_MAX], troubled[limits.PROBLEMS_DETAILED_MAX :]
         problems = [shortened(f"{name}: {'; '.join(self._problems(name))}") for name in detailed]
@@ -230,10 +231,10 @@ class Collector:
 
         If they do not all fit, each copy gets only a hint, for as many copies as fit.
         """
-        problems = (shortened("; ".join(self._problems(it)))[: limits.TROUBLED_CHARS_MAX] for it in names)
-        found = dict(zip(names, problems, strict=True))
-        if len(json.dumps(found)) <= limits.TROUBLED_BYTES_MAX:
-            return found
+        whole = {name: shortened("; ".join(self._problems(name))) for name in names}
+        for found in (whole, {name: text[: limits.TROUBLED_CHARS_MAX] for name, text in whole.items()}):
+            if len(json.dumps(found)) <= limits.TROUBLED_BYTES_MAX:
+                return found
         hint = "see sql status"
         sizes = accumulate(len(json.dumps({it: hint})) for it in names)
         return {it: hint for it, size in zip(names, sizes, strict=True) if size <= limits.TROUBLED_BYTES_MAX}

@@ -2,7 +2,7 @@
 
 Each copy waits in one of three priority queues (lanes), and not every worker serves every lane. Slow copies can
 therefore occupy at most two workers, and one worker is always left for the small updates of copies that are already
-open.
+open. A further thread checks the copies for damage, one at a time.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ class Workers:
         self._running: dict[CollectedCopy, bool] = {}
         """For each copy that is being updated, whether it needs another update afterwards."""
         self._is_closed = False
+        self._checker: threading.Thread | None = None
         self._threads = [_start(partial(self._work, lanes)) for lanes in WORKER_LANES]
 
     def request(self, copy: CollectedCopy) -> None:
@@ -47,6 +48,13 @@ class Workers:
                     queue.pop(copy, None)
                 self._waiting[lane][copy] = None
                 self._condition.notify_all()
+
+    def check(self, copies: Iterable[CollectedCopy]) -> None:
+        """Start a thread that checks those of the `copies` that are due, unless one is running."""
+        if self._checker is None or not self._checker.is_alive():
+            now_s = time.monotonic()
+            if due := [copy for copy in copies if copy.schedule.due_s <= now_s]:
+                self._checker = _start(partial(self._check_round, due))
 
     def has(self, copy: CollectedCopy) -> bool:
         """Return whether the copy is being updated, or is queued for an update."""
@@ -74,6 +82,17 @@ class Workers:
 
         _join([_start(close_idle) for _ in WORKER_LANES], limits.STOP_CLOSING_S)
         return list(remaining.copy())
+
+    def _check_round(self, due: list[CollectedCopy]) -> None:
+        """Check the most urgent copies, and then end, so that a sender's start need not wait for all the others."""
+        until_s = time.monotonic() + limits.CHECK_ROUND_S
+        for copy in sorted(due, key=lambda copy: (not copy.schedule.is_urgent, copy.schedule.record.at_s)):
+            if self._is_closed or time.monotonic() > until_s:
+                return
+            if (check := copy.begin_check()) is not None:
+                check.run()
+                self.request(copy)
+                time.sleep(min(check.took_s, limits.CHECK_REST_S_MAX))
 
     def _work(self, lanes: tuple[Lane, ...]) -> None:
         while (copy := self._take(lanes)) is not None:

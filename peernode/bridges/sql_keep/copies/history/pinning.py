@@ -3,7 +3,7 @@
 A state in the undo log needs every later record, so a few large changes can displace all states. Before that happens,
 one state is *pinned*: all of its pages are saved, as a log of their own. Pinned states do not count toward the size
 limit of the history, and give way only to a full disk. There are at most two: one that is a day old, and a younger
-one that will succeed it.
+one that will succeed it. A damaged copy also has its last sound state pinned.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from ...shared.page_checksums import page_checksum
 from ...shared.transfer import with_progress
 from .reader import HistoryReader, State, pinned_mark
 from .records import Record, ReplacedPages, encode
-from .segments import SEGMENT_BYTES, SegmentLog, list_pinned, list_segments, start_s
+from .segments import PINNED, SEGMENT_BYTES, SOUND, SegmentLog, list_pinned, list_segments, start_s
 
 RETRY_S = 600.0
 """The delay before retrying a failed attempt to save a full copy of an old database state.
@@ -65,6 +65,19 @@ class StatePinner:
         if log.now_s() < self._retry_s and not pinned:
             self._record_loss(log)
 
+    def pin_sound(self, log: SegmentLog, total: int | None) -> int | None:
+        """Keep the state with the checksum `total` if there is room. Return when it arrived, or None if lost."""
+        for mark in map(pinned_mark, list_pinned(log.directory, (SOUND,))):
+            if mark and mark.total == total:
+                return mark.arrived_ms
+        reader = HistoryReader(log.directory, self._file.checksums, self._file.read_page, ("", 0))
+        if (state := reader.with_checksum(total)) is None:
+            return None
+        with suppress(OSError):  # the next check tries again
+            target = (state.pinned or pinned_path(log, state)).with_suffix(SOUND)
+            self._write(log, self._records(reader, state, log.directory), target)
+        return state.mark.arrived_ms
+
     def prune(self, log: SegmentLog) -> None:
         """Delete full copies of old states, newest first, until the rest would fit on the disk without the undo log.
 
@@ -75,7 +88,7 @@ class StatePinner:
             self.drop_newest(log)
 
     def drop_newest(self, log: SegmentLog) -> None:
-        if pinned := list_pinned(log.directory):
+        if pinned := list_pinned(log.directory) or list_pinned(log.directory, (SOUND,)):
             shutil.rmtree(pinned.pop())
             if not pinned:
                 self._record_loss(log)
@@ -105,8 +118,7 @@ class StatePinner:
         is_old = chosen.mark.arrived_ms <= old_ms
         if chosen.position[0] in surviving and (is_old or not pinned):
             return
-        segment, offset = chosen.position
-        if (target := log.directory / f"{Path(segment).stem}-{offset:012d}.pinned") not in pinned:
+        if (target := pinned_path(log, chosen)) not in pinned:
             self._write(log, self._records(reader, chosen, log.directory), target)
             for superseded in pinned if is_old else pinned[:-1]:
                 shutil.rmtree(superseded)
@@ -166,5 +178,10 @@ class StatePinner:
             (log.directory / f"{int(self._lost_s * 1e6):020d}-.loss").touch()
 
 
+def pinned_path(log: SegmentLog, state: State) -> Path:
+    segment, offset = state.position
+    return log.directory / f"{Path(segment).stem}-{offset:012d}{PINNED}"
+
+
 def pinned_bytes(directory: Path) -> int:
-    return sum(sum(list_segments(it).values()) for it in list_pinned(directory))
+    return sum(sum(list_segments(path).values()) for path in list_pinned(directory, (PINNED, SOUND)))

@@ -21,7 +21,7 @@ from ...shared.tamper_detection import FileTampered
 from ...shared.transfer import ProgressListener
 from ...shared.wal import write_all
 from .records import Mark, ReplacedPages, difference
-from .segments import history_path, list_pinned, list_segments, read_segment
+from .segments import PINNED, SOUND, history_path, list_pinned, list_segments, read_segment
 
 Position = tuple[str, int]
 """A position in the undo log: the name of a segment file, and the offset of a record in it."""
@@ -97,7 +97,7 @@ class HistoryReader:
 
     def states(self) -> Iterator[State]:
         """Yield each state in the history once, from the newest to the oldest."""
-        marks = ((pinned_mark(it), it) for it in list_pinned(self._directory))
+        marks = ((pinned_mark(it), it) for it in list_pinned(self._directory, (PINNED, SOUND)))
         pinned = {(mark.at_ms, mark.total): (mark, path) for mark, path in marks if mark}
         later: Mark | None = None
         for state in self.logged_states():
@@ -127,6 +127,12 @@ class HistoryReader:
                 later = State(mark, position, is_recoverable, later.mark.at_ms, is_gap(mark, later.mark))
         if later is not None:
             yield later
+
+    def with_checksum(self, total: int | None) -> State | None:
+        """Return the newest recoverable state that has the file checksum `total`, or None."""
+        return next(
+            (state for state in self.states() if state.is_recoverable and state.mark.total == total), None
+        )
 
     def last_before(self, before_ms: int) -> tuple[State | None, State | None]:
         """Return the last recoverable state published before `before_ms`, and the last lost one if that is later.

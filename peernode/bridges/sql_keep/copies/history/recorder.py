@@ -13,6 +13,7 @@ saved slowly while the application runs. Until that has finished, the WAL grows 
 from __future__ import annotations
 
 import math
+import shutil
 import sqlite3
 import time
 import zlib
@@ -34,7 +35,7 @@ from ...shared.transfer import with_progress
 from .pinning import StatePinner, pinned_bytes
 from .reader import is_gap
 from .records import Mark, ReplacedPages, difference
-from .segments import SegmentLog, expire_others, history_path, read_segment
+from .segments import SOUND, SegmentLog, expire_others, history_path, list_pinned, read_segment
 
 EPOCH_S = 5.0
 QUICK_SUCCESSION_S = 0.5
@@ -199,6 +200,16 @@ class HistoryRecorder:
         else:
             self._pending = self._saving_pinned_image()
             next(self._pending, None)
+
+    def pin_sound(self, total: int | None) -> int | None:
+        """Keep the state with the checksum `total` until `release_sound`. Return when it arrived, or None if lost."""
+        with suppress(OSError):  # `problem` reports a history that cannot be used
+            return self._pinner.pin_sound(self._segments(), total) if self._age_s else None
+        return None
+
+    def release_sound(self) -> None:
+        for pinned in list_pinned(self._directory, (SOUND,)):
+            shutil.rmtree(pinned, ignore_errors=True)
 
     def step(self) -> None:
         """Continue any pending full copy of the file, and periodically prune this history and expire the others.

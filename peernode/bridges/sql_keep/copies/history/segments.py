@@ -3,7 +3,8 @@
 A segment is named `START-AGE.undo`. START is its creation in microseconds of the history's `AgeClock`, and AGE is
 `--keep-history` in milliseconds, by which other `sql keep` processes expire a history whose own process is gone. A
 subdirectory `START-AGE-OFFSET.pinned` has all pages of the state that was logged at that position, and expires when
-that segment would, but not before a later state can be a day old.
+that segment would, but not before a later state can be a day old. With the suffix `.sound`, it has the last
+sound state of a damaged copy, and does not expire.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from ...shared.wal import write_all
 from .records import Mark, Record, decode, encode
 
 SEGMENT_NAME = re.compile(r"(\d{20})-(\d+)\.undo")
+PINNED, SOUND = ".pinned", ".sound"
 SEGMENT_BYTES = 4 << 20
 """The size at which a file of the undo log is closed, and the next begun. A reader holds one in memory."""
 SEGMENTS_MIN = 16
@@ -50,9 +52,9 @@ def list_segments(directory: Path) -> dict[str, int]:
     return sizes
 
 
-def list_pinned(directory: Path) -> list[Path]:
+def list_pinned(directory: Path, suffixes: tuple[str, ...] = (PINNED,)) -> list[Path]:
     """Return the directories that hold full copies of old states (pinned states), oldest first."""
-    return sorted(directory.glob("*.pinned"))
+    return sorted(path for suffix in suffixes for path in directory.glob(f"*{suffix}"))
 
 
 def read_segment(directory: Path, name: str) -> list[tuple[int, Record]]:
