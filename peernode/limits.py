@@ -479,7 +479,7 @@ Each time adds about 30 bytes to the record of its base image (a full copy).
 SENT_VERSIONS_SAVED_MAX = 3
 """The most replicated versions of a database that `sql keep --send-only` saves before it replaces them.
 
-A version is saved if the local file that replaces it may be older. Each one takes the space of a full copy.
+A version is saved if the local file was replaced, and at a takeover. Each one takes the space of a full copy.
 """
 SENT_EPOCHS_READ_MAX = 16
 """Base images of one keyspace that are considered, the latest first. A sender keeps at most two."""

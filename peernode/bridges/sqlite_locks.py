@@ -45,12 +45,6 @@ def is_read_locked(file: int, span: Span) -> bool:
     return lock_on(file, span) == fcntl.F_RDLCK
 
 
-def is_locked_from_outside(file: int, span: Span) -> bool:
-    """Return whether a process that this PID namespace does not show has locked these bytes."""
-    kind, *_, pid = _query(file, span)
-    return kind != fcntl.F_UNLCK and pid == 0
-
-
 def written_along(index: int) -> Path | None:
     """Return the path of another database that the process holding a WAL's write lock is also writing, or None.
 

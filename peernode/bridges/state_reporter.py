@@ -69,6 +69,16 @@ class StateReporter:
         with suppress(PeernodeError):  # `send` tries again
             self._send_lost()
 
+    def report_until_seen(self, problem: str) -> bool:
+        """Have `health` show a past loss until it is acknowledged. Return False if the daemon is too old for that."""
+        try:
+            self._node.call("bridge.lost", bridge=self._identity, path="", text=problem)
+        except PeernodeError as error:
+            if error.code != "unknown_method":
+                raise
+            return False
+        return True
+
     @contextmanager
     def answering(self, find_unsent: Callable[[], str]) -> Iterator[None]:
         """After the block, tell the daemon which changes are still unsent, if it had asked before the block began.

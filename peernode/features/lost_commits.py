@@ -19,14 +19,21 @@ LOST_FILES_MAX = 64
 
 
 class LostFile(msgspec.Struct, frozen=True):
-    """A copy at `path` that the `sql keep` command `bridge` made before it replaced its database."""
+    """A copy at `path` that the `sql keep` command `bridge` made before it replaced its database.
+
+    A sender describes its loss in `text` instead.
+    """
 
     bridge: BridgeIdentity
     path: BoundedText
+    text: BoundedText = ""
 
     @property
     def problem(self) -> str:
-        return f"another node took over without the last commits of this one, which are saved in {self.path}"
+        return (
+            self.text
+            or f"another node took over without the last commits of this one, which are saved in {self.path}"
+        )
 
 
 class LostCommits:

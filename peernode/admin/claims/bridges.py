@@ -99,10 +99,14 @@ class BridgeQuestion(TypedDict):
 
 
 class BridgeLost(Params, frozen=True):
-    """Parameters of `bridge.lost`. `path` is where a former failover writer has saved its unreplicated commits."""
+    """Parameters of `bridge.lost`. `path` is where a former failover writer has saved its unreplicated commits.
+
+    A sender describes its loss in `text` instead.
+    """
 
     bridge: BridgeIdentity
     path: BoundedText
+    text: BoundedText = ""
 
 
 class BridgeDismiss(Params, frozen=True):
@@ -142,7 +146,7 @@ def state(api: Api, params: BridgeState, respond: Responder[BridgeQuestion], sin
 
 def lost(api: Api, params: BridgeLost, respond: Responder[EmptyResponse]) -> None:
     """Have `health` name a file with commits that a failover has lost, until an operator acknowledges it."""
-    LOST_COMMITS.get(api).add(LostFile(params.bridge, params.path))
+    LOST_COMMITS.get(api).add(LostFile(params.bridge, params.path, params.text))
     respond({})
 
 
@@ -166,7 +170,7 @@ def stopped_bridge_problems(api: Api) -> Iterator[NodeFinding]:
 def lost_commit_problems(api: Api) -> Iterator[NodeFinding]:
     """Yield a finding for each unacknowledged file with commits that a failover has lost."""
     for file in LOST_COMMITS.get(api).files:
-        remedy = "copy what you need from it, and then run: peernode health --seen"
+        remedy = "copy what you need, and then run: peernode health --seen"
         yield bridge_problem(file.bridge.command, f"{file.problem}; {remedy}")
 
 

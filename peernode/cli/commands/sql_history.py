@@ -27,6 +27,7 @@ from ...bridges.sql_keep.copies.history.segments import (
 from ...bridges.sql_keep.copies.recovery import await_image, check_target, write_current, write_database
 from ...bridges.sql_keep.kept_files import keyspace_of_file
 from ...bridges.sql_keep.later_versions import CopyPositions, deleted_tail
+from ...bridges.sql_keep.sender.previous_version import write_previous
 from ...bridges.sql_keep.sender.succession import highest_fence
 from ...bridges.sql_keep.shared.sender_state import SenderFiles, successor_state, write_sidecar
 from ...bridges.sql_keep.shared.sent_store import SentStore, open_page_store
@@ -87,6 +88,11 @@ def history(context: Context, file: Path) -> None:
     is_flag=True,
     help="Compare --before with the time at which each state arrived here, and ignore the writer's clock.",
 )
+@click.option(
+    "--previous",
+    is_flag=True,
+    help="Write the version that a sender's FILE had before the latest changes that no sender has watched.",
+)
 @click.option("--to", "target", metavar="NEW", type=FILE_NAME, required=True, help="The file to create.")
 @click.option(
     "--take-over",
@@ -100,6 +106,7 @@ def recover(
     keyspace: str | None,
     before: str | None,
     arrived: bool,
+    previous: bool,
     target: Path,
     take_over: bool,
 ) -> int:
@@ -118,6 +125,8 @@ def recover(
     """
     if before is not None and (file is None or keyspace):
         raise click.UsageError("--before reads the history of a local copy; give its FILE, and no --keyspace")
+    if previous and (file is None or keyspace or before is not None or take_over):
+        raise click.UsageError("--previous needs the FILE of a sender, and no option but --to")
     if arrived and before is None:
         raise click.UsageError("--arrived needs --before")
     if file is None and not keyspace:
@@ -128,7 +137,11 @@ def recover(
         )
     check_target(target)
     with file_access(context, target) as listener:
-        if file is not None and before is not None:
+        if file is not None and previous:
+            with context.connect() as node:
+                head = write_previous(node, file.resolve(), target, listener)
+            result: dict[str, Any] = {"at_ms": head.at_ms, "degraded": False, "warnings": []}
+        elif file is not None and before is not None:
             result = recover_earlier(
                 context, with_history(file), before, target, listener, by_arrival=arrived
             )

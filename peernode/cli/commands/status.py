@@ -130,7 +130,7 @@ def deferred_text(clock: Clock) -> str:
 @click.option(
     "--seen",
     is_flag=True,
-    help="Acknowledge past data loss on this node's disk or in a failover of `sql keep`, and dismiss the `files` and "
+    help="Acknowledge past data loss on this node's disk or in a file of `sql keep`, and dismiss the `files` and "
     "`sql` commands that have stopped.",
 )
 @ALL

@@ -59,7 +59,7 @@ def test_a_file_that_is_moved_away_keeps_its_transactions(bridges):
     write(till, "INSERT INTO t VALUES ('second')")
     wait_for_equal(till, copy)
     moved = till.rename(till.with_name("moved.db"))
-    sender.wait_for_output("missing, empty or older")
+    sender.wait_for_output("missing or empty")
     wait_for_problem(bridges, "missing")
     assert dump(moved) == dump(copy)
     moved.rename(till)
@@ -104,27 +104,6 @@ def test_a_restarted_sender_reports_the_former_file(bridges, is_watched):
         assert "while a program had it open" in sender.output
         wait_for_problem(bridges, "while a program had it open")
     wait_until(lambda: "had it open" not in bridges.command("health").stdout, TIMEOUT_S)
-
-
-@pytest.mark.usefixtures("sender_node")
-def test_a_backup_from_an_earlier_epoch_is_noticed_at_the_start(bridges):
-    """It has the schema and the size of the cluster's version. The warning outlives the sender."""
-    till, copy = (bridges.directory / node / "app.db" for node in ("n1", "n2"))
-    write(till, TABLE)
-    backup = till.read_bytes()
-    write(till, "INSERT INTO t VALUES ('second')")
-    bridges.start("n2", "sql", "keep", copy, "--receive-only")
-    sender = bridges.start(bridges.site, "sql", "keep", till, "--send-only")
-    wait_for_values(copy, "first", "second")
-    newest = dump(copy)
-    assert sender.stop() == 0
-    till.write_bytes(backup)
-    sender.start()
-    wait_for_values(copy, "first")
-    assert saved_versions(till) == [newest]
-    assert sender.stop() == 0
-    sender.start()
-    wait_for_problem(bridges, "is saved in")
 
 
 @pytest.mark.usefixtures("sender_node")

@@ -119,10 +119,6 @@ class Chain:
         self.await_items()
         self.sell(later=b"3")
         self.await_items()
-        for saved in self.fleet.daemons.home.glob(
-            ".sql/*/*.lost-*"
-        ):  # the cluster's version had the deleted row
-            saved.unlink()
         await_all_sent(self.leaf)
 
     def stop_office(self) -> None:

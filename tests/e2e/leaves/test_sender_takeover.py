@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
-import time
 from pathlib import Path
 
 import pytest
@@ -174,11 +172,12 @@ def test_a_file_from_a_history_is_not_older_than_its_own_version(fleet: Fleet) -
         )
     )
     assert rows(recovered, "PRAGMA schema_version") == [(1,)]
+    before = dump(shop.till)
     recovered.replace(shop.till)
     sell(shop.till, 2)
     shop.send("old", shop.till)
     shop.await_copy(shop.till)
-    assert shop.saved(shop.till) == []
+    assert shop.saved(shop.till) == [before] and "till.db" not in shop.health("old")
 
 
 @pytest.mark.parametrize(
@@ -204,21 +203,6 @@ def test_no_state_of_a_thief_blocks_the_successor(fleet: Fleet, forged: dict) ->
         path = shop.recover("new", successor) if successor else path
 
 
-def test_an_ordinary_delete_is_reported_for_a_day(fleet: Fleet) -> None:  # noqa: F811
-    """The saved version stays after that."""
-    shop = Shop(fleet, "leaf")
-    shop.stop(shop.sender)
-    before = dump(shop.till)
-    write(shop.till, "DELETE FROM sale WHERE id = 1")
-    shop.send("old", shop.till)
-    shop.await_copy(shop.till)
-    fleet.wait_for(lambda: "is saved in" in shop.health("old"))
-    (saved,) = shop.directory(shop.till).glob("*.lost-*")
-    os.utime(saved, (yesterday_s := time.time() - 86_401, yesterday_s))
-    fleet.wait_for(lambda: "is saved in" not in shop.health("old"))
-    assert shop.saved(shop.till) == [before]
-
-
 def test_a_smaller_file_is_sent_without_taking_the_last_space(fleet: Fleet) -> None:  # noqa: F811
     """The sender's directory has room for the version, but hardly for more."""
     shop = Shop(fleet, "leaf")
@@ -235,6 +219,6 @@ def test_a_smaller_file_is_sent_without_taking_the_last_space(fleet: Fleet) -> N
         try:
             shop.await_copy(shop.till)
             assert shop.saved(shop.till) == [] and disk_usage(directory).free > 280_000
-            fleet.wait_for(lambda: "could not be saved" in shop.health("old"))
+            assert "till.db" not in shop.health("old")
         finally:
             shop.stop(sender)

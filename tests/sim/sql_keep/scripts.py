@@ -106,14 +106,25 @@ def power_cut(simulation):
     simulation.end()
 
 
-def starts_with(simulation, content):
-    shop = simulation.shop
-    shop.write(size=2000)
+def sell_until_sent(simulation, size=2000):
+    """Return a backup, and the version that the cluster has after one more sale."""
+    backup = simulation.shop.backup()
+    simulation.shop.write(size=size)
+    simulation.end()
+    return backup, read(simulation.shop.path)
+
+
+@scripted
+def older_file(simulation):
+    """A backup is written over the file. The application then raises its counters above the cluster's."""
+    shop, backup = simulation.shop, simulation.shop.backup()
+    shop.write("CREATE TABLE later (a)")
     simulation.end()
     newest = read(shop.path)
-    shop.replace_database(content)
+    shop.replace_database(backup)
     simulation.settle()
-    shop.write(size=9000)
+    for number in range(9):
+        shop.write(f"CREATE TABLE other{number} AS SELECT ?", 900)
     shop.kill()
     simulation.settle()
     simulation.check_copies(newest)
@@ -121,122 +132,115 @@ def starts_with(simulation, content):
 
 
 @scripted
-def older_file(simulation):
-    """A backup replaces the file. The application then makes it larger than the cluster's version."""
-    starts_with(simulation, simulation.shop.backup())
+def lower_counter(simulation):
+    """Only the change counter shows that the file is older."""
+    shop = simulation.shop
+    shop.write("PRAGMA user_version=1")
+    backup = shop.backup()
+    shop.write("PRAGMA user_version=2")
+    simulation.end()
+    newest = read(shop.path)
+    shop.replace_database(backup)
+    simulation.settle()
+    simulation.check_copies(newest)
 
 
 @scripted
 def missing_file(simulation):
-    """The file is deleted, and the application creates a new one."""
-    starts_with(simulation, None)
-
-
-@scripted
-def older_file_of_equal_size(simulation):
-    """A backup that an update could also have produced is sent, after the cluster's version has been saved."""
-    shop, backup = simulation.shop, simulation.shop.backup()
-    shop.write("UPDATE mark SET n = n")
-    simulation.end()
-    newest, simulation.may_go_back = read(shop.path), True
-    shop.replace_database(backup)
-    simulation.end()
-    assert shop.saved_versions() == [newest], "newest: the version was not saved"
-    assert shop.role.problems
-
-
-@scripted
-def older_file_from_an_earlier_epoch(simulation):
-    """The backup lacks a row, and equals no version that the cluster still stores."""
-    shop, backup = simulation.shop, simulation.shop.backup()
-    for _ in range(20):
-        shop.write("INSERT INTO mark VALUES (0)")
-        shop.run()
-    simulation.end()
-    newest, simulation.may_go_back = read(shop.path), True
-    shop.replace_database(backup)
-    simulation.end()
-    assert shop.saved_versions() == [newest], "newest: the version was not saved"
-
-
-@scripted
-def older_file_that_has_grown_again(simulation):
-    """The application adds more rows to a backup than it lacked, before the sender starts."""
+    """The file is deleted, and the application starts afresh."""
     shop = simulation.shop
-    shop.write(size=5)
-    backup = shop.backup()
-    shop.write(size=5)
-    shop.write(size=5)
+    for _ in range(3):
+        _, newest = sell_until_sent(simulation)
+    shop.kill()
+    shop.path.rename(simulation.home / "deleted.db")  # which keeps its inode from being reused
+    simulation.settle()
+    simulation.check_copies(newest)
+    assert shop.refusal is not None
+    simulation.may_go_back = True
+    shop.write()
     simulation.end()
-    newest, simulation.may_go_back = read(shop.path), True
-    shop.replace_database(backup)
-    for _ in range(30):
+    assert shop.saved_versions() == [newest], "kept: the version was not saved"
+    assert "the table sale has 1 rows instead of 4" in str(shop.problems), "kept: the loss is not reported"
+
+
+def rename_into_place(shop, content):
+    shop.kill()
+    (new := shop.simulation.home / "renamed.db").write_bytes(content)
+    shop.path.rename(shop.simulation.home / f"old-{shop.simulation.now_s}.db")
+    new.rename(shop.path)
+    shop.replace_database(content)
+
+
+@scripted
+def renamed_backup(simulation):
+    """It has a lower schema cookie. Later starts, and later files that lack no row, leave its predecessor alone."""
+    shop, saved = simulation.shop, []
+    simulation.may_go_back = True
+    for _ in range(3):
+        backup = shop.backup()
+        shop.write("CREATE TABLE later (a)")
+        shop.write(size=5)
+        simulation.end()
+        saved.append(read(shop.path))
+        rename_into_place(shop, backup)
+        simulation.end()
+        shop.write(size=5)
+    for _ in range(2):
+        simulation.end()
+        rename_into_place(shop, shop.backup())
         shop.write(size=5)
     simulation.end()
-    assert shop.saved_versions() == [newest], "newest: the version was not saved"
+    assert sorted(shop.saved_versions()) == saved, "kept: a version was not saved"
+    assert not shop.problems, "quiet: a table that has most of its rows is reported"
 
 
 @scripted
-def older_file_after_updates(simulation):
-    """Only the change counter shows that the file is older, because the cluster no longer stores its version."""
+def smaller_file(simulation):
+    """A backup is written over the file, and further commits raise its change counter."""
     shop = simulation.shop
-    sell(shop, 1)
-    shop.write("PRAGMA user_version=1")
-    backup = shop.backup()
-    sell(shop, 40, simulation.sync)
-    shop.write("PRAGMA user_version=2")
-    simulation.end()
-    newest, simulation.may_go_back = read(shop.path), True
+    backup, newest = sell_until_sent(simulation)
+    simulation.may_go_back = True
     shop.replace_database(backup)
+    for number in range(3):
+        shop.write(f"PRAGMA user_version={number + 1}")
     simulation.end()
-    assert shop.saved_versions() == [newest], "newest: the version was not saved"
-
-
-@scripted
-def older_file_after_further_updates(simulation):
-    """Nothing tells this file from a newer one, because the only row of the last change was overwritten."""
-    shop, backup = simulation.shop, simulation.shop.backup()
-    shop.write("UPDATE mark SET n = n")
-    simulation.end()
-    newest, simulation.may_go_back = read(shop.path), True
-    shop.replace_database(backup)
-    for _ in range(3):
-        shop.write("UPDATE mark SET n = n")
-    simulation.end()
-    assert shop.replaced_rows("mark") == [(newest[0],)], "newest: the row was not saved"
-
-
-@scripted
-def older_file_with_one_lost_row(simulation):
-    """The id of the lost row has been given out again."""
-    loses(simulation, "INSERT INTO sale (item) VALUES (?)", "INSERT INTO sale (item) VALUES (?)")
-
-
-def loses(simulation, lost, later):
-    shop, backup = simulation.shop, simulation.shop.backup()
-    shop.write(lost, 5)
-    simulation.end()
-    newest, simulation.may_go_back = read(shop.path), True
-    shop.replace_database(backup)
-    for _ in range(3):
-        shop.write(later, 5)
-    simulation.end()
-    assert shop.saved_versions() == [newest] and shop.role.problems, "newest: the version was not saved"
+    assert shop.saved_versions() == [newest], "kept: the version was not saved"
 
 
 @scripted
 def updates_without_a_sender(simulation):
-    """The last sale is still there, so there is no alarm, but the replaced version is kept."""
+    """The version before them outlasts the log in which it was stored."""
     shop = simulation.shop
-    shop.write(size=5)
-    simulation.end()
-    newest = read(shop.path)
+    _, newest = sell_until_sent(simulation)
     shop.kill()
-    shop.write("UPDATE mark SET n = n")
-    simulation.end()
-    assert not shop.role.problems, "newest: an ordinary restart is reported"
-    kept = shop.files.previous_path
-    assert kept.exists() and read(kept) == newest, "newest: the version was not kept"
+    shop.write("UPDATE sale SET item = ?", 5)
+    for _ in range(4):
+        simulation.end()
+        assert shop.previous_version() == newest, "previous: the version was not kept"
+        shop.write(size=9000)
+
+
+@scripted
+def deletes_before_each_start(simulation):
+    """Each start finds that a table has lost most of its rows."""
+    shop = simulation.shop
+    for statement in "DELETE FROM sale", "DELETE FROM sale WHERE id > 1", "VACUUM":
+        for _ in range(3):
+            sell_until_sent(simulation)
+        shop.kill()
+        shop.write(statement)
+        simulation.end()
+        assert not (shop.problems or shop.saved_versions()), "quiet: a delete is taken for a restore"
+
+
+@scripted
+def renames_before_each_start(simulation):
+    """Each start saves a version."""
+    shop = simulation.shop
+    for _ in range(5):
+        rename_into_place(shop, shop.backup())
+        sell_until_sent(simulation, 1)
+    assert len(shop.saved_versions()) == 3, "bounded: saved versions accumulate"
 
 
 @scripted
@@ -251,7 +255,7 @@ def late_volume(simulation):
     away.rename(shop.path)
     shop.write()
     simulation.end()
-    assert not shop.role.problems
+    assert not (shop.problems or shop.saved_versions()), "quiet: the file is taken for another one"
 
 
 @scripted
@@ -299,19 +303,6 @@ def restarts(simulation):
         simulation.end()
         simulation.version_on(simulation.offices[0])
     assert len(simulation.cluster.chunk_lists) == images, "bounded: a restart has stored an image"
-
-
-@scripted
-def deletes_before_each_start(simulation):
-    """Every start is doubtful."""
-    shop = simulation.shop
-    for _ in range(6):
-        shop.write(size=1)
-        simulation.end()
-        shop.kill()
-        shop.write("DELETE FROM sale WHERE id > 1")
-        simulation.end()
-    assert len(shop.saved_versions()) == 3, "bounded: saved versions accumulate"
 
 
 @scripted

@@ -9,6 +9,8 @@
 | `forward` | A copy does not go back to an earlier state of the same file. |
 | `bounded` | A sender's rows, tombstones included, stay within a multiple of the file's size. |
 | `idle` | A sender whose file does not change writes nothing, and asks nothing. |
+| `quiet` | Ordinary work raises no alarm, whenever its sender starts or stops. |
+| `previous` | The version before the latest changes that no sender has watched can be recovered. |
 | `newest` | When the faults have ended, the copies equal the file of the rightful sender. |
 """
 
@@ -32,6 +34,7 @@ from peernode.bridges.sql_keep.passive import file_scan, recent_pages
 from peernode.bridges.sql_keep.passive.obstacles import NoSnapshot
 from peernode.bridges.sql_keep.passive.probes import Stamp
 from peernode.bridges.sql_keep.passive.reader import PassiveFile
+from peernode.bridges.sql_keep.sender.previous_version import write_previous
 from peernode.bridges.sql_keep.sender.sender import Sender
 from peernode.bridges.sql_keep.sender.succession import SendingRefused
 from peernode.bridges.sql_keep.shared import base_image, sender_reports, sent_format
@@ -45,7 +48,7 @@ from peernode.bridges.sql_keep.shared.sender_state import SenderFiles
 from peernode.bridges.sql_keep.shared.sent_store import SentStore
 from peernode.bridges.sql_keep.shared.transfer import ignore_progress
 from peernode.cli.commands import sql_history
-from peernode.client import PeernodeError
+from peernode.client import NotFound, PeernodeError
 
 from .ledger import Ledger
 from .nodes import KEYSPACE, Cluster, Killed, Leaf
@@ -184,7 +187,8 @@ class Shop(Machine):
     @property
     def problems(self):
         """What `health` reports about the sender."""
-        return [*(self.role.problems if self.role else ()), *([self.refusal.message] if self.refusal else ())]
+        refusals = [self.refusal.message] if self.refusal else []
+        return [*(self.role.problems if self.role else ()), *self.files.notices(), *refusals]
 
     @property
     def reports_rival(self):
@@ -192,10 +196,9 @@ class Shop(Machine):
 
     def _note_outcome(self):
         ledger = self.simulation.ledger
-        for path in (*self.files.directory.glob("*.lost-*"), *self.files.directory.glob("previous.db")):
+        for path in self.files.directory.glob("*.lost-*"):
             ledger.note_saved(path, read)
-        if self.role:
-            ledger.note_problems(self.role.problems)
+        ledger.note_problems(self.files.notices())
 
     def image(self):
         """Return a copy of the whole disk."""
@@ -219,14 +222,13 @@ class Shop(Machine):
         for path in self.files.directory.glob("*.lost-*"):
             path.unlink()
 
-    def replaced_rows(self, table):
-        """Return the rows of a table that the sender has kept at its starts, the oldest first."""
-        found = []
-        for path in sorted(self.files.directory.glob("rows-*.db")):
-            with closing(sqlite3.connect(path)) as database:
-                if database.execute("SELECT 1 FROM sqlite_master WHERE name = ?", [table]).fetchall():
-                    found += database.execute(f"SELECT * FROM {table}").fetchall()
-        return found
+    def previous_version(self, reader=read):
+        """Return what `sql recover --previous` writes, or None if it fails."""
+        (target := self.simulation.home / "previous.db").unlink(missing_ok=True)
+        with suppress(NotFound):
+            write_previous(self.node, self.path, target, ignore_progress)
+            return reader(target)
+        return None
 
     def saved_versions(self):
         return [*map(read, self.files.directory.glob("*.lost-*"))]

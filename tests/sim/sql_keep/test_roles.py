@@ -10,9 +10,8 @@ from peernode.bridges.sql_keep.copies.standby import LocalCopy
 from peernode.bridges.sql_keep.passive.file_mark import FileMark
 from peernode.bridges.sql_keep.passive.recent_pages import RecentPages
 from peernode.bridges.sql_keep.sender import sender, succession
-from peernode.bridges.sql_keep.sender.file_comparison import Trace
+from peernode.bridges.sql_keep.sender.previous_version import PreviousVersion
 from peernode.bridges.sql_keep.sender.sender import Sender
-from peernode.bridges.sql_keep.sender.stored_versions import StoredVersions
 from peernode.bridges.sql_keep.sender.succession import Succession
 from peernode.bridges.sql_keep.shared import sender_state, sent_store
 from peernode.bridges.sql_keep.shared.base_image import pack_chunk
@@ -173,67 +172,84 @@ def sends_unsynced_commits(patch):
     after_init(patch, Sender, lambda it: setattr(it._file, "sync", noop))
 
 
+def judge_by(patch, **fields):
+    """Have a sender judge each file as if its mark had these values."""
+
+    def check(original, self, epoch, mark, **options):
+        return original(self, epoch, mark._replace(**fields), **options)
+
+    wrap(patch, Succession, "_check_succession", check)
+
+
 @caught_by(scripts.older_file, "forward")
 def accepts_an_older_file(patch):
     """A file is never taken for an old one."""
-    patch.setattr(succession, "is_older", noop)
+    judge_by(patch, counter=1 << 32, schema=1 << 32)
 
 
-@caught_by(scripts.older_file, "newest")
-@caught_by(scripts.missing_file, "newest")
+@caught_by(scripts.lower_counter, "forward")
+def ignores_the_change_counter(patch):
+    """Only the schema cookie is compared."""
+    judge_by(patch, counter=1 << 32)
+
+
+@caught_by(scripts.smaller_file, "kept")
+def ignores_the_size(patch):
+    """Any transaction may shrink a file."""
+    judge_by(patch, pages=1 << 32)
+
+
+@caught_by(scripts.older_file, "forward|newest")
 def forgets_a_refusal(patch):
     """A file that was refused is judged again at the next start."""
-    after_init(patch, Sender, lambda it: vars(it._state).update(is_refused=False, was_missing=False))
+    after_init(patch, Sender, lambda it: vars(it._state).update(is_refused=False))
 
 
-@caught_by(scripts.older_file_of_equal_size, "kept")
+@caught_by(scripts.renamed_backup, "newest")
+def ignores_the_inode(patch):
+    """The counters of different files are compared."""
+    patch.setattr(FileMark, "is_same_file", lambda *_: True)
+
+
+@caught_by(scripts.missing_file, "kept")
 @caught_by(scripts.lost_machine, "newest")
 def replaces_without_saving(patch):
-    """The cluster's version is not saved before a doubtful file replaces it."""
-    patch.setattr(Succession, "_save_current", noop)
+    """The cluster's version is not saved before another file replaces it."""
+    patch.setattr(Succession, "_save_replaced", lambda *_, **__: True)
     patch.setattr(Succession, "_save_epoch", lambda *_: True)
 
 
-@caught_by(scripts.older_file_from_an_earlier_epoch, "newest")
-def ignores_missing_rows(patch):
-    """Only the size of a file makes it doubtful."""
-    needs_no_evidence(patch)
-    patch.setattr(succession, "holds_less", noop)
+@caught_by(scripts.missing_file, "kept")
+def counts_no_rows(patch):
+    """A till that starts afresh replaces its sales in silence."""
+    patch.setattr(succession, "describe_lost_rows", lambda *_: "")
 
 
-@caught_by(scripts.older_file_that_has_grown_again, "newest")
-def ignores_row_ids(patch):
-    """A file with more rows counts as newer."""
-    needs_no_evidence(patch)
-    patch.setattr(succession, "lacks_last_rows", noop)
+@caught_by(scripts.renamed_backup, "kept")
+def values_all_versions_alike(patch):
+    """The latest saved version gives way, although it has rows that exist nowhere else."""
+    patch.setattr(succession, "has_all_rows", noop)
 
 
-@caught_by(scripts.older_file_after_updates, "newest")
-def ignores_the_mark(patch):
-    """The change counter and the inode of the last version are not compared."""
-    needs_no_evidence(patch)
-    patch.setattr(FileMark, "may_follow", lambda *_: True)
+@caught_by(scripts.deletes_before_each_start, "quiet")
+def compares_rows_at_each_start(patch):
+    """Changes that no sender has watched count as a replacement."""
+    patch.setattr(Succession, "_keep_previous", lambda self, _: self._save_replaced(self._store.epochs()[0]))
 
 
-@caught_by(scripts.older_file_with_one_lost_row, "newest")
-def needs_no_evidence(patch):
-    """A file that has changed without a sender counts as newer unless something speaks against it."""
-    patch.setattr(StoredVersions, "find_last_change", lambda *_: Trace.PRESENT)
-
-
-@caught_by(scripts.older_file_after_further_updates, "newest")
-def keeps_no_rows(patch):
-    """Only the latest version before unwatched changes is kept, which the next start replaces."""
-    patch.setattr(Succession, "_keep_replaced_rows", noop)
-
-
-@caught_by(scripts.updates_without_a_sender, "newest")
-def takes_no_precaution(patch):
+@caught_by(scripts.updates_without_a_sender, "previous")
+def keeps_no_previous_version(patch):
     """A version is kept only if there is evidence against the file."""
-    patch.setattr(Succession, "_keep_as_precaution", noop)
+    patch.setattr(Succession, "_keep_previous", noop)
 
 
-@caught_by(scripts.late_volume, "newest")
+@caught_by(scripts.updates_without_a_sender, "previous")
+def relies_on_the_stored_log(patch):
+    """No page of the previous version is copied before its log is deleted."""
+    patch.setattr(PreviousVersion, "rebase", lambda *_: True)
+
+
+@caught_by(scripts.late_volume, "quiet")
 def never_forgives_an_absence(patch):
     """A file that was missing counts as another one when it is back."""
     patch.setattr(FileMark, "is_same_file", noop)
@@ -251,7 +267,7 @@ def remembers_no_pages(patch):
     patch.setattr(RecentPages, "get", noop)
 
 
-@caught_by(scripts.deletes_before_each_start, "bounded")
+@caught_by(scripts.renames_before_each_start, "bounded")
 def keeps_every_saved_version(patch):
     """No saved version is ever replaced."""
     patch.setattr(sender_state, "SENT_VERSIONS_SAVED_MAX", 100)

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from ....system.atomic_files import replace_file
 from ...age_clock import BOOT_ID
-from ...sqlite_locks import SHARED_BYTES, is_locked_from_outside, lock_on
+from ...sqlite_locks import SHARED_BYTES, lock_on
 from ..shared.tamper_detection import is_same_file
 from .lock_holders import RECHECK_S, holders_of, locked_descriptor
 from .probes import generation_of
@@ -58,20 +58,13 @@ class FormerFiles:
         self._descriptors: dict[FileId, int] = {}
         self._inherited: set[FileId] = set()
         """The database files that an earlier sender process has recorded, and that this one does not have open."""
-        self._hidden: set[FileId] = set()
-        """The files whose lock /proc/locks does not list, because its holder is outside the sender's container."""
-        self._first_holders: dict[FileId, set[str]] = {}
-        """For each file that an earlier sender process has recorded, the pids that had it locked at the first check.
-
-        Any other process that locks the same inode is taken to use a new file.
-        """
         self._search_due_s, self._saved = -math.inf, ""
         with suppress(OSError):
             self._boot_id = BOOT_ID.read_text()
         with suppress(OSError, ValueError, TypeError):
-            boot_id, *lists = json.loads(record.read_text() if record else "")
+            boot_id, files, _ = json.loads(record.read_text() if record else "")
             if boot_id == self._boot_id:
-                self._inherited, self._hidden = ({FileId(*it) for it in files} for files in lists)
+                self._inherited = {FileId(*file) for file in files}
 
     @property
     def are_in_use(self) -> bool:
@@ -85,32 +78,14 @@ class FormerFiles:
         has_room = len(self._descriptors) + len(self._inherited) < FORMER_FILES_MAX
         if has_room and file not in self._descriptors and self._is_in_use(descriptor):
             self._descriptors[file] = os.dup(descriptor)
-            if not _listed_holders(file):
-                self._hidden.add(file)
 
-    def note_commit(self) -> None:
-        """Record a commit to the current database file, as evidence that the application has left the replaced files.
-
-        There is no other evidence if the application's lock is invisible to this process, as from another container.
-        """
-        self._hidden -= self._inherited
-
-    def refresh(self, current: int | None) -> None:
-        """Forget the files that are no longer in use. `current` is the descriptor of the file at `path`, if any."""
+    def refresh(self) -> None:
+        """Forget the files that are no longer in use."""
         for file in [file for file, it in self._descriptors.items() if not self._is_in_use(it)]:
             os.close(self._descriptors.pop(file))
         if time.monotonic() >= self._search_due_s:
             self._search_due_s = time.monotonic() + RECHECK_S
-            self._inherited = set(filter(self._may_be_in_use, self._inherited - {self._current}))
-            # A lock is forgotten only at intervals, or each short connection would rewrite the record.
-            self._hidden -= {self._current}
-        if (
-            current is not None
-            and self._current is not None
-            and is_locked_from_outside(current, SHARED_BYTES)
-        ):
-            self._hidden.add(self._current)
-        self._hidden &= {*self._descriptors, *self._inherited, self._current}
+            self._inherited = set(filter(self._is_still_locked, self._inherited - {self._current}))
         self._save()
 
     def close(self) -> None:
@@ -120,24 +95,21 @@ class FormerFiles:
     def _is_in_use(self, descriptor: int) -> bool:
         return lock_on(descriptor, SHARED_BYTES) != fcntl.F_UNLCK and not is_same_file(self._path, descriptor)
 
-    def _may_be_in_use(self, file: FileId) -> bool:
-        """Return whether a process may still have a replaced database file locked.
+    def _is_still_locked(self, file: FileId) -> bool:
+        """Return whether a process is known to have a replaced database file locked.
 
         If the file is still in the database's directory under some name, it is opened and its lock is tested.
-        Otherwise the locks that /proc/locks lists for its inode decide.
+        Otherwise it is opened through a process that /proc/locks lists, because a new file may have its inode now.
         """
         with suppress(OSError), os.scandir(self._path.parent) as entries:
             for entry in entries:
                 if entry.inode() == file.inode and entry.stat(follow_symlinks=False).st_dev == file.device:
                     return self._is_used_as(Path(entry), file)
-        holders = _listed_holders(file)
-        for pid in holders & self._first_holders.setdefault(file, holders):
-            try:
-                if (link := locked_descriptor(pid, file.inode)) is None or self._is_used_as(link, file):
+        for pid in _listed_holders(file):
+            with suppress(OSError):  # it belongs to another user, or has just ended
+                if (link := locked_descriptor(pid, file.inode)) and self._is_used_as(link, file):
                     return True
-            except OSError:  # it belongs to another user, or has just ended
-                return True
-        return file in self._hidden
+        return False
 
     def _is_used_as(self, name: Path, file: FileId) -> bool:
         descriptor = os.open(name, os.O_RDONLY | os.O_NONBLOCK)
@@ -149,7 +121,7 @@ class FormerFiles:
     def _save(self) -> None:
         """Save the list of replaced database files. It is not synced, because no lock outlasts a power cut."""
         files = {*self._descriptors, *self._inherited, *filter(None, [self._current])}
-        content = json.dumps([self._boot_id, sorted(files), sorted(self._hidden)])
+        content = json.dumps([self._boot_id, sorted(files), []])  # version 0.6 expects two lists
         if self._record is not None and content != self._saved:
             with suppress(OSError):  # a full disk must not stop the sender, and the next call tries again
                 with replace_file(self._record, self._record.with_suffix(".new"), is_synced=False) as record:

@@ -13,7 +13,6 @@ from ...sqlite_locks import CHECKPOINT_BYTE, RESERVED_BYTE, SHARED_BYTES, lock_o
 from ..shared.page_checksums import CHANGE_COUNTER_OFFSET, flags_of
 from ..shared.tamper_detection import TruncationTripwire, is_same_file
 from .obstacles import NoSnapshot, Obstacle
-from .overwrite_detector import OverwriteDetector
 from .probes import HEADER_BYTES, Stamp, generation_of, is_recent, open_existing, opened
 from .wal_reader import CheckpointProgress, WalEnd, WalEndFinder, WalFile
 
@@ -31,8 +30,6 @@ class OpenDatabase:
         """The ctime of `FILE.lock`, and the database's change counter when that ctime was first seen."""
         self._polled: tuple[CheckpointProgress | None, int] = None, 0
         """The progress of checkpoints and the file's modification time at the last `poll_foreign_write`."""
-        self.detector: OverwriteDetector | None = None
-        """Watches for writes that bypass SQLite, once the file was found in WAL mode and if inotify is available."""
 
     @classmethod
     def open(cls, path: Path) -> OpenDatabase | None:
@@ -51,24 +48,17 @@ class OpenDatabase:
         return database
 
     def close(self) -> None:
-        if self.detector is not None:
-            self.detector.close()
         self._tripwire.close()
         os.close(self.descriptor)
 
     @property
     def is_replaced(self) -> bool:
         """Whether the path names another file now, or a program such as `cp` has truncated this one."""
-        return not is_same_file(self._path, self.descriptor) or self._tripwire.is_tripped
+        return not is_same_file(self._path, self.descriptor) or self.is_truncated
 
     @property
-    def is_in_use(self) -> bool:
-        """Whether a SQLite connection may be using the database, as shown by a lock or a rollback journal."""
-        return (
-            lock_on(self.descriptor, SHARED_BYTES) != fcntl.F_UNLCK
-            or self._has_dot_file
-            or os.path.lexists(f"{self._path}-journal")
-        )
+    def is_truncated(self) -> bool:
+        return self._tripwire.is_tripped
 
     @contextmanager
     def wal(self, page_bytes: int) -> Iterator[WalFile | None]:
@@ -92,16 +82,10 @@ class OpenDatabase:
                 if not is_known:
                     self._check_lock(journal)
                 return None
-        with suppress(OSError, AttributeError):
-            self.detector = self.detector or OverwriteDetector(self._path)
         end = self.wal_ends.find(wal)
         if end is None:
             self._check_lock(wal and wal.descriptor)
         return end
-
-    def has_only(self, commits: int, end: WalEnd | None) -> bool:
-        """Return whether exactly this many commits are known to lie between the last snapshot and the WAL's `end`."""
-        return self.detector is not None and self.detector.commits_since_snapshot(end) == commits
 
     def poll_foreign_write(self, wal: WalFile | None, end: WalEnd) -> bool:
         """Return whether the file was modified since the last call, although the WAL index shows no checkpoint."""

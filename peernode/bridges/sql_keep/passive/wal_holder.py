@@ -51,8 +51,6 @@ UNCHECKPOINTED_FRAMES_MAX = 2000
 It is twice SQLite's default. An application with more relies on closing the database to empty its WAL.
 """
 POLL_S, CREATED_NAMES_MAX = 0.02, 64
-WAL_ADOPTED = 3
-"""The exit code of the process that keeps the WAL open, if a file that replaced the database has used that WAL."""
 
 
 class WalHolder:
@@ -64,31 +62,13 @@ class WalHolder:
         self._inotify: INotify | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self._has_told = False
-        self._was_replaced = False
-        """Whether the database was replaced, and the new file has used the WAL that the idle connection kept open.
-
-        That can damage the new file.
-        """
 
     def close(self) -> None:
         """Close the idle connection that preserves the WAL, if there is one, and wait until that is done."""
         self._stop_counting()
-        self._release()
-
-    def _release(self) -> None:
         if self._process is not None:
             self._process.communicate()
-            self._was_replaced |= self._process.returncode == WAL_ADOPTED
             self._process = None
-
-    @property
-    def problems(self) -> list[str]:
-        """Warnings about damage that the idle connection may have caused, for the status report."""
-        replaced = (
-            f"{self._path.name} was replaced while this sender kept its WAL open, and may be damaged; "
-            "run PRAGMA integrity_check, let the application keep a connection open, and restart this command"
-        )
-        return [replaced] * self._was_replaced
 
     @property
     def is_holding(self) -> bool:
@@ -105,8 +85,7 @@ class WalHolder:
         `is_starved` means that the attempt has failed because the writes never paused.
         """
         if self._process is not None and self._process.poll() is not None:
-            self._stop_counting()
-            self._release()
+            self.close()
         if self._process is not None:
             if not (is_starved or self._has_told) and self._process.stdin:
                 self._has_told = True
@@ -144,8 +123,8 @@ class WalHolder:
         self._inotify, self._fed_s, self._connections = None, time.monotonic(), 0
 
 
-def hold(path: Path) -> int:
-    """Keep a connection open until the writes pause, or standard input ends, and return the exit code.
+def hold(path: Path) -> None:
+    """Keep a connection open until the writes pause, or standard input ends.
 
     A line on standard input reports that the sender has its snapshot.
     """
@@ -168,15 +147,14 @@ def hold(path: Path) -> int:
         wal = WalFiles(path, page_bytes_of(os.pread(file, HEADER_BYTES, 0)))
         has_paused = _await_release(connection, wal, lambda: is_replaced() or is_being_compacted())
         is_adopted = not is_same_file(path, file) and is_wal_newer(path, file)
-        if not (
-            tripwire.is_tripped or is_adopted
-        ):  # this checkpoint blocks no writer, unlike the one of closing
+        if is_adopted:
+            sys.stderr.write(f"{path.name} was replaced while its WAL was kept open, and may be damaged\n")
+        elif not tripwire.is_tripped:  # this checkpoint blocks no writer, unlike the one of closing
             connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
         if is_replaced() and not is_adopted:  # SQLite would apply the WAL to the new content
             wal.unlink()
         if is_replaced() or not has_paused:  # the application's next connection deletes the WAL
             prevent_checkpoint_on_close(file)
-    return WAL_ADOPTED if is_adopted else 0
 
 
 def _await_release(connection: sqlite3.Connection, wal: WalFiles, must_end: Callable[[], bool]) -> bool:
@@ -210,6 +188,6 @@ if __name__ == "__main__":
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # the sender ends this process
         signal.signal(number, signal.SIG_IGN)
     try:
-        sys.exit(hold(Path(sys.argv[1])))
+        hold(Path(sys.argv[1]))
     except (OSError, sqlite3.Error) as error:
         sys.exit(f"cannot keep a connection to {sys.argv[1]}: {error}")

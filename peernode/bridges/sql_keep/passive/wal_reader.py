@@ -56,11 +56,6 @@ class WalEnd(NamedTuple):
     checksums: tuple[int, int]
     commits: int | None = None
 
-    @property
-    def seal(self) -> bytes:
-        """The salt and running checksum of the last frame, which identify the WAL's content up to it."""
-        return self.salt + CHECKSUM.pack(*self.checksums)
-
 
 class CheckpointProgress(NamedTuple):
     """How many frames of the WAL with `salt` are in the database file, and how many the last checkpoint aimed for.
@@ -250,8 +245,6 @@ class WalFollower:
         self.written, self.page_count, self.first_page = PageMap(), 0, b""
         self.frames = PageMap()
         """For each page that the WAL holds, the index of its latest frame."""
-        self.commits = 0
-        """The number of commits that have been read."""
 
     def advance(self, wal: WalFile | None, end: WalEnd | None) -> None:
         """Read the commits up to `end`. Raises WalBroken, after which this object is of no further use."""
@@ -307,7 +300,6 @@ class WalFollower:
         if indexes and not wal.has_frame(indexes[0], salt):
             raise WalBroken
         self.frames.update(latest.items())
-        self.commits += commits
         return commits
 
 

@@ -210,8 +210,8 @@ class Sender:
         """Return whether a stored full copy and its log yield their last version, and the log has no gap."""
         if self._open_log(epoch) or epoch is self._verified:
             return True
-        with self._succession.versions.fetched(epoch.head, self._file.checksums) as patch:
-            self._verified = epoch if patch is not None and not self._store.gap() else None
+        differing = self._succession.versions.differing_pages(self._store, epoch.head, self._file.checksums)
+        self._verified = epoch if differing is not None and not self._store.gap() else None
         return epoch is self._verified
 
     def _delete_obsolete(self, latest: Epoch, now_s: float) -> None:
@@ -341,11 +341,11 @@ class Sender:
         is_last = max(self._state.sent.items()) == (epoch.fence, head.end)
         if not is_last or (head.page_bytes, head.writer) != (file.page_bytes, self._bridge.name):
             return None
-        with self._succession.versions.fetched(head, file.checksums) as patch:
-            if patch is None:
-                return None
-            # No checksum shows whether the journal mode in page 1 has changed.
-            file.changed = PageSet(chain([1], patch.checksums))
+        differing = self._succession.versions.differing_pages(self._store, head, file.checksums)
+        if differing is None:
+            return None
+        # No checksum shows whether the journal mode in page 1 has changed.
+        file.changed = PageSet(chain([1], differing))
         file.changed.update(range(head.pages + 1, len(file.checksums) + 1))
         file.changed.truncate(len(file.checksums))
         return self._store.cache_after(epoch)
@@ -392,6 +392,8 @@ class Sender:
             raise SendingRefused(text, hint="shrink or split the database")
         old = epochs[0].base if epochs else None
         with self._uploader.uploaded(self._store.blobs(), old) as base:
+            if not self._succession.previous.rebase(file.checksums):
+                self._bridge.log(f"the previous version of {file.path.name} cannot be kept any longer")
             image = ImageRecord(0, self._bridge.name, file.page_bytes, file.mode, commit, base.totals)
             self._begin_epoch(epochs, image, base, PageCache(file.page_bytes))
         self._note_published(commit)

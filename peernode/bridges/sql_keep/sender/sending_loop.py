@@ -126,10 +126,23 @@ class SendingLoop:
 
     def _report_if_due(self) -> None:
         if time.monotonic() >= self._report_due_s:
-            with self._bridge.tolerating():
+            with self._bridge.tolerating(OSError):
+                self._pass_on_notices()
                 self._reporter.publish()
                 if not self._bridge.is_report_deferred:
                     self._report_due_s = time.monotonic() + REPORT_REFRESH_S
+
+    def _pass_on_notices(self) -> None:
+        """Have the daemon report each past loss until `health --seen`. One of 0.6 cannot, so this command does."""
+        files = SenderFiles(self._file.path)
+        notices = files.notices()
+        if notices and all(self._bridge.state.report_until_seen(shortened(notice)) for notice in notices):
+            files.notices_path.unlink()
+            notices = []
+        self._bridge.warn(
+            "notice",
+            "".join(f"{last}; to dismiss this, delete {files.notices_path}" for last in notices[-1:]),
+        )
 
     def _pause(self) -> None:
         """Wait until the file should be read again.
@@ -252,7 +265,7 @@ class SendingLoop:
         self._reporter.report_progress(transfer)
 
     def _describe(self) -> Report:
-        problems = self._sender.problems + self._holder.problems
+        problems = self._sender.problems
         if flags_of(self._file.first_page) == READ_ONLY_MODE:
             problems.append(
                 f"{self._file.path.name} is the read-only copy of a `sql keep` that was killed, so no application "

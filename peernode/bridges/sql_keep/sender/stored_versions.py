@@ -4,28 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import chain
 from pathlib import Path
 
+from ....client import Client
 from ...history_space import NO_SPACE
-from ...main_loop import Bridge
 from ..copies.recovery import ordinary_header
-from ..passive.file_mark import FileMark
-from ..passive.reader import PassiveFile
-from ..passive.spool import SparingPatch, Spool, check_room
+from ..passive.spool import SparingPatch, check_room
 from ..shared.page_checksums import FileHead, PageChecksums
+from ..shared.page_collections import PageSet
 from ..shared.page_fetcher import PageFetcher
 from ..shared.page_patch import PagePatch
-from ..shared.sender_state import SenderFiles
-from ..shared.sent_format import RANDOM_BITS, unpack_record, with_commit
+from ..shared.sent_format import unpack_record, with_commit
 from ..shared.sent_store import Epoch, SentStore
-from .file_comparison import Trace, Version, find_change
+from ..shared.transfer import ProgressListener
 
 
 class EpochStore(SentStore):
     """A view of a sender's keyspace with only one full copy and its log, to read a version that is not current."""
 
-    def __init__(self, bridge: Bridge, epoch: Epoch) -> None:
-        super().__init__(bridge.node, bridge.keyspace)
+    def __init__(self, node: Client, keyspace: str, epoch: Epoch) -> None:
+        super().__init__(node, keyspace)
         self._epochs = [epoch]
 
     def epochs(self) -> list[Epoch]:
@@ -33,87 +32,60 @@ class EpochStore(SentStore):
 
 
 class StoredVersions:
-    """Reads the cluster's versions of the `file` that `sql keep --send-only` sends, to compare or save them.
+    """Reads the versions in the `keyspace` of a sender. The names of temporary files begin with the path `prefix`."""
 
-    Temporary files go to that command's state directory.
-    """
+    def __init__(self, node: Client, keyspace: str, prefix: Path, listener: ProgressListener) -> None:
+        self._node, self._keyspace, self._prefix, self._listener = node, keyspace, prefix, listener
 
-    def __init__(self, file: PassiveFile, store: SentStore, spool: Spool) -> None:
-        self._file, self._store, self._spool, self._files = file, store, spool, SenderFiles(file.path)
+    def differing_pages(self, store: SentStore, head: FileHead, local: PageChecksums) -> PageSet | None:
+        """Return the numbers of the pages in which the version `head` differs from the checksums `local`.
+
+        Returns None if this node cannot supply that version. Nothing is written to the disk.
+        """
+        with PagePatch(local, self._prefix, is_dry_run=True, trusts_local=True) as patch:
+            return PageSet(patch.checksums) if self._fetch(store, head, patch) else None
 
     @contextmanager
-    def fetched(
-        self, head: FileHead, local: PageChecksums, store: SentStore | None = None
-    ) -> Iterator[PagePatch | None]:
-        """Yield the pages in which the version `head` differs from the page checksums `local`.
+    def fetched_by_total(
+        self, totals: list[int], local: PageChecksums
+    ) -> Iterator[tuple[FileHead, PagePatch] | None]:
+        """Yield a stored version with one of these checksums, and its pages that differ from `local`, or None."""
+        store = SentStore(self._node, self._keyspace)
+        for epoch in filter(store.has_image, store.epochs()):
+            records = map(unpack_record, store.values(epoch, 0, epoch.records))
+            commits = chain([epoch.image.commit], (record and record.commit for record in records))
+            heads = (with_commit(epoch.head, commit, end) for end, commit in enumerate(commits) if commit)
+            head = next((head for head in heads if head.total in totals), None)
+            with SparingPatch(local, self._prefix) as patch:
+                if head and self._fetch(EpochStore(self._node, self._keyspace, epoch), head, patch):
+                    yield head, patch
+                    return
+        yield None
 
-        Yields None if this node cannot supply them, or the disk has no room for them.
+    @contextmanager
+    def written(self, epoch: Epoch) -> Iterator[Path | None]:
+        """Yield a temporary database with the last version in `epoch`, which the caller may rename.
+
+        Yields None if this node cannot supply that version, or has no room.
         """
-        with (
-            SparingPatch(local, self._files.temporary("version")) as patch,
-            PageFetcher(store or self._store, patch, self._file.on_progress) as fetcher,
-        ):
-            matched = None
-            with _unless_full():
-                matched = fetcher.fetch(head)
-            yield patch if matched else None
-
-    def write(self, head: FileHead, store: SentStore | None = None) -> Path | None:
-        """Write a version as a temporary database. Return None if this node cannot supply it, or has no room."""
-        (path := self._files.temporary("saved")).unlink(missing_ok=True)
-        with _unless_full():
+        path, head = Path(f"{self._prefix}-saved"), epoch.head
+        with unless_full(), SparingPatch(PageChecksums(), self._prefix) as patch:
             check_room(path.parent, head.pages * head.page_bytes, "saving a version")
-            with self.fetched(head, PageChecksums(), store) as patch:
-                if patch is not None:
-                    patch.check_space(max(0, head.pages - head.base_pages) * head.page_bytes)
-                    patch.install(path, ordinary_header(patch.read(1), head), head.pages, lambda _: None)
-                    return path
-        return None
+            if self._fetch(EpochStore(self._node, self._keyspace, epoch), head, patch):
+                patch.check_space(max(0, head.pages - head.base_pages) * head.page_bytes)
+                patch.install(path, ordinary_header(patch.read(1), head), head.pages, lambda _: None)
+        try:
+            yield path if path.exists() else None
+        finally:
+            path.unlink(missing_ok=True)
 
-    def find_last_change(self, epoch: Epoch, mark: FileMark | None) -> Trace:
-        """Return whether the file still contains the last change that was sent, and so is not an older backup.
-
-        Use this for a file that has changed while `sql keep --send-only` was not watching it, because restoring a
-        backup in place keeps the inode. If all that a change wrote has been overwritten since, an earlier change is
-        tried.
-        """
-        file, head = self._file, epoch.head
-        with self.fetched(head, file.checksums) as patch:
-            if patch is None:
-                return Trace.UNCERTAIN
-            if mark is not None and mark.total == head.total:
-                differing = (it for it in patch.checksums if it <= head.pages)
-                if (is_explained := file.wal_explains(mark, differing)) is not None:
-                    return Trace.PRESENT if is_explained else Trace.REVERTED
-            if epoch.previous is None and head.fence >> RANDOM_BITS != 1:  # the first version has no change
-                return Trace.UNCERTAIN
-            for before in self._earlier_versions(epoch):
-                with self.fetched(before, file.checksums) as earlier:
-                    if earlier is None:
-                        return Trace.UNCERTAIN
-                    trace = find_change(file, self._spool, Version(before, earlier), Version(head, patch))
-                if trace is not Trace.OVERWRITTEN:
-                    return trace
-        return Trace.OVERWRITTEN
-
-    def _earlier_versions(self, epoch: Epoch) -> Iterator[FileHead]:
-        """Yield earlier versions from the log `epoch`, going back from its end in steps that double.
-
-        The oldest is that of the base image, the full copy with which the log starts.
-        """
-        if epoch.previous is None:
-            return
-        yield epoch.previous
-        records = map(unpack_record, self._store.values(epoch, 0, max(0, epoch.previous.end - 1)))
-        commits = [(it.commit, end) for end, it in enumerate(records, 1) if it and it.commit]
-        for power in range(len(commits).bit_length()):
-            yield with_commit(epoch.head, *commits[-(1 << power)])
-        if epoch.previous.end:
-            yield with_commit(epoch.head, epoch.image.commit, 0)
+    def _fetch(self, store: SentStore, head: FileHead, patch: PagePatch) -> bool:
+        with PageFetcher(store, patch, self._listener) as fetcher:
+            return fetcher.fetch(head) is not None
 
 
 @contextmanager
-def _unless_full() -> Iterator[None]:
+def unless_full() -> Iterator[None]:
     """Suppress an OSError from the block if it means that the disk is full or a quota is exceeded."""
     try:
         yield

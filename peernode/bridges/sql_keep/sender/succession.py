@@ -1,68 +1,35 @@
 """Decides whether the file of `sql keep --send-only` (a sender) may replace the cluster's version of the database.
 
-If the file may be older, the cluster's version is first saved as a local file. docs/guide/sqlite-copies.md lists the
-cases in which sending is refused. In these uncertain cases, the file is sent:
+Only exact evidence refuses a file or raises an alarm, because ordinary updates and a restored backup can result in
+identical files. docs/guide/sqlite-copies.md has the rules for users:
 
-- It was replaced or restored, or equals a recent version. The cluster's version is saved, and `health` names it.
-- It merely has fewer pages or rows, as after a delete. The version is saved if there is room, and reported for a day.
-- VACUUM has compacted it. That causes no alarm unless it lacks rows.
-- The cluster was restored from an older backup. A version that is too old for the sender to remember is saved.
-
-A file that has changed while no sender was running may have been overwritten with a backup. Except in the cases
-listed below, it counts as restored. If a file is replaced while an application has it open in WAL mode, the new one
-is judged in the same way, and `health` reports a problem until the application closes the old one.
-
-A file that has changed while no sender watched it causes no alarm in these cases:
-
-- It still has the WAL that was last sent, and only that WAL has changed it.
-- It has the rows that the last sent change inserted, or else one that it updated, and none that it replaced or
-  deleted. If all that this change wrote has changed again, earlier changes decide. A large change, or one that began
-  a new base image, is not examined. A file on a new disk passes if a change is found.
-- It has every row of the cluster's version.
-- Only one version was ever sent, and the file does not seem to lack its last rows.
+- A missing or empty file is refused, and so is one whose change counter or schema cookie has gone back on the same
+  inode. So is a sender that finds changes which it has not written: it has a rival, or is a clone or an old disk.
+- Another inode, a truncation, or shrinking that SQLite cannot have caused shows that the file was *replaced*. The
+  cluster's version is saved under a dated name. If a table has lost most of its rows, that is reported.
+- After any other change that no sender has watched, the cluster's version is kept as the previous one.
 """
 
 from __future__ import annotations
 
-import sqlite3
-import time
-from contextlib import suppress
-from enum import Enum, auto
 from pathlib import Path
 from shlex import quote
 
 from ....client import NotAllowed, PeernodeError
 from ....responses import CaughtUp
-from ....system.disk_usage import disk_usage
 from ...history_space import NO_SPACE
 from ...main_loop import Bridge
 from ...replica_freshness import is_behind
 from ..passive.file_mark import FileMark
-from ..passive.obstacles import NoSnapshot
 from ..passive.reader import PassiveFile
 from ..passive.spool import Spool
-from ..shared.page_checksums import SCHEMA_COOKIE_OFFSET, FileHead, header_word
-from ..shared.page_collections import PageSet
-from ..shared.sender_state import SenderFiles, SenderState
+from ..shared.page_checksums import AUTO_VACUUM_OFFSET, FileHead, header_word
+from ..shared.sender_state import SenderFiles, SenderState, Worth
 from ..shared.sent_format import FENCE_CEILING, FENCE_LIMIT, IMAGE_PREFIX, TERM_SHIFT
 from ..shared.sent_store import Epoch, SentStore
-from .file_comparison import Trace, has_all_rows, holds_less, is_intact, is_older, lacks_last_rows
-from .replaced_rows import keep_replaced_rows
-from .stored_versions import EpochStore, StoredVersions
-
-DAMAGE_CHECK_REST = 20
-"""The minimum interval between integrity checks of a damaged, changing file, as a multiple of a check's duration."""
-PRECAUTION_ROOM = 4
-"""The free disk space required to save the cluster's version as a precaution, as a multiple of its size."""
-
-
-class Sign(Enum):
-    """A kind of evidence that the file of `sql keep --send-only` is older than the cluster's version."""
-
-    SMALLER = auto()
-    """The file has fewer pages or rows, as it also has after an ordinary delete."""
-    GONE_BACK = auto()
-    """The file equals an earlier version, has another page size, or has other rows in place of the last ones."""
+from .file_comparison import describe_lost_rows, has_all_rows
+from .previous_version import PreviousVersion
+from .stored_versions import StoredVersions, unless_full
 
 
 class SendingRefused(PeernodeError):
@@ -82,35 +49,27 @@ class Succession:
         self, bridge: Bridge, file: PassiveFile, store: SentStore, spool: Spool, *, may_take_over: bool
     ) -> None:
         self._bridge, self._file, self._store, self._spool = bridge, file, store, spool
-        self.versions = StoredVersions(file, store, spool)
         self.may_take_over, self.is_admitted = may_take_over, False
         self._files, owner = SenderFiles(file.path), f"{bridge.cluster_id} {bridge.keyspace}"
         self.state = self._files.load_for(owner) or SenderState(owner, 0, {})
-        self._may_have_lost_state = self._is_starting = True
+        self.versions = StoredVersions(
+            bridge.node,
+            bridge.keyspace,
+            self._files.temporary("version"),
+            lambda transfer: file.on_progress(transfer),
+        )
+        self.previous = PreviousVersion(self._files.directory, self.versions)
+        self._may_have_lost_state = True
         file.mark = self.state.mark
         self._rival = self._unsaved = ""
         self._was_current = False
         self._saved: dict[int, Path] = {}
         """Where this process has saved the last version of each replaced sender's log, by fencing token."""
-        self._outdated: FileMark | None = None
-        """The identity of the file that was last found to lack rows of the cluster's version."""
-        self._intact_total: int | None = None
-        self._damaged_total: int | None = None
-        self._check_due_s = 0.0
 
     @property
     def problems(self) -> list[str]:
-        """Warnings for the operator that do not stop the sending, such as about saved versions."""
-        saved = [
-            f"{self._file.path.name} may be older than the cluster's version, which it has replaced; "
-            f"that version is saved in {it}: delete that file if you do not need it"
-            for it in self._files.reported_paths(self.state)
-        ]
-        unsaved = (
-            f"{self._file.path.name} may be older than the cluster's version, which it has replaced and which could "
-            "not be saved; if you need that version, use `sql recover --before` on a copy"
-        )
-        return [it for it in (self._rival, self._unsaved, *saved, unsaved * self._files.has_unsaved) if it]
+        """Conditions that need the operator, but do not stop the sending."""
+        return [problem for problem in (self._rival, self._unsaved) if problem]
 
     def save_state(self) -> None:
         self._files.save(self.state)
@@ -121,8 +80,7 @@ class Succession:
         Returns False if there is nothing to send, because both the file and the keyspace are empty.
         """
         self._check_rivals(epochs)
-        is_trusted = self.is_admitted and not (self._file.is_suspect or self._file.may_be_overwritten)
-        if not (is_trusted or self._admit(epochs)):
+        if not self._admit(epochs):
             return False
         if self.state.floor >= FENCE_LIMIT:
             self._reclaim_fences(epochs)
@@ -164,10 +122,7 @@ class Succession:
             return {at[0] for at in orphans if at[0] < latest.fence and not self.state.has_seen(*at)}
 
         if unseen_fences() and self.has_current_view() and (fences := unseen_fences()):
-            self._files.note_unsaved()
-            self._bridge.log(
-                "changes of an earlier sender have arrived too late to be saved; its file has them"
-            )
+            self._report("changes of an earlier sender came late, and could not be saved; its file has them")
             self._store.delete(lambda fence, _: fence in fences)
 
     def has_current_view(self) -> bool:
@@ -210,26 +165,28 @@ class Succession:
 
         The file replaces any that this process has saved from the same log before.
         """
-        store, earlier = EpochStore(self._bridge, epoch), self._saved.get(epoch.fence)
+        head, name, earlier = epoch.head, self._file.path.name, self._saved.get(epoch.fence)
         if not self._store.has_image(epoch):
             return False
-        if epoch.head.total == self.state.saved_total:
-            # The file was recovered from this version, but something may have overwritten it since.
-            if not self.state.saved_names and self._sign_of_age(epoch, store):
-                self._keep_as_precaution(epoch.head, store, is_doubtful=True, is_smaller=True)
+        if head.total == self.state.saved_total:
             return True
-        has_place = earlier or self._files.has_place(self.state)
-        version = self.versions.write(epoch.head, store) if has_place else None
-        if version is None:
-            self._unsaved = (
-                f"the keyspace {self._bridge.keyspace!r} keeps a version from {epoch.head.writer} that "
-                f"{self._file.path.name} may lack, until it can be saved; check for room in {self._files.directory}"
-            )
-            return False
-        if earlier:
-            earlier.unlink(missing_ok=True)
-        self._saved[epoch.fence] = self._report_saved(version)
-        return True
+        # A version that this sender has merely forgotten shows no loss.
+        worth = Worth.REPLACED if self._may_be_from_backup(self.state, epoch) else Worth.REPORTED
+        if earlier or self._files.has_place(self.state, worth):
+            with self.versions.written(epoch) as version:
+                if version is not None:
+                    saved = version.replace(earlier) if earlier else self._add_saved(version, worth)
+                    self._saved[epoch.fence] = saved
+                    if worth is Worth.REPORTED:
+                        self._report(
+                            f"{name} may lack changes from {head.writer}, whose version is saved in {saved}"
+                        )
+                    return True
+        self._unsaved = (
+            f"the keyspace {self._bridge.keyspace!r} keeps a version from {head.writer} that {name} may lack, until "
+            f"it can be saved; make room, or delete a saved version, in {self._files.directory}"
+        )
+        return False
 
     def _reclaim_fences(self, epochs: list[Epoch]) -> None:
         """Save and delete the versions whose fencing tokens are too high to be exceeded, and take over.
@@ -244,7 +201,7 @@ class Succession:
             if blocking := [it for it in epochs if max(it.fences) >= FENCE_CEILING]:
                 self._save_unseen(blocking)
                 if self._unseen(blocking):
-                    self._files.note_unsaved()
+                    self._report("a forged version could not be saved before it was deleted")
                 fences = {it.fence for it in blocking}
                 self._store.delete(lambda fence, _: fence in fences or fence >= FENCE_CEILING)
             else:
@@ -292,10 +249,9 @@ class Succession:
 
         That is assumed if this sender seems to have written the stored log `epoch`.
         """
-        file, old = self._file, self._files.load()
+        old = self._files.load()
         if old and (epoch.records <= old.sent.get(epoch.fence, -1) or self._may_be_from_backup(old, epoch)):
             vars(self.state).update(vars(old), of=self.state.of)
-            file.is_suspect |= bool(file.mark and old.mark and not file.mark.may_follow(old.mark))
             self.save_state()
 
     def _continues_own(self, epoch: Epoch) -> bool:
@@ -311,267 +267,125 @@ class Succession:
         if not (self.has_current_view() and self._store.has_image(epoch)):
             return False
         is_continued = file.checksums.total == head.total
-        may_be_later = not (self.state.sent or file.checksums.total in epoch.totals or is_older(file, head))
-        if may_be_later and (copy := self._intact_copy()) and (version := self.versions.write(head)):
-            if is_continued := has_all_rows(copy, version):
-                self._keep_previous(version, "has lost its sender's state, but no row")
-            elif is_continued := has_all_rows(copy, version, allows_updates=True):
-                self._report_saved(version)
-            else:
-                version.unlink()
+        if not (self.state.sent or file.checksums.total in epoch.totals) and (copy := self._held_database()):
+            with self.versions.written(epoch) as version:
+                is_continued = version is not None and has_all_rows(copy, version)
         self._may_have_lost_state = False
         return is_continued
 
     def _take_over(self, epochs: list[Epoch]) -> None:
         self.state.begin_term(max(self.state.floor, highest_fence(epochs), *self.state.sent))
-        self.state.is_refused = self.state.was_missing = False
+        self.state.is_refused = False
         self.save_state()
         self._bridge.log(f"taking over the keyspace {self._bridge.keyspace!r} from {epochs[0].head.writer}")
 
     def _admit(self, epochs: list[Epoch]) -> bool:
-        file, state = self._file, self.state
-        self.is_admitted = False
-        if epochs and file.checksums.total != epochs[0].head.total:
-            self._check_succession(epochs[0])
-        elif not (epochs or file.has_data):
+        """Judge the file's snapshot, and return False if there is nothing to send. Raises `SendingRefused`."""
+        file, state, mark = self._file, self.state, self._file.mark
+        is_watched, self.is_admitted = self.is_admitted and not file.is_suspect, False
+        if mark is None or not file.has_data:
+            if epochs and file.checksums.total != epochs[0].head.total:
+                raise self._refusal(f"{file.path.name} is missing or empty")
             return False
-        if state.is_refused or state.was_missing or (state.sent and state.mark != file.mark):
+        is_judged = not is_watched
+        if epochs and mark.total != epochs[0].head.total:
+            is_judged |= self._check_succession(epochs[0], mark, is_watched=is_watched)
+        if is_judged and (state.is_refused or (state.sent and state.mark != mark)):
             file.sync()
-            state.is_refused, state.was_missing, state.mark = False, False, file.mark
+            state.is_refused, state.mark = False, mark
             self.save_state()
-        self.is_admitted = bool(epochs)
-        file.is_suspect = file.may_be_overwritten = file.was_swapped = False
-        self._may_have_lost_state, self._is_starting = not epochs, False
+        self.is_admitted, self._may_have_lost_state = bool(epochs), not epochs
+        file.is_suspect = file.was_truncated = False
         return True
 
-    def _check_succession(self, epoch: Epoch) -> None:
-        """Raise `SendingRefused` if the local file cannot be a later state of the cluster's version.
-
-        If the file may or may not be one, the cluster's version is saved before the file replaces it.
-        """
+    def _check_succession(self, epoch: Epoch, mark: FileMark, *, is_watched: bool) -> bool:
+        """Refuse the file with this `mark`, or keep the cluster's version. Return whether the file was replaced."""
         file, state, head = self._file, self.state, epoch.head
-        if self._is_starting and not state.is_refused and self._is_last_sent_file(epoch):
-            self._keep_as_precaution(head, is_doubtful=False)
-            return
-        is_new_file = state.was_missing and not (
-            file.mark and state.mark and file.mark.is_same_file(state.mark)
-        )
-        is_old = state.is_refused or is_new_file or (state.owns(epoch.fence) and is_older(file, head))
-        if is_old and file.has_data and not self.may_take_over and self._has_all_rows_of(head):
-            return
-        if not file.has_data or (is_old and not self.may_take_over):
-            self._remember_refusal()
-            raise self._refusal(f"{file.path.name} is missing, empty or older than the cluster's version")
-        is_foreign = epoch.records > state.sent.get(epoch.fence, -1)  # `_save_unseen` looks after those
-        if is_foreign or state.saved_total == head.total:
-            if file.is_suspect or file.may_be_overwritten:
-                self._intact_copy()
-        elif not (is_old or file.is_suspect or (sign := self._sign_of_age(epoch)) is Sign.GONE_BACK):
-            self._check_unwatched_changes(epoch, is_smaller=sign is Sign.SMALLER)
-        else:
-            copy = self._intact_copy()
-            is_rebuilt = header_word(file.first_page, SCHEMA_COOKIE_OFFSET) > head.schema
-            if not self._store.has_image(epoch):
-                self._disown(epoch.fence)
-            self._save_current(unless_within=copy if is_rebuilt else None)
+        is_foreign = epoch.records > state.sent.get(epoch.fence, -1)
+        if is_foreign and (is_watched or state.saved_total != head.total or state.saved_names):
+            return False  # `_save_unseen` looks after a version from which the file was not recovered
+        # A recovered file has no mark, and one of version 0.6 has no schema cookie or size.
+        last = state.mark or mark._replace(total=head.total, counter=0, pages=0)
+        if not last.pages and last.total == head.total:
+            last = last._replace(schema=head.schema, pages=head.pages)
+        has_gone_back = state.is_refused or mark.counter < last.counter or mark.schema < last.schema
+        is_same_file = mark.is_same_file(last) and not file.was_truncated
+        if has_gone_back and is_same_file and state.mark and not self.may_take_over:
+            if not state.is_refused:
+                state.is_refused = True
+                self.save_state()
+            raise self._refusal(f"{file.path.name} is older than the cluster's version")
+        # Without auto-vacuum, only VACUUM and a restore shrink a file, and both raise the cookie.
+        may_shrink = mark.schema > last.schema or header_word(file.first_page, AUTO_VACUUM_OFFSET)
+        is_replaced = has_gone_back or not is_same_file or (mark.pages < last.pages and not may_shrink)
+        if is_replaced and not self._save_replaced(epoch):
+            self._disown(epoch.fence)
+        elif not (is_replaced or is_watched) and mark.total != last.total:
+            self._keep_previous(head)
+            if is_foreign:  # nothing shows whether this is still the file that was recovered
+                self._save_replaced(epoch, is_certain=False)
+        return is_replaced
 
-    def _is_last_sent_file(self, epoch: Epoch) -> bool:
-        """Return whether the local file is the one that this sender last sent, or a copy of it with later changes.
+    def _keep_previous(self, head: FileHead) -> None:
+        path = self._file.path
+        outcome = "there is no room to keep the version before them"
+        with unless_full():
+            self.previous.keep(head)
+            outcome = f"for the version before them, run: peernode sql recover {quote(str(path))} --previous --to NEW"
+        self._bridge.log(f"{path.name} has changes that no sender has watched; {outcome}")
 
-        Such a file can seem outdated if the cluster was restored from a backup, or the file was moved to another
-        disk.
+    def _save_replaced(self, epoch: Epoch, *, is_certain: bool = True) -> bool:
+        """Save the last version in `epoch`, because the file was replaced, and report a loss of most rows.
+
+        Unless the replacement `is_certain`, nothing is reported, and a version whose rows the file has is not saved.
+        Returns False if the version cannot be examined or saved now.
         """
-        file, mark, last, sent = self._file, self._file.mark, self.state.mark, self.state.sent
-        if not (mark and last and file.has_data and epoch.records <= sent.get(epoch.fence, -1)):
+        state, head, name = self.state, epoch.head, self._file.path.name
+        if (copy := self._held_database()) is None:
             return False
-        if mark.total == last.total:
-            return (epoch.fence, epoch.records) < max(sent.items())
-        is_rebuilt = header_word(file.first_page, SCHEMA_COOKIE_OFFSET) != epoch.head.schema
-        if (
-            mark.is_same_file(last)
-            or mark.counter < last.next_counter
-            or is_rebuilt
-            or self._sign_of_age(epoch)
-        ):
-            return False
-        if (trace := self.versions.find_last_change(epoch, self.state.mark)) is Trace.REVERTED or not (
-            copy := self._intact_copy()
-        ):
-            return False
-        if trace is Trace.PRESENT:
-            return True
-        if not (version := self.versions.write(epoch.head)):
-            return False
-        is_complete = has_all_rows(copy, version)
-        version.unlink()
-        return is_complete
-
-    def _has_all_rows_of(self, head: FileHead) -> bool:
-        """Return whether a local file that seems outdated has every row of the version `head`, and if so save `head`.
-
-        Rows are compared because a file that was recovered from a history has a new schema cookie, and so seems
-        older. A file that lacks rows is not compared again.
-        """
-        mark = self._file.mark
-        if mark is None or (self._outdated and mark.is_same_file(self._outdated)):
-            return False
-        copy = None
-        with suppress(SendingRefused):  # the caller refuses it, and remembers that
-            copy = self._intact_copy()
-        if copy and (version := self.versions.write(head)):
-            if has_all_rows(copy, version):
-                self._keep_previous(version, "was replaced by a file that lacks no row")
-                return True
-            version.unlink()
-            self._outdated = mark
-        self._spool.close()
-        return False
-
-    def _check_unwatched_changes(self, epoch: Epoch, *, is_smaller: bool) -> None:
-        mark = self.state.mark
-        if is_smaller:
-            self._keep_as_precaution(epoch.head, is_doubtful=True, is_smaller=True)
-        elif mark is None or mark.total != self._file.checksums.total:
-            if (trace := self.versions.find_last_change(epoch, self.state.mark)) is Trace.REVERTED:
-                self._intact_copy()
-                self._save_current()
-                return
-            is_kept = self._keep_as_precaution(epoch.head, is_doubtful=trace is Trace.UNCERTAIN)
-            if trace is Trace.OVERWRITTEN and not is_kept:
-                self._files.note_unsaved()
-
-    def _remember_refusal(self) -> None:
-        state, before = self.state, (self.state.was_missing, self.state.is_refused)
-        if state.mark is not None and not self._files.has_sidecar and not self._file.path.exists():
-            state.was_missing = True
-        else:
-            state.is_refused = True
-        if (state.was_missing, state.is_refused) != before:
-            self.save_state()
-
-    def _keep_as_precaution(
-        self, head: FileHead, store: SentStore | None = None, *, is_doubtful: bool, is_smaller: bool = False
-    ) -> bool:
-        """Save the version `head` before changes made while no sender was watching the file replace it.
-
-        Returns False if there is no room. If the file `is_doubtful` (it may be a restored backup) and lacks a row of
-        `head`, a problem is reported. If the file `is_smaller`, as after an ordinary delete, that report expires by
-        itself. A file that may have been overwritten is compared too, but updates of its rows are tolerated.
-        """
-        is_compared = is_doubtful or self._file.may_be_overwritten
-        has_room = disk_usage(self._files.directory).free > PRECAUTION_ROOM * head.pages * head.page_bytes
-        has_room &= not is_smaller or self._files.has_place(self.state)
-        copy = self._intact_copy() if has_room and is_compared else None
-        if not (has_room and (version := self.versions.write(head, store))):
-            if is_compared:
-                self._files.note_unsaved()
-            return False
-        if is_compared and not (copy and has_all_rows(copy, version, allows_updates=not is_doubtful)):
-            self.state.saved_total = head.total
-            self._report_saved(version, is_larger=is_smaller)
-        else:
-            if not is_doubtful:
-                self._keep_replaced_rows(version)
-            self._keep_previous(version, "has changes that no sender has watched")
-        return True
-
-    def _keep_replaced_rows(self, version: Path) -> None:
-        """Save the rows of a replaced version that the local file lacks, unless the file is too busy to be read."""
-        try:
-            rows = keep_replaced_rows(self._spool.hold_database(), version, self._files.temporary("rows"))
-        except (NoSnapshot, OSError, sqlite3.Error) as error:
-            self._bridge.log(f"cannot list the rows that {self._file.path.name} has replaced: {error!r}")
-            return
-        if rows:
-            self._bridge.log(
-                f"rows of {self._file.path.name} were changed or removed while no sender watched; "
-                f"if a backup was restored, {rows} has those that it lacked"
-            )
-
-    def _keep_previous(self, version: Path, event: str) -> None:
-        kept = version.replace(self._files.previous_path)
-        self._bridge.log(f"{self._file.path.name} {event}; the version before that is in {kept}")
-
-    def _intact_copy(self) -> Path | None:
-        """Return a temporary copy of the database's snapshot, or None if there is no room.
-
-        Raises `SendingRefused` if the snapshot is damaged.
-        """
-        total, began_s = self._file.checksums.total, time.monotonic()
-        if self._damaged_total is None or (total != self._damaged_total and began_s >= self._check_due_s):
-            if (copy := self._held_database()) is None:
+        with self.versions.written(epoch) as version:
+            if version is None:
                 self._spool.close()
-                return None
-            if total == self._intact_total or is_intact(copy):
-                self._intact_total, self._damaged_total = total, None
-                return copy
-            self._spool.close()
-            self._damaged_total = total
-            self._check_due_s = began_s + (time.monotonic() - began_s) * DAMAGE_CHECK_REST
-        raise self._refusal(f"{self._file.path.name} is damaged")
+                return False
+            loss = describe_lost_rows(copy, version) if is_certain else ""
+            worth = Worth.REPORTED if loss else Worth.SPARE if has_all_rows(copy, version) else Worth.REPLACED
+            if worth is Worth.SPARE and not is_certain:
+                return True
+            if not self._files.has_place(state, worth):
+                self._keep_previous(head)
+                return not loss
+            saved, state.saved_total = self._add_saved(version, worth), head.total
+        if loss:
+            self._report(f"{name} was replaced, and {loss}; the version before that is saved in {saved}")
+        return True
 
     def _held_database(self) -> Path | None:
+        """Return a temporary copy of the file's snapshot, or None if there is no room."""
         try:
             return self._spool.hold_database()
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
+            self._spool.close()
             return None
 
-    def _sign_of_age(self, epoch: Epoch, store: SentStore | None = None) -> Sign | None:
-        """Return any evidence that the file is older than the last stored version in `epoch`, or else None."""
-        file, head = self._file, epoch.head
-        if file.page_bytes != head.page_bytes or file.checksums.total in epoch.totals:
-            return Sign.GONE_BACK
-        if len(file.checksums) < head.pages:
-            return Sign.SMALLER
-        with self.versions.fetched(head, file.checksums, store) as patch:
-            if patch is None:
-                return None
-            read = self._spool.hold(PageSet(it for it in patch.checksums if it <= head.pages))
-            # A sidecar file shows a restored directory by itself, and a migration may rewrite any row.
-            is_migrated = header_word(file.first_page, SCHEMA_COOKIE_OFFSET) != head.schema
-            needs_rows = not (self._files.has_sidecar or is_migrated)
-            if needs_rows and lacks_last_rows(file, patch, head):
-                return Sign.GONE_BACK
-            return Sign.SMALLER if holds_less(file, read, patch, head) else None
-
-    def _save_current(self, unless_within: Path | None = None) -> None:
-        """Save the cluster's version if it differs from the file, and report that as a problem.
-
-        `unless_within` is a copy of the local file, given if VACUUM may have rebuilt that file. If the copy has every
-        row of the cluster's version, that version is not kept, and no problem is reported.
-        """
-        file, head = self._file, self._store.head()
-        if head is None or not head.is_whole or head.total == file.checksums.total:
-            return
-        if (saved := self.versions.write(head)) is None:
-            if not self.may_take_over:
-                raise self._refusal(f"{file.path.name} may be old, and the cluster's version cannot be saved")
-            self._disown(*(it.fence for it in self._store.epochs() if it.head.fence == head.fence))
-        elif unless_within and has_all_rows(unless_within, saved):
-            saved.unlink()
-        elif unless_within and file.was_swapped and has_all_rows(unless_within, saved, allows_updates=True):
-            self._keep_previous(saved, "was replaced by a compacted file")
-        else:
-            self.state.saved_total = head.total
-            self._report_saved(saved)
-
-    def _disown(self, *fences: int) -> None:
-        """Treat this sender's logs with these fencing tokens as another sender's.
-
-        They are then not deleted until their last versions have been saved.
-        """
+    def _disown(self, fence: int) -> None:
+        """Treat this sender's log with this fencing token as another sender's, which is deleted only once saved."""
         state = self.state
         state.begin_term(max([state.floor, *state.sent]))
-        state.sent = {it: records for it, records in state.sent.items() if it not in fences}
+        state.sent.pop(fence, None)
+        state.saved_total = None
         self.save_state()
 
-    def _report_saved(self, version: Path, *, is_larger: bool = False) -> Path:
-        saved = self._files.add_saved(self.state, version, is_larger=is_larger)
+    def _add_saved(self, version: Path, worth: Worth) -> Path:
+        saved = self._files.add_saved(self.state, version, worth)
         self.save_state()
         self._bridge.log(f"the cluster's version, which {self._file.path.name} replaces, is saved in {saved}")
         return saved
+
+    def _report(self, problem: str) -> None:
+        self._files.add_notice(problem)
+        self._bridge.log(problem)
 
     def _refusal(self, text: str) -> SendingRefused:
         hint = (

@@ -103,15 +103,6 @@ class FileHead(NamedTuple):
         )
         return self._replace(fence=fence, writer=writer, claims=self.claims + 1, reigns=final_snapshots)
 
-    def descends_from(self, snapshot: FileSnapshot) -> bool:
-        """Return whether `snapshot` is this version of the file or one of its ancestors.
-
-        Only the versions of the current writer and of the last few earlier ones are recognized.
-        """
-        return any(
-            it.fence == snapshot.fence and it.end >= snapshot.end for it in (*self.reigns, self.snapshot)
-        )
-
     def lists_term(self, fence: int) -> bool:
         """Return whether `fence` is the token of the current writer, or of an earlier one that is still recorded."""
         return any(snapshot.fence == fence for snapshot in (*self.reigns, self.snapshot))

@@ -45,14 +45,22 @@ def incoming_path(database: Path) -> Path:
 class PagePatch:
     """The fetched pages of the cluster's version of `database`, whose own page checksums are `local`.
 
-    With `is_dry_run`, the patch keeps no content, and computes the checksum of every page itself. `is_for_copy` means
-    that the patch will update a local replica. Otherwise it is only compared or saved, and needs less free space.
+    With `is_dry_run`, the patch keeps no content, and computes the checksum of every page itself, unless it
+    `trusts_local` pages that equal a chunk of the base image. `is_for_copy` means that the patch will update a local
+    replica. Otherwise it is only compared or saved, and needs less free space.
     """
 
     def __init__(
-        self, local: PageChecksums, database: Path, *, is_dry_run: bool = False, is_for_copy: bool = True
+        self,
+        local: PageChecksums,
+        database: Path,
+        *,
+        is_dry_run: bool = False,
+        is_for_copy: bool = True,
+        trusts_local: bool = False,
     ) -> None:
         self._local, self._is_dry_run, self._is_for_copy = local, is_dry_run, is_for_copy
+        self._trusts_local = trusts_local or not is_dry_run
         self._image = ImageFile(incoming_path(database))
         self._base, self._page_bytes = array("Q"), 0
         """The page checksums of the base image (a full copy).
@@ -127,7 +135,7 @@ class PagePatch:
         span = slice(numbers.start - 1, numbers.stop - 1)
         if reduce(xor, self._base[span]) == total:
             return True
-        if self._is_dry_run or self._local.total_of(numbers) != total:
+        if not self._trusts_local or self._local.total_of(numbers) != total:
             return False
         self._base[span], self._differing = self._local.of_range(numbers), None
         return True

@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import json
 import os
-import time
 from contextlib import suppress
 from dataclasses import dataclass, field
+from enum import IntEnum
 from itertools import count
 from pathlib import Path
 
@@ -32,18 +32,26 @@ from .wal import write_all
 SECTOR_BYTES = 512
 SAVED_NAME_CHARS_MAX = 50
 TEMPORARY_PREFIX = ".temporary-"
-LARGER_SUFFIX = "-larger"
-"""The file name suffix for a replaced database version that was saved only because it was larger.
-
-Nothing else suggested that it was newer than the file that replaced it.
-"""
-NOTICE_S = 86_400
-"""How long the operator is warned about a replaced database version that may have been newer than the sent file.
-
-This applies to a version that could not be saved, or was saved only because it was larger (`LARGER_SUFFIX`).
-"""
+NOTICES_MAX = 8
+"""The most reports of past losses that wait for the daemon. The oldest is dropped first."""
 TAKEOVERS_LEFT_MIN = 256
 """How many further takeovers must remain possible. Near the highest fencing token, a takeover skips fewer tokens."""
+
+
+class Worth(IntEnum):
+    """How much a saved version matters. When their number is at its limit, none displaces one of a higher worth."""
+
+    SPARE = 0
+    """The file that has replaced it lacks no row."""
+    REPLACED = 1
+    REPORTED = 2
+    """The operator has been told about it."""
+
+    @classmethod
+    def of(cls, saved: Path) -> Worth:
+        """Return the worth that ends the name of a saved version. Version 0.6 wrote `larger` for `spare`."""
+        endings = {"spare": cls.SPARE, "larger": cls.SPARE, "reported": cls.REPORTED}
+        return endings.get(saved.name.rpartition("-")[2], cls.REPLACED)
 
 
 @dataclass
@@ -59,21 +67,9 @@ class SenderState:
     sent: dict[int, int]
     """For each fencing token that this sender has used, how many log records it may have written under it."""
     mark: FileMark | None = None
-    """The file's identity and counters when it was last sent.
-
-    They are not stored if the sender's state file is next to the database. Such a state file is itself restored along
-    with its database.
-    """
-    was_missing: bool = False
-    """Whether the file has been missing since it was last sent, as on a volume that is mounted late.
-
-    This flag is not stored if the sender's state file is next to the database.
-    """
+    """The file's identity and counters when it was last sent or judged."""
     is_refused: bool = False
-    """Whether sending was refused because the file was empty, or older than the cluster's version.
-
-    The flag is stored so that later writes to the file cannot hide the problem.
-    """
+    """Whether the file with the identity in `mark` has gone back. Later writes to it must not hide that."""
     saved_total: int | None = None
     """The checksum of the last version from the cluster that was saved as a local file."""
     saved_names: list[str] = field(default_factory=list)
@@ -138,7 +134,9 @@ class SenderFiles:
     def __init__(self, database: Path) -> None:
         self._database, self._sidecar = database, sidecar_path(database)
         self.directory = sender_directory(database)
-        self._state_path = self.directory / "state"
+        self._state_path, self.notices_path = self.directory / "state", self.directory / "notices"
+        self._mark_path = self.directory / "mark"
+        """A second copy of a state that is next to the database, because the format of 0.5 has no mark."""
 
     @property
     def has_sidecar(self) -> bool:
@@ -173,13 +171,19 @@ class SenderFiles:
         states = _read_state(self._state_path), (beside := _read_state(self._sidecar))
         if beside and not beside.sent and beside.of.partition(" ")[2] == owner.partition(" ")[2]:
             beside.of = owner
+        if beside and (marked := _read_state(self._mark_path)) and marked.sent == beside.sent:
+            beside.mark = marked.mark
         if state := _latest(*(it for it in states if it and it.of == owner)):
             return state
         for directory in self.directory.parent.glob(f"*{self.directory.suffix}"):
             if (state := _read_state(directory / "state")) and state.of == owner:
                 old = (directory / "database").resolve()
                 if old == self._database or not os.access(old, os.F_OK):
-                    for path in (*directory.glob("*.lost-*"), directory / "state"):
+                    for path in (
+                        *directory.glob("*.lost-*"),
+                        *directory.glob("previous*"),
+                        directory / "state",
+                    ):
                         path.rename(self.directory / path.name)
                     return state
         return None
@@ -191,11 +195,10 @@ class SenderFiles:
 
     def save(self, state: SenderState) -> None:
         """Store the state durably. Raises OSError."""
-        if self.has_sidecar:
+        if has_sidecar := self.has_sidecar:
             write_sidecar(self._database, state)
-        else:
-            self.create_directory()
-            _write_state(self._state_path, _fields_of(state))
+        self.create_directory()
+        _write_state(self._mark_path if has_sidecar else self._state_path, _fields_of(state))
 
     def pass_on_series(self, state: SenderState, series: str) -> None:
         """Record a clean exit, so that the next process may reuse this one's keys, which derive from the id `series`.
@@ -239,56 +242,41 @@ class SenderFiles:
         places = self.directory, self._database.parent
         return [path for name in state.saved_names for it in places if os.access(path := it / name, os.F_OK)]
 
-    def reported_paths(self, state: SenderState) -> list[Path]:
-        """Return the saved copies of replaced versions about which the operator is still warned."""
-        return [it for it in self.saved_paths(state) if not it.name.endswith(LARGER_SUFFIX) or _is_recent(it)]
+    def notices(self) -> list[str]:
+        """Return the reports of past losses that the daemon has not taken yet."""
+        with suppress(FileNotFoundError, ValueError):
+            return list(json.loads(self.notices_path.read_bytes()))
+        return []
 
-    @property
-    def has_unsaved(self) -> bool:
-        """Whether, in the last `NOTICE_S`, the sender has replaced a possibly newer version without saving it."""
-        return _is_recent(self.directory / "unsaved")
-
-    def note_unsaved(self) -> None:
-        (self.directory / "unsaved").touch()
+    def add_notice(self, problem: str) -> None:
+        with replace_file(self.notices_path, self.notices_path.with_suffix(".new")) as file:
+            file.write(json.dumps([*self.notices(), problem][-NOTICES_MAX:]).encode())
+        sync_directory(self.directory)
 
     @property
     def former_record(self) -> Path:
         """The path of the file that lists the database's current and replaced inodes that may still be in use."""
         return self.directory / "inodes"
 
-    @property
-    def previous_path(self) -> Path:
-        """The path at which the last replaced version is saved, in case the sent file does not derive from it."""
-        return self.directory / "previous.db"
+    def has_place(self, state: SenderState, worth: Worth = Worth.REPORTED) -> bool:
+        """Return whether a version of this worth can be saved. None displaces one that has been reported."""
+        saved = self.saved_paths(state)
+        return len(saved) < SENT_VERSIONS_SAVED_MAX or min(map(Worth.of, saved)) <= min(worth, Worth.REPLACED)
 
-    def has_place(self, state: SenderState) -> bool:
-        """Return whether one more replaced version can be saved without deleting an important one.
-
-        A version that was saved only because it was larger than its successor is not important.
-        """
-        return (
-            sum(not it.name.endswith(LARGER_SUFFIX) for it in self.saved_paths(state))
-            < SENT_VERSIONS_SAVED_MAX
-        )
-
-    def add_saved(self, state: SenderState, version: Path, *, is_larger: bool) -> Path:
+    def add_saved(self, state: SenderState, version: Path, worth: Worth) -> Path:
         """Rename the temporary copy of a replaced version to its permanent name, and return that.
 
-        If `SENT_VERSIONS_SAVED_MAX` exist already, the least important one is deleted, to spare the disk: one that is
-        no longer reported, or else one that was saved only for being larger than its successor, or else the latest.
+        If `SENT_VERSIONS_SAVED_MAX` exist already, the latest of those with the least worth is deleted.
         """
-        earlier, reported = self.saved_paths(state), self.reported_paths(state)
+        earlier = self.saved_paths(state)
         if len(earlier) >= SENT_VERSIONS_SAVED_MAX:
-            spare = min(
-                reversed(earlier), key=lambda it: (it in reported, not it.name.endswith(LARGER_SUFFIX))
-            )
+            spare = min(reversed(earlier), key=Worth.of)
             if os.access(spare.parent, os.W_OK):
                 spare.unlink()
                 earlier.remove(spare)
-        path = saved_copy_path(self.directory / self._database.name[-SAVED_NAME_CHARS_MAX:])
-        if is_larger:
-            names = (Path(f"{path}-{it}{LARGER_SUFFIX}") for it in count(1))
-            path = next(it for it in names if not it.exists())
+        dated = saved_copy_path(self.directory / self._database.name[-SAVED_NAME_CHARS_MAX:])
+        names = (Path(f"{dated}-{number}-{worth.name.lower()}") for number in count(1))
+        path = next(name for name in names if not name.exists())
         version.rename(path)
         sync_directory(self.directory)
         state.saved_names = [it.name for it in (*earlier, path)]
@@ -300,7 +288,7 @@ def write_sidecar(database: Path, state: SenderState) -> None:
 
     The fields that version 0.5 rejects are left out. Raises OSError.
     """
-    fields = {name: it for name, it in _fields_of(state).items() if name not in ("mark", "was_missing")}
+    fields = {name: it for name, it in _fields_of(state).items() if name != "mark"}
     _write_state(sidecar_path(database), fields)
 
 
@@ -323,34 +311,34 @@ def _last_write(state: SenderState) -> str:
     return str(max(state.sent.items(), default=None))
 
 
-def _is_recent(path: Path) -> bool:
-    with suppress(FileNotFoundError):
-        return abs(time.time() - path.stat().st_mtime) < NOTICE_S
-    return False
-
-
 def _fields_of(state: SenderState) -> dict[str, object]:
     """Return a sender's state in its stored form.
 
     Version 0.5 rejects unknown fields, so two newer ones are stored inside `sent`: `term_start` under the key 0, and
-    `seen` under negated fencing tokens.
+    `seen` under negated fencing tokens. The mark has the nine fields of version 0.6, which ignores the sixth and the
+    eighth if the field after each is empty.
     """
     extras = {-fence: records for fence, records in state.seen.items()}
     extras |= {0: state.term_start} if state.term_start else {}
     fields = {name: it for name, it in vars(state).items() if name not in ("seen", "term_start")}
+    if mark := state.mark:
+        fields["mark"] = [*mark[:4], mark.counter, mark.schema, 0, mark.pages, ""]
     return fields | {"sent": extras | state.sent}
 
 
 def _read_state(path: Path) -> SenderState | None:
     if not os.access(path, os.F_OK):  # its name may also be too long to exist
         return None
-    with suppress(FileNotFoundError, ValueError, TypeError, AttributeError):
-        state = SenderState(**json.loads(path.read_bytes()))
+    with suppress(FileNotFoundError, ValueError, TypeError, AttributeError, IndexError):
+        fields = json.loads(path.read_bytes())
+        fields.pop("was_missing", None)  # from version 0.6
+        if mark := fields.get("mark"):
+            fields["mark"] = FileMark._make([*mark[:4], *((0, 0) if mark[6] else (mark[5], mark[7]))])
+        state = SenderState(**fields)
         counts = {int(fence): int(records) for fence, records in state.sent.items()}
         state.sent = {fence: records for fence, records in counts.items() if fence > 0}
         state.seen = {-fence: records for fence, records in counts.items() if fence < 0}
         state.term_start = counts.get(0, 0)
-        state.mark = FileMark(*state.mark) if state.mark else None
         return state
     return None
 

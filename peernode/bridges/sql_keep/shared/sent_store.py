@@ -92,8 +92,6 @@ class Epoch:
         """The numbers of the pages that the latest log records have changed, in the order of those records."""
         self.totals = array("Q", [head.total])
         """The file checksum of each version in the log. A receive-only copy does not keep them."""
-        self.previous: FileHead | None = None
-        """The version before `head`, or None if `head` is that of the base image (a full copy)."""
 
     def key(self, index: int) -> bytes:
         """Return the key of a record of the log."""
@@ -127,7 +125,7 @@ class Epoch:
         self.log_crc = zlib.crc32(value, self.log_crc)
         self.log_bytes += len(value) + ROW_OVERHEAD_BYTES
         if record.commit is not None:
-            self.previous, self.head = self.head, with_commit(self.head, record.commit, self.records)
+            self.head = with_commit(self.head, record.commit, self.records)
             self.totals.append(self.head.total)
         return True
 

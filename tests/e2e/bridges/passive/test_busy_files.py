@@ -105,10 +105,10 @@ def test_the_connection_leaves_the_file_stale_only_until_a_pause(tmp_path):
             holder.update(is_starved=True)
             return copied_state(copy) == copied_state(till)
 
-        assert is_copy_whole() and not holder.problems
+        assert is_copy_whole()
         wait_until(lambda: write(till, f"PRAGMA busy_timeout=5000; {SALE}") or not is_copy_whole())
         wait_until(is_copy_whole, wal_holder.PATIENCE_S / 2)
-        assert holder.awaits_snapshot and not holder.problems
+        assert holder.awaits_snapshot
 
 
 def test_the_connection_ends_when_vacuum_into_begins(tmp_path):

@@ -1,4 +1,4 @@
-"""An older file never passes for a newer one, although a sender's state is not next to its file."""
+"""What a sender does with a file that was restored, replaced or moved, or whose state was lost."""
 
 import json
 import shutil
@@ -52,27 +52,22 @@ class Till:
     def expect_saved(self, newest):
         self.wait_for_copy()
         assert self.saved() == [newest]
-        wait_until(lambda: "is saved in" in self.bridges.command("health").stdout, TIMEOUT_S)
+
+    def previous(self):
+        (target := self.bridges.directory / "previous.db").unlink(missing_ok=True)
+        result = self.bridges.command("sql", "recover", self.path, "--previous", "--to", target)
+        assert result.returncode == 0, result.stderr
+        return dump(target)
 
 
 RESTORES = {
-    "new files": "rm -r n1 && cp -a backup n1",
+    "new files": "cp -a backup new && rm -r n1 && mv new n1",
     "in place": "cp -a backup/. n1",
 }
 
 
-@pytest.mark.parametrize(
-    ("mode", "way", "sales"),
-    [
-        ("DELETE", "new files", 40),
-        ("DELETE", "in place", 5),
-        ("DELETE", "in place", 400),
-        ("WAL", "new files", 5),
-        ("WAL", "in place", 40),
-    ],
-)
-def test_a_restored_directory_is_noticed_after_further_sales(bridges, mode, way, sales):
-    """The till has at least as many rows again when the sender starts."""
+def restore(bridges, mode, way, sales):
+    """Restore a backup while the sender is stopped. Return the till, and the version that the cluster had."""
     till = Till(bridges, mode)
     shutil.copytree(till.path.parent, till.backup)
     newest = till.go_on()
@@ -80,21 +75,32 @@ def test_a_restored_directory_is_noticed_after_further_sales(bridges, mode, way,
     subprocess.run(RESTORES[way], shell=True, cwd=bridges.directory, check=True)
     till.sell(sales)
     till.sender.start()
+    return till, newest
+
+
+@pytest.mark.parametrize(("mode", "sales"), [("DELETE", 1), ("WAL", 40)])
+def test_a_directory_that_is_restored_as_new_files_is_sent_after_a_save(bridges, mode, sales):
+    """The counters of another inode mean nothing."""
+    till, newest = restore(bridges, mode, "new files", sales)
     till.expect_saved(newest)
 
 
-def test_a_restore_in_place_is_noticed_after_one_lost_sale(bridges):
-    """An update of that sale would leave the same file."""
-    till = Till(bridges, "WAL")
-    shutil.copytree(till.path.parent, till.backup)
-    till.sell(1)
+def test_a_restore_in_place_is_refused_while_its_counter_is_lower(bridges):
+    """`--take-over` sends it, and saves the cluster's version."""
+    till, newest = restore(bridges, "DELETE", "in place", 1)
+    assert till.sender.process.wait(TIMEOUT_S) == 6 and "is older" in till.sender.output
+    assert dump(till.copy) == newest
+    bridges.start(bridges.site, "sql", "keep", till.path, "--send-only", "--take-over")
+    till.expect_saved(newest)
+
+
+@pytest.mark.parametrize("mode", ["DELETE", "WAL"])
+def test_a_restore_without_evidence_leaves_the_previous_version(bridges, mode):
+    """Further sales have raised the counters again."""
+    till, newest = restore(bridges, mode, "in place", 400)
     till.wait_for_copy()
-    newest = dump(till.copy)
-    assert till.sender.stop() == 0
-    subprocess.run(RESTORES["in place"], shell=True, cwd=bridges.directory, check=True)
-    till.sell(3)
-    till.sender.start()
-    till.expect_saved(newest)
+    assert "sql recover" in till.sender.output
+    assert (till.saved(), till.previous()) == ([], newest)
 
 
 @pytest.mark.parametrize("sales", [0, 40])
@@ -159,39 +165,6 @@ def test_ordinary_work_without_a_sender_causes_no_alarm(bridges):
         till.sender.start()
         till.wait_for_copy()
     assert till.saved() == []
-
-
-def test_a_hot_row_and_a_new_disk_cause_no_alarm(bridges):
-    """The values that the row had are kept, because a restore could have left the same file."""
-    till = Till(bridges)
-    for cents in (10, 20):
-        write(till.path, f"UPDATE sale SET cents = {cents} WHERE id = 1")
-        till.wait_for_copy()
-        if cents == 20:
-            till.go_on()
-        assert till.sender.stop() == 0
-        if cents == 20:
-            subprocess.run(
-                "cp -a n1 disk && rm -r n1 && mv disk n1", shell=True, cwd=bridges.directory, check=True
-            )
-        write(till.path, "UPDATE sale SET cents = cents + 1 WHERE id = 1")
-        till.sender.start()
-        till.wait_for_copy()
-    kept = sorted(sender_directory(till.path).glob("rows-*.db"))
-    assert till.saved() == [] and [rows(it, "SELECT cents FROM sale") for it in kept] == [[(10,)], [(20,)]]
-
-
-def test_a_restore_is_noticed_if_row_ids_are_times(bridges):
-    """The lost rows are missing, and not rewritten."""
-    till = Till(bridges)
-    shutil.copytree(till.path.parent, till.backup)
-    newest = till.go_on()
-    assert till.sender.stop() == 0
-    subprocess.run(RESTORES["in place"], shell=True, cwd=bridges.directory, check=True)
-    write(till.path, "INSERT INTO sale VALUES (1000, 7, '')")
-    till.sell(9)
-    till.sender.start()
-    till.expect_saved(newest)
 
 
 def test_bridges_with_another_home_leave_the_file_alone(bridges):

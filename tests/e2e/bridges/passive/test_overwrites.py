@@ -1,33 +1,22 @@
 """A sender notices writes to its file that bypass SQLite and do not truncate it."""
 
-import errno
 import os
 import sqlite3
 from contextlib import closing
 
 import pytest
 
-from peernode.bridges.sql_keep.passive import overwrite_detector, reader
-from peernode.bridges.sql_keep.passive.obstacles import Obstacle
+from peernode.bridges.sql_keep.passive import reader
 from peernode.bridges.sql_keep.passive.open_database import OpenDatabase
 from peernode.bridges.sql_keep.passive.probes import is_recent
 from peernode.bridges.sql_keep.passive.reader import PassiveFile
 
 from ....sim.mutation import caught_by, mutants_of, noop, scripts_of, wrap
 from ....waiting import wait_until
-from .application import REPRICE, SALE, STATE, Application, transaction
+from .application import REPRICE, SALE, Application, transaction
 from .test_reader import WAL, scripted
 
 pytestmark = pytest.mark.fast
-
-
-def disable_inotify(patch):
-    """Leave only the evidence that remains if the user has no inotify instance left."""
-
-    def refuse(**_):
-        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-
-    patch.setattr(overwrite_detector, "INotify", refuse)
 
 
 def damage(scene):
@@ -39,13 +28,6 @@ def expect_suspicion(scene):
     scene.file.audit()
     wait_until(lambda: scene.file.await_snapshot(0))
     assert scene.file.is_suspect, "noticed: a change without SQLite counts as a commit"
-
-
-@scripted()
-def damage_with_a_journal(scene):
-    scene.expect_current()
-    damage(scene)
-    expect_suspicion(scene)
 
 
 @scripted(f"{WAL}; {SALE}")
@@ -93,15 +75,6 @@ def restored_beside_an_empty_wal(scene):
 @scripted(WAL)
 def restored_before_the_first_commit_in_a_wal(scene):
     restore_in_place(scene, "PRAGMA wal_checkpoint(TRUNCATE)", "PRAGMA user_version=1")
-
-
-@scripted(WAL)
-def restored_after_the_application_has_ended(scene):
-    def end():
-        scene.app.disconnect()
-        wait_until(lambda: not is_recent(scene.path.parent.stat().st_ctime_ns, is_coarse=False))
-
-    restore_in_place(scene, "", prepare=end)
 
 
 @scripted(WAL)
@@ -167,61 +140,13 @@ def restored_slowly(scene):
 
 @scripted(f"{WAL}; {SALE}")
 def touched_beside_a_wal(scene):
-    """A commit and its checkpoint come while the pages are compared. Neither that nor `touch` is suspect."""
+    """The file is scanned again, and has not changed."""
     scene.expect_current()
     scene.path.touch()
     scene.app.run(SALE)
-    scripts = [f"{transaction(REPRICE)}; PRAGMA wal_checkpoint"]
-    wrap(
-        scene.patch,
-        PassiveFile,
-        "_read_from_disk",
-        lambda read, *it: (scripts and scene.app.run(scripts.pop()), read(*it))[1],
-    )
-    scene.expect(Obstacle.BUSY)
     scene.expect_current()
-    assert scene.scans == 1
-
-
-@scripted(WAL)
-def damage_between_connections(scene):
-    for _ in range(2):
-        scene.app.open(scene.path, SALE)
-        scene.app.disconnect()
-        scene.look()
-    assert not scene.file.is_suspect
-    damage(scene)
-    expect_suspicion(scene)
-
-
-@scripted(WAL)
-def restored_before_a_checkpoint(scene):
-    restore_in_place(scene, f"PRAGMA wal_checkpoint; {SALE}", "PRAGMA wal_checkpoint(TRUNCATE)")
-
-
-@scripted(WAL)
-def restored_by_a_program_that_keeps_the_file_open(scene):
-    """Only the count of commits shows it."""
-    with scene.path.open("r+b") as file:
-        backup = file.read()
-        scene.app.run(f"{transaction(REPRICE)}; PRAGMA wal_checkpoint; {SALE}")
-        scene.expect_current()
-        os.pwrite(file.fileno(), backup[4096:], 4096)
-        scene.app.disconnect()
-        wait_until(lambda: scene.file.await_snapshot(0))
-    assert scene.file.is_suspect, "noticed: a change without a commit was accepted"
-
-
-@scripted(f"{WAL}; {SALE}")
-def damage_beside_a_query(scene):
-    """The query reads the WAL, as a checkpoint would."""
+    scene.app.run(f"{transaction(REPRICE)}; PRAGMA wal_checkpoint")
     scene.expect_current()
-    with scene.path.open("r+b") as file:
-        scene.app.run(f"PRAGMA shrink_memory; {STATE}")
-        os.pwrite(file.fileno(), b"damage", 20 * 4096 + 4000)
-    scene.app.run("PRAGMA wal_checkpoint")
-    wait_until(lambda: scene.file.await_snapshot(0))
-    assert scene.file.is_suspect, "noticed: the pages were not verified"
 
 
 @scripted(f"{WAL}; {SALE}")
@@ -232,24 +157,6 @@ def equal_counts_of_commits(scene):
         end(scene.app)
         scene.app = scene.start()
         scene.app.run(f"{SALE}; PRAGMA wal_checkpoint(TRUNCATE)")
-    scene.expect_current()
-
-
-@scripted(WAL)
-def new_index_after_a_scan(scene):
-    """A commit and a new connection come before the snapshot is recorded. Neither index has counted a commit."""
-    scripts = [SALE]
-
-    def reconnect(has_only, *arguments):
-        if scripts:
-            scene.app.run(scripts.pop())
-            scene.app.disconnect()
-            scene.app.open(scene.path, STATE)
-        return has_only(*arguments)
-
-    scene.app.run(STATE)
-    wrap(scene.patch, OpenDatabase, "has_only", reconnect)
-    wait_until(lambda: scene.file.await_snapshot(0))
     scene.expect_current()
 
 
@@ -267,7 +174,7 @@ def commits_in_another_journal_mode(scene):
 
 @scripted(f"{WAL}; {SALE}")
 def unused_connection_beside_a_checkpoint(scene):
-    """It causes the same inotify events as an overwrite."""
+    """It opens and closes the file, as a program that overwrites it does."""
     scene.expect_current()
     for mode in "PASSIVE", "TRUNCATE":
         with closing(sqlite3.connect(scene.path)):
@@ -275,36 +182,21 @@ def unused_connection_beside_a_checkpoint(scene):
         scene.expect_current()
 
 
-@caught_by(restored_by_a_program_that_keeps_the_file_open, "noticed")
-def counts_no_commits(patch):
-    """A WAL that has ended may always have had further commits."""
-    patch.setattr(OpenDatabase, "has_only", lambda *_: False)
-
-
-@caught_by(restored_before_a_checkpoint, "noticed")
-def trusts_timestamps(patch):
-    """A checkpoint explains any change of the modification time."""
-    disable_inotify(patch)
-
-
 @caught_by(damage_beside_a_wal, "noticed")
 def never_audits(patch):
     """Only the WAL is read."""
-    disable_inotify(patch)
     patch.setattr(PassiveFile, "audit", noop)
 
 
 @caught_by(restored_beside_a_wal, "noticed")
 def takes_any_write_for_a_checkpoint(patch):
     """The modification time of a file with a WAL is ignored."""
-    disable_inotify(patch)
     patch.setattr(OpenDatabase, "poll_foreign_write", noop)
 
 
 @caught_by(restored_before_a_reset, "noticed")
 def trusts_checkpoints(patch):
     """The pages of a WAL that was reset are assumed to be in the file."""
-    disable_inotify(patch)
     patch.setattr(reader, "LAST_CHANGED_PAGES", 0)
 
 
@@ -318,42 +210,22 @@ MUTANTS = mutants_of(__name__)
 OTHERS = (
     restored_beside_an_empty_wal,
     restored_before_the_first_commit_in_a_wal,
-    restored_after_the_application_has_ended,
     restored_beside_a_connection_that_has_only_read,
     commits_between_connections_that_have_only_read,
     connections_within_a_poll,
     restored_after_a_crash,
     touched_beside_a_wal,
-    damage_with_a_journal,
-    damage_between_connections,
-    damage_beside_a_query,
     equal_counts_of_commits,
-    new_index_after_a_scan,
     commits_in_another_journal_mode,
     unused_connection_beside_a_checkpoint,
 )
 SCRIPTS = [*scripts_of(MUTANTS), *OTHERS]
-NEED_INOTIFY = (
-    restored_before_a_checkpoint,
-    restored_by_a_program_that_keeps_the_file_open,
-    damage_beside_a_query,
-)
 
 
 @pytest.mark.rotating
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda it: it.__name__)
 def test_script(script):
     """The file is suspect if, and only if, something other than a transaction has changed it."""
-    script()
-
-
-@pytest.mark.rotating
-@pytest.mark.parametrize(
-    "script", [it for it in SCRIPTS if it not in NEED_INOTIFY], ids=lambda it: it.__name__
-)
-def test_script_without_inotify(script, monkeypatch):
-    """Timestamps and page checksums suffice, unless a checkpoint follows the overwrite before the next poll."""
-    disable_inotify(monkeypatch)
     script()
 
 

@@ -81,7 +81,6 @@ class Scene:
         ((commits, cents, _),) = self.app.run(STATE)
         assert (found := self.look()) == (commits, cents), f"committed: {found} is not the last commit"
         assert not self.file.is_suspect, "trusted: a transaction was taken for a replacement"
-        assert not self.file.may_be_overwritten, "trusted: a checkpoint was taken for an overwrite"
 
     def expect(self, obstacle):
         assert (found := self.look()) == obstacle, f"committed: {found} instead of {obstacle}"

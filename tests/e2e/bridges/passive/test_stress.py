@@ -143,7 +143,7 @@ def test_every_snapshot_was_committed(setup, tmp_path, monkeypatch):
         file.hurry()
         file.audit()
         file.refresh()
-        assert not (file.is_suspect or file.may_be_overwritten)
+        assert not file.is_suspect
         with suppress(NoSnapshot):
             if file.obstacle is None and file.changed:
                 seen.append(replica.update())
