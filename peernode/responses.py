@@ -608,7 +608,10 @@ class FindingKind(TypedDict):
     bridge: NotRequired[str]
     """The command of the bridge that has the problem, such as `files /etc/nginx`. Since 0.5."""
     is_awaited: NotRequired[bool]
-    """Whether the finding is only that a command has yet to connect to a member that has just started. Since 0.6."""
+    """Whether the finding ends by itself, and so is no problem of a site. Since 0.6.
+
+    A command has yet to connect to a member that has just started, or a blob is arriving.
+    """
 
 
 class NodeFinding(FindingKind):

@@ -24,7 +24,7 @@ from ...bridge_reports import COMMANDS, copy_problem
 from ...features.leaves.listing import ON_A_LEAF, SITE_PROBLEMS_MAX, SITES, leaf_views, open_clock, save_clock
 from ...features.leaves.problem_clock import Trouble
 from ...features.leaves.site_problems import BUSY_UNLISTED_S, expected_copies
-from ...features.leaves.summary import bridge_reports
+from ...features.leaves.summary import bridge_reports, is_transferring
 from ...responses import FindingKind, NodeFinding
 from ...runtime.time_and_random import sleep_aligned
 from ...text.leaves import AWAY, MemberProblems
@@ -92,7 +92,7 @@ class MemberMonitor:
         quoted, seen = list(self._quotes_of_copies()), set[tuple[str, str]]()
         for member in roster:
             for finding in findings.get(member["id"], ()):
-                if finding.get("is_awaited"):  # an ordinary reboot must raise no alarm
+                if finding.get("is_awaited"):  # an ordinary reboot or download must raise no alarm
                     continue
                 subject, text = (finding["check"], finding["about"]), finding["text"]
                 if "bridge" in finding:
@@ -103,7 +103,8 @@ class MemberMonitor:
                     named = ids.get(finding["about"].partition(" ")[0], member["id"])
                     troubles[named].append(Trouble(text))
         for kind, report in bridge_reports(api):
-            if report["node"] in ids and kind == "files" and (report["pending"] or report.get("scanning")):
+            is_busy = kind == "files" and (report["pending"] or report.get("scanning"))
+            if report["node"] in ids and is_busy and not is_transferring(report):
                 label = f"files {report['place']}".encode(errors="backslashreplace").decode()
                 busy = Trouble(f"{label}: busy", f"{label} {report['total']}", BUSY_UNLISTED_S)
                 troubles[ids[report["node"]]].append(busy)

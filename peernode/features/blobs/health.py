@@ -26,10 +26,5 @@ def check_health(api: Api) -> Iterator[NodeFinding]:
         text = f"this node cannot fetch {lacking}: {escape_non_utf8(progress.error)}"
         yield problem("sync", about, text, BLOBS_REMEDY, is_public=True)
     else:
-        yield warning(
-            "sync",
-            about,
-            f"this node is still fetching {lacking}",
-            "wait, and see: peernode sync status",
-            is_public=True,
-        )
+        text, remedy = f"this node is still fetching {lacking}", "wait, and see: peernode sync status"
+        yield {**warning("sync", about, text, remedy, is_public=True), "is_awaited": True}

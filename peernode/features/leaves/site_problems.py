@@ -16,7 +16,7 @@ from ...text.leaves import AWAY, BEHIND, CLONED, OVER_SHARE, Leaf
 from ...text.legacy import is_member_trouble
 from ..expected_bridges import EXPECTED_BRIDGES
 from .problem_clock import Trouble
-from .summary import BridgeSummary, Summary
+from .summary import TRANSFERRING, BridgeSummary, Summary
 from .topic_grants import may_receive
 
 BUSY_UNLISTED_S = 5.0
@@ -87,7 +87,7 @@ def site_troubles(api: Api, site: Site, differing: Collection[tuple[str, str, st
         progress = f"{label} {bridge.total or bridge.subtotal}"
         if shown["equal"] is False or (bridge.state == "idle" and subdirectory_of(bridge) in differing):
             yield Trouble(f"{label}: differs", progress)
-        elif bridge.state == "busy":
+        elif bridge.state == "busy" and bridge.total != TRANSFERRING:
             upload = "" if bridge.total or bridge.subtotal else site.leaf.last_upload_ms
             yield Trouble(f"{label}: busy", f"{progress}{upload}", BUSY_UNLISTED_S)
 

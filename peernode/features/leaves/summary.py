@@ -34,6 +34,8 @@ ITEMS_MAX = 32
 """The length to which a list in a leaf's status report is first truncated if the report is too large."""
 LOCAL_TOPICS = "local/"
 """The prefix of topics whose responders serve only their own site, and so need no grant."""
+TRANSFERRING = "transferring"
+"""The `total` of a busy bridge that is moving a large file. If that stalls, the bridge itself reports a problem."""
 SUMMARY_BURST = 5
 """How many status reports a leaf may send without a pause, as when it starts with its sync processes."""
 SUMMARY_INTERVAL_S, METERED_SUMMARY_INTERVAL_S = 60.0, 600.0
@@ -137,6 +139,7 @@ def summarize(api: Api, findings: list[NodeFinding]) -> Summary:
     Numbers in the texts of problems are replaced with `#`. Most of them change all the time, and each change would
     cause another report to be sent.
     """
+    findings = [finding for finding in findings if not finding.get("is_awaited")]
     troubled = {it["bridge"] for it in findings if "bridge" in it}
     texts = (re.sub(r"(?<![\w./-])\d[\d.]*(?![\w/-])", "#", finding["text"]) for finding in findings)
     problems = [elide(text, PROBLEM_CHARS_MAX) for text in texts]
@@ -238,6 +241,11 @@ def total_of(report: Report) -> str:
     return "" if report.get("total") is None or report.get("role") == SENDS else _short(str(report["total"]))
 
 
+def is_transferring(report: Report) -> bool:
+    """Return whether a `files` or `sql` command is moving a large file or a database."""
+    return bool(report.get("transfer") or report.get("bytes_remaining"))
+
+
 def _bridge_summary(kind: str, report: Report, troubled: set[str]) -> BridgeSummary:
     is_stuck = (
         any(report.get(it) for it in ("problems", "paused", "held"))
@@ -246,12 +254,13 @@ def _bridge_summary(kind: str, report: Report, troubled: set[str]) -> BridgeSumm
     is_busy = any(report.get(it) for it in (*OUT_OF_SYNC_FIELDS, "transfer"))
     state: Literal["idle", "busy", "stuck"] = "stuck" if is_stuck else "busy" if is_busy else "idle"
     names = COMMANDS[kind], _short(report["place"]), _short(report["keyspace"])
+    transfer = TRANSFERRING if state == "busy" and is_transferring(report) else ""
     if kind == "files" and (subdirectory := report.get("subdirectory")):
         name = _short(subdirectory)  # if that alters it, the checksum must not be compared
         return BridgeSummary(
-            *names, state, subdirectory=name, subtotal=total_of(report) * (name == subdirectory)
+            *names, state, transfer, subdirectory=name, subtotal=total_of(report) * (name == subdirectory)
         )
-    return BridgeSummary(*names, state, total_of(report))
+    return BridgeSummary(*names, state, transfer or total_of(report))
 
 
 def _short(text: str) -> str:

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 
-from peernode.features.leaves.listing import _blank_view
+from peernode.features.blobs import health
+from peernode.features.blobs.types import BlobProgress
+from peernode.features.leaves import summary as summaries
+from peernode.features.leaves.listing import _blank_view, _bridge_view
 from peernode.features.leaves.site_problems import Site, mark_replaced, site_troubles
 from peernode.features.leaves.summary import BridgeSummary, Summary
 from peernode.protocol.features.leaves.link import KnownLeaf
@@ -59,3 +63,32 @@ def test_the_trouble_of_a_member_is_no_problem_of_its_leaves() -> None:
     assert list(site_troubles(api, site, ())) == []
     problems.append("the disk is full")
     assert [it.text for it in site_troubles(api, site, ())] == ["the disk is full"]
+
+
+DOWNLOAD = {"pending": 1, "bytes_remaining": 9}
+TRANSFERS: dict[str, tuple[str, dict[str, Any], str, list[str]]] = {
+    "a large file": ("files", DOWNLOAD, "", []),
+    "a large file in a subdirectory": ("files", DOWNLOAD | {"subdirectory": "shop"}, "", []),
+    "a database": ("keep", {"transfer": {"activity": "receiving"}}, "", []),
+    "no transfer": ("files", {"pending": 1}, "", ["files here: busy"]),
+    "a stalled transfer": ("files", DOWNLOAD | {"problems": ["stalled"]}, "", ["files here: stuck"]),
+    "a failed fetch": ("files", DOWNLOAD, "gone", ["this node cannot fetch"]),
+}
+
+
+@pytest.mark.parametrize("name", TRANSFERS)
+def test_a_large_file_is_no_problem_while_it_advances(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    """The leaf's daemon is fetching the content, and its bridge waits for that."""
+    kind, fields, error, expected = TRANSFERS[name]
+    report = {"place": "here", "keyspace": "shared", "total": 1, **fields}
+    blobs = SimpleNamespace(progress=lambda: BlobProgress(1, 1, 1, 9, error))
+    commands = SimpleNamespace(running={}, failing=lambda **_: [], stopped=list)
+    monkeypatch.setattr(health, "blob_service", lambda _: blobs)
+    monkeypatch.setattr(summaries, "bridge_reports", lambda _: [(kind, report)])
+    monkeypatch.setattr(summaries, "EXPECTED_BRIDGES", SimpleNamespace(get=lambda _: commands))
+    api: Any = MagicMock()
+    summary = summaries.summarize(api, list(health.check_health(api)))
+    site = Site(box(NEW).leaf, summary, _blank_view("shop"))
+    site.view.update({"connected": True, "current": True, "healthy": summary.is_healthy})
+    site.view.update({"problems": summary.problems, "bridges": [_bridge_view(summary.bridges[0], {})]})
+    assert [trouble.text[:22] for trouble in site_troubles(api, site, ())] == expected
