@@ -30,6 +30,7 @@ PARTS = {
         (
             *("-n", "3", "tests/e2e/claims", "tests/e2e/interruption", "tests/e2e/bridges/passive"),
             "tests/e2e/bridges/test_keep_planned_stops.py",
+            "tests/e2e/bridges/test_keep_sender_alarms.py",
             "tests/e2e/docs/test_webapp.py",
         ),
     ),
