@@ -90,7 +90,7 @@ def test_a_day_costs_less_than_ten_megabytes(chain: Chain) -> None:
     silent = chain.new_box("shop18")
     ticket = chain.server.run("peernode user add shop18", "peernode invite --client --user shop18").strip()
     silent.run(f"peernode service --install run --leaf --name shop18 --network metered --ticket {ticket}")
-    chain.server.run(*chain.recipe.commands("7"), replacing={"10m": "2s"})
+    chain.server.run(*chain.recipe.commands("7"), replacing={"10m": "2s", "2d": "2s"})
     chain.await_listing(silent, "current")
     silent.disconnect()
     began_s = meter.await_packet()
