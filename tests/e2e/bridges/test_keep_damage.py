@@ -91,7 +91,7 @@ def sell(path):
 
 
 @pytest.mark.parametrize(
-    ("is_collected", "damage"), [(True, orphan_an_index), (False, lose_an_index_write)], ids=["many", "one"]
+    ("is_collected", "damage"), [(True, zero_a_sector), (False, lose_an_index_write)], ids=["many", "one"]
 )
 def test_damage_is_named_until_it_ends_and_a_sound_state_is_kept(bridges, is_collected, damage):
     """It is found after the sender's start, outlasts a restart and the undo log, and `sql recover` admits it."""

@@ -1,10 +1,13 @@
 """The judgement of whether a user's SQLite database is damaged."""
 
 import signal
+from contextlib import closing
 
 import pytest
 
 from peernode.bridges import sqlite_damage
+from peernode.bridges.sql_sync.backend import SyncedTable
+from peernode.bridges.sql_sync.sqlite import SqliteBackend
 from peernode.bridges.sqlite_damage import Verdict, judge_file
 
 from ...damaged_databases import REPORTED, SALES, UNSUPPORTED, lose_an_index_write, migrate, zero_a_sector
@@ -47,6 +50,17 @@ def test_zeros_in_the_header_or_the_schema_are_damage(till, text):
     """They are not taken for the work of a newer SQLite."""
     till.write_bytes(till.read_bytes().replace(text, bytes(len(text))))
     assert judge_file(till).verdict == Verdict.DAMAGED
+
+
+def test_sql_sync_doubts_a_table_only_if_it_is_damaged(till):
+    """False findings do not make `sql sync` hold back the delete of a missing row."""
+    table = SyncedTable("sale", "sale", {}, (), {}, {})
+    migrate(till, REPORTED["redefined_function"])
+    with closing(SqliteBackend(till)) as backend:
+        assert backend.is_intact(table)
+    lose_an_index_write(till)
+    with closing(SqliteBackend(till)) as backend:
+        assert not backend.is_intact(table)
 
 
 def test_a_check_can_be_ended(till, monkeypatch):
