@@ -17,6 +17,7 @@ from .....client import PeernodeError
 from .....client.answers import Event, Keyspace
 from .....client.many_keyspaces import ThreadClient, WatchGroup
 from .....system.resource_limits import files_max, raise_file_limit
+from .....text.terminal import elide
 from ....main_loop import Bridge, already_replicating_error, invalid_error, shortened
 from ...shared.checksum_query import COPIES_AFTER
 from ...shared.page_store import HEAD_KEY
@@ -232,7 +233,7 @@ class Collector:
         If they do not all fit, each copy gets only a hint, for as many copies as fit.
         """
         whole = {name: shortened("; ".join(self._problems(name))) for name in names}
-        for found in (whole, {name: text[: limits.TROUBLED_CHARS_MAX] for name, text in whole.items()}):
+        for found in (whole, {name: elide(text, limits.TROUBLED_CHARS_MAX) for name, text in whole.items()}):
             if len(json.dumps(found)) <= limits.TROUBLED_BYTES_MAX:
                 return found
         hint = "see sql status"
