@@ -271,7 +271,12 @@ class Config(msgspec.Struct, frozen=True):
     """How long to wait for a member to acknowledge a published event before another member is tried."""
 
     fast_path_s: float = 0.02
-    """How long a coordinator with a majority of YES votes waits for the rest. Unanimity saves a round trip."""
+    """The longest time for which a coordinator with a majority of YES votes waits for the rest before ballot 1.
+
+    Unanimity saves a round trip and a disk sync, so it waits as long as the majority has taken.
+    """
+    fast_path_min_s: float = 0.005
+    """The shortest such wait. It covers the delays of a busy machine, on which ballot 1 would add to the load."""
     lock_wait_s: float = 0.05
     """How long a voter lets a transaction wait for a lock before voting NO. This also breaks deadlocks."""
     vote_s: float = 0.5
@@ -312,6 +317,10 @@ class Config(msgspec.Struct, frozen=True):
 
     A further `Prepare` is then likely to follow, and carries the outcome at no extra cost.
     """
+    slow_sync_s: float = 0.001
+    """A coordinator whose disk syncs take longer announces a commit before its values, at the cost of a message."""
+    values_wait_s: float = 0.1
+    """How long a voter waits for the values of such a commit, before it takes them from its own record."""
     state_transfer_retry_s: float = 0.1
     """The interval at which a new voter requests state from the previous voters and checks if it has caught up."""
     reconfig_check_s: float = 0.25

@@ -118,6 +118,8 @@ class Durable(Input, frozen=True, gc=False):
     """
 
     commit_number: CommitNumber
+    sync_s: float = 0.0
+    """The duration of the fastest of the recent disk syncs."""
 
 
 class PersistFailed(Input, frozen=True):

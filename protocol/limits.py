@@ -124,6 +124,8 @@ TXN_TASKS_MAX = 4096
 """Transactions that one node coordinates at a time."""
 TXN_RECORDS_MAX = 200_000
 """Transactions that a voter keeps until all voters know their outcome. A voter that has more stops voting."""
+EARLY_OUTCOMES_MAX = 64
+"""Commits whose values a voter awaits from their coordinators. It takes those of further ones from its records."""
 TXNS_FINISHED_MAX = 50_000
 """Outcomes of finished transactions that are kept to answer late messages. This covers ten seconds of a very busy
 cluster."""

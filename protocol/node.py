@@ -203,6 +203,7 @@ class Node:
         self._all.tick(turn)
 
     def _on_durable(self, turn: Turn, durable: Durable) -> None:
+        self.components.disk.sync_s = durable.sync_s
         self._all.on_durable(turn, durable.commit_number)
         turn.effects += self._after_commit.on_durable(durable.commit_number)
 

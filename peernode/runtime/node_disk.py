@@ -115,7 +115,7 @@ class NodeDisk:
                     listener(stages)
                 if self._node.shards.placed and changes.size > ROOM_CHECK_BYTES:
                     self.report()
-                self._owner.dispatch(Durable(stages[-1].commit_number))
+                self._owner.dispatch(Durable(stages[-1].commit_number, self.health.sync_s))
             case CommitFailed(why, size):
                 self.health.on_commit_failed(size, why, self._free_page_bytes())
                 self.committer.acknowledge_failure()

@@ -89,7 +89,7 @@ class Coordinator:
         self._rng, self._is_peer_reachable, self._recover = rng, is_peer_reachable, recover
         self._flush_outcomes, self._on_decided = flush_outcomes, on_decided
         self._counter = 0
-        self._slow_voters = SlowVoters(config.fast_path_s)
+        self._slow_voters = SlowVoters()
         self._active: dict[ActiveTask, None] = {}
         self._attempts: dict[TxnId, Attempt] = {}
         self._queue: KeyQueue[ActiveTask] = KeyQueue()
@@ -374,30 +374,36 @@ class Coordinator:
 
     def _evaluate_votes(self, turn: Turn, attempt: Attempt, index: int) -> None:
         votes = attempt.vote_counts[index]
-        if votes.chosen is None and votes.proposed is None:
-            votes.try_decide()
+        if votes.chosen is None:
+            votes.try_decide()  # also during ballot 1, whose proposal cannot contradict the votes
         if votes.chosen is not None:
             self._finish_if_decided(turn, attempt)
         elif votes.proposed is None:
-            now_s = turn.now.mono_s
+            # Ballot 1 would take about as long as these votes have taken.
+            elapsed_s = turn.now.mono_s - attempt.started_s
+            patience_s = min(max(elapsed_s, self._config.fast_path_min_s), self._config.fast_path_s)
+            deadline_s = turn.now.mono_s + patience_s
             if self._slow_voters.includes(votes.awaited):
-                self._propose(attempt, index, now_s)
+                self._propose(turn, attempt, index, deadline_s)
             if votes.proposed is None and (votes.no or len(votes.yes) >= votes.quorum_size):
                 self._timers.after(
                     turn.now,
-                    self._config.fast_path_s,
-                    lambda _: self._propose(attempt, index, now_s),
+                    patience_s,
+                    lambda turn: self._propose(turn, attempt, index, deadline_s),
                     unless=lambda: attempt.header.txid not in self._attempts,
                 )
 
-    def _propose(self, attempt: Attempt, index: int, ready_s: float) -> None:
-        """Send `Accept` at ballot 1 to a voter group if its votes, as of `ready_s`, allow a proposal."""
+    def _propose(self, turn: Turn, attempt: Attempt, index: int, deadline_s: float) -> None:
+        """Send `Accept` at ballot 1 to a voter group if its votes allow a proposal.
+
+        A missing vote is late if it does not come by `deadline_s`.
+        """
         votes = attempt.vote_counts[index]
         if attempt.header.txid not in self._attempts or votes.proposed is not None:
             return
         votes.proposed = votes.value_to_propose()
         if votes.proposed is not None:
-            self._slow_voters.pass_over(votes.awaited, attempt.header.txid, ready_s)
+            self._slow_voters.pass_over(votes.awaited, attempt.header.txid, turn.now.mono_s, deadline_s)
             accept = Accept(attempt.header, index, COORDINATOR_BALLOT, votes.proposed)
             for node in votes.voters:
                 if node in attempt.participants:  # other voters would never be sent the outcome

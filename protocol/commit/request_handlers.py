@@ -16,6 +16,7 @@ import msgspec
 from ..clock import HybridClock, is_floor
 from ..config import Config
 from ..core.component import Component, InputHandler, MessageHandler, by_peer
+from ..core.disk import DiskView
 from ..core.turn import Turn
 from ..errors import Outcome, RequestError
 from ..inputs import (
@@ -93,6 +94,7 @@ class Transactions(Component):
         rng: Random,
         route_to_primary: Callable[[Turn, TxnTask], None],
         cannot_store: StorageCheck,
+        disk: DiskView,
     ) -> None:
         self._keyspaces = keyspaces
         self._route_to_primary = route_to_primary
@@ -123,6 +125,7 @@ class Transactions(Component):
             handover_blockers=handover.blockers,
             cannot_store=cannot_store,
             rtt_ms=membership.linked_rtt_ms,
+            sync_s=lambda: disk.sync_s,
         )
         self.voter_change = VoterChange(
             config, replica, keyspaces, membership, clock.time, self.voter_sets, self.commit, handover
@@ -291,10 +294,11 @@ class Transactions(Component):
         """Return whether `author` coordinates a later, undecided transaction in the keyspaces of all rows of `batch`.
 
         Such rows are durable in the voters' records, and this voter is about to sync its disk again. The same is
-        true of the renewal of a lock, whose outcome follows at once, and for whose value no client waits.
+        true of the renewal of a lock, whose outcome follows at once, and for whose value no client waits. On a slow
+        disk, where a sync of their own would delay the next vote, the later transaction may be of any coordinator.
         """
         header = self.commit.voter.last_prepared
-        if header is None or header.txid.node != author:
+        if header is None or not (header.txid.node == author or self.commit.has_slow_disk):
             return False
         record, keyspaces = self.commit.voter.records.get(header.txid), dict(header.voter_groups)
         return (

@@ -8,6 +8,9 @@ A transaction without failures proceeds as follows:
 4. The coordinator stages the values as its own entries. Once durable, they replicate like any other entry.
 5. `TxnOutcome` follows the values. Each voter releases its locks and returns `OutcomeAck`.
 6. `Forget` lets the voters delete their records of the transaction.
+
+On a slow disk, the coordinator sends `TxnOutcome` in step 3, so that the next transaction on the same keys need not
+wait for the disk sync of step 4 (early_outcomes.py).
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from ..types import CommitNumber, FullKey, LinkId, NodeId
 from .closing import Closing
 from .coordinator import COORDINATOR_BALLOT, Coordinator
 from .coordinator_txn_state import Attempt
+from .early_outcomes import EarlyOutcomes
 from .interfaces import CommittedStore, HandoverCheck, StorageCheck, Timers, VoterConfig
 from .messages import (
     Abstain,
@@ -74,7 +78,8 @@ class CommitProtocol:
 
     `stored_records` are the persisted records of kind `TXN_RECORD`. `link_to` returns the link to a member.
     `is_reachable` returns whether a member has sent a message recently. `has_run_ended` returns whether the
-    coordinator process that started a transaction is known to have exited.
+    coordinator process that started a transaction is known to have exited. `sync_s` returns how long a sync of
+    this node's disk takes.
     """
 
     def __init__(
@@ -93,7 +98,9 @@ class CommitProtocol:
         handover_blockers: HandoverCheck,
         cannot_store: StorageCheck = lambda keyspace, value: False,
         rtt_ms: Callable[[NodeId], float | None] = lambda node: None,
+        sync_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
+        self._sync_s = sync_s
         self._config, self._voter_config = config, voter_config
         self.outbox = StepOutbox(me, link_to, rtt_ms)
         self._timers = Timers()
@@ -114,6 +121,7 @@ class CommitProtocol:
         )
         self.voter.load(stored_records)
         self.outcome_delivery = OutcomeDelivery(config, self.outbox, self._timers, has_run_ended)
+        self._early_outcomes = EarlyOutcomes(config, self.voter, self._timers, self._on_outcome)
         self._orphaned_promises = OrphanedPromises(voter_config, self.outbox, self.voter.records.drop_unvoted)
         self.reads = QuorumReader(config, committed_store, voter_config, self.outbox, self._timers, rng)
         self.coordinator = Coordinator(
@@ -170,7 +178,7 @@ class CommitProtocol:
             RequestPromise: self.voter.on_request_promise,
             Promise: self._on_promise,
             Nack: lambda turn, _, step: self.recoveries.on_nack(turn, step),
-            TxnOutcome: self._on_outcome,
+            TxnOutcome: self._early_outcomes.on_outcome,
             OutcomeAck: self.outcome_delivery.on_outcome_ack,
             Forget: self._on_forget,
             ReadRequest: self.voter.on_read,
@@ -187,6 +195,10 @@ class CommitProtocol:
     @property
     def deadline_s(self) -> float:
         return self._timers.deadline_s
+
+    @property
+    def has_slow_disk(self) -> bool:
+        return self._sync_s() > self._config.slow_sync_s
 
     def start(self, turn: Turn) -> None:
         self.voter.start(turn)
@@ -217,6 +229,7 @@ class CommitProtocol:
 
     def end_turn(self, turn: Turn) -> None:
         """Start the write batches collected in this turn and send all queued steps."""
+        self._early_outcomes.end_turn(turn)
         self.outbox.dispatch(turn, self._handle_step)
         while self.coordinator.flush_batches(turn):
             self.outbox.dispatch(turn, self._handle_step)
@@ -248,8 +261,7 @@ class CommitProtocol:
         self.voter.load(stored_records)
         self.voter.start(turn)
         for header, recipients, full_keys in self._unannounced.on_commit_failed():
-            self.outcome_delivery.deliver(turn, header, True, recipients)
-            self.coordinator.release(turn, full_keys)
+            self._announce(turn, header, recipients, full_keys)
 
     def reset_voter(self, turn: Turn) -> None:
         """Discard all votes and promises after this node's store has been given a new id.
@@ -351,17 +363,27 @@ class CommitProtocol:
         if self.recoveries.is_recovering(header.txid) or self.voter.records.is_in_recovery(header.txid):
             recipients = OutcomeRecipients(attempt.participants, best_effort=self._voters(header))
         self._learn(turn, header, committed)
-        if committed:
-            if (
-                attempt.is_internal
-                or turn.has_only_bookkeeping
-                or self.coordinator.has_waiters(attempt.full_keys)
-            ):
-                turn.flush_now()
+        if not committed:
+            self.outcome_delivery.deliver(turn, header, False, recipients)
+            return
+        if (
+            attempt.is_internal
+            or turn.has_only_bookkeeping
+            or self.coordinator.has_waiters(attempt.full_keys)
+        ):
+            turn.flush_now()
+        if self.has_slow_disk and not header.is_reconfig:
+            self._announce(turn, header, recipients, attempt.full_keys)
+        else:
             self._unannounced.stage(turn.commit_number)
             self._unannounced.put([(header, recipients, attempt.full_keys)])
-        else:
-            self.outcome_delivery.deliver(turn, header, committed, recipients)
+
+    def _announce(
+        self, turn: Turn, header: TxnHeader, recipients: OutcomeRecipients, full_keys: set[FullKey]
+    ) -> None:
+        """Send the outcome of a commit at once, and let the next local transactions have its keys."""
+        self.outcome_delivery.deliver(turn, header, True, recipients)
+        self.coordinator.release(turn, full_keys)
 
     def _on_recovered(self, turn: Turn, header: TxnHeader, committed: bool) -> None:
         """Record and deliver an outcome that was determined by recovery instead of by the coordinator.

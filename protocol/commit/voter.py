@@ -399,28 +399,61 @@ class LocalVoter:
         self.locks.release(header.txid, record.locked_ops)
         if committed:
             for full_key, op in keyed_ops(header, record.ops):
-                if op.writes and self._timestamp_or_zero(full_key) < header.timestamp:
+                if op.writes and self._stored_timestamp(full_key) < header.timestamp:
                     self._committed_store.record(turn, full_key, op.value, header.timestamp)
         self.records.store(turn, TxnRecord(header, [], record.instances, committed))
         self._wake_waiters(turn, header.txid)
 
-    def timestamp_of(self, full_key: FullKey) -> int:
-        """Return the timestamp of a key's newest entry, or 0 if it has none.
+    def lacks_values(self, header: TxnHeader) -> bool:
+        """Return whether this voter has prepared writes of an in-doubt transaction that the replica lacks."""
+        record = self.records.get(header.txid)
+        return (
+            record is not None
+            and record.header == header
+            and any(
+                op.writes and self._stored_timestamp(full_key) < header.timestamp
+                for full_key, op in record.locked_ops
+            )
+        )
 
-        Raises `UnreadableEntry` if the entry is corrupt.
+    def yield_locks(self, turn: Turn, header: TxnHeader) -> None:
+        """Let votes and reads proceed as if the writes of a committed transaction had been applied.
+
+        `learn` must follow. Until then, the stored record restores the locks after a crash.
         """
-        newest = self._committed_store.newest(full_key)
-        return newest.hlc if newest is not None else 0
+        self.locks.mark_committed(header, self.records[header.txid].locked_ops)
+        self._wake_waiters(turn, header.txid)
 
-    def _timestamp_or_zero(self, full_key: FullKey) -> int:
-        """Return the timestamp of a key's newest entry, or 0 if the entry is missing or corrupt.
+    def timestamp_of(self, full_key: FullKey) -> int:
+        """Return the timestamp of a key's newest committed write, or 0 if it has none.
+
+        Raises `UnreadableEntry` if the key's entry is corrupt.
+        """
+        newest = self._newest(full_key)
+        return newest[0] if newest is not None else 0
+
+    def _newest(self, full_key: FullKey) -> tuple[int, bytes | None] | None:
+        """Return the timestamp and value of a key's newest committed write, also if the replica still lacks it."""
+        entry = self._committed_store.newest(full_key)
+        write = self.locks.committed_write(full_key)
+        if (
+            write is not None
+            and (entry is None or entry.hlc < write.timestamp)
+            and not self._committed_store.floors.covers(full_key, write.timestamp)
+        ):
+            return write.timestamp, write.value
+        return (entry.hlc, entry.value) if entry is not None else None
+
+    def _stored_timestamp(self, full_key: FullKey) -> int:
+        """Return the timestamp of a key's newest entry in the replica, or 0 if the entry is missing or corrupt.
 
         A committed write therefore overwrites a corrupt entry.
         """
         try:
-            return self.timestamp_of(full_key)
+            entry = self._committed_store.newest(full_key)
         except UnreadableEntry:
             return 0
+        return entry.hlc if entry is not None else 0
 
     def abandon(self, turn: Turn, header: TxnHeader) -> None:
         """Drop an in-doubt transaction and its locks after a forced voter change made it unresolvable."""
@@ -460,11 +493,11 @@ class LocalVoter:
         values: list[tuple[int, bytes | None]] = []
         size, absent = 0, (self._committed_store.floors.of(step.voter_group[0]), None)
         try:
-            for entry in map(self._committed_store.newest, full_keys):
-                size += len(entry.value or b"") + 16 if entry is not None else 16
+            for newest in map(self._newest, full_keys):
+                size += len(newest[1] or b"") + 16 if newest is not None else 16
                 if values and size > COMMIT_STEPS_BYTES_MAX:
                     break
-                values.append((entry.hlc, entry.value) if entry is not None else absent)
+                values.append(newest or absent)
                 sent[queued.sender] += len(values[-1][1] or b"")
         except UnreadableEntry:
             return  # the other voters can still form a majority

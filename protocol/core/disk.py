@@ -89,3 +89,5 @@ class DiskView:
 
     def __init__(self) -> None:
         self.state = DiskState()
+        self.sync_s = 0.0
+        """How long a sync takes, as of the last commit."""

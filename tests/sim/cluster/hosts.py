@@ -159,6 +159,7 @@ class Host:
         self.known_peers: tuple[str, ...] | None = None
         self.pipes: dict[LinkId, Pipe] = {}
         self.staged: deque[Stage] = deque()
+        self.sync_s = 0.0  # the time that a slow disk adds to each commit
         self.committing = False
         self.full = False
         self.has_power = True

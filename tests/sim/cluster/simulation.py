@@ -59,6 +59,7 @@ from peernode.protocol.types import Instant, LinkId
 from peernode.protocol.wire.frames import HEADER
 from peernode.protocol.wire.hello import EstablishedLink
 
+from ..slow_disks import DISKS
 from . import faults
 from .checks import InvariantChecker, Violation, require
 from .fakes import Authority, FakeKeys
@@ -521,13 +522,20 @@ class Swarm:
 
     # Disk
 
+    def choose_disks(self) -> None:
+        """Give the hosts fast, slow or unequal disks, depending on the seed. Only transactions act differently."""
+        random = Random(f"disks/{self.seed}")
+        disks = random.choice(DISKS)
+        for host in self.hosts.values():
+            host.sync_s = random.choice(disks)
+
     def _commit_later(self, host: Host) -> None:
         if not host.committing:
             host.committing = True
             boot_count = host.boot_count
             stalls = self.now < self.plan.faults_s and self.rng.random() < self.plan.disk_stalls
             commit_s = self.rng.uniform(0.1, 2.0) if stalls else self.rng.uniform(0.0005, 0.02)
-            self.at(commit_s, lambda: self._commit(host, boot_count))
+            self.at(host.sync_s + commit_s, lambda: self._commit(host, boot_count))
 
     def _commit(self, host: Host, boot_count: int) -> None:
         if host.boot_count != boot_count or host.node is None:
@@ -546,7 +554,7 @@ class Swarm:
             self.store(host, stage)
         if host.staged:
             self._commit_later(host)
-        self.handle(host, Durable(group[-1].commit_number))
+        self.handle(host, Durable(group[-1].commit_number, host.sync_s))
 
     def store(self, host: Host, stage: Stage) -> None:
         host.disk.apply(stage.rows)

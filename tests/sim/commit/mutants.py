@@ -84,7 +84,7 @@ def coordinators_share_txids(patch):
     patch.setattr(role_wiring, "validate_step", noop)
 
 
-@caught_by(random_faults(8), "C7")
+@caught_by(random_faults(77), "C7")
 def retries_undecided_attempt(patch):
     """On a timeout, the coordinator starts a new attempt while the previous one is undecided."""
 
@@ -107,7 +107,7 @@ def refuses_all_transactions(patch):
     patch.setattr(Coordinator, "begin", reject_all)
 
 
-@caught_by(random_faults(34), "C1")
+@caught_by(random_faults(17), "C1")
 def accepts_despite_promise(patch):
     """A voter ignores its Paxos promise when it receives `Accept`."""
 
@@ -132,7 +132,7 @@ def recovery_always_aborts(patch):
     patch.setattr(recovery, "choose_value", lambda promises: False)
 
 
-@caught_by(random_faults(2), "C1")
+@caught_by(random_faults(34), "C1")
 def recovery_commits_on_one_yes(patch):
     """Recovery proposes "prepared" on a single YES vote if no value was accepted."""
 
@@ -143,31 +143,31 @@ def recovery_commits_on_one_yes(patch):
     patch.setattr(recovery, "choose_value", prepared_if_any_yes)
 
 
-@caught_by(random_faults(44), "C1")
+@caught_by(random_faults(79), "C1")
 def recoveries_share_ballots(patch):
     """Recovery chooses ballots as if no other node could recover the transaction."""
     patch.setattr(TxnRecoveries, "_proposers", lambda self, _: [self._outbox.me])
 
 
-@caught_by(random_faults(2, 3, 5), "C8")
+@caught_by(random_faults(2), "C8")
 def never_recovers(patch):
     """In-doubt transactions are never recovered."""
     patch.setattr(TxnRecoveries, "begin", noop)
 
 
-@caught_by(random_faults(5, 8), "C5")
+@caught_by(random_faults(5), "C5")
 def reads_through_locks(patch):
     """A voter answers a read although an in-doubt transaction writes the key."""
     patch.setattr(LocalVoter, "_writer_of", noop)
 
 
-@caught_by(random_faults(2, 7, 11), "C5")
+@caught_by(random_faults(7), "C5")
 def reads_one_voter(patch):
     """The response of one voter is enough for a quorum read."""
     patch.setattr(quorum_read, "majority", lambda _: 1)
 
 
-@caught_by(random_faults(102, 369, 654), "C5")
+@caught_by(random_faults(102), "C5")
 def takes_no_shared_locks(patch):
     """Keys that a transaction only checks are not locked."""
 
@@ -179,13 +179,13 @@ def takes_no_shared_locks(patch):
     patch.setattr(LockTable, "acquire", lock_writes_only)
 
 
-@caught_by(random_faults(3, 13), "C7")
+@caught_by(random_faults(3), "C7")
 def ignores_duplicate_requests(patch):
     """A voter does not know which transaction a request id belongs to."""
     patch.setattr(LocalVoter, "_find_duplicate", noop)
 
 
-@caught_by(random_faults(273, 366, 371), "C1")
+@caught_by(random_faults(273), "C1")
 def forgets_outcome_early(patch):
     """An outcome is forgotten after the first voter acknowledges it."""
 
@@ -206,31 +206,31 @@ def never_forgets_outcomes(patch):
     patch.setattr(TxnRecords, "forget", noop)
 
 
-@caught_by(random_faults(405, 1026), "C5")
+@caught_by(random_faults(1026), "C5")
 def votes_after_epoch_ended(patch):
     """A voter keeps voting although the voters of a later epoch have taken over."""
     patch.setattr(LocalVoter, "_has_epoch_ended", noop)
 
 
-@caught_by(random_faults(135, 137), "C5")
+@caught_by(random_faults(137), "C5")
 def votes_before_state_transfer(patch):
     """A new voter votes before its state transfer is complete."""
     patch.setattr(StateTransferManager, "_is_complete", lambda *_: True)
 
 
-@caught_by(random_faults(57), "C2")
+@caught_by(random_faults(121), "C2")
 def transfers_from_one_voter(patch):
     """A state transfer relies on a single earlier voter."""
     patch.setattr(state_transfer, "majority", lambda _: 1)
 
 
-@caught_by(random_faults(44), "C2")
+@caught_by(random_faults(145), "C2")
 def answers_survey_in_doubt(patch):
     """A voter answers a survey while it has in-doubt transactions."""
     patch.setattr(StateTransferManager, "_prepared_in_doubt", lambda self, voter_group: [])
 
 
-@caught_by(random_faults(7, 23, 27), "C2")
+@caught_by(random_faults(23), "C2")
 def incomplete_voter_denies_commit(patch):
     """Any node that knows of a later epoch responds as if it were an up-to-date voter of that epoch."""
     patch.setattr(VoterSets, "is_active_in_later_epoch", lambda self, group: self.epoch(group[0]) > group[1])
@@ -246,17 +246,68 @@ def transfer_omits_anonymous_commits(patch):
     wrap(patch, TxnRecords, "commits_of", requested_commits_of)
 
 
-@caught_by(random_faults(256, 425, 608), "C7")
+@caught_by(random_faults(425), "C7")
 def transfer_omits_request_ids(patch):
     """A state transfer does not import the commits of earlier requests."""
     patch.setattr(TxnRecords, "import_commit", noop)
 
 
-@caught_by(random_faults(19, 37, 46), "C2")
+@caught_by(random_faults(37), "C2")
 def votes_after_rollback(patch):
     """A node keeps voting after its store was lost or rolled back."""
     patch.setattr(VoterSets, "is_active_voter", lambda self, group: self._me in self.voters(group))
     patch.setattr(CommitProtocol, "reset_voter", noop)
+
+
+@caught_by(random_faults(10), "C3")
+def votes_ignore_missing_values(patch):
+    """A voter that has yielded the locks of a commit votes by its replica alone."""
+    patch.setattr(LocalVoter, "timestamp_of", LocalVoter._stored_timestamp)
+
+
+@caught_by(random_faults(5), "C5")
+def reads_ignore_missing_values(patch):
+    """A voter that has yielded the locks of a commit responds to reads from its replica alone."""
+
+    def read_replica(original, self, turn, queued):
+        self.locks.committed_write = lambda full_key: None
+        original(self, turn, queued)
+        del self.locks.committed_write
+
+    wrap(patch, LocalVoter, "_read", read_replica)
+
+
+@caught_by(random_faults(7), "C3|C5")
+def oldest_missing_value_counts(patch):
+    """Of several commits of a key whose values are missing, a voter uses the first."""
+    patch.setattr(
+        LockTable,
+        "committed_write",
+        lambda self, key: next(iter(self._committed.get(key, {}).values()), None),
+    )
+
+
+@caught_by(random_faults(1), "C5")
+def yields_locks_before_outcome(patch):
+    """A voter takes a transaction for committed as soon as it has voted YES."""
+
+    def prepare_and_yield(original, self, turn, step, index):
+        original(self, turn, step, index)
+        self.locks.mark_committed(step.header, self.records[step.header.txid].locked_ops)
+
+    wrap(patch, LocalVoter, "_prepare", prepare_and_yield)
+
+
+@caught_by(random_faults(1), "C4")
+def any_vote_overtakes_ballot(patch):
+    """Once ballot 1 has begun, the next vote decides, even if it is not the last YES."""
+
+    def decide_as_proposed(original, self):
+        original(self)
+        if self.chosen is None:
+            self.chosen = self.proposed
+
+    wrap(patch, VoteCount, "try_decide", decide_as_proposed)
 
 
 BUGS = bugs_of(__name__)

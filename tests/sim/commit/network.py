@@ -11,6 +11,7 @@ from peernode.protocol.commit.messages import Prepare, Promise, Steps, Vote
 from peernode.protocol.commit.transaction import TxnId
 from peernode.protocol.core.rows import Entry
 
+from ..slow_disks import DISKS
 from .peers import Peer
 from .targeted_crashes import CrashPoint
 from .trace import step_text
@@ -39,6 +40,8 @@ class Network:
         self._sync_rng = Random(f"sync/{model.seed}")
         self.sync_interruption = self._sync_rng.choice([0.0, 0.2, 0.8])
         self.backlog = self._sync_rng.choice([0.0, 0.0, 0.3, 0.9])
+        self._disk_rng = Random(f"disks/{model.seed}")
+        self._disks = self._disk_rng.choice(DISKS)
         self.cut: set[frozenset[int]] = set()
         self._reached: set[tuple[CrashPoint, TxnId]] = set()
 
@@ -102,6 +105,9 @@ class Network:
         if self._model.faults_on and self._random.random() < self.slow:
             return self._random.uniform(0.05, 2.0)
         return self._random.uniform(0.0002, self.delay_s)
+
+    def choose_sync_s(self) -> float:
+        return self._disk_rng.choice(self._disks)
 
     def disk_delay(self) -> float:
         if self._model.faults_on and self._random.random() < self.slow:

@@ -88,6 +88,8 @@ class Peer:
         self.waiting: list[Callable[[], None]] = []
         self.boots = 0
         self.skew_ms = model.random.choice([0, 0, 0, 40, -40])
+        self.sync_s = model.network.choose_sync_s()
+        """The time that this node's disk adds to each commit."""
         self.clock_error_ms = 0
         """The clock error that a fault has injected."""
         self.alive_peers: set[int] = set()
@@ -152,6 +154,7 @@ class Peer:
             lambda txid: model.peer_of(NodeId(txid.node)).disk.run > txid.run,
             list(self.disk.records[TXN_RECORD].values()),
             handover_blockers=lambda voter_group, now_s: [],
+            sync_s=lambda: self.sync_s,
         )
         model.trace_external(f"{self} starts, run {self.disk.run}")
         self.turn(self.commit.start)
@@ -292,7 +295,9 @@ class Peer:
         if not self.is_committing and self.staged:
             self.is_committing = True
             last, boots = self.staged[-1][0], self.boots
-            self.model.after(self.model.network.disk_delay(), lambda: self._finish_write(last, boots))
+            self.model.after(
+                self.sync_s + self.model.network.disk_delay(), lambda: self._finish_write(last, boots)
+            )
 
     def _finish_write(self, last: CommitNumber, boots: int) -> None:
         """Complete a disk commit, or fail it with a full disk. A paused node is notified when it resumes."""

@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
 
+from ..slow_disks import PATHS, count_paths
 from .model import Model
 from .runs import Totals, play, replay_command
 from .serializability import Event, find_cycle
@@ -23,8 +25,15 @@ FIXED_RUNS = 60
 
 
 @pytest.fixture(scope="module")
-def totals() -> Totals:
-    return play(range(FIXED_RUNS))
+def fixed_runs() -> tuple[Totals, Counter[str]]:
+    with pytest.MonkeyPatch.context() as patch:
+        paths = count_paths(patch)
+        return play(range(FIXED_RUNS)), paths
+
+
+@pytest.fixture
+def totals(fixed_runs: tuple[Totals, Counter[str]]) -> Totals:
+    return fixed_runs[0]
 
 
 def test_invariants_hold_under_faults(totals: Totals) -> None:
@@ -54,6 +63,11 @@ def test_every_kind_of_fault_is_injected(totals: Totals) -> None:
     assert {"killed", "split", "paused", "change-over", "clock set ahead", "clock set back"} <= kinds
     assert {"lost its disk", "set back", "began a new run"} <= kinds
     assert len(points) == len(CrashPoint)
+
+
+def test_slow_disks_enter_every_path(fixed_runs: tuple[Totals, Counter[str]]) -> None:
+    """Each rule for slow disks and distant voters is used in some run, so the invariants judge it."""
+    assert fixed_runs[1].keys() == PATHS
 
 
 @pytest.mark.rotating

@@ -41,6 +41,7 @@ class InlineCommitter:
     ) -> None:
         self._writer, self._deliver, self._host, self._random = writer, deliver, host, random
         self._queue: deque[Stage] = deque()
+        self._syncing: CommitGroup | None = None
         self._work = trio.lowlevel.ParkingLot()
         writer.eraser.due_in_s = lambda: None  # it reads the real clock
         self._worker = SteppedWorker()
@@ -71,6 +72,8 @@ class InlineCommitter:
 
     def close(self) -> None:
         if self._host.is_up:
+            if self._syncing is not None:
+                self._syncing.commit(self._pipeline)
             while self._queue:
                 self._next_group().commit(self._pipeline)
             self._pipeline.finish()
@@ -92,11 +95,16 @@ class InlineCommitter:
                     self._next_group().commit(self._pipeline)
                 self._deliver(StoreFailed(SyncFailed()))
                 continue
-            outcome = self._next_group().commit(self._pipeline)
+            group = self._next_group()
+            if self._host.sync_s:
+                self._syncing = group
+                await trio.sleep(self._host.sync_s)
+                self._syncing = None
+            outcome = group.commit(self._pipeline)
             if isinstance(outcome, CommitFailed):
                 self._queue.clear()
             else:  # the duration of the real sync would make the run depend on the machine
-                outcome = replace(outcome, sync_s=0.0)
+                outcome = replace(outcome, sync_s=self._host.sync_s)
             self._deliver(outcome)
             self._maintain()
 

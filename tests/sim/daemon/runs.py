@@ -17,6 +17,7 @@ from ...checkers.appends import check_appends
 from ...checkers.history import History, Recorder, print_history
 from ...checkers.registers import Linearizable, check_registers
 from ..mutation import Patch, planted
+from ..slow_disks import DISKS
 from .clients import KEYSPACE, Client, HotKeyClient, ListAppendClient, PrimaryClient, RegisterClient, Workload
 from .faults import FaultInjector
 from .simulation import Host, Simulation, simulate
@@ -105,6 +106,9 @@ async def run_cluster(
         simulation.host(f"n{number}", skew_ms=random.randint(-40, 40))
         for number in range(random.choice((3, 3, 3, 4) if witness else (3, 3, 4, 5)))
     ]
+    disks = random.choice(DISKS)
+    for host in hosts:
+        host.sync_s = random.choice(disks)
     hosts[-1].is_witness = witness
     if nat:
         simulation.network.behind_nat = {host.ip for host in hosts[1 + (len(hosts) == 5) :]}

@@ -136,7 +136,7 @@ def test_writes_wait_for_a_voter_only_while_it_is_near(tmp_path, sent, monkeypat
         for number in range(WRITES):
             began_s = trio.current_time()
             await ask(host, lambda ref, key=b"%d" % number: Put(ref, KEYSPACE, key, b"v"))
-            count += trio.current_time() - began_s >= host.runtime.node.config.fast_path_s
+            count += trio.current_time() - began_s > 2.5 * (2 * NEAR_S + 0.001)  # two rounds take no longer
         return count
 
     async def scenario(simulation):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ..mutation import mutants_of
+from ..slow_disks import PATHS, count_paths
 from . import mutants
 from .runs import SHORT_RUN, play
 
@@ -16,6 +17,13 @@ def test_random_histories(seed: int) -> None:
     """Under random faults, each workload has a history that its checker accepts."""
     options = WORKLOADS[seed % len(WORKLOADS)].split()
     assert play(seed, operations=SHORT_RUN, **dict.fromkeys(options, True)).violation == ""
+
+
+def test_slow_disks_enter_every_path(monkeypatch) -> None:
+    """In this run with unequal disks, the checker judges each rule for slow disks and distant voters."""
+    paths = count_paths(monkeypatch)
+    assert play(3, crowd=True, operations=SHORT_RUN).violation == ""
+    assert paths.keys() == PATHS
 
 
 @pytest.mark.rotating

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import cycle, islice
 from pathlib import Path
+from statistics import median
 
 import pytest
+import trio
 
+from peernode.protocol.commit.request_types import TxnCommitted
 from peernode.protocol.errors import RequestError
-from peernode.protocol.inputs import Put
+from peernode.protocol.inputs import Put, QuorumRead
 
+from ..slow_disks import count_paths
 from . import committer
 from .disks import is_ready_to_vote
 from .runs import KEYSPACE, form_cluster
-from .simulation import Simulation, simulate
+from .simulation import Host, Simulation, simulate
 
 WRITES = 40
 OTHER_SYNCS_MAX = 8
@@ -40,3 +45,67 @@ def test_series_of_writes_takes_one_sync_each(tmp_path: Path, monkeypatch: pytes
     simulate(1, tmp_path, write_series)
 
     assert all(WRITES <= syncs[name] <= WRITES + OTHER_SYNCS_MAX for name in "abc"), syncs
+
+
+SYNC_S, CLIENT_S = 0.005, 0.0003
+"""The duration of a slow sync, and the time from a response to the client's next request."""
+
+
+async def slow_voters(simulation: Simulation, one_way_s: float) -> list[Host]:
+    simulation.network.latency_s = (one_way_s, one_way_s)
+    hosts = [simulation.host(name) for name in "abc"]
+    for host in hosts:
+        host.sync_s = SYNC_S
+    await form_cluster(simulation, hosts, "coordinated")
+    await simulation.until(lambda: all(map(is_ready_to_vote, hosts)), "the voters")
+    await trio.sleep(2)
+    return hosts
+
+
+async def syncs_per_write(hosts: list[Host], one_way_s: float) -> float:
+    """Write one key through `hosts` in turn. Return the median latency beyond a round trip, in syncs."""
+    times_s = []
+    for host in islice(cycle(hosts), WRITES):
+        await trio.sleep(CLIENT_S)
+        began_s = trio.current_time()
+        assert isinstance(await host.ask(lambda ref: Put(ref, KEYSPACE, b"key", b"v")), TxnCommitted)
+        times_s.append(trio.current_time() - began_s)
+    return round((median(times_s) - 2 * one_way_s) / SYNC_S, 1)
+
+
+@pytest.mark.parametrize("one_way_s", [0.0003, 0.01], ids=["lan", "sites"])
+@pytest.mark.parametrize("members", [1, 3])
+def test_write_of_a_busy_key_waits_for_one_slow_sync(tmp_path, monkeypatch, members, one_way_s):
+    """In virtual time, a key that was just written takes one round trip and one sync, through any member.
+
+    Only the coordinator replicates the value.
+    """
+    monkeypatch.setattr(committer, "DISK_LATENCY_S", (0.0, 0.0))
+    paths = count_paths(monkeypatch)
+
+    async def scenario(simulation: Simulation) -> None:
+        hosts = await slow_voters(simulation, one_way_s)
+        assert await syncs_per_write(hosts[:members], one_way_s) == 1
+        await simulation.until(lambda: len({host.digest for host in hosts}) == 1, "all to hold the values")
+
+    simulate(1, tmp_path, scenario)
+
+    assert paths["its values arrive"] == paths["an outcome is held back"] >= 2 * WRITES
+
+
+def test_voters_supply_the_values_of_a_coordinator_that_has_crashed(tmp_path, monkeypatch):
+    """The coordinator announces a commit and dies before its own sync. Reads and replicas still get the value."""
+    paths = count_paths(monkeypatch)
+
+    async def scenario(simulation: Simulation) -> None:
+        first, *others = await slow_voters(simulation, 0.0003)
+        await first.ask(lambda ref: Put(ref, KEYSPACE, b"key", b"v"))
+        await trio.sleep(SYNC_S / 2)
+        await first.kill()
+        snapshot = await others[0].ask(lambda ref: QuorumRead(ref, ((KEYSPACE, b"key"),)))
+        assert [current.value for current in snapshot.values.values()] == [b"v"]
+        await simulation.until(lambda: paths["its values are taken from the record"] == 2, "the values")
+
+    simulate(1, tmp_path, scenario)
+
+    assert paths["a read returns a value that the replica lacks"] == 2

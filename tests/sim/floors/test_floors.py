@@ -19,6 +19,7 @@ from peernode.protocol.replica import merge, replica
 from peernode.protocol.replica.floors import Floors
 
 from ..mutation import caught_by, during, mutants_of, noop, wrap
+from ..slow_disks import PATHS, count_paths
 from .scenarios import (
     PURGE_SCENARIOS,
     acquisition_stalls,
@@ -51,7 +52,16 @@ def test_scenario(scenario):
 @pytest.mark.seeds(8 * len(LAYOUTS), sample=3)
 def test_random_faults(seed):
     """All invariants hold under long absences, restores, changes of voters, crashes and full disks."""
-    FloorSwarm(seed).run()
+    swarm = FloorSwarm(seed)
+    swarm.choose_disks()
+    swarm.run()
+
+
+def test_slow_disks_enter_every_path(monkeypatch):
+    """In this run with unequal disks, the invariants judge each rule for slow disks and distant voters."""
+    paths = count_paths(monkeypatch)
+    test_random_faults(3)
+    assert paths.keys() == PATHS
 
 
 @caught_by(stale_voter_meets_purged_one, "Q1")

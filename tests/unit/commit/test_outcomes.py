@@ -328,7 +328,7 @@ def test_unstored_outcome_is_not_acknowledged() -> None:
     header = header_of(1)
     rig.hear(B, Prepare(header, [[Op(b"k", None, True, b"v")]]))
 
-    rig.hear(B, TxnOutcome(header, True))
+    rig.hear(C, TxnOutcome(header, True))  # that of the coordinator would wait for its values
     rig.turn(lambda turn: rig.commit.on_commit_failed(turn, []))
     rig.pass_time(1.0)
 

@@ -241,6 +241,7 @@ class PrimaryClients:
 
 def start_clients(swarm: Swarm) -> PrimaryClients:
     swarm.plan = replace(swarm.plan, protocol=4, steps_max=2_000_000)
+    swarm.choose_disks()
     start_cluster(swarm)
     return PrimaryClients(swarm)
 
