@@ -164,8 +164,12 @@ def voters(home: Path, kind: Peernode | None = None, *, has_faults: bool = False
 
 @dataclass
 class Etcd:
+    """Three members of etcd. `port` is the leader's, and `ports` are the client ports of all."""
+
     name: str
     port: int
+    ports: list[int]
+    pids: list[int]
 
     def single(self, number: int, *, hot: bool = False) -> DrivenConnection:
         keys = [b"hot"] if hot else [key_of(key) for key in range(KEYS)]
@@ -181,11 +185,15 @@ class Etcd:
 
 
 @contextmanager
-def etcd(home: Path) -> Iterator[Etcd]:
+def etcd(
+    home: Path, wrapper: Sequence[str] = (), peer_ports: Sequence[tuple[int, int]] = ()
+) -> Iterator[Etcd]:
+    """Run three members under the command `wrapper`. `peer_ports` are those that each listens on and advertises."""
     home.mkdir()
     ports = free_ports(6)
+    peer_ports = peer_ports or [(port, port) for port in ports[3:]]
     clients = [f"http://127.0.0.1:{port}" for port in ports[:3]]
-    peers = [f"http://127.0.0.1:{port}" for port in ports[3:]]
+    peers = [f"http://127.0.0.1:{advertised}" for _, advertised in peer_ports]
     members = ",".join(f"m{number}={url}" for number, url in enumerate(peers))
     processes = []
     try:
@@ -199,11 +207,17 @@ def etcd(home: Path) -> Iterator[Etcd]:
                 members,
             ]
             options += ["--listen-client-urls", client, "--advertise-client-urls", client]
-            options += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
+            options += ["--listen-peer-urls", f"http://127.0.0.1:{peer_ports[number][0]}"]
+            options += ["--initial-advertise-peer-urls", peer]
             with (home / f"m{number}.log").open("w") as log:
-                processes.append(subprocess.Popen(["etcd", *options], stdout=log, stderr=log))
+                processes.append(subprocess.Popen([*wrapper, "etcd", *options], stdout=log, stderr=log))
         leader = wait_until(lambda: leader_of(clients), START_S, "etcd to have a leader")
-        yield Etcd(f"etcd {etcd_version()}", int(leader.rsplit(":", 1)[1]))
+        yield Etcd(
+            f"etcd {etcd_version()}",
+            int(leader.rsplit(":", 1)[1]),
+            ports[:3],
+            [process.pid for process in processes],
+        )
     finally:
         for process in processes:
             process.kill()

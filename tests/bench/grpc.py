@@ -65,6 +65,11 @@ def put(key: bytes, value: bytes) -> Call:
     return Call(b"/etcdserverpb.KV/Put", put_request(key, value))
 
 
+def get(key: bytes) -> Call:
+    """Build a read of one key, which is linearizable by default."""
+    return Call(b"/etcdserverpb.KV/Range", field(1, key))
+
+
 def put_transaction(items: Sequence[tuple[bytes, bytes]]) -> Call:
     """Build an unconditional etcd transaction. `TxnRequest.success` lists `RequestOp`s, whose field 2 is a put."""
     ops = b"".join(field(2, field(2, put_request(key, value))) for key, value in items)

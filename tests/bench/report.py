@@ -27,10 +27,11 @@ PROGRAMS = (
     "dnsperf",
     "ip",
     "nft",
+    "strace",
 )
 PACKAGES = ("pytest", "redis")
 """Packages that the benchmarks import. pytest stands for all the test dependencies."""
-REQUESTS = "tests.bench --only rates replication bulk commands coordinated locks near --rounds 9"
+REQUESTS = "tests.bench --only rates replication bulk commands coordinated locks slow near --rounds 9"
 CRASHES = "tests.bench.detection --only kill --nodes 5 --rounds 15"
 BENCHMARKS = (
     "tests.bench.redis_benchmark --rounds 5",

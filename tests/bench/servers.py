@@ -11,7 +11,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from compileall import compile_dir
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -66,23 +66,34 @@ class ServerKind(Protocol):
 
 @dataclass(frozen=True)
 class Peernode:
-    """Runs peernode daemons from the checkout `tree`, passing `options` to each."""
+    """Runs peernode daemons from the checkout `tree`, passing `options` to each.
+
+    Each runs under the command `wrapper`. `ports` can give each a port to listen on, and another to advertise.
+    """
 
     name: str
     tree: Path
     options: tuple[str, ...] = ()
     wire: RequestEncoder = field(default_factory=MessagePackRpc)
+    wrapper: tuple[str, ...] = ()
+    ports: Sequence[tuple[int, int]] = ()
 
     @property
     def prefix(self) -> tuple[str, ...]:
-        return ("env", f"PYTHONPATH={self.tree}")
+        return (*self.wrapper, "env", f"PYTHONPATH={self.tree}")
 
     def start(self, home: Path, count: int, started: list[Server]) -> None:
         nodes = [Node(home, f"n{number}") for number in range(1, count + 1)]
         started += nodes
-        nodes[0].start(*self.options, prefix=self.prefix)
-        for node in nodes[1:]:
-            node.launch("--seed", nodes[0].address, *self.options, prefix=self.prefix)
+        for number, node in enumerate(nodes):
+            options, listening = [*self.options], 0
+            if self.ports:
+                listening, advertised = self.ports[number]
+                options += ["--advertise", f"127.0.0.1:{advertised}"]
+            if number:
+                options += ["--seed", f"127.0.0.1:{self.ports[0][1]}" if self.ports else nodes[0].address]
+            launch = node.launch if number else node.start
+            launch(*options, listen=f"127.0.0.1:{listening}", prefix=self.prefix)
         wait_until(lambda: all(count_alive(node) == count for node in nodes), START_S, "the cluster")
 
     def stop(self, server: Server) -> None:
@@ -119,7 +130,9 @@ def count_alive(node: Node) -> int:
 class RedisProcess:
     """A Redis server process. With `port` 0 it has only a Unix socket, and no replication."""
 
-    def __init__(self, directory: Path, port: int, primary_port: int | None) -> None:
+    def __init__(
+        self, directory: Path, port: int, primary_port: int | None, wrapper: Sequence[str] = ()
+    ) -> None:
         directory.mkdir(parents=True)
         self.path = directory / "sock"
         self._ready_text = b"role:master" if primary_port is None else b"master_link_status:up"
@@ -127,7 +140,7 @@ class RedisProcess:
         if primary_port is not None:
             options += ["--replicaof", "127.0.0.1", str(primary_port)]
         with (directory / "log").open("w") as log:
-            self._process = subprocess.Popen([REDIS, *options], stdout=log, stderr=log)
+            self._process = subprocess.Popen([*wrapper, REDIS, *options], stdout=log, stderr=log)
 
     @property
     def pid(self) -> int:
@@ -165,11 +178,12 @@ def redis_options(directory: Path, port: int) -> list[str]:
 class Redis:
     name: str
     wire: RequestEncoder = field(default_factory=Resp)
+    wrapper: tuple[str, ...] = ()
 
     def start(self, home: Path, count: int, started: list[Server]) -> None:
         ports = free_ports(count) if count > 1 else [0]
         for number, port in enumerate(ports):
-            process = RedisProcess(home / f"redis{number}", port, ports[0] if number else None)
+            process = RedisProcess(home / f"redis{number}", port, ports[0] if number else None, self.wrapper)
             started.append(process)
             wait_until(process.is_ready, START_S, "Redis")
 

@@ -22,6 +22,13 @@ from .daemons import Daemon
 LINE = re.compile(r"(?P<thread>\d+) +(?:<\.\.\. (?P<resumed>\w+) resumed>|(?P<name>\w+)\()(?P<rest>.*)")
 UNFINISHED = " <unfinished ...>"
 
+SYNC_MS = 5
+SLOW_DISK = (
+    *("strace", "-D", "-f", "--seccomp-bpf", "-qq", "-o", "/dev/null", "-e", "trace=fdatasync,fsync"),
+    *("-e", f"inject=fdatasync,fsync:delay_exit={SYNC_MS * 1000}"),
+)
+"""The prefix of a command whose syncs are to be slow. With `-D`, the started process is the command itself."""
+
 
 class Call(NamedTuple):
     """One system call. `began` and `ended` are the line numbers of its start and end in the trace."""
