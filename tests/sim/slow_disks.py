@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
+from random import Random
+from typing import Any
 
 from pytest import MonkeyPatch
 
@@ -25,6 +28,14 @@ PATHS = frozenset(
         "the last vote overtakes ballot 1",
     }
 )
+
+
+def choose_disks(seed: int, hosts: Iterable[Any]) -> None:
+    """Give simulated hosts fast, slow or unequal disks, depending on the seed."""
+    random = Random(f"disks/{seed}")
+    disks = random.choice(DISKS)
+    for host in hosts:
+        host.sync_s = random.choice(disks)
 
 
 def count_paths(patch: MonkeyPatch) -> Counter[str]:

@@ -59,7 +59,6 @@ from peernode.protocol.types import Instant, LinkId
 from peernode.protocol.wire.frames import HEADER
 from peernode.protocol.wire.hello import EstablishedLink
 
-from ..slow_disks import DISKS
 from . import faults
 from .checks import InvariantChecker, Violation, require
 from .fakes import Authority, FakeKeys
@@ -521,13 +520,6 @@ class Swarm:
         self.handle(target, LinkUp(theirs, here, None))
 
     # Disk
-
-    def choose_disks(self) -> None:
-        """Give the hosts fast, slow or unequal disks, depending on the seed. Only transactions act differently."""
-        random = Random(f"disks/{self.seed}")
-        disks = random.choice(DISKS)
-        for host in self.hosts.values():
-            host.sync_s = random.choice(disks)
 
     def _commit_later(self, host: Host) -> None:
         if not host.committing:

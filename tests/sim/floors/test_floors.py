@@ -19,7 +19,7 @@ from peernode.protocol.replica import merge, replica
 from peernode.protocol.replica.floors import Floors
 
 from ..mutation import caught_by, during, mutants_of, noop, wrap
-from ..slow_disks import PATHS, count_paths
+from ..slow_disks import PATHS, choose_disks, count_paths
 from .scenarios import (
     PURGE_SCENARIOS,
     acquisition_stalls,
@@ -53,7 +53,7 @@ def test_scenario(scenario):
 def test_random_faults(seed):
     """All invariants hold under long absences, restores, changes of voters, crashes and full disks."""
     swarm = FloorSwarm(seed)
-    swarm.choose_disks()
+    choose_disks(seed, swarm.hosts.values())
     swarm.run()
 
 

@@ -20,6 +20,7 @@ from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.policies import PRIMARY
 from peernode.protocol.outcomes import KeyspaceCreated
 
+from ...slow_disks import choose_disks
 from .. import faults
 from ..checks import require
 from ..hosts import Host
@@ -241,7 +242,7 @@ class PrimaryClients:
 
 def start_clients(swarm: Swarm) -> PrimaryClients:
     swarm.plan = replace(swarm.plan, protocol=4, steps_max=2_000_000)
-    swarm.choose_disks()
+    choose_disks(swarm.seed, swarm.hosts.values())
     start_cluster(swarm)
     return PrimaryClients(swarm)
 
