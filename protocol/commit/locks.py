@@ -26,6 +26,10 @@ class LockTable:
     def __len__(self) -> int:
         return len(self._holders.keys() | self._committed.keys())
 
+    def clear(self) -> None:
+        self._holders.clear()
+        self._committed.clear()
+
     def conflicting_holder(self, full_key: FullKey, *, writes: bool) -> TxnId | None:
         """Return a transaction whose lock blocks access to a key, or None if there is none.
 

@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
-from ..clock import AHEAD_MAX_MS, COUNTER_BITS, HybridClock, is_floor, timestamp_ms
+from ..clock import AHEAD_MAX_MS, COUNTER_BITS, HybridClock, timestamp_ms
 from ..config import Config
 from ..core.turn import Turn
 from ..limits import (
@@ -35,6 +35,7 @@ from ..limits import (
 )
 from ..types import FullKey, NodeId
 from .interfaces import CommittedStore, HandoverCheck, StorageCheck, Timers, UnreadableEntry, VoterConfig
+from .known_commits import KnownCommits
 from .locks import LockTable
 from .messages import (
     Abstain,
@@ -115,6 +116,7 @@ class LocalVoter:
         self._cannot_store_value = cannot_store
         self._handover_blockers = handover_blockers
         self.locks = LockTable()
+        self._known = KnownCommits(committed_store, self.locks)
         self.last_prepared: TxnHeader | None = None
         """The latest transaction on which this voter has voted YES."""
         self._queue: dict[WaiterId, QueuedStep] = {}
@@ -126,7 +128,7 @@ class LocalVoter:
     def load(self, stored_records: Iterable[bytes]) -> None:
         """Replace the voter's in-memory state with the persisted records, and rebuild the locks from them."""
         self.records.load(stored_records)
-        self.locks = LockTable()
+        self.locks.clear()
         self._queue.clear()
         self._waiters.clear()
         for record in self.records.in_doubt():
@@ -218,7 +220,7 @@ class LocalVoter:
         # A check that the key has no entry holds whatever the floor is. Any other base may be that of a purged write.
         floor = self._committed_store.floors.of
         newest = [
-            self.timestamp_of(full_key) or (0 if op.base == 0 else floor(full_key[0]))
+            self._known.timestamp_of(full_key) or (0 if op.base == 0 else floor(full_key[0]))
             for full_key, op in zip(full_keys, step.ops[index], strict=True)
         ]
         key_timestamps = tuple(enumerate(newest))
@@ -235,23 +237,12 @@ class LocalVoter:
         if header.timestamp <= (closed := self._committed_store.floors.closed(*header.voter_groups[index])):
             return NoVote("stale", ((len(full_keys), closed),))
         for full_key, op in zip(full_keys, step.ops[index], strict=True):
-            if op.base and self._refutes_absence(full_key, op.base):
+            if op.base and self._known.refutes_absence(full_key, op.base):
                 return NoVote("conflict", key_timestamps)
             holder = self.locks.conflicting_holder(full_key, writes=op.writes)
             if holder is not None and holder != header.txid:
                 return NoVote("locked", key_timestamps, self.records[holder].header)
         return None
-
-    def _refutes_absence(self, full_key: FullKey, base: int) -> bool:
-        """Return whether this voter can prove that a key which a transaction read as absent has a value.
-
-        `base` is the timestamp at which the key was read. The proof is that `base` is a floor that this voter has
-        reached, and that the voter still holds an earlier value.
-        """
-        if not is_floor(base) or base > self._committed_store.floors.reached(full_key[0]):
-            return False
-        entry = self._committed_store.newest(full_key)
-        return entry is not None and entry.value is not None and entry.hlc < base
 
     def _check_header(self, turn: Turn, step: Prepare, index: int) -> NoVote | None:
         header = step.header
@@ -280,7 +271,7 @@ class LocalVoter:
         """
         full_keys = [step.header.full_key(i, op) for i, ops in enumerate(step.ops) for op in ops]
         closed = (self._committed_store.floors.closed(*it) for it in step.header.voter_groups)
-        return max([*map(self.timestamp_of, full_keys), *closed]) + TIMESTAMP_SLACK
+        return max([*map(self._known.timestamp_of, full_keys), *closed]) + TIMESTAMP_SLACK
 
     def _has_epoch_ended(self, voter_group: VoterGroup) -> bool:
         """Return whether a group's voters were replaced, which ends YES votes and reads in that group."""
@@ -399,7 +390,7 @@ class LocalVoter:
         self.locks.release(header.txid, record.locked_ops)
         if committed:
             for full_key, op in keyed_ops(header, record.ops):
-                if op.writes and self._stored_timestamp(full_key) < header.timestamp:
+                if op.writes and self._known.stored_timestamp(full_key) < header.timestamp:
                     self._committed_store.record(turn, full_key, op.value, header.timestamp)
         self.records.store(turn, TxnRecord(header, [], record.instances, committed))
         self._wake_waiters(turn, header.txid)
@@ -411,7 +402,7 @@ class LocalVoter:
             record is not None
             and record.header == header
             and any(
-                op.writes and self._stored_timestamp(full_key) < header.timestamp
+                op.writes and self._known.stored_timestamp(full_key) < header.timestamp
                 for full_key, op in record.locked_ops
             )
         )
@@ -423,37 +414,6 @@ class LocalVoter:
         """
         self.locks.mark_committed(header, self.records[header.txid].locked_ops)
         self._wake_waiters(turn, header.txid)
-
-    def timestamp_of(self, full_key: FullKey) -> int:
-        """Return the timestamp of a key's newest committed write, or 0 if it has none.
-
-        Raises `UnreadableEntry` if the key's entry is corrupt.
-        """
-        newest = self._newest(full_key)
-        return newest[0] if newest is not None else 0
-
-    def _newest(self, full_key: FullKey) -> tuple[int, bytes | None] | None:
-        """Return the timestamp and value of a key's newest committed write, also if the replica still lacks it."""
-        entry = self._committed_store.newest(full_key)
-        write = self.locks.committed_write(full_key)
-        if (
-            write is not None
-            and (entry is None or entry.hlc < write.timestamp)
-            and not self._committed_store.floors.covers(full_key, write.timestamp)
-        ):
-            return write.timestamp, write.value
-        return (entry.hlc, entry.value) if entry is not None else None
-
-    def _stored_timestamp(self, full_key: FullKey) -> int:
-        """Return the timestamp of a key's newest entry in the replica, or 0 if the entry is missing or corrupt.
-
-        A committed write therefore overwrites a corrupt entry.
-        """
-        try:
-            entry = self._committed_store.newest(full_key)
-        except UnreadableEntry:
-            return 0
-        return entry.hlc if entry is not None else 0
 
     def abandon(self, turn: Turn, header: TxnHeader) -> None:
         """Drop an in-doubt transaction and its locks after a forced voter change made it unresolvable."""
@@ -493,7 +453,7 @@ class LocalVoter:
         values: list[tuple[int, bytes | None]] = []
         size, absent = 0, (self._committed_store.floors.of(step.voter_group[0]), None)
         try:
-            for newest in map(self._newest, full_keys):
+            for newest in map(self._known.newest, full_keys):
                 size += len(newest[1] or b"") + 16 if newest is not None else 16
                 if values and size > COMMIT_STEPS_BYTES_MAX:
                     break

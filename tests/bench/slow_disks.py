@@ -15,6 +15,7 @@ from itertools import cycle
 from pathlib import Path
 from random import Random
 from statistics import mean, median
+from threading import Event
 
 from ..e2e.harness.system_calls import SLOW_DISK, SYNC_MS
 from . import grpc
@@ -106,7 +107,7 @@ def latency_ms(system: System, load: Load, samples: int, random: Random) -> floa
         drivers = [stack.enter_context(closing(LoadDriver([system.connect(n, load)]))) for n in range(3)]
         for member in members:
             if load.pause_max_s:
-                time.sleep(random.uniform(0, load.pause_max_s))
+                Event().wait(random.uniform(0, load.pause_max_s))
             began_s = time.perf_counter()
             drivers[member].run_once()
             times_ms[member].append((time.perf_counter() - began_s) * 1000)

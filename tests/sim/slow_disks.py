@@ -54,7 +54,7 @@ def count_paths(patch: MonkeyPatch) -> Counter[str]:
 
     def is_missing(voter, full_key):
         write = voter.locks.committed_write(full_key)
-        return write is not None and write.timestamp > voter._stored_timestamp(full_key)
+        return write is not None and write.timestamp > voter._known.stored_timestamp(full_key)
 
     def prepare(original, voter, turn, step, index):
         if any(is_missing(voter, step.header.full_key(index, op)) for op in step.ops[index]):

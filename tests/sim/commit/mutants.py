@@ -12,6 +12,7 @@ import msgspec
 from peernode.protocol.commit import coordinator, recovery, role_wiring
 from peernode.protocol.commit.coordinator import Coordinator
 from peernode.protocol.commit.coordinator_txn_state import VoteCount
+from peernode.protocol.commit.known_commits import KnownCommits
 from peernode.protocol.commit.locks import LockTable
 from peernode.protocol.commit.messages import Accept
 from peernode.protocol.commit.outbox import StepOutbox
@@ -262,7 +263,7 @@ def votes_after_rollback(patch):
 @caught_by(random_faults(10), "C3")
 def votes_ignore_missing_values(patch):
     """A voter that has yielded the locks of a commit votes by its replica alone."""
-    patch.setattr(LocalVoter, "timestamp_of", LocalVoter._stored_timestamp)
+    patch.setattr(KnownCommits, "timestamp_of", KnownCommits.stored_timestamp)
 
 
 @caught_by(random_faults(5), "C5")

@@ -7,11 +7,11 @@ from peernode.protocol.antientropy.sender import SyncSender
 from peernode.protocol.commit import lock_record
 from peernode.protocol.commit.closing import Closing
 from peernode.protocol.commit.idle_locks import IdleLockSweeper
+from peernode.protocol.commit.known_commits import KnownCommits
 from peernode.protocol.commit.messages import ReadResponse
 from peernode.protocol.commit.reads.quorum_read import GroupRead
 from peernode.protocol.commit.reconfig import state_transfer
 from peernode.protocol.commit.replica_adapter import ReplicaAdapter
-from peernode.protocol.commit.voter import LocalVoter
 from peernode.protocol.features.primaries.forwarding import WriteRouter
 from peernode.protocol.gc.voted_tombstones import VotedTombstones
 from peernode.protocol.keyspaces.index import Keyspaces
@@ -184,7 +184,7 @@ def first_majority_settles_a_dispute(patch):
 @caught_by(SCENARIOS["unnoticed loss, old coordinator"], "Q2")
 def votes_for_a_false_absence(patch):
     """A voter accepts any base above the timestamp of its value."""
-    patch.setattr(LocalVoter, "_refutes_absence", lambda *_: False)
+    patch.setattr(KnownCommits, "refutes_absence", lambda *_: False)
 
 
 @caught_by(SCENARIOS["unnoticed loss, manifest"], "Q2")
