@@ -10,7 +10,7 @@ from pathlib import Path
 from ....limits import KEPT_FILE_FREE_BYTES_MIN
 from ....system.disk_usage import disk_usage
 from ....text.progress import size_text
-from ..shared.page_checksums import ROLLBACK_MODE, PageChecksums, PageReader, with_header
+from ..shared.page_checksums import ROLLBACK_MODE, PageReader, with_header
 from ..shared.page_collections import PageMap, PageSet
 from ..shared.page_patch import IN_MEMORY_BYTES, PageChunk, PagePatch
 from ..shared.transfer import with_progress
@@ -99,17 +99,13 @@ def check_room(directory: Path, size: int, task: str) -> None:
 
 
 class SparingPatch(PagePatch):
-    """The fetched pages of a stored version, for comparing that version with a sender's file.
+    """The fetched pages of a stored version, which a sender is about to save.
 
     This `PagePatch` raises OSError if its temporary data would leave too little disk space for the application.
     """
 
-    def __init__(self, local: PageChecksums, path: Path) -> None:
-        super().__init__(local, path, is_for_copy=False)
-        self._directory = path.parent
-
     def check_space(self, size: int) -> None:
-        check_room(self._directory, size, "comparing the file with the cluster's version")
+        check_room(self._image.path.parent, size, "saving a version")
 
     def load_log(self, chunks: Iterable[PageChunk]) -> None:
         super().load_log(self._checked(chunks))

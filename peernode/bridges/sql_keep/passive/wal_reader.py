@@ -270,9 +270,8 @@ class WalFollower:
         """
         if (expected := _commits_between(known, end)) is None:
             raise WalBroken
-        commits = self._read(
-            wal, known.salt, range(known.frames, wal.committed_frames(known.salt, known.frames))
-        )
+        last_frames = range(known.frames, wal.committed_frames(known.salt, known.frames))
+        commits = self._read(wal, known.salt, last_frames)
         if not wal.has_tail(known):
             raise WalBroken
         self.frames = PageMap()

@@ -139,10 +139,8 @@ class SendingLoop:
         if notices and all(self._bridge.state.report_until_seen(shortened(notice)) for notice in notices):
             files.notices_path.unlink()
             notices = []
-        self._bridge.warn(
-            "notice",
-            "".join(f"{last}; to dismiss this, delete {files.notices_path}" for last in notices[-1:]),
-        )
+        problem = f"{notices[-1]}; to dismiss this, delete {files.notices_path}" if notices else ""
+        self._bridge.warn("notice", problem)
 
     def _pause(self) -> None:
         """Wait until the file should be read again.

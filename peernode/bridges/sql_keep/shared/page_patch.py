@@ -46,20 +46,13 @@ class PagePatch:
     """The fetched pages of the cluster's version of `database`, whose own page checksums are `local`.
 
     With `is_dry_run`, the patch keeps no content, and computes the checksum of every page itself, unless it
-    `trusts_local` pages that equal a chunk of the base image. `is_for_copy` means that the patch will update a local
-    replica. Otherwise it is only compared or saved, and needs less free space.
+    `trusts_local` pages that equal a chunk of the base image.
     """
 
     def __init__(
-        self,
-        local: PageChecksums,
-        database: Path,
-        *,
-        is_dry_run: bool = False,
-        is_for_copy: bool = True,
-        trusts_local: bool = False,
+        self, local: PageChecksums, database: Path, *, is_dry_run: bool = False, trusts_local: bool = False
     ) -> None:
-        self._local, self._is_dry_run, self._is_for_copy = local, is_dry_run, is_for_copy
+        self._local, self._is_dry_run = local, is_dry_run
         self._trusts_local = trusts_local or not is_dry_run
         self._image = ImageFile(incoming_path(database))
         self._base, self._page_bytes = array("Q"), 0
@@ -142,20 +135,13 @@ class PagePatch:
 
     def check_space(self, size: int) -> None:
         """Raise OSError if downloading `size` more bytes would nearly fill a disk that the daemon may share."""
-        if self._local and self._is_for_copy:  # the pages also go to the WAL, and from there to the file
+        if self._local:  # the pages also go to the WAL, and from there to the file
             size += min(size + self._image.bytes_written, len(self._base) * self._page_bytes)
             size += max(0, len(self._base) - len(self._local)) * self._page_bytes
-        reserve = (
-            KEPT_FILE_FREE_BYTES_MIN
-            if self._is_for_copy
-            else min(KEPT_FILE_FREE_BYTES_MIN, len(self._base) * self._page_bytes)
-        )
-        needed, directory = size + reserve, self._image.path.parent
+        needed, directory = size + KEPT_FILE_FREE_BYTES_MIN, self._image.path.parent
         if not self._is_dry_run and disk_usage(directory).free < needed:
-            task = (
-                "updating the copy" if self._is_for_copy else "comparing the file with the cluster's version"
-            )
-            raise SpaceNeeded(f"{task} needs {size_text(needed)} of free space in {directory}", needed)
+            text = f"updating the copy needs {size_text(needed)} of free space in {directory}"
+            raise SpaceNeeded(text, needed)
 
     def load_chunk(self, numbers: range, chunk: bytes) -> None:
         size, first = self._page_bytes, numbers.start - 1

@@ -101,10 +101,6 @@ class PageStore:
     def watch(self, prefix: bytes) -> Changes:
         return self._node.watch(prefix, keyspace=self._keyspace)
 
-    def watch_head(self) -> Changes:
-        """Return a watch that reports a change whenever there may be a new version."""
-        return self.watch(HEAD_KEY)
-
     def confirms(self, patch: PagePatch, head: FileHead) -> bool:
         """Return whether applying the fetched pages gives the version `head`."""
         return patch.matches(head)

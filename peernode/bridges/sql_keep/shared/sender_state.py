@@ -135,6 +135,8 @@ class SenderFiles:
         self._database, self._sidecar = database, sidecar_path(database)
         self.directory = sender_directory(database)
         self._state_path, self.notices_path = self.directory / "state", self.directory / "notices"
+        self.former_record = self.directory / "inodes"
+        """The list of the database's current and replaced inodes that may still be in use."""
         self._mark_path = self.directory / "mark"
         """A second copy of a state that is next to the database, because the format of 0.5 has no mark."""
 
@@ -179,11 +181,8 @@ class SenderFiles:
             if (state := _read_state(directory / "state")) and state.of == owner:
                 old = (directory / "database").resolve()
                 if old == self._database or not os.access(old, os.F_OK):
-                    for path in (
-                        *directory.glob("*.lost-*"),
-                        *directory.glob("previous*"),
-                        directory / "state",
-                    ):
+                    kept = *directory.glob("*.lost-*"), *directory.glob("previous*"), directory / "state"
+                    for path in kept:
                         path.rename(self.directory / path.name)
                     return state
         return None
@@ -252,11 +251,6 @@ class SenderFiles:
         with replace_file(self.notices_path, self.notices_path.with_suffix(".new")) as file:
             file.write(json.dumps([*self.notices(), problem][-NOTICES_MAX:]).encode())
         sync_directory(self.directory)
-
-    @property
-    def former_record(self) -> Path:
-        """The path of the file that lists the database's current and replaced inodes that may still be in use."""
-        return self.directory / "inodes"
 
     def has_place(self, state: SenderState, worth: Worth = Worth.REPORTED) -> bool:
         """Return whether a version of this worth can be saved. None displaces one that has been reported."""

@@ -19,7 +19,7 @@ from functools import reduce
 from itertools import islice
 from typing import Any
 
-from ....client import Changes, Client, Item, NotAllowed, PeernodeError
+from ....client import Client, Item, NotAllowed, PeernodeError
 from ....limits import PAGES_COMMIT_KEYS_MAX, SENT_EPOCHS_READ_MAX, SENT_LOG_RECORDS_MAX, SENT_SEGMENTS_MAX
 from ...replica_freshness import is_behind
 from .base_image import BaseImage
@@ -317,9 +317,6 @@ class SentStore(PageStore):
 
     def owner(self, *, quorum: bool = False) -> None:
         """Return None, because a sender has no say in who owns a copy."""
-
-    def watch_head(self) -> Changes:
-        return self._node.watch(keyspace=self._keyspace, changes_only=True)
 
     def confirms(self, patch: PagePatch, head: FileHead) -> bool:
         return patch.matches(head) and patch.is_sound(head, is_database_header)
