@@ -377,12 +377,6 @@ def trusts_a_new_timestamp(patch):
     patch.setattr(Stamp, "is_settled", True)
 
 
-@caught_by(exclusive_lock, "trusted")
-def expects_the_counter_to_move(patch):
-    """A lasting lock is overlooked."""
-    patch.setattr(OpenDatabase, "is_in_use", False)
-
-
 @caught_by(reset_after_a_rebuilt_index, "committed")
 def trusts_the_count_of_commits(patch):
     """The frames before a reset count as read if the number of commits is right."""
@@ -445,6 +439,7 @@ OTHERS = (
     outdated_wal_after_a_recovery,
     lock_lost_by_a_copy,
     lock_directory_of_the_application,
+    exclusive_lock,
     exclusive_lock_without_a_write,
 )
 
