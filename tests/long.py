@@ -34,6 +34,10 @@ PARTS = {
             "tests/e2e/docs/test_webapp.py",
         ),
     ),
+    "year": Part(
+        "sixty ordinary events on one installation, for each of three seeds",
+        ("-s", "tests/e2e/year", "-k", "not test_event_alone"),
+    ),
     "networks": Part("sites behind real routers", ("-n", "3", "--dist", "loadfile", "tests/e2e/nat")),
     "releases": Part("the guard of every release", ("-n", "2", "--dist", "loadfile", "tests/release")),
     "pythons": Part("other Python builds and the oldest dependencies", ("tests/test_environments.py",)),
