@@ -370,7 +370,7 @@ class SqliteFailover:
             if isinstance(conflict, LeaseExpired) or lease.left_s <= 0:
                 self._count_loss()
         except FileTampered:
-            self._replacements_s.append(time.monotonic())
+            self._replacements_s.append(boot_time_s())
         except SecondWal:
             if not self._command:
                 raise
@@ -636,12 +636,12 @@ class SqliteFailover:
             thread.join()
 
     def _count_loss(self) -> None:
-        self._losses_s.append(time.monotonic())
+        self._losses_s.append(boot_time_s())
         for problem in self._lease_problem():
             self._bridge.log(problem)
 
     def _lease_problem(self) -> list[str]:
-        count = sum(time.monotonic() < it + LEASE_LOSS_WINDOW_S for it in self._losses_s)
+        count = sum(boot_time_s() < lost_s + LEASE_LOSS_WINDOW_S for lost_s in self._losses_s)
         text = (
             f"the lease of {self._ttl_s:g} s has expired {count} times in "
             f"{LEASE_LOSS_WINDOW_S / 60:g} minutes; if this machine "
