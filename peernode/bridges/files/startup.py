@@ -68,6 +68,11 @@ def mirror(
         saved = SavedFiles(state_path.with_suffix(".saved"), bridge.log)
         source = f"{bridge.cluster_id} {bridge.name} {bridge.keyspace}" + f" {subdirectory}" * bool(prefix)
         history_home = HistoryHome(root, source, bridge.log)
+        if "inode" not in state_db.meta and (other := history_home.mistaken_for()):
+            raise invalid_error(
+                f"{root} has had another keyspace so far, and {bridge.keyspace!r} would merge it with {other}",
+                f"correct --keyspace; to merge them on purpose, copy the files into {other}",
+            )
         history_home.adopt_moved()
         archive = Archive(archive_path(root), history_s, bridge.log)
         settings = DirectorySettings(

@@ -211,6 +211,23 @@ def test_second_directory_on_the_same_keyspace_is_rejected(bridges):
         assert (refused.returncode, words in refused.stderr) == (2, True)
 
 
+def test_directory_is_not_merged_into_the_keyspace_of_its_neighbour(bridges):
+    """A mixed-up --keyspace would give private files to all readers of the shared ones. A new keyspace is allowed."""
+
+    def synchronize(name, keyspace):
+        root = bridges.directory / name
+        root.mkdir(exist_ok=True)
+        (root / name).write_text(name)
+        bridge = BridgeProcess(root.with_suffix(f".{keyspace}"), "n1", ["files", str(root), "-k", keyspace])
+        wait_until(lambda: bridge.process.poll() is not None or "synchronizing /" in bridge.output)
+        return bridge.stop(), "would merge" in bridge.output
+
+    shared, private, new = (f"{bridges.keyspace}-{name}" for name in ("shared", "private", "new"))
+    assert synchronize("shared", shared) == synchronize("private", private) == (0, False)
+    assert synchronize("shared", private) == synchronize("private", shared) == (2, True)
+    assert synchronize("shared", new) == synchronize("shared", shared) == (0, False)
+
+
 def test_three_large_versions_of_a_file_all_stay(bridges):
     """Three concurrent versions of a file are all kept, although together they exceed one daemon response."""
     roots = [bridges.directory / node / "etc" for node in ("n1", "n2", "n3")]

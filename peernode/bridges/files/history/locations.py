@@ -37,6 +37,15 @@ class HistoryHome:
         self._root, self._source, self._log = root, source, log
         self._path, self._next_s = archive_path(root), -math.inf
 
+    def mistaken_for(self) -> str | None:
+        """Return another local directory that has this source, if this directory last had a different one."""
+        own = read_origin(self._path)
+        if own is None or own.source == self._source or own.identity != identity_of(self._root):
+            return None
+        others = filter(None, map(read_origin, sorted(histories_path().glob("*.origin"))))
+        paths = (other.path for other in others if other.source == self._source)
+        return next(filter(os.path.isdir, paths), None)
+
     def adopt_moved(self) -> None:
         """Take over the history that the directory had under another path, unless it has one already."""
         if earlier := moved_history(self._root, self._source):
