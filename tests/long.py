@@ -36,7 +36,8 @@ PARTS = {
     ),
     "year": Part(
         "sixty ordinary events on one installation, for each of three seeds",
-        ("-s", "tests/e2e/year", "-k", "not test_event_alone"),
+        ("-s", "tests/e2e/year", "-k", "whole_year or mutant"),
+        mark="",  # `--seed` marks no case as sampled
     ),
     "networks": Part("sites behind real routers", ("-n", "3", "--dist", "loadfile", "tests/e2e/nat")),
     "releases": Part("the guard of every release", ("-n", "2", "--dist", "loadfile", "tests/release")),

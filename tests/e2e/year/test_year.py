@@ -38,9 +38,8 @@ if "uvicorn" in sys.orig_argv[2]:
     AsyncTransaction.put = lambda self, key, value: value == "999990" or put(self, key, value)
 """
 ALERTS_AT_ONCE = """
-from peernode.cli.site_alerts import SiteAlerts
-create = SiteAlerts.__init__
-SiteAlerts.__init__ = lambda self, *thresholds: create(self, *(5000 for _ in thresholds))
+from peernode.cli.leaf_list import Patience
+Patience.is_exceeded = lambda self, site: site["problem_ms"] > 5000
 """
 
 
