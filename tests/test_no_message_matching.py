@@ -16,6 +16,8 @@ LEGACY_PARSER = "peernode/text/legacy.py"
 EXCEPTIONS = {
     ("peernode/frontends/http/connection.py", "illegal header"): "h11 has no error codes",
     ("peernode/frontends/redis/lua/worker.py", "not enough memory"): "Lua has no error codes",
+    ("peernode/bridges/sqlite_damage.py", "TREE_HEADING"): "SQLite's findings have no codes",
+    ("peernode/bridges/sqlite_damage.py", "UNUSED_PAGE"): "SQLite's findings have no codes",
     ("peernode/cli/commands/demo.py", "hello from a"): "this is a stored value, not a message",
     ("peernode/cli/formats/detect.py", "BACKUP_NOTE"): "this only keeps a note from being added twice",
     ("peernode/bridges/sql_sync/syncer.py", "RECREATED"): "this is a stored state, which is never shown",

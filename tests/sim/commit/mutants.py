@@ -237,7 +237,7 @@ def incomplete_voter_denies_commit(patch):
     patch.setattr(VoterSets, "is_active_in_later_epoch", lambda self, group: self.epoch(group[0]) > group[1])
 
 
-@caught_by(random_faults(716), "C2")
+@caught_by(random_faults(464), "C2")
 def transfer_omits_anonymous_commits(patch):
     """A state transfer omits commits without a request id, although a node may be in doubt about them."""
 
