@@ -25,6 +25,7 @@ from ..limits import (
     TXNS_FINISHED_MAX,
     TXNS_FINISHED_MIN,
 )
+from ..types import FullKey
 from .messages import TxnState
 from .outbox import StepOutbox
 from .recovery import FIRST_RECOVERY_BALLOT
@@ -123,6 +124,13 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
 
     def in_doubt(self) -> list[TxnRecord]:
         return list(self._in_doubt.values())
+
+    def is_prepared_on(self, full_key: FullKey) -> bool:
+        """Return whether this voter has voted YES on a transaction that uses a key, and has yet to store its outcome.
+
+        Unlike the key's lock, this lasts until the replica has the transaction's values (see early_outcomes.py).
+        """
+        return any(key == full_key for record in self._in_doubt.values() for key, _ in record.locked_ops)
 
     @property
     def unvoted(self) -> list[TxnHeader]:

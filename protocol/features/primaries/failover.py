@@ -8,9 +8,9 @@ Timeouts only determine when a takeover is attempted.
 
 Before serving, a new primary must *catch up* on everything committed under earlier tokens. Each such commit had a
 majority of YES votes, so any majority of the voters includes one that voted for it. A voter responds to the new
-primary under two conditions. It has the new token, so it will vote YES on no write under an older one. And it holds
-no lock on the lease, so it has the outcomes and values of all writes that it voted YES on. A primary that has the
-state reported by a majority therefore has every commit.
+primary under two conditions. It has the new token, so it will vote YES on no write under an older one. And no
+transaction that checks the lease is in doubt, so it has the outcomes and values of all writes that it voted YES on. A
+primary that has the state reported by a majority therefore has every commit.
 """
 
 from __future__ import annotations
@@ -224,11 +224,8 @@ class Failover:
         """
         current = self._leases.get(voter_group[0])
         has_fence = current is not None and current.fence >= fence
-        is_lease_unlocked = (
-            self._transactions.commit.voter.locks.conflicting_holder((voter_group[0], LEASE_KEY), writes=True)
-            is None
-        )
-        if not has_fence or not is_lease_unlocked or self._voter_sets.epoch(voter_group[0]) != voter_group[1]:
+        is_in_doubt = self._transactions.commit.voter.records.is_prepared_on((voter_group[0], LEASE_KEY))
+        if not has_fence or is_in_doubt or self._voter_sets.epoch(voter_group[0]) != voter_group[1]:
             return None
         uncovered = (
             self._committed_store.uncovered_entries(voter_group[0])

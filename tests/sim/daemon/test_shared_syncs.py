@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 from itertools import cycle, islice
 from pathlib import Path
 from statistics import median
@@ -11,8 +12,9 @@ import pytest
 import trio
 
 from peernode.protocol.commit.request_types import TxnCommitted
+from peernode.protocol.config import Config
 from peernode.protocol.errors import RequestError
-from peernode.protocol.inputs import Put, QuorumRead
+from peernode.protocol.inputs import Put, QuorumRead, ReadFresh
 
 from ..slow_disks import count_paths
 from . import committer
@@ -51,12 +53,12 @@ SYNC_S, CLIENT_S = 0.005, 0.0003
 """The duration of a slow sync, and the time from a response to the client's next request."""
 
 
-async def slow_voters(simulation: Simulation, one_way_s: float) -> list[Host]:
+async def slow_voters(simulation: Simulation, one_way_s: float, policy: str = "coordinated") -> list[Host]:
     simulation.network.latency_s = (one_way_s, one_way_s)
     hosts = [simulation.host(name) for name in "abc"]
     for host in hosts:
         host.sync_s = SYNC_S
-    await form_cluster(simulation, hosts, "coordinated")
+    await form_cluster(simulation, hosts, policy)
     await simulation.until(lambda: all(map(is_ready_to_vote, hosts)), "the voters")
     await trio.sleep(2)
     return hosts
@@ -109,3 +111,36 @@ def test_voters_supply_the_values_of_a_coordinator_that_has_crashed(tmp_path, mo
     simulate(1, tmp_path, scenario)
 
     assert paths["a read returns a value that the replica lacks"] == 2
+
+
+def test_new_primary_waits_for_the_values_of_an_announced_commit(tmp_path, monkeypatch):
+    """The primary announces a commit and dies before its own sync. Its successor serves no older value.
+
+    The voters' timers are lengthened, so that the failover is over before they take the value from their records.
+    """
+    patient = partial(Config, values_wait_s=2.5, expedite_s=2.5, in_doubt_s=3.0)
+    monkeypatch.setattr("peernode.daemon.serve.Config", patient)
+    monkeypatch.setattr(committer, "DISK_LATENCY_S", (0.0, 0.0))
+
+    async def scenario(simulation: Simulation) -> None:
+        hosts = await slow_voters(simulation, 0.0003, "primary")
+        await hosts[0].ask(lambda ref: Put(ref, KEYSPACE, b"key", b"old"))
+        await trio.sleep(1)
+        keyspace = hosts[0].runtime.node.root_store.primary_keyspace_id(KEYSPACE)
+
+        def serving() -> list[Host]:
+            running = [host for host in hosts if host.is_up]
+            return [
+                host for host in running if host.runtime.core.components.primaries.failover.fence(keyspace)
+            ]
+
+        (primary,) = serving()
+        await primary.ask(lambda ref: Put(ref, KEYSPACE, b"key", b"new"))
+        await trio.sleep(SYNC_S / 2)
+        await primary.kill()
+        await simulation.until(serving, "a new primary")
+        (successor,) = serving()
+        snapshot = await successor.ask(lambda ref: ReadFresh(ref, KEYSPACE, b"key", 0, 4000))
+        assert [current.value for current in snapshot.values.values()] == [b"new"]
+
+    simulate(1, tmp_path, scenario)
