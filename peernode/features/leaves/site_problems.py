@@ -150,7 +150,7 @@ def _replaces(new: Site, old: Site, enrolled_ms: Mapping[bytes, int]) -> bool:
 def _senders(site: Site) -> list[BridgeSummary]:
     """Return a leaf's `sql keep --send-only` processes, from its status report.
 
-    The report gives no role for a running `sql keep`, so a receiver is recognized by having a checksum.
+    The report usually gives no role for a running `sql keep`. A receiver is then recognized by having a checksum.
     """
     keepers = (it for it in site.bridges if it.command == COMMANDS["keep"])
     return [it for it in keepers if (it.role != RECEIVES if it.role else not it.total)]

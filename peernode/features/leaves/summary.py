@@ -52,8 +52,9 @@ class BridgeSummary(msgspec.Struct, frozen=True, array_like=True, omit_defaults=
     a `subdirectory` has its checksum in `subtotal` instead, because a member of version 0.5 would compare `total`
     with the checksum of the whole directory.
 
-    `role` is set only for a bridge that has stopped, keeps failing, or has not yet reported its state. The reason for
-    an exit is not stored here but in `Summary.problems`, because that text may name a key.
+    `role` is set only for a bridge that has stopped, keeps failing, or has not yet reported its state, and for a
+    sender whose `total` is `TRANSFERRING`. The reason for an exit is not stored here but in `Summary.problems`,
+    because that text may name a key.
     """
 
     command: str
@@ -260,7 +261,8 @@ def _bridge_summary(kind: str, report: Report, troubled: set[str]) -> BridgeSumm
         return BridgeSummary(
             *names, state, transfer, subdirectory=name, subtotal=total_of(report) * (name == subdirectory)
         )
-    return BridgeSummary(*names, state, transfer or total_of(report))
+    role = SENDS if transfer and report.get("role") == SENDS else ""
+    return BridgeSummary(*names, state, transfer or total_of(report), role)
 
 
 def _short(text: str) -> str:

@@ -8,11 +8,12 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from peernode.bridge_reports import RECEIVES, SENDS
 from peernode.features.blobs import health
 from peernode.features.blobs.types import BlobProgress
 from peernode.features.leaves import summary as summaries
 from peernode.features.leaves.listing import _blank_view, _bridge_view
-from peernode.features.leaves.site_problems import Site, mark_replaced, site_troubles
+from peernode.features.leaves.site_problems import Site, _senders, mark_replaced, site_troubles
 from peernode.features.leaves.summary import BridgeSummary, Summary
 from peernode.protocol.features.leaves.link import KnownLeaf
 from peernode.protocol.types import NodeId
@@ -92,3 +93,12 @@ def test_a_large_file_is_no_problem_while_it_advances(monkeypatch: pytest.Monkey
     site.view.update({"connected": True, "current": True, "healthy": summary.is_healthy})
     site.view.update({"problems": summary.problems, "bridges": [_bridge_view(summary.bridges[0], {})]})
     assert [trouble.text[:22] for trouble in site_troubles(api, site, ())] == expected
+
+
+@pytest.mark.parametrize("role", [SENDS, RECEIVES])
+def test_a_sender_remains_one_during_a_transfer(role: str) -> None:
+    """Otherwise the server reports that its copy has no sender."""
+    report = {"place": "here", "keyspace": "till", "total": 1, "role": role, "transfer": {"activity": "any"}}
+    bridges = [summaries._bridge_summary("keep", report, set())]
+    site = Site(box(NEW).leaf, Summary("shop", "1", True, {}, [], bridges), _blank_view("shop"))
+    assert bool(_senders(site)) == (role == SENDS)
