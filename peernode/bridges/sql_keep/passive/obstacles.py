@@ -37,7 +37,8 @@ class Obstacle(Enum):
     )
     NO_DATABASE = (
         "FILE to become a SQLite database",
-        "check the path; an encrypted or damaged file cannot be sent",
+        "check the path; a file that is encrypted, is truncated or has a damaged header cannot be sent; "
+        "`peernode sql recover` writes the last version that was sent",
     )
 
     def awaited(self, name: str) -> str:

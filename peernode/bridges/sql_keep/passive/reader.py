@@ -33,7 +33,7 @@ from ..shared.page_checksums import (
     page_checksum,
 )
 from ..shared.page_collections import PageMap, PageSet
-from ..shared.sent_format import PAGE_SIZES
+from ..shared.sent_format import PAGE_SIZES, is_database_header
 from ..shared.tamper_detection import LAST_CHANGED_PAGES
 from ..shared.transfer import ProgressListener, ignore_progress
 from .file_mark import FileMark
@@ -399,7 +399,7 @@ def _is_header(header: bytes) -> bool:
     """Return whether these are the first bytes of a database with a rollback journal or an ordinary WAL."""
     return (
         len(header) == HEADER_BYTES
-        and header.startswith(page_checksums.MAGIC)
-        and page_checksums.page_bytes_of(header) in PAGE_SIZES
+        and (page_bytes := page_checksums.page_bytes_of(header)) in PAGE_SIZES
+        and is_database_header(header, page_bytes)
         and flags_of(header)[1] in (1, 2)
     )

@@ -483,3 +483,16 @@ def test_a_wal_that_is_emptied_after_the_file_was_examined(ending, was_read):
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""
     mutant.assert_caught()
+
+
+@pytest.mark.parametrize("offset", [21, 23, 47])
+def test_a_header_that_no_copy_would_accept_is_no_snapshot(monkeypatch, offset):
+    """If it were sent, the sender would seem healthy, and the cluster's version could not be recovered."""
+    monkeypatch.setattr(reader, "LASTING_S", 0)
+    with ExitStack() as stack:
+        scene = Scene(stack, monkeypatch, "")
+        with scene.path.open("r+b") as file:
+            file.seek(offset)
+            file.write(b"\x09")
+        scene.file.refresh()
+        assert scene.file.obstacle == Obstacle.NO_DATABASE
