@@ -311,14 +311,14 @@ class Config(msgspec.Struct, frozen=True):
     long_batch_delay_s: float = 0.01
     """Replaces `batch_delay_s` for a voter's record of an outcome, and for values that precede a commit."""
     outcome_delay_s: float = 0.003
-    """How long a commit's outcome message is delayed after its values were sent, unless a request waits for it."""
+    """How long a commit's outcome message waits to travel with the next `Prepare`, unless a request needs it."""
     busy_outcome_delay_s: float = 0.01
     """Replaces `outcome_delay_s` while the coordinator runs another transaction.
 
     A further `Prepare` is then likely to follow, and carries the outcome at no extra cost.
     """
     slow_sync_s: float = 0.001
-    """A coordinator whose disk syncs take longer announces a commit before its values, at the cost of a message."""
+    """A coordinator whose disk syncs take longer announces a commit without waiting for its values to be durable."""
     values_wait_s: float = 0.1
     """How long a voter waits for the values of such a commit, before it takes them from its own record."""
     state_transfer_retry_s: float = 0.1

@@ -9,8 +9,8 @@ A transaction without failures proceeds as follows:
 5. `TxnOutcome` follows the values. Each voter releases its locks and returns `OutcomeAck`.
 6. `Forget` lets the voters delete their records of the transaction.
 
-On a slow disk, the coordinator sends `TxnOutcome` in step 3, so that the next transaction on the same keys need not
-wait for the disk sync of step 4 (early_outcomes.py).
+On a slow disk, `TxnOutcome` does not wait for the disk sync of step 4, so neither does the next transaction on the
+same keys (early_outcomes.py).
 """
 
 from __future__ import annotations
@@ -168,8 +168,10 @@ class CommitProtocol:
 
         The voters are sent the outcome once the values are durable.
         """
+        self._has_rivals = False
+        """Whether another node has begun a transaction since this one's last commit on a slow disk."""
         self._step_handlers: dict[type[Step], Callable[[Turn, NodeId, Any], None]] = {
-            Prepare: self.voter.on_prepare,
+            Prepare: self._on_prepare,
             Vote: self.coordinator.on_vote,
             LockWait: self.coordinator.on_vote_withheld,
             Abstain: self.coordinator.on_vote_withheld,
@@ -261,7 +263,8 @@ class CommitProtocol:
         self.voter.load(stored_records)
         self.voter.start(turn)
         for header, recipients, full_keys in self._unannounced.on_commit_failed():
-            self._announce(turn, header, recipients, full_keys)
+            self.outcome_delivery.deliver(turn, header, True, recipients)
+            self.coordinator.release(turn, full_keys)
 
     def reset_voter(self, turn: Turn) -> None:
         """Discard all votes and promises after this node's store has been given a new id.
@@ -314,6 +317,10 @@ class CommitProtocol:
 
     def _handle_step(self, turn: Turn, sender: NodeId, step: Step) -> None:
         self._step_handlers[type(step)](turn, sender, step)
+
+    def _on_prepare(self, turn: Turn, sender: NodeId, step: Prepare) -> None:
+        self._has_rivals |= sender != self.outbox.me
+        self.voter.on_prepare(turn, sender, step)
 
     def _on_promise(self, turn: Turn, sender: NodeId, step: Promise) -> None:
         self.recoveries.on_promise(turn, sender, step)
@@ -372,18 +379,16 @@ class CommitProtocol:
             or self.coordinator.has_waiters(attempt.full_keys)
         ):
             turn.flush_now()
-        if self.has_slow_disk and not header.is_reconfig:
-            self._announce(turn, header, recipients, attempt.full_keys)
-        else:
+        if not self.has_slow_disk or header.is_reconfig:
             self._unannounced.stage(turn.commit_number)
             self._unannounced.put([(header, recipients, attempt.full_keys)])
-
-    def _announce(
-        self, turn: Turn, header: TxnHeader, recipients: OutcomeRecipients, full_keys: set[FullKey]
-    ) -> None:
-        """Send the outcome of a commit at once, and let the next local transactions have its keys."""
-        self.outcome_delivery.deliver(turn, header, True, recipients)
-        self.coordinator.release(turn, full_keys)
+            return
+        if self._has_rivals:
+            self.outcome_delivery.deliver(turn, header, True, recipients)
+        else:  # the next `Prepare` is probably this node's, and can carry the outcome
+            self.outcome_delivery.deliver_later(turn, header, recipients, is_busy=False)
+        self._has_rivals = False
+        self.coordinator.release(turn, attempt.full_keys)
 
     def _on_recovered(self, turn: Turn, header: TxnHeader, committed: bool) -> None:
         """Record and deliver an outcome that was determined by recovery instead of by the coordinator.
