@@ -128,7 +128,8 @@ def durable_writes(bench: Bench) -> Table:
 
 @contextmanager
 def cluster(home: Path, kind: Peernode | None, network: Network) -> Iterator[System]:
-    """Run three daemons of `kind`, or three members of etcd if it is None."""
+    """Run three daemons of `kind`, or three members of etcd if it is None, with the leader as the first member."""
+    first = 0
     ports = free_ports(6)
     listening = ports[:3]
     advertised = listening if network.round_trips_ms is None else ports[3:]
@@ -137,13 +138,15 @@ def cluster(home: Path, kind: Peernode | None, network: Network) -> Iterator[Sys
         between = network.round_trips_ms and stack.enter_context(proxy(advertised, listening))
         if kind is None:
             members = stack.enter_context(etcd(home, SLOW_DISK, addresses))
+            first = members.ports.index(members.port)
             system = System(members.name, members.pids, lambda n, load: to_etcd(members.ports[n], load))
         else:
             daemons = stack.enter_context(voters(home, replace(kind, wrapper=SLOW_DISK, ports=addresses)))
             pids = [node.pid for node in daemons.nodes]
             system = System(kind.name, pids, lambda n, load: to_peernode(daemons, n, load))
         if between:
-            separate(between, system.pids, network.round_trips_ms)
+            places = [(number - first) % 3 for number in range(3)]
+            separate(between, system.pids, [[network.round_trips_ms[a][b] for b in places] for a in places])
         yield system
 
 
