@@ -16,6 +16,7 @@ import os
 import time
 from collections.abc import Callable, Iterable
 from contextlib import closing
+from typing import assert_never
 
 from ...client import PeernodeError
 from ..version_store import VersionWrite
@@ -27,6 +28,7 @@ from .history.keeper import NO_ROOM_REASON, VersionKeeper
 from .history.timeline import Timeline
 from .ignore.rules import IGNORE_FILE, IgnoreRules
 from .large.large_files import CHANGED_REASON, LargeFiles, TransferPending
+from .merge_cases import Backup, PathAction, PathFacts, choose_action, choose_backup
 from .merge_plan import MergePlan, prepared_writes
 from .path_versions import (
     ABSENT,
@@ -34,7 +36,6 @@ from .path_versions import (
     FILE,
     LINK,
     OLD_COPY_REASON,
-    Distrust,
     PathRecord,
     PathResolution,
     PathState,
@@ -220,83 +221,109 @@ class PathMerger:
     ) -> None:
         """Add the next action for one path to `plan`: send it, resolve its conflict, or update it locally.
 
-        If this raises TransferPending or OSError, the plan is unchanged, so the next attempt starts from the same
-        record.
+        merge_cases.py describes the cases. If this raises TransferPending or OSError, the plan is unchanged, so the
+        next attempt starts from the same record.
         """
         summary = on_disk.summary
         recovered = self._state_db.get(path).recovered(summary, stored)
         winner = resolve_siblings(stored)[0] if stored.versions else None
         resolution = self._classify(path, recovered, on_disk, signature)
-        is_edit = resolution in (PathResolution.EDIT, PathResolution.BACKDATED_EDIT)
-        if stored.doubt and (self._keeps_local(path) or not is_edit or summary == recovered.local):
+        facts = PathFacts(path, on_disk, summary, signature, recovered, resolution, stored, winner)
+        if stored.doubt and (self._keeps_local(path) or not facts.has_new_edit):
             raise UnsupportedPath(stored.doubt)
         if self._keeps_local(path):
-            trusted = PathRecord() if resolution is PathResolution.OBSOLETE else recovered
-            record = self._without_sending(
-                PathRecord(trusted.version, trusted.context, summary, signature), stored
-            )
-            plan.before[path] = self._plan_receive(plan, path, record, on_disk, stored) if winner else record
-            return
-        forgotten = self._store.forgotten
-        horizon_ms = forgotten.horizon_max_ms if stored.doubt else forgotten.horizon_ms
-        sent_ms = self._state_db.get(path).unconfirmed_send_ms(on_disk, stored)
-        if (sent_ms and sent_ms <= forgotten.possible_horizon_ms()) or (
-            recovered.distrust
-            and not winner
-            and recovered.may_be_old_copy(signature, horizon_ms, self._clock.from_local)
-        ):
+            self._plan_receive_only(plan, facts)
+        elif self._may_undo_forgotten_delete(facts):
             raise UnsupportedPath(stored.doubt or OLD_COPY_REASON)
-        record = recovered._replace(distrust=Distrust.NONE) if is_edit else PathRecord()
-        if resolution is PathResolution.BACKDATED_EDIT and winner and body_of(winner).kind in (FILE, LINK):
-            self._save_replaced(path, body_of(winner))
-        if resolution is PathResolution.OBSOLETE and winner and body_of(winner).kind == ABSENT:
-            if on_disk.kind in (FILE, LINK) and self._save_before_delete(
-                path, on_disk, signature, body_of(winner)
-            ):
-                on_disk = PathState()
-                summary = PathState()
-                signature = ()
-            record = PathRecord(local=summary)
-        version = None
-        context = record.context
-        if summary != record.local:
-            if (
-                winner
-                and not stored.doubt
-                and body_of(winner).has_same_content(on_disk)
-                and not record.local.has_same_content(summary)
-            ):
-                # Two nodes made the same change.
-                record = PathRecord(summarized(winner._replace(body=on_disk)), "", summary)
-            else:
-                is_preexisting = record.version is None and winner is not None
-                version = self._new_version(record, on_disk, is_preexisting=is_preexisting)
-                if resolution is PathResolution.EDIT and not recovered.distrust:
-                    version = self.timeline.dated(path, record, version)
-                context = stored.context_after(record.version, context)
-        elif record.version and stored.has_lost(record.version.change, record.version.past):
-            version, context = stored.resend(record.version._replace(body=record.body_to_send(on_disk)))
-        record = record._replace(signature=signature)
-        if version and winner and resolution is PathResolution.OVERRIDE:
-            version = version._replace(at_ms=max(self._clock.now_ms(), winner.at_ms + 1))
-            record = recovered  # if sending fails, the retry must reach the same resolution
-        overwritten = overwritten_by(version, record, stored) if version else None
+        else:
+            self._plan_action(plan, self._back_up(facts))
+
+    def _plan_receive_only(self, plan: MergePlan, facts: PathFacts) -> None:
+        """Plan the merge of a path whose local changes are recorded, but never sent."""
+        trusted = PathRecord() if facts.resolution is PathResolution.OBSOLETE else facts.recovered
+        record = PathRecord(trusted.version, trusted.context, facts.summary, facts.signature)
+        self._follow_keyspace(plan, facts, self._without_sending(record, facts.stored))
+
+    def _may_undo_forgotten_delete(self, facts: PathFacts) -> bool:
+        """Return whether sending a path could bring back a file whose delete the keyspace has forgotten."""
+        forgotten = self._store.forgotten
+        horizon_ms = forgotten.horizon_max_ms if facts.stored.doubt else forgotten.horizon_ms
+        sent_ms = self._state_db.get(facts.path).unconfirmed_send_ms(facts.on_disk, facts.stored)
+        if sent_ms and sent_ms <= forgotten.possible_horizon_ms():
+            return True
+        if facts.winner or not facts.recovered.distrust:
+            return False
+        return facts.recovered.may_be_old_copy(facts.signature, horizon_ms, self._clock.from_local)
+
+    def _back_up(self, facts: PathFacts) -> PathFacts:
+        """Save the content that the merge would lose. Return the facts afterwards, because a file may be renamed."""
+        backup = choose_backup(facts)
+        if backup is Backup.NONE:
+            return facts
+        assert facts.winner is not None
+        if backup is Backup.CLUSTER_VERSION:
+            self._save_replaced(facts.path, body_of(facts.winner))
+            return facts
+        is_gone = self._save_before_delete(facts.path, facts.on_disk, facts.signature, body_of(facts.winner))
+        return facts.after_removal() if is_gone else facts
+
+    def _plan_action(self, plan: MergePlan, facts: PathFacts) -> None:
+        """Plan what `choose_action` decides for a path."""
+        record = facts.base._replace(signature=facts.signature)
+        match action := choose_action(facts):
+            case PathAction.RECEIVE:
+                self._restore_chunks(facts)
+                self._follow_keyspace(plan, facts, record)
+            case PathAction.ADOPT:
+                assert facts.winner is not None
+                adopted = summarized(facts.winner._replace(body=facts.on_disk))
+                self._restore_chunks(facts)
+                self._follow_keyspace(plan, facts, PathRecord(adopted, "", facts.summary, facts.signature))
+            case PathAction.RESEND:
+                assert record.version is not None
+                lost = record.version._replace(body=record.body_to_send(facts.on_disk))
+                self._plan_put(plan, facts, record, *facts.stored.resend(lost))
+            case PathAction.SEND:
+                self._plan_edit(plan, facts, record)
+            case _:
+                assert_never(action)
+
+    def _follow_keyspace(self, plan: MergePlan, facts: PathFacts, record: PathRecord) -> None:
+        """Plan to save `record`, and to receive the cluster's version of the path if there is one."""
+        if facts.winner:
+            record = self._plan_receive(plan, facts.path, record, facts.on_disk, facts.stored)
+        plan.before[facts.path] = record
+
+    def _plan_edit(self, plan: MergePlan, facts: PathFacts, record: PathRecord) -> None:
+        """Plan to send a local change as a new version."""
+        base = facts.base
+        is_preexisting = base.version is None and facts.winner is not None
+        version = self._new_version(base, facts.on_disk, is_preexisting=is_preexisting)
+        if facts.resolution is PathResolution.EDIT and not facts.recovered.distrust:
+            version = self.timeline.dated(facts.path, base, version)
+        if facts.resolution is PathResolution.OVERRIDE and facts.winner:
+            version = version._replace(at_ms=max(self._clock.now_ms(), facts.winner.at_ms + 1))
+            record = facts.recovered  # if sending fails, the retry must reach the same resolution
+        self._plan_put(plan, facts, record, version, facts.stored.context_after(base.version, base.context))
+
+    def _plan_put(
+        self, plan: MergePlan, facts: PathFacts, record: PathRecord, version: ItemVersion, context: str
+    ) -> None:
+        """Upload the content of `version` if it is large, and plan its put. `record` is saved before the put."""
+        path, on_disk = facts.path, facts.on_disk
+        overwritten = overwritten_by(version, record, facts.stored)
         # Save the old content before uploading the new one, because a path has only one transfer at a time.
         if overwritten and on_disk.kind == FILE:
             self._keeper.copy_from_daemon(path, overwritten)
-        if version is None:
-            self._restore_chunks(path, on_disk, signature, stored)
-            plan.before[path] = self._plan_receive(plan, path, record, on_disk, stored) if winner else record
-        elif on_disk.large_content and self._large.upload(path, signature) != on_disk.content:
+        if on_disk.large_content and self._large.upload(path, facts.signature) != on_disk.content:
             raise UnsupportedPath(CHANGED_REASON)
-        else:
-            plan.before[path] = record._replace(
-                signature=None, outgoing=version._replace(body=summary), outgoing_ms=self._clock.now_ms()
-            )
-            plan.sent[path] = PathRecord(summarized(version), "", summary, signature)
-            plan.add_puts(path, [VersionWrite(path, version, context)])
-            if overwritten:
-                self._keep_overwritten(path, record, overwritten, version)
+        plan.before[path] = record._replace(
+            signature=None, outgoing=version._replace(body=facts.summary), outgoing_ms=self._clock.now_ms()
+        )
+        plan.sent[path] = PathRecord(summarized(version), "", facts.summary, facts.signature)
+        plan.add_puts(path, [VersionWrite(path, version, context)])
+        if overwritten:
+            self._keep_overwritten(path, record, overwritten, version)
 
     def _keeps_local(self, path: bytes) -> bool:
         """Return whether changes to a path are not sent. Members accept no ignore file from a leaf."""
@@ -405,12 +432,11 @@ class PathMerger:
     def _is_lost(self, body: PathState) -> bool:
         return bool(body.large_content and self._large.state(body.large_content).error)
 
-    def _restore_chunks(
-        self, path: bytes, on_disk: PathState, signature: StatSignature, stored: StoredVersions
-    ) -> None:
+    def _restore_chunks(self, facts: PathFacts) -> None:
         """Upload a large file again if a stored version has its content, and the daemon cannot fetch its chunks."""
-        if any(on_disk.has_same_content(body_of(it)) for it in stored.versions) and self._is_lost(on_disk):
-            self._large.upload(path, signature)
+        is_stored = any(facts.on_disk.has_same_content(body_of(version)) for version in facts.stored.versions)
+        if is_stored and self._is_lost(facts.on_disk):
+            self._large.upload(facts.path, facts.signature)
 
     def _keep_overwritten(self, path: bytes, record: PathRecord, old: PathState, new: ItemVersion) -> None:
         """Add the state `old`, which the local change `new` replaces, to this machine's history.
