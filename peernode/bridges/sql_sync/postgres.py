@@ -1,4 +1,4 @@
-"""The PostgreSQL backend of `sql sync`: schema introspection, triggers and type conversion.
+"""The PostgreSQL backend of `sql sync`: schema introspection, reads of the change log, and type conversion.
 
 The application writes concurrently, so the bridge uses REPEATABLE READ: PostgreSQL refuses to modify a row that has
 changed since the snapshot (postgresql.org/docs/current/transaction-iso.html), and the bridge retries. The bridge
@@ -11,21 +11,18 @@ import json
 import re
 from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from hashlib import blake2b
 from typing import Any
 
 import psycopg
 
 from ..main_loop import invalid_error
 from ..versions import ID_BYTES, ItemVersion
-from . import primary_key_changes
 from .backend import (
     Backend,
     IncompatibleRow,
     PendingRow,
     SyncedTable,
     auto_increment_error,
-    literal,
     no_key_error,
     no_table_error,
     quoted,
@@ -34,6 +31,7 @@ from .backend import (
 )
 from .foreign_keys import AS_REPLICA, PostgresCascades
 from .postgres_session import MissingPrivilege, PostgresSession
+from .postgres_triggers import COLUMN_VERSIONS, TRIGGER_VERSIONS, PostgresTriggers
 from .row_versions import UNKNOWN_MS, Key, Row, Value, rows_agree
 
 INTEGER_TYPES = ("int2", "int4", "int8", "bool")
@@ -44,29 +42,11 @@ NON_ROW_SQLSTATES = ("08", "25", "40", "53", "55P03", "57", "58")
 """The SQLSTATE prefixes of errors that no row causes: connection, transaction state, rollback, resources, lock
 timeout, operator and system."""
 CONSTANT = re.compile(r"(-?[\d.]+|true|false|'(?:[^']|'')*')(::[\w \[\]]+)?")
-LOGGED_NAME = re.compile(r"SELECT '((?:[^']|'')+)', jsonb_build_array")
-"""Finds the name under which the source of a trigger function logs its table."""
-
-IS_NOT_BRIDGE = "current_setting('peernode.applying', true) IS DISTINCT FROM 'on'"
 OBSTACLES = """relkind != 'r' OR EXISTS (SELECT FROM pg_inherits WHERE inhparent = pg_class.oid),
 NOT (has_schema_privilege(relnamespace, 'USAGE') AND (SELECT bool_and(has_table_privilege(pg_class.oid, it))
 FROM unnest('{SELECT,INSERT,UPDATE,DELETE,TRIGGER}'::text[]) AS it)), row_security_active(pg_class.oid)"""
 """SQL tests on `pg_class` for three things that can hide rows from the bridge: child tables, missing privileges,
 and row-level security.
-"""
-COLUMN_VERSIONS = """(SELECT string_agg(xmin::text, ',' ORDER BY attnum) FROM pg_attribute
-WHERE attrelid = pg_class.oid AND attnum > 0)"""
-"""An SQL expression that changes with every ALTER of a column.
-
-It is needed because `ALTER ... TYPE ... USING` changes values without firing a trigger.
-"""
-TRIGGER_VERSIONS = """concat((SELECT string_agg(xmin::text, ',' ORDER BY tgname) FROM pg_trigger
-WHERE tgrelid = pg_class.oid AND tgname IN ('_pn_rows', '_pn_truncate')),
-CASE relpersistence WHEN 'u' THEN ' ' || pg_stat_get_bgwriter_stat_reset_time() END)"""
-"""An SQL expression that changes when a change-log trigger is disabled, even if it is enabled again.
-
-For an UNLOGGED table it also changes with crash recovery, which empties the table and resets the server's
-statistics.
 """
 
 
@@ -94,6 +74,7 @@ class PostgresBackend(Backend):
         self._session = PostgresSession(url)
         self._table_oids: dict[str, int] = {}
         """The oid of each table that the bridge reads, by its name in a statement. Transactions lock them first."""
+        self._triggers = PostgresTriggers(self, self._session, self._table_oids)
         self._cascades: dict[str, PostgresCascades] = {}
         self._has_rules = False
         """Whether one of these tables has a rewrite rule (CREATE RULE)."""
@@ -149,7 +130,7 @@ class PostgresBackend(Backend):
         If `synced_names` is empty, `name` is the table's name in the cluster, which is usually not
         schema-qualified.
         """
-        watched = self._triggered_tables()
+        watched = self._triggers.logged_names()
         logged_oids = (oid for oid, logged in watched.items() if logged == name and not synced_names)
         oid = next(logged_oids, None) or self._find(name)
         if oid is None:
@@ -203,14 +184,6 @@ class PostgresBackend(Backend):
                 return int(oid)
         return None
 
-    def _triggered_tables(self) -> dict[int, str]:
-        """Return the name under which each table with triggers is logged, by its oid."""
-        rows = self.run(
-            "SELECT tgrelid, prosrc FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid"
-            " WHERE tgname = '_pn_rows' AND pg_function_is_visible(tgfoid)"
-        )
-        return {oid: it[1].replace("''", "'") for oid, source in rows if (it := LOGGED_NAME.search(source))}
-
     def _lock_if_readable(self, oid: int, name: str) -> str:
         """Return a table's name in statements. Raises PeernodeError unless this transaction sees all of its rows."""
         rows = self.run(f"SELECT oid::regclass::text, {OBSTACLES} FROM pg_class WHERE oid = ?", oid)
@@ -248,7 +221,7 @@ class PostgresBackend(Backend):
         The triggers follow the renamed table, but the application uses whichever table now has the old name.
         """
         recorded = self.state().get(f"table/{name}")
-        now = self._qualified(sql)
+        now = self._triggers.qualified(sql)
         has_same_name = recorded == now if recorded else now.replace('"', "").lower().endswith(f".{name}")
         if not has_same_name:
             text = (
@@ -302,108 +275,7 @@ class PostgresBackend(Backend):
     # Triggers
 
     def install_triggers(self, tables: Collection[SyncedTable]) -> set[str]:
-        """Install change-log triggers on exactly `tables`. Return the names of those that may have missed changes.
-
-        Each trigger function is named after a hash of its body. It runs as its owner, so the application needs no
-        privileges on the change log.
-        """
-        lacking = {it.name for it in tables if not self._has_logged_all(it)}
-        for table in (it for it in tables if it.name in lacking):
-            self._discard_partial_log(table)
-        wanted = {
-            f"_pn_log_{blake2b(self._trigger_body(it).encode(), digest_size=8).hexdigest()}": it
-            for it in tables
-        }
-        existing = dict(
-            self.run(
-                "SELECT proname, ARRAY(SELECT tgrelid FROM pg_trigger WHERE tgfoid = pg_proc.oid)"
-                " FROM pg_proc WHERE proname ~ '^_pn_log_' AND pg_function_is_visible(oid)"
-            )
-        )
-        kept = {
-            name
-            for name, table in wanted.items()
-            if name in existing and table.name not in lacking and self._catalog_versions(table, "triggers")[0]
-        }
-        stale = [name for name in existing if name not in kept]
-        self._session.await_transactions([oid for name in stale for oid in existing[name]], with_readers=True)
-        new = [self._table_oids[table.sql] for name, table in wanted.items() if name not in kept]
-        self._session.await_transactions(new, with_readers=False)
-        for name in stale:
-            self.run(f"DROP FUNCTION {quoted(name)} CASCADE")
-        for name, table in wanted.items():
-            if name not in kept:
-                self._create_triggers(name, table)
-            self.set_state(f"triggers/{table.name}", self._catalog_versions(table, "triggers")[1])
-            before, now = self._catalog_versions(table, "types")
-            if before not in (None, now):
-                self.set_state(f"due/{table.name}", self.state().get(f"due/{table.name}", ""))
-            self.set_state(f"types/{table.name}", now)
-            self.set_state(f"table/{table.name}", self._qualified(table.sql))
-        return lacking
-
-    def _has_logged_all(self, table: SyncedTable) -> bool:
-        """Return whether a table's triggers, of this version or an earlier one, have been enabled without a break."""
-        ((enabled,),) = self.run(
-            "SELECT count(*) FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid WHERE tgrelid = ?"
-            " AND tgname IN ('_pn_rows', '_pn_truncate') AND tgenabled IN ('O', 'A') AND strpos(prosrc, ?) > 0",
-            self._table_oids[table.sql],
-            self.log_sql(table, "new", log=self._qualified("_pn_log")),
-        )
-        before, now = self._catalog_versions(table, "triggers")
-        return enabled == 2 and before in (None, now)
-
-    def _discard_partial_log(self, table: SyncedTable) -> None:
-        """Treat the whole transaction that has disabled a table's triggers as unlogged.
-
-        Otherwise the log lines of its TRUNCATE would make the rows of an old dump look like the application's writes.
-        """
-        self.run(
-            "DELETE FROM _pn_log WHERE tbl = ?"
-            " AND xmin = (SELECT xmin FROM pg_trigger WHERE tgrelid = ? AND tgname = '_pn_rows')",
-            table.name,
-            self._table_oids[table.sql],
-        )
-
-    def _catalog_versions(self, table: SyncedTable, aspect: str) -> tuple[str | None, str]:
-        """Return the catalog versions of a table's "triggers" or "types": the recorded ones, and the current ones."""
-        versions = TRIGGER_VERSIONS if aspect == "triggers" else COLUMN_VERSIONS
-        ((now,),) = self.run(f"SELECT {versions} FROM pg_class WHERE oid = ?", self._table_oids[table.sql])
-        return self.state().get(f"{aspect}/{table.name}"), now
-
-    def _create_triggers(self, function: str, table: SyncedTable) -> None:
-        self.run(
-            f"CREATE FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER"
-            f" SET search_path = pg_catalog, pg_temp SET datestyle = iso SET bytea_output = hex"
-            f" AS {literal(self._trigger_body(table))}; COMMENT ON FUNCTION {function} IS {literal(table.sql)};"
-            f"CREATE TRIGGER _pn_rows AFTER INSERT OR UPDATE OR DELETE ON {table.sql}"
-            f" FOR EACH ROW WHEN ({IS_NOT_BRIDGE}) EXECUTE FUNCTION {function}();"
-            f"CREATE TRIGGER _pn_truncate BEFORE TRUNCATE ON {table.sql} EXECUTE FUNCTION {function}()"
-        )
-        is_owner = "SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = ?"
-        if self.run(is_owner, self._table_oids[table.sql])[0][0]:
-            # ALWAYS triggers also fire for bulk loaders and logical replication, which write in the replica role.
-            self.run(
-                f"ALTER TABLE {table.sql} ENABLE ALWAYS TRIGGER _pn_rows, ENABLE ALWAYS TRIGGER _pn_truncate"
-            )
-
-    def _qualified(self, name: str) -> str:
-        sql = "SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_class WHERE oid = to_regclass(?)"
-        return str(self.run(sql, name)[0][0])
-
-    def _trigger_body(self, table: SyncedTable) -> str:
-        log = self._qualified("_pn_log")
-        move = primary_key_changes.record_move_sql(self, table, self._qualified("_pn_moves"))
-        old, new, each = (self.log_sql(table, row, log=log) for row in ("old", "new", "it"))
-        moved = " OR ".join(
-            f"old.{table.columns[it]} IS DISTINCT FROM new.{table.columns[it]}" for it in table.key
-        )
-        return (
-            f"BEGIN IF tg_op = 'TRUNCATE' THEN EXECUTE {literal(each)} || ' FROM ' || tg_relid::regclass || ' AS it';"
-            f" RETURN NULL; END IF; IF tg_op != 'INSERT' AND ({moved}) THEN {old};"
-            f" IF tg_op = 'UPDATE' THEN {move}; END IF; END IF;"
-            f" IF tg_op != 'DELETE' THEN {new}; END IF; RETURN NULL; END"
-        )
+        return self._triggers.install(tables)
 
     # The log. A line gets its number when it is written, not when it is committed. The application's lines about one
     # row are in commit order, because it holds the row's lock, but a line that the bridge writes can overtake them.
