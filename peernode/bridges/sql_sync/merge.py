@@ -11,16 +11,27 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Collection, Iterable
 from contextlib import AbstractContextManager, suppress
-from typing import NamedTuple, TypeVar
+from typing import TypeVar, assert_never
 
 from ...client.limits import KEY_BYTES_MAX
-from ...limits import BRIDGE_BATCH_KEYS_MAX, BRIDGED_BYTES_MAX
+from ...limits import BRIDGE_BATCH_KEYS_MAX
 from ..version_store import VersionStore, VersionWrite
 from ..versions import ID_BYTES, ItemVersion, StoredVersions, nearest_ancestors
 from . import primary_key_changes
 from .backend import Backend, IncompatibleRow, PendingRow, SyncedTable, reason_of
 from .hold_reasons import REVERTED
+from .new_columns import classify_new_columns, is_among, values_of
 from .old_deletes import MAYBE_DELETED, MAYBE_SENT, OldRowDeletes
+from .outgoing_rows import (
+    ChangeCase,
+    LoggedRow,
+    OutgoingRow,
+    change_id_of,
+    classify_change,
+    unsendable_reason,
+    unusable_key_reason,
+    version_to_resend,
+)
 from .row_versions import (
     UNKNOWN_MS,
     Key,
@@ -29,7 +40,6 @@ from .row_versions import (
     RowRecord,
     SendAttempt,
     Value,
-    are_equal,
     body_of,
     checksum,
     decode_store_key,
@@ -45,23 +55,6 @@ KEY_MISMATCH = (
     "the row comes from a table whose key has other columns, or another order: give the table the same primary key "
     "in every database, and use a new --keyspace"
 )
-LOSES_TIES, WINS_TIES = b"\0\0\0", b"\xff\xff\xff"
-"""Prefixes of the ids of unlogged changes. These have no time, so a conflict between two of them is decided by id."""
-
-
-class OutgoingRow(NamedTuple):
-    """The plan for one row from the change log.
-
-    `put` is the write to the keyspace, if one is needed, and `record` is the state to save afterwards.
-    `held_reason` is set if the row cannot be sent. `attempt` is the state to save before the write.
-    """
-
-    pending: PendingRow
-    store_key: bytes
-    put: VersionWrite | None = None
-    record: RowRecord | None = None
-    held_reason: str | None = None
-    attempt: RowRecord | None = None
 
 
 class RowMerger:
@@ -254,90 +247,79 @@ class RowMerger:
     def _prepare_outgoing(
         self, store_key: bytes, pending: PendingRow, stored: StoredVersions, *, is_moved: bool
     ) -> OutgoingRow:
+        """Read a row from the change log, and return the plan for it. outgoing_rows.py describes the cases."""
         backend, table = self._backend, self.tables[pending.table]
         key = backend.parse_key(table, pending.key_text)
         try:
             record, current = backend.get_record(store_key), backend.read(table, key)
         except IncompatibleRow as error:
             return OutgoingRow(pending, store_key, held_reason=str(error))
-        if len(store_key) > KEY_BYTES_MAX or None in key:
-            reason = (
-                "the row's key has a NULL"
-                if None in key
-                else f"the row's key is longer than {KEY_BYTES_MAX} bytes"
-            )
-            return OutgoingRow(pending, store_key, held_reason=reason if current else None)
+        row = LoggedRow(pending, store_key, record, current, stored)
+        if reason := unusable_key_reason(key, store_key):
+            return row.held(reason) if current else row.skipped()
         sent_ms = record.unconfirmed_send_ms(current, pending.at_ms, stored)
         if sent_ms and sent_ms <= self._old_deletes.of(table.name).possible_horizon_ms():
-            return OutgoingRow(pending, store_key, held_reason=MAYBE_SENT)
-        context = record.context
-        # Already sent before a crash.
-        sent = backend.logged_ids(pending, stored.changes) if stored.context != context else []
+            return row.held(MAYBE_SENT)
+        # These changes were already sent before a crash.
+        sent = backend.logged_ids(pending, stored.changes) if stored.context != record.context else []
         if sent or record.is_changed(current):
-            change = pending.id if pending.id in sent else change_id_of(pending, record, stored)
-            annotation = (
-                primary_key_changes.move_annotation(backend, table, pending)
-                if is_moved and current is None
-                else ()
+            return self._prepare_change(row, sent, is_moved=is_moved)
+        if record.needs_resend(stored) and not stored.doubt:
+            return self._prepare_put(row, *version_to_resend(row, self._policy))
+        return row.skipped()
+
+    def _prepare_change(self, row: LoggedRow, sent: list[bytes], *, is_moved: bool) -> OutgoingRow:
+        """Return the plan for a row that has changed. The keyspace already has its changes with the ids in `sent`."""
+        record, stored = row.record, row.stored
+        version = self._new_version(row, sent, is_moved=is_moved)
+        has_horizon = bool(self._old_deletes.of(row.pending.table).horizon_ms)
+        match case := classify_change(row, is_sent=version.change in sent, has_horizon=has_horizon):
+            case ChangeCase.ALREADY_SENT:
+                return row.recorded_as(version, record.context)
+            case ChangeCase.ALREADY_STORED:
+                return row.recorded_as(resolve_siblings(stored).winner, "")
+            case ChangeCase.REVERTED:
+                return row.held(REVERTED)
+            case ChangeCase.DOUBTED:
+                return row.held(stored.doubt)
+            case ChangeCase.MAYBE_DELETED:
+                return row.held(MAYBE_DELETED)
+            case ChangeCase.NEW:
+                return self._prepare_put(row, version, stored.context_after(record.version, record.context))
+            case _:
+                assert_never(case)
+
+    def _new_version(self, row: LoggedRow, sent: list[bytes], *, is_moved: bool) -> ItemVersion:
+        """Return the version that stands for a row's local change, and that follows the changes in `sent`."""
+        pending, record = row.pending, row.record
+        change = pending.id if pending.id in sent else change_id_of(pending, record, row.stored)
+        annotation: tuple[bytes, ...] = ()
+        if is_moved and row.current is None:
+            annotation = primary_key_changes.move_annotation(
+                self._backend, self.tables[pending.table], pending
             )
-            body = RowBody(record.row_to_send(current), self._policy, annotation)
-            past = tuple(
-                outcome
-                for outcome in nearest_ancestors(sent, [record.change], record.past)
-                if outcome != change
-            )
-            at_ms = pending.at_ms
-            if at_ms != UNKNOWN_MS and backend.has_local_clock:
-                at_ms = self._old_deletes.of(table.name).clock.from_local(at_ms)
-            version = ItemVersion(change, past, at_ms, self._node, body).as_edit_of(
-                self._bridge_id, record.version
-            )
-            if change in sent:
-                return OutgoingRow(pending, store_key, record=record_for(version, context, current))
-            if (
-                stored.versions
-                and not (outcome := resolve_siblings(stored)).losers
-                and contains_row(body_of(outcome.winner).row, current)
-            ):
-                return OutgoingRow(pending, store_key, record=record_for(outcome.winner, "", current))
-            if pending.at_ms == UNKNOWN_MS and record.is_reverted(current) and not record.is_behind(stored):
-                return OutgoingRow(pending, store_key, held_reason=REVERTED)
-            if pending.at_ms == UNKNOWN_MS and current is not None and stored.doubt:
-                return OutgoingRow(pending, store_key, held_reason=stored.doubt)
-            is_unknown = (
-                not (record.change or stored.versions) and self._old_deletes.of(table.name).horizon_ms
-            )
-            if pending.at_ms == UNKNOWN_MS and current is not None and (is_unknown or stored.is_forgotten):
-                return OutgoingRow(pending, store_key, held_reason=MAYBE_DELETED)
-            context = stored.context_after(record.version, context)
-        elif record.needs_resend(stored) and not stored.doubt:
-            policy = body_of(resolve_siblings(stored).winner).policy if stored.versions else self._policy
-            body = RowBody(record.full_row, policy)
-            version = ItemVersion(record.change, record.past, record.at_ms, record.node, body)
-            if stored.has_lost(record.change, record.past):
-                version, context = stored.resend(version)
-        else:
-            return OutgoingRow(pending, store_key)
-        try:
-            size = len(version.packed)
-        except UnicodeError:
-            return OutgoingRow(
-                pending, store_key, held_reason="the row contains text that is not valid UTF-8"
-            )
-        if size > BRIDGED_BYTES_MAX:
-            return OutgoingRow(
-                pending,
-                store_key,
-                held_reason=f"the row is too large ({size} bytes); the limit is {BRIDGED_BYTES_MAX} bytes",
-            )
+        body = RowBody(record.row_to_send(row.current), self._policy, annotation)
+        ancestors = nearest_ancestors(sent, [record.change], record.past)
+        past = tuple(ancestor for ancestor in ancestors if ancestor != change)
+        at_ms = pending.at_ms
+        if at_ms != UNKNOWN_MS and self._backend.has_local_clock:
+            at_ms = self._old_deletes.of(pending.table).clock.from_local(at_ms)
+        return ItemVersion(change, past, at_ms, self._node, body).as_edit_of(self._bridge_id, record.version)
+
+    def _prepare_put(self, row: LoggedRow, version: ItemVersion, context: str) -> OutgoingRow:
+        """Return the plan to write `version` to the keyspace, or to hold the row if the keyspace cannot store it."""
+        if reason := unsendable_reason(version):
+            return row.held(reason)
         attempt = None
-        if current:
-            now_ms = self._old_deletes.of(table.name).clock.now_ms()
-            attempt = record._replace(
-                outgoing=SendAttempt(version.change, checksum(current), pending.at_ms, now_ms)
+        if row.current:
+            now_ms = self._old_deletes.of(row.pending.table).clock.now_ms()
+            attempt = row.record._replace(
+                outgoing=SendAttempt(version.change, checksum(row.current), row.pending.at_ms, now_ms)
             )
-        put = VersionWrite(store_key, version, context)
-        return OutgoingRow(pending, store_key, put, record_for(version, "", current), attempt=attempt)
+        put = VersionWrite(row.store_key, version, context)
+        return OutgoingRow(
+            row.pending, row.store_key, put, record_for(version, "", row.current), attempt=attempt
+        )
 
     def _hold_refused(self, row: OutgoingRow, reason: str) -> None:
         """Hold back a row that the daemon has refused.
@@ -449,46 +431,32 @@ class RowMerger:
         record, current = backend.get_record(store_key), backend.read(table, key)
         if record.row is None or current is None:
             return
-        filled = [it for it, values in backfills.items() if is_among(current[it], values)]
-        for name in [it for it in filled if it in record.row]:
-            unwritten = backfills[name][:2]  # NULL and the default, which never replace a backfilled value
-            if is_among(record.row[name], unwritten) and not is_among(current[name], unwritten):
-                filled.remove(name)
         former = self.former_columns.get(table.name, ())
-        outdated = record.outdated_values(former, [it for it in former if it not in table.columns])
-        renamed = [
-            it
-            for it in backfills
-            if it not in filled and it in record.row and is_among(current[it], outdated)
-        ]
-        if differences({it: current[it] for it in renamed}, record.row):
+        outdated = record.outdated_values(former, [name for name in former if name not in table.columns])
+        backfilled, renamed, written = classify_new_columns(record.row, current, backfills, outdated)
+        if differences(values_of(current, renamed), record.row):
             # The rename is a guess, so keep the row.
             lost = ItemVersion(
                 os.urandom(ID_BYTES), (), UNKNOWN_MS, self._node, RowBody(current, self._policy)
             )
             backend.record_conflict(store_key, lost, record.row)
-        filled += renamed
-        if retained := {it: record.row[it] for it in filled if it in record.row}:
+        filled = backfilled + renamed
+        if retained := {name: record.row[name] for name in filled if name in record.row}:
             try:
                 changed = differences(retained, current)
                 current = self._write(table, key, retained) or current
-                self.filled_columns.update(f"{table.name}.{it}" for it in changed)
+                self.filled_columns.update(f"{table.name}.{name}" for name in changed)
             except IncompatibleRow:
                 # Do not send the backfill as a change; `_apply_winner` retries the values.
-                record.row.update({it: current[it] for it in retained})
-        written = {it: record.row[it] for it in backfills if it in record.row and it not in filled}
-        if any(not is_among(value, [current[it], *backfills[it]]) for it, value in written.items()):
+                record.row.update(values_of(current, retained))
+        if any(not is_among(record.row[name], [current[name], *backfills[name]]) for name in written):
             lost = ItemVersion(
                 os.urandom(ID_BYTES), (), record.at_ms, record.node, RowBody(record.row, self._policy)
             )
             backend.record_conflict(store_key, lost, current)
-        local_values = {it: value for it, value in record.local_values.items() if it not in backfills}
-        backend.set_record(
-            store_key,
-            record._replace(
-                local_values=local_values | differences({it: current[it] for it in filled}, record.row)
-            ),
-        )
+        local_values = {name: value for name, value in record.local_values.items() if name not in backfills}
+        local_values |= differences(values_of(current, filled), record.row)
+        backend.set_record(store_key, record._replace(local_values=local_values))
 
     def _restore_precision(self, store_key: bytes, table: SyncedTable, key: Key) -> None:
         """Write values again that this database has rounded, because their columns may be wider now.
@@ -516,27 +484,3 @@ class RowMerger:
     def _locate(self, store_key: bytes) -> tuple[SyncedTable, Key] | None:
         name, key = decode_store_key(store_key) or ("", ())
         return (self.tables[name], key) if name in self.tables else None
-
-
-def change_id_of(pending: PendingRow, record: RowRecord, stored: StoredVersions) -> bytes:
-    """Return the id of a change.
-
-    An unlogged change may come from an old backup, so it loses against whatever the store has in the meantime. If the
-    store has nothing newer, it wins against the first copy of another database, which may be such a backup.
-    """
-    if pending.at_ms != UNKNOWN_MS:
-        return pending.id
-    prefix = LOSES_TIES if record.is_behind(stored) else WINS_TIES if record.change else b""
-    return prefix + pending.id[len(prefix) :]
-
-
-def contains_row(row: Row | None, current: Row | None) -> bool:
-    """Return whether the cluster's `row` has every value of the local row `current`.
-
-    This is common when two databases started as copies of each other.
-    """
-    return rows_agree(row, current) and (current or {}).keys() <= (row or {}).keys()
-
-
-def is_among(value: Value, values: Collection[Value]) -> bool:
-    return any(are_equal(value, it) for it in values)

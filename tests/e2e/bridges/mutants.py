@@ -34,7 +34,7 @@ from peernode.bridges.sql_keep.failover import roles as failover
 from peernode.bridges.sql_keep.shared import base_image, page_patch, page_store, wal
 from peernode.bridges.sql_keep.shared.database import SqliteFile
 from peernode.bridges.sql_keep.shared.transfer import Transfer
-from peernode.bridges.sql_sync import backend, merge, sqlite, syncer
+from peernode.bridges.sql_sync import backend, merge, outgoing_rows, sqlite, syncer
 from peernode.bridges.sql_sync.syncer import DatabaseSyncer
 from peernode.bridges.version_store import VersionStore
 from peernode.cli.root import main
@@ -239,7 +239,7 @@ def no_saved_file() -> None:
 
 
 def echoes() -> None:
-    wrap_attribute(merge, "contains_row", lambda *_: False)
+    wrap_attribute(outgoing_rows, "contains_row", lambda *_: False)
     wrap_attribute(
         sqlite.SqliteBackend, "run_unlogged", lambda _, *arguments: backend.Backend.run_unlogged(*arguments)
     )
