@@ -378,6 +378,10 @@ class LocalCopy:
         return head.find_ancestor(total, self._snapshots)
 
     def _fetch(self, head: FileHead, ancestor: FileSnapshot | None, was_writer: bool) -> bool:
+        """Fetch the pages in which the file differs from `head`, and return whether that version was reached.
+
+        The pages replace those of the file, unless this node was the writer and keeps its unpublished changes.
+        """
         file = self.file
         has_lost_commits = ancestor is None and self._has_unreplicated_commits(head)
         if file.first_page and file.page_bytes != head.page_bytes:
@@ -402,10 +406,7 @@ class LocalCopy:
             file.set_read_only()
             file.refresh()
         with PagePatch(file.checksums, file.path) as patch:
-            is_logged = (
-                ancestor is not None and ancestor.end >= head.start and self._replay(patch, ancestor, head)
-            )
-            matched = head if is_logged else self._fetch_differing(patch, head)
+            matched = self._fill_patch(patch, head, ancestor)
             if matched is None or matched.page_bytes != head.page_bytes or file.checksums.total != total:
                 return False
             if has_same_wal and matched.snapshot == head.snapshot:
@@ -413,31 +414,51 @@ class LocalCopy:
             if keeps_local:
                 return matched.snapshot == head.snapshot and self._keep_local_changes(patch, head)
             if ancestor is None and file.has_data:
-                with file.snapshot() as read:
-                    saved = file.save_copy(read, len(file.checksums))
-                differing = len(patch.checksums) + max(0, len(file.checksums) - matched.pages)
-                self._bridge.log(
-                    f"saved the local database file, with its unreplicated changes, as {saved}: "
-                    f"{differing} pages differ from {head.writer}'s version"
-                )
+                saved = self._save_diverged(patch, head, matched)
                 if has_lost_commits:
                     self.on_lost_commits(saved)
-            self.record_snapshots(*([ancestor] if ancestor else []), matched.snapshot)
-            if file.first_page:
-                if ancestor is not None:
-                    self.history.rule_out_gap(matched, self._page_store)
-                self.history.save_replaced(patch.checksums, patch.read, matched.pages)
-                file.apply_pages(
-                    patch.checksums,
-                    patch.read,
-                    matched.pages,
-                    self._schema != (matched.fence, matched.schema),
-                )
-            else:
-                mode = head.mode if self._writer_name else head.mode & RECEIVED_PERMISSIONS
-                file.create(patch, matched.pages, mode, self._writer_owner())
+            self._install(patch, head, matched, ancestor)
         self._mark_caught_up(matched)
         return matched.snapshot == head.snapshot
+
+    def _fill_patch(self, patch: PagePatch, head: FileHead, ancestor: FileSnapshot | None) -> FileHead | None:
+        """Fill `patch` from the page log if that goes back to `ancestor`, and otherwise by comparing pages.
+
+        Returns the version to which the patch leads, or None if the command was stopped.
+        """
+        if ancestor is not None and ancestor.end >= head.start and self._replay(patch, ancestor, head):
+            return head
+        return self._fetch_differing(patch, head)
+
+    def _save_diverged(self, patch: PagePatch, head: FileHead, matched: FileHead) -> Path:
+        """Save a copy of a file that equals no published version, before `patch` replaces it. Return its path."""
+        file = self.file
+        with file.snapshot() as read:
+            saved = file.save_copy(read, len(file.checksums))
+        differing = len(patch.checksums) + max(0, len(file.checksums) - matched.pages)
+        self._bridge.log(
+            f"saved the local database file, with its unreplicated changes, as {saved}: "
+            f"{differing} pages differ from {head.writer}'s version"
+        )
+        return saved
+
+    def _install(
+        self, patch: PagePatch, head: FileHead, matched: FileHead, ancestor: FileSnapshot | None
+    ) -> None:
+        """Bring the file from `ancestor` to the version `matched`, or create it.
+
+        Both versions are recorded first, so that the file is recognized after a crash at any point.
+        """
+        self.record_snapshots(*([ancestor] if ancestor else []), matched.snapshot)
+        if not self.file.first_page:
+            mode = head.mode if self._writer_name else head.mode & RECEIVED_PERMISSIONS
+            self.file.create(patch, matched.pages, mode, self._writer_owner())
+            return
+        if ancestor is not None:
+            self.history.rule_out_gap(matched, self._page_store)
+        self.history.save_replaced(patch.checksums, patch.read, matched.pages)
+        is_new_schema = self._schema != (matched.fence, matched.schema)
+        self.file.apply_pages(patch.checksums, patch.read, matched.pages, is_new_schema)
 
     def _has_unreplicated_commits(self, head: FileHead) -> bool:
         """Return whether a file that equals no known ancestor of `head` has this node's commits as a writer.

@@ -11,7 +11,7 @@ import os
 import sqlite3
 import time
 from array import array
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import chain
@@ -25,10 +25,7 @@ from .file_permissions import PERMISSIONS, FileOwner, assign_owner, copy_owner
 from .kernel_cache import KernelCache
 from .page_checksums import (
     CHANGE_COUNTER_OFFSET,
-    FLAGS_OFFSET,
-    PAGE_COUNT_OFFSET,
     SCHEMA_COOKIE_OFFSET,
-    VALID_FOR_OFFSET,
     PageChecksums,
     PageReader,
     flags_of,
@@ -38,6 +35,7 @@ from .page_checksums import (
 )
 from .page_collections import PageMap, PageSet
 from .page_patch import PagePatch
+from .page_scan import PageScan, ScanCase, uses_wal
 from .raw_file_writer import create, remove_logs, rename
 from .tamper_detection import (
     QUIET_S,
@@ -48,7 +46,7 @@ from .tamper_detection import (
     lstat_or_none,
 )
 from .transfer import ProgressListener, copy_reader, ignore_progress, with_progress
-from .wal import DatabaseBusy, WalFiles, WalIndexHeader, has_wal, prevent_checkpoint_on_close
+from .wal import DatabaseBusy, WalFiles, WalIndexHeader, prevent_checkpoint_on_close
 
 BUSY_TIMEOUT_S = 2.0
 CHECKPOINT_TIMEOUT_MS = 20
@@ -460,69 +458,36 @@ class SqliteFile:
         """Record the pages changed since the last snapshot, and return a page reader. Needs a read transaction."""
         signature, header = self._current_signature(), os.pread(self._file, 100, 0)
         size = self.page_bytes if self._last_index else page_checksums.page_bytes_of(header)
-        if (
-            self._wal is None
-            and header
-            and (header[FLAGS_OFFSET + 1 : FLAGS_OFFSET + 2] == b"\2" or has_wal(self.path))
-        ):
+        if self._wal is None and uses_wal(self.path, header):
             self._tripwire = self._tripwire or TruncationTripwire(self._file)
             self._wal = WalFiles(self.path, size)
-        wal, before = self._wal, self._last_index
-        now, checkpointed = wal.read_index() if wal else (None, 0)
-        progress = now.salt if now else b"", checkpointed
-        written = wal.pages_written(before, now) if wal and before and now else None
-        if wal and now:
-            if not now.is_valid:
-                raise DatabaseBusy("SQLite is rebuilding the WAL index")
-            known_frames = before.frames if before and before.salt == now.salt and written is not None else 0
-            begin = max(known_frames, checkpointed)
-            added = wal.frames(now.salt, begin, now.frames).pages
-            self._frames = self._frames if known_frames else PageMap()
-            self._frames.update(zip(added, count_from(begin)))
-            if signature == self._created and not now.frames:
-                written = PageSet()
-        self._created = None
-
-        def read(number: int) -> bytes:
-            if wal and (at := self._frames.get(number)) is not None and at >= checkpointed:
-                return wal.page(at)
-            return os.pread(self._file, size, (number - 1) * size).ljust(size, b"\0")
-
-        if wal and before and now and written is not None and signature != self._signature:
-            suspects = (
-                self._recent.sample(len(self.checksums))
-                if wal.has_checkpoint_since(*self._signed_progress)
-                else range(1, len(self.checksums) + 1)
-            )
-            for number in self._reading(suspects, size):
-                if number not in written and number <= (now.pages or number):
-                    self.verified(number, read(number))
-        first_page, count = (read(1), os.fstat(self._file).st_size // size) if header else (b"", 0)
-        if header_word(first_page, CHANGE_COUNTER_OFFSET) == header_word(
-            first_page, VALID_FOR_OFFSET
-        ) and header_word(first_page, PAGE_COUNT_OFFSET):
-            count = min(header_word(first_page, PAGE_COUNT_OFFSET), max(count, now.pages if now else 0))
-        self.page_count = count
-        if written is None:
-            self.reread_count += before is not None
-            found = self._chunks.checksum_all(read, self._frames, count, size, self.on_progress)
-        else:
-            written.update(range(len(self.checksums) + 1, count + 1))
-            found = ((it, page_checksum(it, read(it))) for it in self._reading(written, size) if it <= count)
-        checksums = PageMap(
-            (it for it in found if it[1] != self.checksums.get(it[0])) if self.checksums else found
+        scan = PageScan(self._file, size, self._wal, self._last_index, self._frames, self.on_progress)
+        case = scan.classify(
+            is_as_created=signature == self._created, is_touched=signature != self._signature
         )
+        self._frames, self._created = scan.frames, None
+        if case is ScanCase.FILE_TOUCHED:
+            for number in scan.suspects(self._recent, len(self.checksums), self._signed_progress):
+                self.verified(number, scan.read(number))
+        first_page, count = scan.read_first_page() if header else (b"", 0)
+        self.page_count = count
+        if case is ScanCase.UNKNOWN_CHANGES:
+            self.reread_count += self._last_index is not None
+            found = self._chunks.checksum_all(scan.read, scan.frames, count, size, self.on_progress)
+        else:
+            found = scan.checksum_written(len(self.checksums), count)
+        differing = (
+            (number, checksum) for number, checksum in found if checksum != self.checksums.get(number)
+        )
+        checksums = PageMap(differing if self.checksums else found)
         self.check()  # last, so that all frames that were read precede any tampering
         self._record_pages(first_page, checksums, count)
         self.changed.update(checksums)
-        if now != before:
+        if scan.index != self._last_index:
             self._committed_s = time.monotonic()
-        self._last_index, self._checkpointed = now, checkpointed
-        self._signature, self._signed_progress = signature, progress
-        return read
-
-    def _reading(self, numbers: PageSet | range, page_bytes: int) -> Iterable[int]:
-        return with_progress(numbers, len(numbers), page_bytes, "reading", self.on_progress)
+        self._last_index, self._checkpointed = scan.index, scan.checkpointed
+        self._signature, self._signed_progress = signature, scan.progress
+        return scan.read
 
     def _record_pages(self, first_page: bytes, checksums: PageMap, count: int) -> None:
         self.first_page, self.page_count = first_page, count
