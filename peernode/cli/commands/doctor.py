@@ -7,7 +7,7 @@ findings that appear only when the reports of several members are compared.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Literal, TypedDict
+from typing import Literal, NamedTuple, TypedDict
 
 from peernode.protocol.membership.aliases import host_of, is_private
 
@@ -180,61 +180,86 @@ def port_findings(reports: MemberReports, sites: set[str]) -> Iterator[NodeFindi
     A failure is ignored if it is already explained: the member is dead or behind NAT, the two have a relay, or
     either end has a slow or lossy network path. A member behind NAT should still advertise an address of its own.
     """
-    findings = (it for _, report in reports if report for it in report["concerns"])
-    slow = {it["about"] for it in findings if it["check"] == "network"}
-    for member, own_report in (
-        it for it in reports if it[0]["state"] != "dead" and it[0]["name"] not in slow
-    ):
-        name, address = member["name"], member["address"]
-        dial_errors = {it["name"]: report["dials"].get(member["id"]) for it, report in reports if report}
-        if not (
-            failed := {
-                dialler: reason for dialler, reason in dial_errors.items() if reason and dialler not in slow
-            }
-        ):
+    concerns = (concern for _, report in reports if report for concern in report["concerns"])
+    slow = {concern["about"] for concern in concerns if concern["check"] == "network"}
+    for member, own_report in reports:
+        if member["state"] == "dead" or member["name"] in slow:
             continue
-        reason = f"{next(iter(failed.values()))} (tried by {', '.join(failed)})"
-        kinds = {
-            dial_failure_kind(report, member["id"])
-            for it, report in reports
-            if report and it["name"] in failed
-        } - {None}
-        port = address.rpartition(":")[2]
-        relayed = {
-            it["name"] for it, report in reports if report and member["id"] in report.get("relays", ())
-        }
-        is_working = own_report is not None and member["state"] == "alive"
-        may_be_busy = is_working and kinds == {"handshake_timeout"}
-        has_connected = "" in dial_errors.values() or (is_working and "handshake_timeout" in kinds)
-        if not has_connected and (
-            (own_report and not own_report["is_here"]) or has_stray_loopback(member, reports)
-        ):
-            hosts = own_report["hosts"] if own_report else []
-            hosts_text = f", but the addresses of its machine are {', '.join(hosts)}" if hosts else ""
-            remedy = (
-                f"restart {name} with --advertise {next(iter(hosts), 'HOST')}:{port}, "
-                "or set `advertise` in its configuration file"
-            )
-            yield make_finding(
-                "address",
-                name,
-                f"{name} advertises the unreachable address {address}{hosts_text}: {reason}",
-                remedy,
-            )
-        elif member["id"] in sites or failed.keys() <= relayed:
+        if (dials := failed_dials(member, own_report, reports, slow)) is None:
             continue
-        elif has_connected and not may_be_busy and is_mapped(member, own_report):
-            yield mapping_finding(member, own_report, reason)
-        elif kinds <= {"handshake_timeout", "handshake_failed"}:
-            yield handshake_finding(member, reason, may_be_busy=may_be_busy)
+        is_elsewhere = own_report and not own_report["is_here"]
+        if not dials.has_connected and (is_elsewhere or has_stray_loopback(member, reports)):
+            yield wrong_address_finding(member, own_report, dials.reason)
+        elif member["id"] in sites or dials.are_relayed:
+            continue
+        elif dials.has_connected and not dials.may_be_busy and is_mapped(member, own_report):
+            yield mapping_finding(member, own_report, dials.reason)
+        elif dials.are_handshakes:
+            yield handshake_finding(member, dials.reason, may_be_busy=dials.may_be_busy)
         else:
-            advice = (
-                "the node is running, so check its firewall"
-                if own_report
-                else "if its machine is up, check each firewall on the route"
-            )
-            remedy = f"allow incoming TCP connections to port {port} of {name}; {advice} (nft list ruleset)"
-            yield make_finding("ports", name, f"cannot connect to {name} at {address}: {reason}", remedy)
+            yield firewall_finding(member, own_report, dials.reason)
+
+
+class FailedDials(NamedTuple):
+    """What the other members report about their failures to connect to one member."""
+
+    reason: str
+    """The first error, and the names of the members that failed."""
+    has_connected: bool
+    """Whether some member has reached it at its address."""
+    are_relayed: bool
+    """Whether each member that failed has a relay to it."""
+    are_handshakes: bool
+    """Whether every failure of a known kind came after the TCP connection was accepted."""
+    may_be_busy: bool
+    """Whether the member works, and was only too slow to finish the handshakes."""
+
+
+def failed_dials(
+    member: Member, own_report: ProbeReport | None, reports: MemberReports, slow: set[str]
+) -> FailedDials | None:
+    """Summarize the failed dials of `member`, apart from those by `slow` members. Return None if there are none."""
+    answers = [(dialler["name"], report) for dialler, report in reports if report]
+    errors = {name: report["dials"].get(member["id"]) for name, report in answers}
+    failed = {name: error for name, error in errors.items() if error and name not in slow}
+    if not failed:
+        return None
+    kinds = {dial_failure_kind(report, member["id"]) for name, report in answers if name in failed} - {None}
+    relayed = {name for name, report in answers if member["id"] in report.get("relays", ())}
+    is_working = own_report is not None and member["state"] == "alive"
+    return FailedDials(
+        reason=f"{next(iter(failed.values()))} (tried by {', '.join(failed)})",
+        has_connected="" in errors.values() or (is_working and "handshake_timeout" in kinds),
+        are_relayed=failed.keys() <= relayed,
+        are_handshakes=kinds <= {"handshake_timeout", "handshake_failed"},
+        may_be_busy=is_working and kinds == {"handshake_timeout"},
+    )
+
+
+def wrong_address_finding(member: Member, own_report: ProbeReport | None, reason: str) -> NodeFinding:
+    """Return the finding for a member that advertises an address at which no other member can reach it."""
+    name, address = member["name"], member["address"]
+    hosts = own_report["hosts"] if own_report else []
+    hosts_text = f", but the addresses of its machine are {', '.join(hosts)}" if hosts else ""
+    remedy = (
+        f"restart {name} with --advertise {next(iter(hosts), 'HOST')}:{address.rpartition(':')[2]}, "
+        "or set `advertise` in its configuration file"
+    )
+    text = f"{name} advertises the unreachable address {address}{hosts_text}: {reason}"
+    return make_finding("address", name, text, remedy)
+
+
+def firewall_finding(member: Member, own_report: ProbeReport | None, reason: str) -> NodeFinding:
+    """Return the finding for a member whose address seems right, but whose port accepts no connection."""
+    name, address = member["name"], member["address"]
+    advice = (
+        "the node is running, so check its firewall"
+        if own_report
+        else "if its machine is up, check each firewall on the route"
+    )
+    port = address.rpartition(":")[2]
+    remedy = f"allow incoming TCP connections to port {port} of {name}; {advice} (nft list ruleset)"
+    return make_finding("ports", name, f"cannot connect to {name} at {address}: {reason}", remedy)
 
 
 def is_mapped(member: Member, own_report: ProbeReport | None) -> bool:

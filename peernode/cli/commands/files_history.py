@@ -139,11 +139,8 @@ def recover(
         raise invalid_error(f"the directory {root} does not exist", "mount its volume, or create it")
     settings = read_settings(selection.archive)
     is_receive_only = bool(settings and settings.is_receive_only)
-    if selection.archive != archive_path(root) and not (dry_run or is_receive_only):
-        raise invalid_error(
-            f"{root} was renamed, so `peernode files` would turn recovered files into conflict copies",
-            f"start `peernode files {root}`, wait until `peernode files status` calls it equal, and try again",
-        )
+    if not (dry_run or is_receive_only):
+        check_not_renamed(selection)
     name, report, emptied, failures = "", dict[str, Any](), list[str](), dict[str, str]()
     with ExitStack() as stack:
         node = None
@@ -156,32 +153,13 @@ def recover(
         choice = choose(selection.history, selection.scope, before_ms)
         warnings = [] if before_ms is None else doubts(selection, choice, before_ms, clock)
         if node:
-            reports = reports_for(node, root)
-            report = reports.get(f"{root} on {name}", {})
-            if report and not selection.scope:
-                emptied, failures = refill(node, root, reports, dry_run=dry_run)
-        is_noticed = bool(report) and (report["files"] == 0 or bool(report["paused"]))
-        if not (is_noticed or is_receive_only or has_files(root, IgnoreRules(root))):
-            raise invalid_error(
-                f"{root} is empty, and a partial recovery would make `peernode files` delete "
-                "the other files everywhere",
-                f"start `peernode files {root}`, wait until `peernode files status` lists it, and try again",
-            )
+            report, emptied, failures = consult_bridges(node, name, selection, dry_run=dry_run)
+        if not is_receive_only:
+            check_not_emptied(root, report)
         if not (choice.versions or choice.unknown or emptied or failures or warnings):
-            when = (
-                ""
-                if before_ms is None
-                else f" from before {format_time(before_ms)} that has been replaced since"
-            )
-            raise NotFound(
-                f"this machine has kept no version of {root / os.fsdecode(selection.scope)}{when}",
-                hint=f"see `peernode files history {root}`, here and on the other machines",
-            )
-        if before_ms is not None and settings and before_ms < started_ms - settings.history_s * 1000:
-            age = format_age(round(settings.history_s * 1000))
-            failures[str(root / os.fsdecode(selection.scope))] = (
-                f"versions that ended over {age} ago may have expired"
-            )
+            raise nothing_kept_error(selection, before_ms)
+        if before_ms is not None and settings:
+            failures |= expiry_failures(selection, before_ms, started_ms, settings.history_s)
         directory = SyncedDirectory(root, name, SYNCED_FILE_BYTES_MAX)
         archive = Archive(selection.archive, math.inf, context.note)
         bar = ProgressBar(quiet=output.is_json or output.quiet)
@@ -197,6 +175,58 @@ def recover(
         reach = reach_text(is_running=bool(report), is_receive_only=is_receive_only)
         output.notice(summary(len(recovered), started_ms, reach, dry_run=dry_run))
     return EXIT_DEGRADED if failures or warnings or selection.damaged else 0
+
+
+def consult_bridges(
+    node: Client, name: str, selection: Selection, *, dry_run: bool
+) -> tuple[dict[str, Any], list[str], dict[str, str]]:
+    """Return the report of the directory's bridge on the node `name`, and the results of `refill`.
+
+    Emptied directories are refilled only if that bridge runs, and the whole directory is being recovered.
+    """
+    reports = reports_for(node, selection.root)
+    report = reports.get(f"{selection.root} on {name}", {})
+    if not report or selection.scope:
+        return report, [], {}
+    return report, *refill(node, selection.root, reports, dry_run=dry_run)
+
+
+def check_not_renamed(selection: Selection) -> None:
+    """Raise PeernodeError if the directory has been renamed since `peernode files` last ran on it."""
+    root = selection.root
+    if selection.archive != archive_path(root):
+        raise invalid_error(
+            f"{root} was renamed, so `peernode files` would turn recovered files into conflict copies",
+            f"start `peernode files {root}`, wait until `peernode files status` calls it equal, and try again",
+        )
+
+
+def check_not_emptied(root: Path, report: dict[str, Any]) -> None:
+    """Raise PeernodeError if the directory is empty, unless the `report` of its bridge shows that it has noticed."""
+    is_noticed = bool(report) and (report["files"] == 0 or bool(report["paused"]))
+    if not (is_noticed or has_files(root, IgnoreRules(root))):
+        raise invalid_error(
+            f"{root} is empty, and a partial recovery would make `peernode files` delete "
+            "the other files everywhere",
+            f"start `peernode files {root}`, wait until `peernode files status` lists it, and try again",
+        )
+
+
+def nothing_kept_error(selection: Selection, before_ms: int | None) -> NotFound:
+    when = "" if before_ms is None else f" from before {format_time(before_ms)} that has been replaced since"
+    return NotFound(
+        f"this machine has kept no version of {selection.root / os.fsdecode(selection.scope)}{when}",
+        hint=f"see `peernode files history {selection.root}`, here and on the other machines",
+    )
+
+
+def expiry_failures(selection: Selection, before_ms: int, now_ms: int, history_s: float) -> dict[str, str]:
+    """Return a failure for the selected path if `--before` names a time that the history no longer covers."""
+    if before_ms >= now_ms - history_s * 1000:
+        return {}
+    age = format_age(round(history_s * 1000))
+    target = selection.root / os.fsdecode(selection.scope)
+    return {str(target): f"versions that ended over {age} ago may have expired"}
 
 
 def doubts(selection: Selection, choice: Choice, before_ms: int, clock: ClusterClock) -> list[str]:
