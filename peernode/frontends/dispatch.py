@@ -148,13 +148,15 @@ def call(
     if size > UNNORMALIZED_CHARS_MAX and (refusal := check_sizes(checked)) is not None:
         respond(refusal)
         return
-    is_restricted = login is not None or api.node.config.is_leaf
-    needs = needs_of(api, name, checked) if is_restricted or name not in DATA_METHODS else None
-    if is_restricted and type(checked) is KeyspaceCreate and (repeated := as_repeated(api, login, checked)):
-        checked, needs = repeated, ()
-    if is_restricted and (refusal := REQUEST_GUARD.get(api).check(login, name, needs, checked)) is not None:
-        respond(refusal)
-        return
+    if login is None and not api.node.config.is_leaf:
+        needs = None if name in DATA_METHODS else needs_of(api, name, checked)
+    else:
+        needs = needs_of(api, name, checked)
+        if type(checked) is KeyspaceCreate and (repeated := as_repeated(api, login, checked)):
+            checked, needs = repeated, ()
+        if (refusal := REQUEST_GUARD.get(api).check(login, name, needs, checked)) is not None:
+            respond(refusal)
+            return
     if login is not None:
         checked = with_private_request_id(login, checked)
         respond = responder_for(login, name, checked, respond)
@@ -165,6 +167,18 @@ def call(
     if type(checked) is KvPut and puts.add(checked, respond):
         return
     puts.submit()
+    invoke(api, name, method, checked, respond, sink)
+
+
+def invoke(
+    api: Api,
+    name: str,
+    method: MethodHandler,
+    checked: Params,
+    respond: Responder[Any],
+    sink: NotificationSink,
+) -> None:
+    """Run the handler of a request that has passed all checks, through `CALL_SHARES` if the method has shares."""
     if name in METHODS_WITH_SHARES:
         sinks = [sink] if method.takes_sink else []
         CALL_SHARES.get(api).call(name, sink, lambda it: method.call(api, checked, it, *sinks), respond)

@@ -11,33 +11,44 @@ from ..session import Command, RedisSession, command_group
 
 def introspection_command(table: Mapping[bytes, Command]) -> Command:
     """Build the definition of COMMAND, whose replies describe the commands in `table`."""
+    replies = CommandReplies(table)
+    return Command(
+        "command",
+        -1,
+        replies.describe_all,
+        subcommands=command_group(
+            "command",
+            Command("command|count", 2, replies.count),
+            Command("command|info", -2, replies.info),
+            Command("command|docs", -2, replies.docs),
+            Command("command|list", -2, replies.list_names),
+            Command("command|getkeys", -4, replies.getkeys),
+        ).subcommands,
+    )
 
-    def look_up(session: RedisSession, names: list[bytes]) -> list[tuple[bytes, Command | None]]:
-        if names:
-            return [(name, find(name)) for name in names]
-        return [(name, command) for name, command in table.items() if name.islower()]
 
-    def find(name: bytes) -> Command | None:
-        parent_name, _, subcommand = name.lower().partition(b"|")
-        command = table.get(parent_name)
-        return command.subcommands.get(subcommand) if command is not None and subcommand else command
+class CommandReplies:
+    """The handlers of COMMAND and its subcommands. They read `table` at each call, so it may be filled later."""
 
-    def all_(session: RedisSession, _: list[bytes]) -> bytes:
+    def __init__(self, table: Mapping[bytes, Command]) -> None:
+        self._table = table
+
+    def describe_all(self, session: RedisSession, _: list[bytes]) -> bytes:
         return array(
-            [describe_command(session, command) for _, command in look_up(session, []) if command is not None]
+            [describe_command(session, command) for _, command in self._look_up([]) if command is not None]
         )
 
-    def count(_: RedisSession, __: list[bytes]) -> bytes:
-        return number(sum(name.islower() for name in table))
+    def count(self, _: RedisSession, __: list[bytes]) -> bytes:
+        return number(sum(name.islower() for name in self._table))
 
-    def info(session: RedisSession, arguments: list[bytes]) -> bytes:
-        matches = look_up(session, arguments[2:])
+    def info(self, session: RedisSession, arguments: list[bytes]) -> bytes:
+        matches = self._look_up(arguments[2:])
         return array(
             [session.null_array if it is None else describe_command(session, it) for _, it in matches]
         )
 
-    def docs(session: RedisSession, arguments: list[bytes]) -> bytes:
-        matches = look_up(session, arguments[2:])
+    def docs(self, session: RedisSession, arguments: list[bytes]) -> bytes:
+        matches = self._look_up(arguments[2:])
         return session.encode_map(
             {
                 bulk(name.lower()): session.encode_map({bulk(b"summary"): bulk(command.summary.encode())})
@@ -46,8 +57,8 @@ def introspection_command(table: Mapping[bytes, Command]) -> Command:
             }
         )
 
-    def list_(_: RedisSession, arguments: list[bytes]) -> bytes:
-        commands = [command for name, command in table.items() if name.islower()]
+    def list_names(self, _: RedisSession, arguments: list[bytes]) -> bytes:
+        commands = [command for name, command in self._table.items() if name.islower()]
         names = [it.name.encode() for command in commands for it in (command, *command.subcommands.values())]
         match [word.upper() if index < 2 else word for index, word in enumerate(arguments[2:])]:
             case []:
@@ -60,9 +71,9 @@ def introspection_command(table: Mapping[bytes, Command]) -> Command:
                 raise CommandError(SYNTAX_ERROR)
         return array(list(map(bulk, names)))
 
-    def getkeys(_: RedisSession, arguments: list[bytes]) -> bytes:
+    def getkeys(self, _: RedisSession, arguments: list[bytes]) -> bytes:
         request = arguments[2:]
-        command = find(request[0])
+        command = self._find(request[0])
         if command is not None and command.subcommands and len(request) > 1:
             command = command.subcommands.get(request[1].lower())
         if command is None:
@@ -73,19 +84,15 @@ def introspection_command(table: Mapping[bytes, Command]) -> Command:
             raise CommandError("ERR Invalid number of arguments specified for command")
         return array([bulk(key) for key in command.keys_in(request)])
 
-    return Command(
-        "command",
-        -1,
-        all_,
-        subcommands=command_group(
-            "command",
-            Command("command|count", 2, count),
-            Command("command|info", -2, info),
-            Command("command|docs", -2, docs),
-            Command("command|list", -2, list_),
-            Command("command|getkeys", -4, getkeys),
-        ).subcommands,
-    )
+    def _look_up(self, names: list[bytes]) -> list[tuple[bytes, Command | None]]:
+        if names:
+            return [(name, self._find(name)) for name in names]
+        return [(name, command) for name, command in self._table.items() if name.islower()]
+
+    def _find(self, name: bytes) -> Command | None:
+        parent_name, _, subcommand = name.lower().partition(b"|")
+        command = self._table.get(parent_name)
+        return command.subcommands.get(subcommand) if command is not None and subcommand else command
 
 
 def describe_command(session: RedisSession, command: Command) -> bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 
 from peernode.protocol.access.rows import DEFAULT_USER
@@ -253,30 +254,38 @@ def client_kill(session: RedisSession, arguments: list[bytes]) -> bytes:
     skip_caller = True
     for option, value in zip(map(bytes.upper, filters[::2]), filters[1::2], strict=True):
         session.context.budget.checkpoint()
-        if option == b"ID":
+        if option == b"SKIPME" and value.lower() in (b"yes", b"no"):
+            skip_caller = value.lower() == b"yes"
+        else:
+            candidates = list(filter(_client_filter(session, option, value), candidates))
+    targets = [client for client in candidates if client is not session or not skip_caller]
+    _kill(targets, session)
+    return number(len(targets))
+
+
+def _client_filter(session: RedisSession, option: bytes, value: bytes) -> Callable[[RedisSession], bool]:
+    """Return the test for the clients that one filter of CLIENT KILL selects."""
+    match option:
+        case b"ID":
             target_id = try_parse_int(value)
             if target_id is None or target_id < 1:
                 raise CommandError("ERR client-id should be greater than 0")
-            candidates = [it for it in candidates if it.client_id == target_id]
-        elif option == b"ADDR":
-            candidates = [it for it in candidates if it.address.encode() == value]
-        elif option == b"LADDR":
-            candidates = candidates if value == session.local_address.encode() else []
-        elif option == b"USER":
+            return lambda client: client.client_id == target_id
+        case b"ADDR":
+            return lambda client: client.address.encode() == value
+        case b"LADDR":
+            is_own_address = value == session.local_address.encode()
+            return lambda _: is_own_address
+        case b"USER":
             user = _parse_user(session, value)
-            candidates = [it for it in candidates if it.user == user]
-        elif option == b"MAXAGE":
+            return lambda client: client.user == user
+        case b"MAXAGE":
             since_s = session.context.now_s - parse_int(value)
-            candidates = [it for it in candidates if it.connected_at_s <= since_s]
-        elif option == b"SKIPME" and value.lower() in (b"yes", b"no"):
-            skip_caller = value.lower() == b"yes"
-        elif option == b"TYPE":
-            candidates = [it for it in candidates if bool(it.subscriptions) is is_pubsub_type(value)]
-        else:
+            return lambda client: client.connected_at_s <= since_s
+        case b"TYPE":
+            return lambda client: bool(client.subscriptions) is is_pubsub_type(value)
+        case _:
             raise CommandError(SYNTAX_ERROR)
-    targets = [it for it in candidates if it is not session or not skip_caller]
-    _kill(targets, session)
-    return number(len(targets))
 
 
 def _parse_user(session: RedisSession, text: bytes) -> str:
