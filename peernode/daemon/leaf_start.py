@@ -13,8 +13,6 @@ from .bootstrap import JoinRefused, read_ticket
 from .fatal_errors import StartError, caused_by_option
 from .peer_port import normalize_address
 
-LEAF_ADDRESS = "127.0.0.1:0"
-"""The address in a leaf's own record. A leaf has no port for peers."""
 MEMBER_OPTIONS = ("witness", "secret_file", "expect", "redis_cluster")
 INVITE_HINT = "on any member: peernode invite --client --user NAME"
 

@@ -14,11 +14,11 @@ import socket
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 import trio
 
@@ -28,11 +28,12 @@ from peernode.protocol.membership.tags import check_tags
 from peernode.protocol.network_profile import Network
 from peernode.protocol.types import NodeId, node_text
 
+from ..client.tunnel.client_certificate import Credential
+from ..frontends.http.config import HttpConfig
 from ..limits import LEAVES_MAX, UNAUTHENTICATED_MAX
 from ..log import Log
 from ..memory_budget import budget_for
-from ..net.address import join_address, scoped_host, split_address
-from ..net.local_addresses import WILDCARD_HOSTS, reaches_listener
+from ..net.local_addresses import reaches_listener
 from ..run_options import RunOptions
 from ..runtime.data_dir import DataDir, DataDirError, members_in
 from ..runtime.fault_injection import FAULTS_VARIABLE, FaultInjectionError, FaultInjector
@@ -43,16 +44,16 @@ from ..system.resource_limits import raise_file_limit, share_arena_if_limited
 from ..system.service_manager import EXIT_RETRY, Stage, is_service, notify
 from ..system.socket_group import group_id, shared_path
 from ..text.file_names import path_variable
-from .advertise import own_host
 from .bootstrap import JoinRefused, change_cluster, create_cluster, join_cluster, read_ticket, ticket_for
 from .client_ports import check_no_shared_passwords, load_tls, open_dns, open_http, open_redis, reopened_http
 from .console import notice_if_slow, print_line, print_notice
 from .existing_cluster_hint import confirm_second_cluster, suggest_existing_nodes
 from .fatal_errors import StartError, caused_by_option, describe_fatal_error, is_corruption
 from .http_frontend import answering_probes
-from .leaf_start import LEAF_ADDRESS, check_role, ensure_enrolled
-from .local_socket import open_socket_or_spare, remove_socket, restore_socket
-from .peer_port import advertised_address, listen, normalize_address
+from .leaf_start import check_role, ensure_enrolled
+from .local_socket import open_socket_or_spare, remove_socket
+from .peer_port import PeerPort, normalize_address, open_peer_port
+from .registration import register, register_moved, restore_runtime_files
 from .sd_notify import notify_pause, without_delaying_boot
 from .secret_start import enroll, load_secret
 from .serve import DaemonSetup, serve
@@ -148,9 +149,7 @@ async def run(options: RunOptions, environment: Environment) -> bool:
     Returns whether the process must restart immediately. Raises `StartError` or `Halted`.
     """
     name = node_name(options)
-    with caused_by_option("tags"):
-        if why := check_tags(options.tags):
-            raise StartError(why, code=2)
+    check_own_tags(options)
     check_no_shared_passwords(options)
     group = shared_group(options)
     secret = load_secret(options)
@@ -162,23 +161,10 @@ async def run(options: RunOptions, environment: Environment) -> bool:
     with locked_data_dir(path) as data_dir:
         check_role(options, data_dir)
         only_votes = is_witness(options, data_dir)
-        listener, uplink, advertised = None, None, None
-        host, port = split_address(LEAF_ADDRESS)
-        if not options.leaf:
-            with caused_by_option("listen"):
-                listener = await listen(options, data_dir)
-            host, port = scoped_host(listener.getsockname()), listener.getsockname()[1]
-            advertised = advertised_address(options, port)
+        port = await open_peer_port(options, data_dir)
         http = open_http(options, certificate)
-        tags = options.tags if http is None else http.tags | options.tags
-        if why := check_tags(tags):
-            raise StartError(
-                why,
-                "--http adds one tag, or two with TLS, which count towards the limit on a node's tags",
-                code=2,
-            )
-        listens_at = join_address(host, port)
-        log.debug("daemon.listening", address=listens_at)
+        tags = node_tags(options, http)
+        log.debug("daemon.listening", address=port.listens_at)
         has_lost_store = data_dir.has_lost_store
         if has_lost_store:
             print_notice(
@@ -188,22 +174,9 @@ async def run(options: RunOptions, environment: Environment) -> bool:
         notify(STATUS=Stage.WAITING.line("joining" if options.seeds or options.ticket else "starting"))
         if secret is not None:
             enroll(data_dir, secret, environment)
-        with (
-            answering_probes(http, "has not joined its cluster yet"),
-            without_delaying_boot("no member has admitted this node yet"),
-        ):
-            seeds: tuple[str, ...] = ()
-            if listener is None:
-                uplink, is_new = await ensure_enrolled(options, data_dir, environment, log), False
-            else:
-                seeds, is_new = await ensure_membership(
-                    options, data_dir, listener, listens_at, environment, log
-                )
-                data_dir.save_port(port)
-        follows = advertised is None and host in WILDCARD_HOSTS
-        if follows:
-            host = own_host((*(data_dir.known_peers() or ()), *seeds))
-        address = advertised or join_address(host, port)
+        with answering_probes(http, "has not joined its cluster yet"):
+            admission = await ensure_admitted(options, data_dir, port, environment, log)
+        address = port.own_address(data_dir, admission.seeds)
         if only_votes:
             data_dir.mark_as_witness()
         keys = Ed25519Keys(data_dir.node_key(b""), data_dir.grant())
@@ -227,11 +200,11 @@ async def run(options: RunOptions, environment: Environment) -> bool:
             keys=keys,
             name=name,
             address=address,
-            listener=listener,
-            uplink=uplink,
+            listener=port.listener,
+            uplink=admission.uplink,
             local=local,
             local_path=str(local_path),
-            seeds=seeds,
+            seeds=admission.seeds,
             secret_id=secret.id if secret is not None else b"",
             secret_created_ms=secret.created_ms if secret is not None else 0,
             expected_members=options.expect or 0,
@@ -252,49 +225,53 @@ async def run(options: RunOptions, environment: Environment) -> bool:
             http=http,
             dns=dns,
             restore=partial(restore_runtime_files, registration, group),
-            on_moved=partial(register_moved, registration) if follows else None,
+            on_moved=partial(register_moved, registration) if port.follows_machine else None,
         )
         register(registration)
         try:
-            return await serve_until_signal(setup, environment, log, is_new, options.is_json)
+            return await serve_until_signal(setup, environment, log, admission.is_new, options.is_json)
         finally:
             daemon_registry.unregister(registration)
             remove_socket(local_path)
 
 
-def register(registration: daemon_registry.Registration) -> None:
-    """Make the daemon discoverable by clients on this machine, or tell the operator why it is not."""
-    try:
-        daemon_registry.register(registration)
-    except OSError as error:
-        why = f"{error.filename}: {error.strerror}" if error.filename else error
-        print_notice(
-            "this node cannot be registered for local discovery, "
-            f"so clients must use --socket {registration.socket}: {why}"
+@caused_by_option("tags")
+def check_own_tags(options: RunOptions) -> None:
+    """Raise `StartError` if the tags in the options are invalid."""
+    if why := check_tags(options.tags):
+        raise StartError(why, code=2)
+
+
+def node_tags(options: RunOptions, http: HttpConfig | None) -> dict[str, str]:
+    """Return the tags in the options and those of the HTTP frontend. Raises `StartError` if they are too many."""
+    tags = options.tags if http is None else http.tags | options.tags
+    if why := check_tags(tags):
+        hint = "--http adds one tag, or two with TLS, which count towards the limit on a node's tags"
+        raise StartError(why, hint, code=2)
+    return tags
+
+
+class Admission(NamedTuple):
+    """How a node belongs to its cluster. A member has `seeds`, and a leaf has the credential `uplink`."""
+
+    seeds: tuple[str, ...] = ()
+    is_new: bool = False
+    """Whether this start has created the cluster."""
+    uplink: Credential | None = None
+
+
+async def ensure_admitted(
+    options: RunOptions, data_dir: DataDir, port: PeerPort, environment: Environment, log: Log
+) -> Admission:
+    """Wait until the node is a member or a leaf of a cluster, which it may be already."""
+    with without_delaying_boot("no member has admitted this node yet"):
+        if port.listener is None:
+            return Admission(uplink=await ensure_enrolled(options, data_dir, environment, log))
+        seeds, is_new = await ensure_membership(
+            options, data_dir, port.listener, port.listens_at, environment, log
         )
-
-
-def restore_runtime_files(
-    registration: daemon_registry.Registration, group: int | None
-) -> socket.socket | None:
-    """Recreate the daemon's registration file and Unix socket if a cleaner of /tmp or /run has deleted them,
-    or if the disk had no space for them.
-
-    Returns the new listening socket, or None if none was created.
-    """
-    path = Path(registration.socket)
-    with suppress(OSError):  # the caller retries periodically
-        if Path(registration.data_dir, "lock").exists():  # otherwise the whole node is being deleted
-            if not daemon_registry.is_registered(registration):
-                daemon_registry.register(registration)
-            return restore_socket(path, group)
-    return None
-
-
-def register_moved(registration: daemon_registry.Registration, address: str) -> None:
-    """Update the registration after the address of this machine has changed."""
-    with suppress(OSError):  # a failure only makes the hints of other local daemons stale
-        daemon_registry.register(replace(registration, address=address))
+        data_dir.save_port(port.number)
+        return Admission(seeds, is_new)
 
 
 async def serve_until_signal(

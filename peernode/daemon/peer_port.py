@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import socket
 from contextlib import suppress
+from typing import NamedTuple
 
 import trio
 
-from ..net.address import DEFAULT_PORT, join_address, resolve_address, split_address
+from ..net.address import DEFAULT_PORT, join_address, resolve_address, scoped_host, split_address
 from ..net.listen_addresses import ABSENT_ADDRESS_ERRNOS, listen_hosts
 from ..net.listener import open_listener
 from ..net.local_addresses import WILDCARD_HOSTS, reaches_listener
@@ -18,6 +19,43 @@ from .fatal_errors import StartError, caused_by_option
 from .listen_errors import listen_error
 
 DEFAULT_PORTS = range(DEFAULT_PORT, DEFAULT_PORT + 100)
+LEAF_ADDRESS = "127.0.0.1:0"
+"""The address in a leaf's own record. A leaf has no port for peers."""
+
+
+class PeerPort(NamedTuple):
+    """The port on which a node accepts peers. A leaf has no `listener`, and a placeholder as its address."""
+
+    listener: trio.socket.SocketType | None
+    host: str
+    number: int
+    advertised: str | None = None
+    """The address that the operator has chosen, if any."""
+
+    @property
+    def listens_at(self) -> str:
+        return join_address(self.host, self.number)
+
+    @property
+    def follows_machine(self) -> bool:
+        """Whether the node's address is that of its machine, and changes with it."""
+        return self.advertised is None and self.host in WILDCARD_HOSTS
+
+    def own_address(self, data_dir: DataDir, seeds: tuple[str, ...]) -> str:
+        """Return the address that the node gives to its peers."""
+        if self.follows_machine:
+            return join_address(own_host((*(data_dir.known_peers() or ()), *seeds)), self.number)
+        return self.advertised or self.listens_at
+
+
+async def open_peer_port(options: RunOptions, data_dir: DataDir) -> PeerPort:
+    """Open the peer port, unless the node is a leaf. Raises `StartError`."""
+    if options.leaf:
+        return PeerPort(None, *split_address(LEAF_ADDRESS))
+    with caused_by_option("listen"):
+        listener = await listen(options, data_dir)
+    host, port = scoped_host(listener.getsockname()), listener.getsockname()[1]
+    return PeerPort(listener, host, port, advertised_address(options, port))
 
 
 async def listen(options: RunOptions, data_dir: DataDir) -> trio.socket.SocketType:
