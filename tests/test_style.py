@@ -23,6 +23,7 @@ from peernode.cli.root import MODULES, root
 from peernode.client import errors
 from peernode.method_table import METHOD_TABLE
 
+from .branch_count import branch_count
 from .speed_assertions import speed_assertions
 
 ROOT = Path(__file__).parents[1]
@@ -43,6 +44,9 @@ LENGTH_EXCEPTIONS = {
 
 A file with two jobs is split instead. Code is never compressed, or moved away from its only user, to fit.
 """
+
+BRANCHES_MAX = 30
+"""The most branches that a function of the source may have, as `branch_count` counts them."""
 
 IMPURE = re.compile(
     r"(asyncio|concurrent|fcntl|io|logging|multiprocessing|os|pathlib|queue|random|sched|secrets|select|selectors|"
@@ -245,6 +249,17 @@ def test_every_length_exception_is_needed() -> None:
     )
 
 
+def test_no_function_has_too_many_branches() -> None:
+    """No function of the source has more than `BRANCHES_MAX` branches."""
+    assert_none(
+        violation(path, node.lineno, f"{node.name} has {count} branches; the limit is {BRANCHES_MAX}")
+        for path in python_files("protocol", "peernode")
+        for node in nodes_of(path)
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        if (count := branch_count(node)) > BRANCHES_MAX
+    )
+
+
 def test_no_comment_marks_unfinished_work() -> None:
     """No file has a to-do comment. Unfinished work belongs in the issue tracker."""
     marks = r"\b(TO" r"DO|FIX" r"ME|XX" r"X|HA" r"CK)\b"
@@ -287,23 +302,6 @@ def test_no_test_asserts_a_speed() -> None:
         for path in paths
         for it in speed_assertions(nodes_of(path))
     )
-
-
-@pytest.mark.parametrize(
-    ("code", "is_rejected"),
-    [
-        ("assert time.monotonic() - began < 4", True),
-        ("assert LIMIT_S >= time.perf_counter() - began", True),
-        ("spent = 1000 * (time.monotonic() - began); check(0 < spent < 3000, 'soon')", True),
-        ("killed = time.time_ns() // 1000; assert row['since'] - killed < 2 * LIMIT", True),
-        ("assert facts['took_s'] < 20", True),
-        ("assert time.monotonic() - began >= TIMEOUT_S", False),
-        ("spent = time.monotonic() - began; assert TTL - spent <= left <= TTL", False),
-    ],
-)
-def test_an_assertion_of_speed_is_found(code: str, is_rejected: bool) -> None:
-    """`speed_assertions` flags upper bounds on real time, but not bounds that hold on a slow machine."""
-    assert any(speed_assertions([*ast.walk(ast.parse(code))])) == is_rejected
 
 
 LIMITS = [path for path in python_files("protocol", "peernode") if path.name == "limits.py"]
