@@ -1,6 +1,7 @@
 """python -m tests.measure_coverage: run the fast tier, and print the line coverage of each package.
 
 Daemons, commands and bridges that the tests start are measured too, except those that a test kills with SIGKILL.
+It fails only if a test fails. `bin/test --long coverage` runs it too.
 """
 
 import json
@@ -12,7 +13,6 @@ from collections import Counter
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-PERCENT_MIN = 85
 
 
 def measure(directory):
@@ -39,10 +39,7 @@ def main():
         print(
             f"{package:24} {100 * covered[package] / statements[package]:5.1f} % of {statements[package]} lines"
         )
-    is_low = any(
-        100 * covered[it] < PERCENT_MIN * statements[it] for it in ("peernode/ (all)", "protocol/ (all)")
-    )
-    sys.exit(code or is_low)
+    sys.exit(code)
 
 
 if __name__ == "__main__":

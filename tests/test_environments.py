@@ -9,7 +9,7 @@ import pytest
 
 from .e2e.harness.old_releases import ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.sampled(0), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
 HAS_MICROMAMBA = shutil.which("micromamba") is not None
 
 

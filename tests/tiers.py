@@ -1,7 +1,7 @@
 """A pytest plugin that divides the tests into a fast tier and a slow tier.
 
 Tests that start processes or run simulations are slow unless they are marked `fast`. All other tests are fast unless
-they are marked `slow` or `rotating`. A new end-to-end test therefore cannot lengthen `bin/test` by accident.
+they are marked `slow` or `long`. A new end-to-end test therefore cannot lengthen `bin/test` by accident.
 """
 
 import re
@@ -36,8 +36,8 @@ def is_slow_by_default(path):
 
 
 def tier_of(item):
-    """Return the tier of a test. `slow` and `rotating` take precedence, so that they can exempt some fast cases."""
-    if item.get_closest_marker("slow") or item.get_closest_marker("rotating"):
+    """Return the tier of a test. `slow` and `long` take precedence, so that they can exempt some fast cases."""
+    if item.get_closest_marker("slow") or item.get_closest_marker("long"):
         return "slow"
     return "fast" if item.get_closest_marker("fast") or not is_slow_by_default(item.path) else "slow"
 

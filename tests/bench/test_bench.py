@@ -20,7 +20,7 @@ from .servers import kinds
 RPC = MessagePackRpc()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("name", MEASURES)
 def test_every_measure_runs(name: str, tmp_path: Path) -> None:
     """Each benchmark fills every cell of its tables for every installed server."""
@@ -35,7 +35,7 @@ def test_every_measure_runs(name: str, tmp_path: Path) -> None:
             assert all(value > 0 for values in row.values.values() for value in values), row
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_application_mix_runs(tmp_path: Path) -> None:
     """The application mix measures every installed server, and they give the same replies to all of its loads."""
     servers = kinds(None)

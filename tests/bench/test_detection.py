@@ -19,7 +19,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PEERNODE_HOME", str(tmp_path))
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("measure", [block, halve])
 def test_measurement_has_no_misses_or_false_deaths(measure: Callable[[Plan, Table], None]) -> None:
     """In a short benchmark run, every observer detects the fault and no live node is declared dead."""

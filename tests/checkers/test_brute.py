@@ -67,7 +67,7 @@ def value_after_prefix(result: NotLinearizable) -> Value:
     return dict(state).get(result.key)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("is_strict", [True, False])
 def test_append_checker_agrees_with_brute_force(is_strict: bool) -> None:
     """Anomalies are reported if and only if no serial order exists. Both cases are common in the sample."""

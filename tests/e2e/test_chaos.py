@@ -15,7 +15,7 @@ from ..checkers.history import Outcome
 S = 1_000_000_000
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_histories_are_consistent_under_random_faults(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,7 +13,7 @@ CACHE_VARIABLE = "PEERNODE_TEST_DOWNLOADS"
 
 
 def pytest_itemcollected(item):
-    for mark in (pytest.mark.slow, pytest.mark.sampled(0), pytest.mark.timeout(1800)):
+    for mark in (pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(1800)):
         item.add_marker(mark)
 
 

@@ -14,10 +14,9 @@ from ..e2e.harness.old_releases import NoHistory, extract_commit, skip
 from . import COMMITS, NEWEST
 
 
-def sampled_releases(older: int) -> list[object]:
-    """Return a test parameter for each release. The newest always runs, and a sample has `older` others."""
-    marks = [pytest.mark.slow, pytest.mark.sampled(older)]
-    return [pytest.param(commit, marks=[] if commit == NEWEST else marks) for commit in COMMITS]
+def release_cases() -> list[object]:
+    """Return a test parameter for each release. All but the newest are left to the long run."""
+    return [pytest.param(commit, marks=[] if commit == NEWEST else pytest.mark.long) for commit in COMMITS]
 
 
 def released_code(commit: str, directories: pytest.TempPathFactory) -> str:

@@ -12,7 +12,7 @@ from . import PROTOCOL_8
 from .released import released_code
 from .test_old_bridges import await_contents, released_machines
 
-pytestmark = [pytest.mark.slow, pytest.mark.rotating]
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 
 
 @pytest.fixture

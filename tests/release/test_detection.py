@@ -74,7 +74,6 @@ def edit(code: Path, edits: dict[str, tuple[str, str, str]]) -> None:
             path.write_text(path.read_text().replace(old, new))
 
 
-@pytest.mark.rotating
 def test_changed_routes_metrics_and_redis_commands_are_reported(copy, tmp_path):
     """The guard reports an item that was renamed, removed, refused, or given another type, label or arity."""
     edit(copy, PORT_EDITS)

@@ -101,7 +101,7 @@ def files_in(directory: Path) -> dict[str, str] | None:
         return None
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_files_continues_through_a_rolling_upgrade(machines):
     """Offline edits and deletes arrive, no conflict file appears, and unchanged files are not sent again."""
     a, b = machines
@@ -140,7 +140,7 @@ def test_files_continues_through_a_rolling_upgrade(machines):
     assert before == untouched()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_files_recognizes_a_backup_that_was_restored_during_the_upgrade(machines):
     """The upgraded file bridge recognizes a restored backup, and converges with the released bridge.
 
@@ -282,7 +282,7 @@ def test_sql_keep_continues_after_both_machines_are_upgraded(machines):
     assert ([published], []) == ([items_in(it) for it in saved_files(a)], saved_files(b))
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_sql_keep_fails_over_between_a_released_bridge_and_todays(machines):
     """The released and the current `sql keep` each take over from the other, and neither saves a `.lost` file."""
     a, b = machines
@@ -304,7 +304,7 @@ def test_sql_keep_fails_over_between_a_released_bridge_and_todays(machines):
     assert saved_files(a) + saved_files(b) == []
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_sql_keep_uses_a_base_image_only_after_the_last_upgrade(machines, daemons, tmp_path_factory):
     """A released standby receives large changes. Later, a released bridge refuses the image and keeps its file.
 
@@ -363,7 +363,7 @@ def first_database(request, tmp_path):
         yield server.database()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_sql_sync_continues_through_a_rolling_upgrade(first_database, machines, daemons):
     """Changes logged by the released triggers arrive, conflicts stay listed, and other rows are not sent again."""
     a, b = machines

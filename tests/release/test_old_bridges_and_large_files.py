@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 LARGE = b"large " * 50_000
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_large_file_survives_each_step_of_an_upgrade(machines):
     """A large file is skipped until all daemons are upgraded. A released bridge then skips it, and preserves it."""
     a, b = machines

@@ -18,12 +18,12 @@ from ..e2e.harness.daemons import Daemon, Daemons
 from ..e2e.harness.patched_daemon import patched
 from ..waiting import DEADLINE_S, wait_until
 from . import SCHEMA_3, SCHEMA_4, SCHEMA_5, VERSIONS
-from .released import released, released_code, sampled_releases
+from .released import release_cases, released, released_code
 
 HOUR_MS = 3_600_000
 
 
-@pytest.fixture(params=sampled_releases(older=1))
+@pytest.fixture(params=release_cases())
 def commit(request: pytest.FixtureRequest) -> str:
     return request.param
 
@@ -87,7 +87,7 @@ def test_released_data_dir_is_opened_without_loss(daemons: Daemons, then: str) -
 
 
 @pytest.mark.parametrize("commit", [SCHEMA_3])
-@pytest.mark.rotating
+@pytest.mark.long
 def test_released_exports_and_unnamed_keyspaces_still_work(
     daemons: Daemons, then: str, tmp_path: Path
 ) -> None:
@@ -241,7 +241,7 @@ serve.config_of = lambda setup: msgspec.structs.replace(config_of(setup), checkp
 
 
 @pytest.mark.parametrize("commit", [SCHEMA_3, SCHEMA_4])
-@pytest.mark.rotating
+@pytest.mark.long
 def test_old_node_joins_a_cluster_with_vector_checkpoints(daemons: Daemons, then: str) -> None:
     """An old node stores and forwards version vector checkpoints without understanding them."""
     a, gone, old, b = (daemons(name) for name in ("a", "gone", "old", "b"))

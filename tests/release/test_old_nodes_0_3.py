@@ -31,7 +31,7 @@ KEYS = [b"key/%d" % number for number in range(40)]
 @pytest.mark.parametrize(
     "commit",
     [
-        *(pytest.param(it, marks=pytest.mark.sampled(1)) for it in (SCHEMA_6, SCHEMA_7, PROTOCOL_8)),
+        *(pytest.param(it, marks=pytest.mark.long) for it in (SCHEMA_6, SCHEMA_7, PROTOCOL_8)),
         PROTOCOL_9,
     ],
 )
@@ -144,7 +144,7 @@ def test_a_joiner_can_be_ready_before_its_seed_serves(
         assert has_just_started(node)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_old_and_new_nodes_share_shards_users_and_blobs(
     daemons: Daemons, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

@@ -31,7 +31,7 @@ VOTERS = {"coordinated": ["a"], "manual": None}
 """The voters of two keyspaces, each of which is named after its policy."""
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_database_is_opened_without_loss_after_a_purge(
     daemons: Daemons, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -77,7 +77,7 @@ def machines(daemons, tmp_path_factory):
     yield from released_machines(daemons, released_code(SCHEMA_7, tmp_path_factory))
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_history_of_files_is_recovered_after_an_upgrade(
     daemons: Daemons, machines: list[Machine], tmp_path_factory: pytest.TempPathFactory
 ) -> None:

@@ -84,7 +84,7 @@ def output_of(daemons: Daemons, *arguments: object) -> Any:
 # Leaves
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("hub_version", "leaf_version"), [(OLD, VERSION), (VERSION, OLD)], ids=["old hub", "old leaf"]
 )
@@ -133,7 +133,7 @@ def test_leaf_and_hub_are_upgraded_and_downgraded(daemons: Daemons, code: str) -
     assert "store.loss" not in hub.log.read_text() + leaf.log.read_text()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_identity_backup_is_restored_with_its_leaf_and_its_roster(daemons: Daemons, code: str) -> None:
     """Today's code replaces a hub from an archive of 0.5. A stopped member and a leaf of 0.5 return to it."""
     archive = daemons.home / "hub.tar.gz"
@@ -169,7 +169,7 @@ def machines(daemons, code):
     yield from released_machines(daemons, code)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_copy_continues_its_history_and_follows_the_page_log(
     daemons: Daemons, machines: list[Machine], code: str
 ) -> None:

@@ -21,7 +21,7 @@ schema.SCHEMA += 1
 """A patch that appends a migration to the real ones. It records which rows a migration gets to convert."""
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_each_release_before_0_3_refuses_a_pending_journal(
     daemons: Daemons, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -44,7 +44,7 @@ def test_each_release_before_0_3_refuses_a_pending_journal(
     assert "store.loss" not in a.log.read_text()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("is_damaged", [False, True], ids=["intact", "rebuilt"])
 def test_journal_of_a_crashed_0_3_is_replayed_before_any_migration(
     daemons: Daemons, tmp_path_factory: pytest.TempPathFactory, is_damaged: bool

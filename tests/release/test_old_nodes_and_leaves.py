@@ -14,7 +14,7 @@ from .released import released, released_code
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_release_neither_serves_a_leaf_nor_starts_as_one(
     daemons: Daemons, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -32,7 +32,7 @@ def test_release_neither_serves_a_leaf_nor_starts_as_one(
     wait_until(lambda: "a version before 0.5" in "".join(uplink_events(leaf)))
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_release_stores_a_revocation_that_keeps_leaves(
     daemons: Daemons, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

@@ -43,7 +43,7 @@ def keys(node: Client) -> list[bytes]:
     return [it.key for it in node.scan(keyspace="space")]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("policy", "journal_patch", "is_rebuilt"),
     [("coordinated", KEEPS_JOURNAL, True), ("manual", APPLIES_AT_ONCE, False)],
@@ -93,7 +93,7 @@ def test_0_3_opens_a_database_after_a_purge_under_lww(
         assert keys(node) == [b"kept"]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_0_3_gets_no_data_once_it_has_missed_a_purged_delete(
     daemons: Daemons, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -124,7 +124,7 @@ def test_0_3_gets_no_data_once_it_has_missed_a_purged_delete(
         wait_until(lambda: "upgrade old" not in str(node.health()), what="the end of the report")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("policy", ["manual", "fww"])
 def test_0_3_passes_on_a_purge_of_siblings(
     daemons: Daemons, tmp_path_factory: pytest.TempPathFactory, policy: str

@@ -15,7 +15,7 @@ from .released import released, released_code
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_keys_are_scanned_counted_and_flushed(daemons, tmp_path_factory):
     """The old master reports nothing about its clients and has wide cursors, and each key is still covered once."""
     new = start_with_ports(daemons, "new")

@@ -11,7 +11,7 @@ from .released import released, released_code
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_requests_cross_versions(daemons, tmp_path_factory, tmp_path):
     """Each combination of an old or new daemon with an old or new `reply` answers both kinds of requester."""
     code, ran = released_code(SCHEMA_7, tmp_path_factory), tmp_path / "ran"

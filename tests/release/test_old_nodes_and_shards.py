@@ -10,7 +10,7 @@ from . import SCHEMA_5
 from .released import released, released_code
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_an_old_node_refuses_a_sharded_keyspace_and_ignores_its_rows(daemons, tmp_path_factory):
     """It stores none of the keys, keeps replicating other keyspaces, and prevents further sharded keyspaces."""
     new, old = daemons("new").start(), daemons("old")

@@ -15,7 +15,7 @@ from .released import released, released_code
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_leaf_of_an_old_member_is_reported_as_unchecked(daemons, tmp_path_factory):
     """The member drops the new fields in both directions. The request still runs, and a failure still arrives."""
     with released(released_code(PROTOCOL_8, tmp_path_factory)):
@@ -32,7 +32,7 @@ def test_a_leaf_of_an_old_member_is_reported_as_unchecked(daemons, tmp_path_fact
     assert (json.loads(as_json.stdout)[0]["unchecked"], as_json.stderr) == (True, "")
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["1-True"])
 @pytest.mark.parametrize("is_leaf", [True, False])
 @pytest.mark.parametrize("ring", ["1", "2"])
 def test_an_old_site_that_returns_is_judged_by_its_new_tags(

@@ -24,7 +24,7 @@ from .released import released, released_code
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_released_member_joins_with_a_ticket_but_does_not_redeem_it(
     daemons: Daemons, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

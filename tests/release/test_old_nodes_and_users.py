@@ -13,7 +13,7 @@ from .released import released, released_code
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("commit", [SCHEMA_3, SCHEMA_5])
 def test_released_member_relays_users(
     daemons: Daemons, tmp_path_factory: pytest.TempPathFactory, commit: str

@@ -133,7 +133,7 @@ def start(daemon, *options: str) -> RespClient:
     return RespClient(port)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("commit", SCRIPTS)
 def test_stored_values_survive_the_upgrade(daemons, tmp_path_factory, commit):
     """Members, scores, counts and expiry times are kept, also when the first write converts a value to rows."""
@@ -158,7 +158,7 @@ def test_stored_values_survive_the_upgrade(daemons, tmp_path_factory, commit):
         assert changed == replies(redis, reads)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_values_replicate_between_a_released_daemon_and_todays(daemons, tmp_path_factory):
     """Today's daemon reads what the released one wrote, and the released one reads the changes made to it."""
     writes, reads, changes = SCRIPTS[SCHEMA_5]
@@ -180,7 +180,7 @@ def uses_rows(daemon) -> bool:
         return node.status()["collection_rows"]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_rows_are_used_only_after_the_last_upgrade(daemons, tmp_path_factory):
     """Collections are stored as single packed values while any member is old, even if that member is down."""
     old, new = daemons("old"), daemons("new")
@@ -207,7 +207,7 @@ def test_rows_are_used_only_after_the_last_upgrade(daemons, tmp_path_factory):
             assert uses_rows(old)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_only_a_cluster_without_collections_admits_a_released_daemon(daemons, tmp_path_factory):
     """After the first collection has been stored, both sides say why the released daemon cannot join."""
     code, new = released_code(SCHEMA_5, tmp_path_factory), daemons("new")

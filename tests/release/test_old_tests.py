@@ -16,7 +16,7 @@ import pytest
 from ..e2e.harness.old_releases import ROOT, NoHistory, extract_commit, skip
 from . import BEFORE_0_3, PROTOCOL_8, PROTOCOL_9, SCHEMA_3, SCHEMA_4, SCHEMA_5, SCHEMA_6, SCHEMA_7
 from .differences import TESTS, WORDING
-from .released import sampled_releases
+from .released import release_cases
 
 pytestmark = pytest.mark.slow
 
@@ -48,7 +48,7 @@ DEADLINE_S = 60.0
 """Guards against a hang. It replaces the 15 s of the released tests, which the demo can exceed on a busy machine."""
 
 
-@pytest.fixture(scope="module", params=sampled_releases(older=0))
+@pytest.fixture(scope="module", params=release_cases())
 def released(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Path:
     """Return a checkout of a released commit, named after it, that uses the current `bin` and `.venv`."""
     directory = tmp_path_factory.mktemp(request.param, numbered=False)
@@ -78,7 +78,6 @@ def reword(directory: Path) -> None:
                     path.write_text(path.read_text().replace(old, new))
 
 
-@pytest.mark.rotating
 @pytest.mark.timeout(900)
 def test_old_tests_pass_on_todays_code(released: Path) -> None:
     """A release's tests pass on the current code. List intended differences in differences.py, with a reason."""

@@ -38,7 +38,7 @@ def machines(daemons, code):
         print(machine.log.read_text())  # shown if the test has failed
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_till_writes_through_an_outage_a_reboot_a_power_cut_and_an_upgrade(machines, code):
     """No sale fails, the copy catches up after each fault, and the `sql keep` of 0.4 cannot write the keyspace."""
     shop, hq = machines
@@ -105,7 +105,7 @@ def test_a_till_writes_through_an_outage_a_reboot_a_power_cut_and_an_upgrade(mac
     assert result.returncode and "requires coordinated" in result.stderr
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_sender_of_0_5_is_upgraded_and_downgraded_without_an_upload(daemons, tmp_path_factory):
     """Each sender is killed, so 0.5 leaves a WAL. Today's does not switch the file back, but follows if told to."""
     code = released_code(PROTOCOL_8, tmp_path_factory)

@@ -132,7 +132,7 @@ def largest_request(rng: Random, number: int) -> Input:
     )
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 def test_messages_stay_within_limits_under_maximum_requests(seed: int) -> None:
     """Maximum-size requests cause no disconnect and no error. Replay a failure with `-k` and its seed."""

@@ -50,7 +50,7 @@ def cost(old, new):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(2)
+@pytest.mark.long(except_for=["small cut-lines"])
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_shift_costs_about_one_chunk(kind, change):

@@ -13,7 +13,7 @@ ROWS = [row for rows in TABLES.values() for row in rows]
 FIGURES = {name for row in ROWS for name in (row.figure, row.cpu) if name}
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_small_chain_is_measured(tmp_path: Path) -> None:
     """With one real shop and two imitated ones, all checks of the answers pass, and each row gets its figures."""

@@ -24,7 +24,7 @@ def directory() -> Iterator[str]:
         yield made
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("row", "program"),
     [
@@ -44,7 +44,7 @@ def test_scenario_yields_its_figures(row: str, program: str, directory: str) -> 
     assert (outcome.reason, tuple(outcome.figures)) == ("", ROWS[row].cases)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize(("origin", "is_link_poor"), [("hub", False), ("site", True)])
 def test_meter_counts_both_directions(origin: str, is_link_poor: bool, directory: str) -> None:
     """The meter sees a download and an upload, also over a poor link. JSON compresses to about a fifth."""

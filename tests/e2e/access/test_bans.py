@@ -34,7 +34,7 @@ def create_secret(founder, name):
     return ("--secret-file", str(path), "--seed", founder.address), node_text(secret.id)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_stopped_member_is_named_until_it_has_left(daemons):
     """Every removal names a member that was only stopped. None names it once it has run `leave`."""
     a, b = daemons.start("ab")
@@ -70,7 +70,6 @@ def test_stopped_member_is_named_until_it_has_left(daemons):
         node.call("cluster.revoke", name="c" * 51 + "a", wait_ms=20)
 
 
-@pytest.mark.rotating
 def test_ban_waits_for_a_stopped_member_whose_name_is_taken(daemons):
     """A thief can join under any name, so a namesake's confirmation does not count for a stopped member."""
     a, b = daemons.start("ab")

@@ -76,7 +76,6 @@ def whoami(ticket: str) -> str:
         return str(client.call("auth.whoami")["user"])
 
 
-@pytest.mark.rotating
 def test_client_has_only_the_rights_of_its_user(cluster: Daemons, owner: Client, tmp_path: Path) -> None:
     """That also holds through `tunnel`, and the password of another user does not widen them."""
     own, other = add_user(owner, "app", GRANT), add_user(owner, "ops", "admin --all-keyspaces")

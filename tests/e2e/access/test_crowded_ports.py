@@ -204,7 +204,7 @@ KINDS = {
 }
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize(("way", "kind"), [(way, kind) for way, kinds in KINDS.items() for kind in kinds])
 def test_stalled_connections_keep_no_user_out(nodes, way, kind):
     """While a crowd of connections from the same host stalls, another user and the owner are served."""
@@ -318,7 +318,7 @@ HANDSHAKES_PER_TIMER_MAX = 8
 """A signature with an RSA-4096 key takes up to 10 ms, so this many stay below 100 ms."""
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_timers_run_between_handshakes(tmp_path):
     """When many handshakes begin at once on any TLS port, all are answered, and a timer waits for only a few."""
     counts, hello = tmp_path / "counts", client_hello()

@@ -65,7 +65,7 @@ def test_register_reports_a_refusal_and_recovers(web: HttpClient, owner: Client,
         assert owner.get("service") is not None
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_lock_names_the_refusal(web: HttpClient, owner: Client, tmp_path: Path) -> None:
     """A lock that is lost with its login is not blamed on the network."""
     (tmp_path / "password").write_text(add_user(owner, "job", *GRANTS))

@@ -47,7 +47,6 @@ def test_removal_beats_changes_behind_a_partition(daemons):
         assert {login_outcome(node, it) for node in (a, b) for it in (password, later)} == {"not_allowed"}
 
 
-@pytest.mark.rotating
 def test_removal_holds_after_restores_and_damage(daemons):
     """Neither `restore`, nor an old copy of the data directory, nor a corrupt removal lets the user back in."""
     a, backup, copy = (

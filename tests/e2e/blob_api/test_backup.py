@@ -75,7 +75,6 @@ def start(clusters: Daemons, *arguments: str, node: str = "a") -> subprocess.Pop
     return subprocess.Popen(command, stdout=subprocess.PIPE, env=environment(clusters.home))
 
 
-@pytest.mark.rotating
 def test_restore_brings_back_blobs(clusters: Daemons, a: Client, z: Client, tmp_path: Path) -> None:
     """Content, TTL, the rest of the value and all siblings survive, in each policy. A repetition changes nothing."""
     chunks, file = [urandom(CHUNK_BYTES_MAX), b"end"], tmp_path / "all.jsonl"

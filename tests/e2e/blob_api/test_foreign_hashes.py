@@ -14,7 +14,7 @@ from ...bench.first_copy import memory_mib
 from .content import load, store
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_offers_of_absent_chunks_take_no_memory(daemons):
     """Open uploads keep nothing of the chunks that they have only named, in an offer or in a list that fails."""
     daemon = daemons("a").start()

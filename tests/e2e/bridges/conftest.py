@@ -6,7 +6,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from ...sampling import one_of
 from ..harness.clusters import states
 from ..harness.daemons import daemons_in
 from ..harness.leaves import PROMPT_REDIAL, add_leaf, invite_leaf, values_of
@@ -67,4 +66,5 @@ def sender_node(request, bridges):
 
 def pytest_generate_tests(metafunc):
     if "sender_node" in metafunc.fixturenames:
-        metafunc.parametrize("sender_node", one_of(metafunc, ["member", "leaf"]), indirect=True)
+        nodes = ["member", pytest.param("leaf", marks=pytest.mark.long)]
+        metafunc.parametrize("sender_node", nodes, indirect=True)

@@ -33,7 +33,7 @@ def test_health_names_the_command_that_it_waits_for(daemons: Daemons):
         assert client.health()["healthy"]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_another_member_sees_the_wait_and_raises_no_alarm(daemons: Daemons):
     """That holds also for more commands than `health` lists."""
     node, other = daemons.start("ab")
@@ -43,7 +43,6 @@ def test_another_member_sees_the_wait_and_raises_no_alarm(daemons: Daemons):
         assert "file" not in str(client.call("members.problems"))
 
 
-@pytest.mark.rotating
 def test_a_command_that_stays_away_raises_an_alarm(daemons: Daemons):
     """The grace period has ended."""
     restart_without(node := daemons("a").start(), "sync", grace_s=0)

@@ -19,7 +19,6 @@ from .postgres import driver
 from .running import TIMEOUT_S, wait_for_value
 from .sync import SCHEMA
 
-pytestmark = pytest.mark.rotating
 daemons, site, await_files = forgetting.daemons, forgetting.site, forgetting.await_files
 
 
@@ -41,6 +40,7 @@ def isolate_n3(site):
         cut(daemon, *others)
 
 
+@pytest.mark.long
 def test_files_return_only_if_their_keyspace_is_named(site, tmp_path, tmp_path_factory):
     """Changed, large and forgotten files return, also on a released bridge that was away and has an edit."""
     one, two = tmp_path / "one", tmp_path / "two"
@@ -83,6 +83,7 @@ def test_files_return_only_if_their_keyspace_is_named(site, tmp_path, tmp_path_f
     assert restore(site, file, *named, "--overwrite", exit_code=1)["restored"] == 0
 
 
+@pytest.mark.long
 def test_rows_of_one_table_return(site, tmp_path, tmp_path_factory):
     """Rows return as the winners of their conflicts. Another table stays, and a concurrent edit is recorded."""
     one, two = SqliteFile(tmp_path / "one.db"), SqliteFile(tmp_path / "two.db")
@@ -143,6 +144,7 @@ def test_database_in_use_is_not_counted_as_restored(site, tmp_path):
     database.wait_for_rows("SELECT mark FROM item", [("old",)])
 
 
+@pytest.mark.long
 def test_selection_of_plain_keys(site, tmp_path):
     """A prefix limits the restore, a conflict is overwritten, and neither a typo nor expired members count."""
     node, keyspace, named = site.node, site.keyspace, ("--keyspace", site.keyspace)
@@ -164,6 +166,7 @@ def test_selection_of_plain_keys(site, tmp_path):
     assert (summary["restored"], summary["expired"]) == (0, 1)
 
 
+@pytest.mark.long
 def test_rows_return_to_postgresql(bridges, server):
     """Changed and deleted rows return. A table with generated keys is refused with the way to copy a file."""
     one, file = SqliteFile(bridges.directory / "n1/a.db"), bridges.directory / "all.jsonl"
@@ -185,6 +188,7 @@ def test_rows_return_to_postgresql(bridges, server):
         wait_until(lambda: two.execute("SELECT mark FROM item").fetchall() == [("old",)] * 2, TIMEOUT_S)
 
 
+@pytest.mark.long(except_for=["options0"])
 @pytest.mark.parametrize(
     "options", [{"policy": "fww"}, {"policy": "coordinated"}, {}, {"shards": 2, "replicas": 2}]
 )

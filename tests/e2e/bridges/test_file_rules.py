@@ -146,7 +146,7 @@ def test_absolute_links_into_the_directory_work_on_all_machines(bridges, start_r
     assert [sorted(os.listdir(it / "enabled")) for it in (one, two)] == [["out", "shop"], ["shop"]]  # noqa: PTH208
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("output", ["reloaded", "backup-$$"])
 def test_reload_loop_is_throttled_and_reported(bridges, output):
     """A reload command that writes into the synchronized directory is throttled and reported.

@@ -43,7 +43,7 @@ def status(bridges):
     return json.loads(bridges.command("files", "status", "--keyspace", bridges.keyspace, "--json").stdout)
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["0"])
 @pytest.mark.parametrize("seed", range(4))
 def test_directories_converge_after_faults_without_losing_edits(bridges, seed):
     """After random faults, no file is partially written, and each losing edit is kept as a conflict copy."""
@@ -86,7 +86,7 @@ def test_editors_git_and_rsync_cause_no_conflicts(bridges):
     assert {str(bridges.all[1].process.pid)} == set(ran.read_text().split())
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=[""])
 @pytest.mark.parametrize("mutant", ["", "losers_dropped"])
 def test_concurrent_edits_create_a_conflict_copy(bridges, mutant):
     """The earlier of two concurrent edits is kept as a conflict copy. The mutant loses it.
@@ -160,7 +160,7 @@ def test_bridge_resumes_after_restart(bridges):
     wait_for_files(two, {})
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_unsupported_paths_are_reported_and_stay_local(bridges):
     """The status lists paths that cannot be synchronized, and they are not replicated.
 
@@ -194,7 +194,7 @@ def test_unsupported_paths_are_reported_and_stay_local(bridges):
     assert ({".peernodeignore", "a", "b", odd}, ["etc"]) == (set(os.listdir(two)), os.listdir(two.parent))  # noqa: PTH208
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_second_directory_on_the_same_keyspace_is_rejected(bridges):
     """A second directory cannot use the first one's keyspace, even while the first bridge is stopped.
 
@@ -245,7 +245,6 @@ def test_three_large_versions_of_a_file_all_stay(bridges):
     )
 
 
-@pytest.mark.rotating
 def test_conflict_copy_survives_when_its_path_is_also_in_conflict(bridges):
     """A losing version is kept even if the path of its conflict copy has a conflict of its own.
 

@@ -61,7 +61,7 @@ def lose_chunks(pair):
     pair.node = pair.bridges.cluster.clients("n1")[0]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_lost_chunks_block_no_path(bridges):
     """Writing or deleting a file replaces a version without chunks. Its author uploads what it still has."""
     pair = LargePair(bridges)
@@ -94,7 +94,7 @@ def test_lost_chunks_block_no_path(bridges):
     pair.wait_for(lost | {"a": C, "a.conflict-n1": lost["a"]})
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_new_directories_arrive_under_an_allow_list(bridges):
     """With `*`, `!*/` and `!*.conf`, a directory that does not exist yet is not taken for an ignored file."""
     files = {".peernodeignore": "*\n!*/\n!*.conf\n", "a.conf": "a", "c.conf": "c"}

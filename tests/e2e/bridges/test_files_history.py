@@ -66,7 +66,7 @@ def test_recover_refills_a_directory_that_has_paused(bridges):
     pair.wait_for_files(FILES | {"a": "newer"})
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["n1"])
 @pytest.mark.parametrize("node", ["n1", "n2"])
 def test_recover_sees_a_pause_before_its_report_is_stored(bridges, node):
     """It asks the bridges, like `files status`, both in the emptied directory and on another machine."""
@@ -83,7 +83,7 @@ def test_recover_sees_a_pause_before_its_report_is_stored(bridges, node):
     pair.wait_for_files(FILES | {"a": "newest"})
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_recover_goes_back_to_a_time_and_can_be_undone(bridges):
     """`--before` undoes only later changes. A repeated recovery changes nothing, and what it replaced is kept."""
     pair = DirectoryPair(bridges, FILES)
@@ -169,7 +169,7 @@ def test_damaged_and_dropped_versions_are_not_recovered(bridges):
     pair.wait_for({})
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_large_file_is_copied_to_a_history_on_another_disk(bridges):
     """Across mounts, the old content is copied first. One that does not fit is listed, and delays no change."""
     with small_disk(archive_path(bridges.directory / "n2/sites"), 12):
@@ -200,7 +200,7 @@ def local_changes(pair):
     return [it.get("local_changes") for it in pair.status()][-1]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_receive_only_directory_sends_nothing(bridges):
     """Local changes are reported, kept when the cluster's version replaces them, and reverted by `--repair`."""
     pair = DirectoryPair(bridges, FILES, words=("--receive-only",))

@@ -63,7 +63,7 @@ def stopped(bridge):
         bridge.wait_for_output("synchronizing /")
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["tar-suspended"])
 @pytest.mark.parametrize(
     ("restore", "state"),
     [

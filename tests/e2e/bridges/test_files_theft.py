@@ -1,7 +1,5 @@
 """The history of `peernode files` after a writer has forged its times, or has sent a flood of versions."""
 
-import pytest
-
 from peernode.bridges.history_space import GAP_MS_MIN
 
 from ...waiting import wait_until
@@ -15,7 +13,6 @@ def replace(pair, text):
     pair.wait_for_files(FILES | {"a": text})
 
 
-@pytest.mark.rotating
 def test_a_backdated_change_is_noticed(bridges, monkeypatch):
     """A recovery that believes the writer exits with 8, and the arrival times find the true version."""
     pair = DirectoryPair(bridges, FILES)
@@ -38,7 +35,6 @@ def test_a_backdated_change_is_noticed(bridges, monkeypatch):
     assert texts(pair.two)["a"] == "honest"
 
 
-@pytest.mark.rotating
 def test_a_flood_does_not_displace_the_oldest_version(bridges):
     """The version from before the flood is recovered, although later ones were dropped."""
     pair = DirectoryPair(bridges, FILES, changes=("small_file_history",))

@@ -44,7 +44,7 @@ def edited_pair(bridges, **options):
     return pair
 
 
-@pytest.mark.parametrize("changes", [(), pytest.param(("clock_in_1970",), marks=pytest.mark.rotating)])
+@pytest.mark.parametrize("changes", [(), pytest.param(("clock_in_1970",), marks=pytest.mark.long)])
 def test_machine_that_was_away_dates_versions_by_their_changes(bridges, changes):
     """It undoes the mistake, but no earlier change, and names the files whose version at that time it has missed."""
     pair = DirectoryPair(bridges, FILES | {"mistake": "good"}, changes=changes)
@@ -94,7 +94,6 @@ def test_changes_are_dated_when_they_are_made_although_sent_later(bridges):
         assert [(it["path"], it["size"]) for it in result["recovered"]] == [("mistake", 6), ("sub/deep/d", 1)]
 
 
-@pytest.mark.rotating
 def test_new_modes_and_times_do_not_date_a_version(bridges):
     """A version stays recoverable after a later `chmod` or `touch`, and whatever modification time replaces it."""
     pair = DirectoryPair(bridges, FILES)
@@ -111,7 +110,7 @@ def test_new_modes_and_times_do_not_date_a_version(bridges):
         assert paths(on_n2(pair, "recover", "--before", before, "--dry-run", root=root), "recovered") == ["a"]
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["first0-second0"])
 @pytest.mark.parametrize(("first", "second"), [(("clock_in_1970",), ()), ((), ("clock_ahead",))])
 def test_history_survives_a_change_of_the_clock(bridges, first, second):
     """Neither a corrected clock nor one that is years ahead expires a version of a moment ago."""
@@ -123,7 +122,6 @@ def test_history_survives_a_change_of_the_clock(bridges, first, second):
     assert history(pair) == [("a", "replaced", "n1")]
 
 
-@pytest.mark.rotating
 def test_changes_on_a_stale_clock_compete_in_cluster_time(bridges):
     """The time by which a file wins a conflict is corrected for the clock of its machine."""
     pair = DirectoryPair(bridges, FILES, changes=("clock_behind",))
@@ -136,7 +134,6 @@ def test_changes_on_a_stale_clock_compete_in_cluster_time(bridges):
     )
 
 
-@pytest.mark.rotating
 def test_rows_on_a_stale_clock_compete_in_cluster_time(bridges):
     """The same holds for the rows of a SQLite file."""
     one, two = start_pair(bridges, change="clock_behind")
@@ -166,7 +163,6 @@ def test_printed_times_are_local_and_can_be_pasted(bridges):
     pair.wait_for_files(FILES)
 
 
-@pytest.mark.rotating
 def test_recover_skips_nothing_silently(bridges):
     """A file that stays because a directory is refilled is named. A missing directory elsewhere holds nothing up."""
     pair = edited_pair(bridges)
@@ -181,7 +177,7 @@ def test_recover_skips_nothing_silently(bridges):
     assert paths(on_n2(pair, "recover", code=8), "recovered") == ["a"] and texts(pair.two) == FILES
 
 
-@pytest.mark.parametrize("is_renamed", [True, pytest.param(False, marks=pytest.mark.rotating)])
+@pytest.mark.parametrize("is_renamed", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_history_follows_its_directory(bridges, is_renamed):
     """A renamed directory has its history at once, and one that has moved to another disk once its bridge runs."""
     pair = edited_pair(bridges)
@@ -202,7 +198,7 @@ def test_history_follows_its_directory(bridges, is_renamed):
     assert not archive_path(old).exists()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_history_of_a_removed_directory_expires(bridges):
     """The bridge of any other directory applies the age limit that the removed one had."""
     pair = edited_pair(bridges)

@@ -156,7 +156,7 @@ def test_a_running_bridge_finds_changes_that_it_was_not_notified_of(bridges):
     pair.bridge.wait_for_output("found a missed change: b ")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_schedule_with_an_administrator_loses_nothing(bridges):
     """A schedule that restores a backup and mounts over a volume loses no edit, and its status is accurate."""
     administrator.play(bridges, 0)

@@ -53,7 +53,6 @@ class MountedPair(DirectoryPair):
         self.expected["site"] = "site"
 
 
-@pytest.mark.rotating
 def test_a_volume_that_is_missing_at_the_start_deletes_nothing(bridges, namespace):
     """Synchronization of a missing volume pauses until the volume is mounted again.
 

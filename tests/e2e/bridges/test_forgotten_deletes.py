@@ -108,7 +108,6 @@ def await_files(root, expected):
     wait_until(lambda: root.exists() and texts(root) == expected, TIMEOUT_S, f"{expected} in {root}")
 
 
-@pytest.mark.rotating
 def test_old_directories_bring_no_deleted_file_back(site, tmp_path):
     """A directory that was away gives its deleted files up. A copy of it holds them. New files are sent."""
     one, two, copy = (tmp_path / it for it in ("one", "two", "copy"))
@@ -206,7 +205,6 @@ def test_a_user_who_may_only_read_the_files_follows_forgotten_deletes(site, tmp_
     await_files(two, {"kept": "kept", "later": "new"})
 
 
-@pytest.mark.rotating
 def test_bridges_draw_no_conclusion_from_what_a_restored_daemon_lacks(tmp_path):
     """The daemon may have the horizon before a live file or row, or get it only after an old copy was sent.
 
@@ -255,7 +253,6 @@ def test_bridges_draw_no_conclusion_from_what_a_restored_daemon_lacks(tmp_path):
             site.await_keys(b"live", b'["item","live"]')
 
 
-@pytest.mark.rotating
 def test_bridges_take_no_vanished_row_for_a_forgotten_delete(tmp_path):
     """They wait until a member has restored the rows, and `health` says so."""
     with daemons_in(tmp_path / "home") as made:

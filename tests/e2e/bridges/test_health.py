@@ -75,7 +75,7 @@ def test_a_stopped_bridge_is_reported_but_the_node_stays_ready(daemons, web, nod
         wait_until(lambda: node.health()["healthy"], TIMEOUT_S)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_an_error_that_is_retried_for_long_is_reported(daemons, node, tmp_path):
     """A long-held database lock appears in `health` and in the bridge's stored report."""
     with closing(sqlite3.connect(tmp_path / "app.db", isolation_level=None)) as database:

@@ -44,7 +44,7 @@ def start_pair(bridges, ttl="1m", **how):
     return one, two, writer, standby
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [0, 1, 5])  # one for each page size
 def test_files_are_equal_after_faults_and_nothing_is_lost(bridges, seed):
     """Under random faults, no read is torn, and each transfer ends up in the database or in a saved copy."""
@@ -65,7 +65,6 @@ def test_no_keyspace_is_created_until_a_node_has_the_file(bridges):
     assert bridges.keyspace in bridges.command("keyspace", "ls").stdout
 
 
-@pytest.mark.rotating
 def test_standby_is_read_only_until_failover(bridges):
     """A standby is read-only until failover, which also starts the supervised command on its node.
 
@@ -90,7 +89,7 @@ def test_standby_is_read_only_until_failover(bridges):
     assert (saved(bridges.directory), two.stat().st_mode & 0o777) == ([], 0o600)
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=[""])
 @pytest.mark.parametrize("mutant", ["", "no_check_of_the_head", "no_saved_file"])
 def test_stalled_writer_is_fenced_and_saves_unpublished_data(bridges, mutant):
     """A writer that stalls beyond its lease publishes nothing and saves its unpublished transactions.
@@ -187,7 +186,6 @@ def test_machines_that_were_set_up_with_the_same_file_need_no_discard(bridges):
     assert saved(bridges.directory) == []
 
 
-@pytest.mark.rotating
 def test_offline_restore_wins_only_on_the_last_writer(bridges):
     """A backup restored on the stopped last writer wins, and the newer database is saved.
 
@@ -213,7 +211,7 @@ def test_offline_restore_wins_only_on_the_last_writer(bridges):
     assert len(saved(bridges.directory)) == 2
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_stale_standby_catches_up_and_keyspace_shrinks_with_the_file(bridges):
     """A standby older than the replicated log catches up, and the keyspace shrinks after a VACUUM.
 

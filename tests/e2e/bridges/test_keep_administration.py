@@ -84,7 +84,7 @@ def writer_of(*both):
     return Path(wait_until(find, TIMEOUT_S, "a writer").words[2])
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["writer"])
 @pytest.mark.parametrize("role", ["writer", "standby"])
 def test_backup_copied_over_a_live_database_is_saved_and_not_used(bridges, role):
     """A backup put over a live database with cp, mv, tar or dd is saved unchanged and not used.
@@ -400,7 +400,7 @@ def test_silent_corruption_is_detected_and_repaired(bridges):
     assert contents(saved(bridges.directory)) == [[("girst",)]]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_verify_reports_and_repairs_a_corrupt_page(bridges):
     """`sql verify` reports and repairs a corrupt page, and detects pages missing from the keyspace.
 

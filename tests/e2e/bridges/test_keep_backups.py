@@ -38,7 +38,6 @@ def restore(bridges, backup, keyspace, *options):
     return bridges.command("restore", file, *options)
 
 
-@pytest.mark.rotating
 def test_backup_has_one_version_of_a_database_that_is_being_written(bridges, node):
     """Pages that are compacted during a backup do not mix with its head record. A lost page is detected."""
     one, two, _ = create(bridges, 600)
@@ -68,7 +67,6 @@ def test_backup_has_one_version_of_a_database_that_is_being_written(bridges, nod
     wait_for_value(lambda: rows(two, "SELECT count(*), sum(n) FROM t"), [(600, 0)])
 
 
-@pytest.mark.rotating
 def test_restore_never_mixes_two_versions_of_a_database_with_a_base_image(bridges, node):
     """`--overwrite` needs a stopped writer and removes later pages. Without it, another history adds no pages."""
     one, two, _ = create(bridges, 100)

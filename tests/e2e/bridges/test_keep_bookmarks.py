@@ -2,8 +2,6 @@
 
 import json
 
-import pytest
-
 from peernode.bridges.sql_keep.shared import sent_store
 from peernode.bridges.sql_keep.shared.preconditions import sidecar_path
 from peernode.bridges.sql_keep.shared.sent_format import pack, parse_bookmark, record_key, unpack_record
@@ -13,7 +11,6 @@ from .keep import write
 from .test_keep_roles import start_roles, wait_for_equal
 
 
-@pytest.mark.rotating
 def test_a_killed_copy_continues_from_its_bookmark(bridges, monkeypatch):
     """The daemon's answers to a probe show no gap in a whole log, and show a log that has no image."""
     till, copy, sender, receiver = start_roles(bridges)

@@ -125,7 +125,7 @@ def test_a_collector_keeps_the_promises_of_a_single_copy(chain, bridges):
     write(chain.copy("one"), "DELETE FROM t")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_bad_tills_are_named_and_delay_no_other(chain, bridges):
     """Beside locked, foreign, damaged, forged and misnamed tills, a good one arrives, also after a restart."""
     senders = {name: chain.send(name) for name in ("good", "locked", "foreign", "gap", "wrong")}
@@ -177,7 +177,7 @@ def test_bad_tills_are_named_and_delay_no_other(chain, bridges):
     assert [rows(it, "SELECT * FROM mine") for it in chain.directory.glob("foreign.db.lost-*")] == [[]]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_keyspaces_come_and_go(chain):
     """A dropped keyspace leaves a writable file, and its name can be used again, also with failover and a restore."""
     sender = chain.send("shop")
@@ -201,7 +201,7 @@ def test_keyspaces_come_and_go(chain):
         assert "is in use" in prepare_restore(node, name, PageStore(node, name).head(), overwrite=True)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_many_keyspaces_share_connections_and_pages_of_the_status(chain):
     """All keyspaces are listed beyond one reply, and those beyond the limit of open files say what to raise."""
     names = [f"{'n' * 100}{it:04}" for it in range(700)]

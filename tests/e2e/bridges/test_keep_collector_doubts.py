@@ -1,7 +1,5 @@
 """What `sql status` says about collected copies while a member is away, and after a log was repaired."""
 
-import pytest
-
 from peernode.bridges.sql_keep.shared import sent_store
 
 from ..harness.patched_daemon import patched
@@ -10,7 +8,6 @@ from .keep import write
 from .test_keep import TABLE, wait_for_values
 from .test_keep_collector import chain  # noqa: F401 (a fixture)
 
-pytestmark = pytest.mark.rotating
 LONG_REST = patched(f"import {sent_store.__name__} as store\nstore.AUDITED_RECORDS_PER_S = 0.001")
 """Makes a copy treat a log of a few records like one that takes long to read."""
 

@@ -222,7 +222,7 @@ def stop_collector(chain, prepare):
     return "\n".join(log)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_stop_does_not_wait_for_removed_files(chain, monkeypatch):
     """A running copy waits for a pause after such a change, and a thousand of those waits would add up."""
     with monkeypatch.context() as patch:
@@ -232,7 +232,7 @@ def test_a_stop_does_not_wait_for_removed_files(chain, monkeypatch):
     write(chain.copy("two"), "DELETE FROM t")
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["take_turn-STOP_TURNS_S"])
 @pytest.mark.parametrize(("method", "limit"), [("take_turn", "STOP_TURNS_S"), ("close", "STOP_CLOSING_S")])
 def test_a_copy_that_hangs_does_not_prevent_a_stop(chain, monkeypatch, method, limit):
     """The collector names it, and leaves the other copy writable."""
@@ -267,7 +267,7 @@ def test_a_copy_that_hangs_does_not_prevent_a_stop(chain, monkeypatch, method, l
             hanging.pop().close()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_copy_follows_a_sender_whose_fences_are_lower(chain):
     """The keyspace has lost a takeover, as in a restore. The sale of that machine is saved, and reported."""
     chain.collect()

@@ -54,7 +54,7 @@ def test_a_chunk_is_verified_by_page_unless_it_is_unchanged_since_the_first_pass
                 file.verified_range(damaged, lambda it: file.verified(it, read(it)))
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_sqlite_finds_frames_in_every_block_of_the_wal_index(tmp_path):
     """SQLite reads the frames that the bridge appends, even when the WAL index spans several blocks.
 
@@ -114,7 +114,7 @@ def test_page_collections_behave_like_a_set_and_a_dict():
     assert not numbers
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_large_transaction_needs_no_python_object_per_page(tmp_path):
     """Finding the pages of a transaction takes less memory per page than one entry in a dict."""
     path = tmp_path / "app.db"

@@ -82,7 +82,7 @@ def test_recovery_crosses_a_vacuum_a_new_schema_and_a_new_base_image(bridges, mo
     assert sql("history", new)[0] == 3 and not new.exists()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_history_outlasts_a_removed_file_a_new_page_size_and_a_failover(bridges):
     """States from before each of these return, also without a daemon, and the time as the writer is a gap."""
     one, two, _ = create(bridges, 20)
@@ -136,7 +136,7 @@ def test_a_receive_only_copy_recovers_what_a_sender_has_deleted(bridges):
         assert rows(new, "SELECT count(*) FROM t") == [(count,)]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_large_replica_recovers_what_it_deletes_as_the_writer(bridges):
     """A commit of several log chunks is no gap, two commits are one, and a failover costs no state."""
     one, two, _ = create(bridges, IMAGE_FILE_BYTES_MAX // ROW_BYTES)
@@ -167,7 +167,7 @@ def test_a_large_replica_recovers_what_it_deletes_as_the_writer(bridges):
     assert rows(new, "SELECT count(*), max(n) FROM t") == [(IMAGE_FILE_BYTES_MAX // ROW_BYTES, 2)]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.usefixtures("sender_node")
 def test_recovery_of_a_sent_file_says_when_it_may_be_old(bridges):
     """States survive a new page size. A node that is cut off and a lost state each give exit code 8."""

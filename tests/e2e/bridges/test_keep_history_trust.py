@@ -37,7 +37,6 @@ def start_pair(bridges, size, *changes):
     return till, copy, sender, receiver
 
 
-@pytest.mark.rotating
 def test_a_thief_can_neither_backdate_nor_displace_the_history(bridges, monkeypatch):
     """A backdated state gives exit code 8, and the state before the theft outlasts versions that fill the log."""
     till, copy, sender, _ = start_pair(bridges, 500_000, "small_history")
@@ -81,7 +80,7 @@ def test_the_last_state_of_a_copy_is_not_taken_for_the_requested_one(bridges):
     assert result["warnings"] == []
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_reader_of_the_copy_fails_after_a_new_page_size(bridges):
     """A transaction keeps its snapshot, the next query fails, and the log says why."""
     till, copy, _, receiver = start_pair(bridges, 10_000)
@@ -98,7 +97,7 @@ def test_a_reader_of_the_copy_fails_after_a_new_page_size(bridges):
     rewrite(till, copy, 2)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_the_history_yields_before_the_daemon_refuses_chunks(daemons, tmp_path, monkeypatch):
     """The copy goes on where the daemon's reserve begins, and `health` reports when the oldest state is lost."""
     monkeypatch.setenv("PEERNODE_HOME", str(daemons.home))

@@ -69,7 +69,7 @@ def key_kinds(node, bridges):
     }
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_first_copy_reports_progress_and_appears_only_when_complete(bridges):
     """Both ends report progress. A standby that is killed halfway takes over only with the whole file."""
     one, two, _ = create(bridges, BASE_IMAGE_FILE_BYTES_MIN // ROW_BYTES)
@@ -100,7 +100,7 @@ def test_a_first_copy_reports_progress_and_appears_only_when_complete(bridges):
     assert difference["why"].startswith("1 of ")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_large_transactions_share_chunks_and_reach_open_readers(bridges):
     """A bulk load and a VACUUM bypass the log. A reader keeps its snapshot, and a small file gets page keys again."""
     one, two, _ = create(bridges, 500)
@@ -135,7 +135,7 @@ def test_large_transactions_share_chunks_and_reach_open_readers(bridges):
     assert saved(bridges.directory) == []
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_base_images_are_built_while_the_application_writes(bridges):
     """Page keys give way to an image, which is then renewed. A stale standby and a new one get the right file."""
     one, two, three = create(bridges, 200)

@@ -18,7 +18,7 @@ from .kept_ledgers import KeptLedger, entries_of
 from .running import wait_for_value
 
 TEN_TIMES = pytest.mark.parametrize(
-    "repetition", [0, *(pytest.param(number, marks=pytest.mark.sampled(0)) for number in range(1, 10))]
+    "repetition", [0, *(pytest.param(number, marks=pytest.mark.long) for number in range(1, 10))]
 )
 
 

@@ -58,7 +58,7 @@ def test_a_copy_follows_a_sender(bridges):
     assert "policy" in bridges.command("sql", "keep", other, "-k", bridges.keyspace, node="n3").stderr
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.usefixtures("sender_node")
 def test_a_small_transaction_is_one_small_write(bridges):
     """A row costs one record of a few hundred bytes, and no report."""
@@ -85,7 +85,7 @@ def test_a_small_transaction_is_one_small_write(bridges):
         assert reports() == before
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.usefixtures("sender_node")
 def test_a_backup_has_the_senders_version(bridges, daemons):
     """It restores into a new cluster, and does not disturb the cluster in which the sender has gone on."""
@@ -108,7 +108,7 @@ def test_a_backup_has_the_senders_version(bridges, daemons):
     assert rows(restored, "SELECT a FROM t") == [("first",), ("saved",)]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_only_a_bridge_with_a_command_keeps_the_lease(bridges):
     """A writer without a command hands over to a standby that has one, and a receive-only copy never writes."""
     one, two, three = (bridges.directory / node / "app.db" for node in ("n1", "n2", "n3"))

@@ -109,7 +109,7 @@ def test_a_few_restarts_beside_django_raise_no_alarm(bridges):
     restart_beside(bridges, "django", 3)
 
 
-@pytest.mark.sampled(0)
+@pytest.mark.long
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("application", ["django", "huey", "apscheduler"])
 def test_200_restarts_beside_three_applications_raise_no_alarm(bridges, application):

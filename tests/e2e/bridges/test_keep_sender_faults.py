@@ -24,8 +24,6 @@ from .running import TIMEOUT_S
 from .test_keep import TABLE, wait_for_values
 from .test_keep_roles import start_roles, wait_for_equal
 
-pytestmark = pytest.mark.rotating
-
 BULK = "CREATE TABLE bulk AS SELECT randomblob(300000)"
 
 
@@ -37,6 +35,7 @@ def wait_for_problem(bridges, text):
     wait_until(lambda: text in bridges.command("health").stdout, TIMEOUT_S, f"{text!r} in `health`")
 
 
+@pytest.mark.long(except_for=["member-cp"])
 @pytest.mark.parametrize("way", ["cp", "mv"])
 @pytest.mark.usefixtures("sender_node")
 def test_a_backup_that_is_put_in_place_stays_as_it_is(bridges, way):
@@ -52,6 +51,7 @@ def test_a_backup_that_is_put_in_place_stays_as_it_is(bridges, way):
     wait_for_equal(till, copy)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("sender_node")
 def test_a_file_that_is_moved_away_keeps_its_transactions(bridges):
     """The copies stay as they are until it is back."""
@@ -81,6 +81,7 @@ def test_an_application_that_writes_to_the_former_file_is_reported(bridges):
     wait_until(lambda: "had it open" not in bridges.command("health").stdout, TIMEOUT_S)
 
 
+@pytest.mark.long(except_for=["True"])
 @pytest.mark.parametrize("is_watched", [True, False])
 def test_a_restarted_sender_reports_the_former_file(bridges, is_watched):
     """The directory is replaced by a copy, before or after the sender is killed. The report ends by itself."""
@@ -106,6 +107,7 @@ def test_a_restarted_sender_reports_the_former_file(bridges, is_watched):
     wait_until(lambda: "had it open" not in bridges.command("health").stdout, TIMEOUT_S)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("sender_node")
 def test_a_restart_needs_no_new_image(bridges, daemons):
     """The sender continues the log, and a backup has all parts of that log."""
@@ -149,6 +151,7 @@ def two_machines(daemons, till, copy):
             process.wait()
 
 
+@pytest.mark.long
 def test_health_reports_a_full_disk(daemons, tmp_path):
     """The copy falls behind while the daemon's disk is full, and then catches up."""
     disk, till, copy = daemons.home / "dev/shop", tmp_path / "till.db", tmp_path / "copy.db"
@@ -176,6 +179,7 @@ def test_health_reports_a_full_disk(daemons, tmp_path):
         wait_until(lambda: "till.db" not in health(), TIMEOUT_S, "good health")
 
 
+@pytest.mark.long
 def test_a_sender_needs_no_space_beside_its_file(daemons, tmp_path):
     """The application's disk is full from the start, and it still updates rows in place."""
     till, copy = tmp_path / "disk/till.db", tmp_path / "copy.db"
@@ -189,6 +193,7 @@ def test_a_sender_needs_no_space_beside_its_file(daemons, tmp_path):
         wait_for_values(copy, "other")
 
 
+@pytest.mark.long(except_for=["WAL-till.db-wal"])
 @pytest.mark.skipif(not shutil.which("strace"), reason="strace is not installed")
 @pytest.mark.parametrize(("mode", "log"), [("WAL", "till.db-wal"), ("TRUNCATE", "till.db-journal")])
 def test_a_power_cut_takes_nothing_that_was_sent(daemons, tmp_path, mode, log):

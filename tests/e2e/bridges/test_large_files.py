@@ -50,7 +50,7 @@ class LargePair(DirectoryPair):
         return next(Path(it["data_dir"]) for it in self.bridges.cluster.nodes() if it["name"] == node)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_large_file_is_created_moved_changed_and_verified(bridges):
     """A large file arrives with its metadata, triggers a reload, and can move and shrink. `verify` reads it all."""
     reloaded = bridges.directory / "reloaded"
@@ -192,7 +192,7 @@ def test_full_disk_fails_only_the_file_that_does_not_fit(bridges):
         pair.wait_for({"a": A, "b": B[:300_000]})
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_large_file_is_sent_again_after_a_restore_of_the_daemon(nodes, bridges):
     """The bridge uploads a file again if the only daemon that had its version and chunks has lost them."""
     pair = LargePair(bridges)

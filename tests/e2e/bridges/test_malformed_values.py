@@ -98,7 +98,7 @@ def make_database(path):
     return path
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("kind", OLD_REPORTS)
 def test_status_survives_any_report(bridges, node, kind):
     """`status` prints no traceback or control character, and valid JSON in which unknown fields remain."""

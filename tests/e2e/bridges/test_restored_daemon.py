@@ -5,8 +5,6 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 
-import pytest
-
 from peernode.bridges.versions import unpack_version
 from peernode.client import Conflict
 from peernode.limits import ANCESTORS_KEPT
@@ -28,7 +26,6 @@ def is_stored(node, keyspace, key, text):
     return item is not None and text in str(unpack_version(item.value).body)
 
 
-@pytest.mark.rotating
 def test_edits_that_no_peer_has_survive_a_restore_of_the_daemon(nodes, bridges):
     """Bridges resend the file and row edits that their daemon lost in a restore.
 

@@ -57,7 +57,7 @@ def create_conflict(bridges, one, two):
         wait_for_rows(it, "SELECT count(*) FROM _pn_conflicts", [(1,)])
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_second_database_with_the_same_table_is_rejected(bridges):
     """A node rejects a second database with a table name that it already synchronizes.
 
@@ -78,7 +78,7 @@ def test_second_database_with_the_same_table_is_rejected(bridges):
     assert moved.stop() == 0
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["0"])
 @pytest.mark.parametrize("seed", [0, 1, 79])
 def test_tables_are_equal_after_faults_and_nothing_is_lost(server, bridges, seed):
     """After random faults, the tables converge and no change is echoed back.
@@ -169,7 +169,6 @@ def test_rolling_migration_adds_a_column(bridges, sides):
         assert it("SELECT * FROM _pn_conflicts") == []
 
 
-@pytest.mark.rotating
 def test_recreated_table_deletes_nothing(sides):
     """Dropping and recreating a table deletes no rows elsewhere.
 
@@ -186,7 +185,7 @@ def test_recreated_table_deletes_nothing(sides):
     wait_for_rows(two, "SELECT min(id), count(*) FROM item", [("b", 4)])
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize(
     "mutant", ["echoes", "lines_removed_unseen", "pending_rows_overwritten", "triggers_stay_lost"]
 )

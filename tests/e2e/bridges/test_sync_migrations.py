@@ -41,7 +41,6 @@ def load(database, script):
     subprocess.run(command, input=script, text=True, check=True)
 
 
-@pytest.mark.rotating
 def test_widening_a_column_restores_the_values_that_it_had_rounded(synced):
     """Widening a column restores the precise values that the narrow type had rounded.
 

@@ -94,7 +94,6 @@ REWRITES = (
 )
 
 
-@pytest.mark.rotating
 def test_a_rewritten_table_loses_no_rows(server, bridges, connect, lite):
     """A table rewrite deletes no rows elsewhere.
 

@@ -10,7 +10,7 @@ from .running import TIMEOUT_S
 from .sync import RESTORES, SCHEMA, restore_file
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["running"])
 @pytest.mark.parametrize("is_running", [True, False], ids=["running", "killed"])
 def test_a_restored_file_catches_up(bridges, is_running):
     """A SQLite file restored from a backup catches up without corruption or conflicts.

@@ -24,7 +24,6 @@ def verify(bridges, file, *options):
     return result.returncode, {"".join(map(str, it["key"])): it["status"] for it in report["differences"]}
 
 
-@pytest.mark.rotating
 def test_bridge_sends_unlogged_changes_and_holds_bulk_deletes(bridges):
     """A running bridge sends changes that no trigger logged, but does not replicate an unlogged bulk delete.
 

@@ -207,7 +207,7 @@ def test_a_command_that_mounts_only_the_file_is_stopped_with_its_commits_in_the_
     assert sales(shop.path) == {"first", "second"}
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["keep"])
 @both_bridges
 def test_a_second_wal_is_recognized_by_its_locks(shop):
     """A hard link stands for a container whose mounts the bridge cannot see."""
@@ -222,7 +222,7 @@ def test_a_second_wal_is_recognized_by_its_locks(shop):
 
 
 @needs_mounts
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["keep"])
 @both_bridges
 def test_a_container_that_has_ended_before_the_next_search_is_reported(shop):
     """It mounts the file, commits and ends while the bridge is suspended in a wait, so no process shows it."""
@@ -308,7 +308,6 @@ def test_a_closed_file_becomes_complete_and_its_wal_is_reused(shop):
     )  # `sql sync` truncates it, between writes of its own
 
 
-@pytest.mark.rotating
 @pytest.mark.parametrize("kind", ["keep"])
 def test_checkpoints_of_failover_fail_no_transaction_of_a_busy_application(shop):
     """Short connections without a busy timeout commit without a pause, and the WAL is still reset."""
@@ -346,7 +345,7 @@ def test_a_read_before_the_checkpoint_is_no_alarm(shop):
     assert shop.problems().count(str(shop.path)) == 1
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @both_bridges
 def test_a_transaction_over_an_attached_file_is_reported(shop):
     """In WAL mode, a crash can commit it in only one of the files."""

@@ -17,7 +17,7 @@ from ..storage.test_reserve import exhaust, fill_with_keys, start
 
 __all__ = ["start"]
 
-pytestmark = [pytest.mark.sampled(0), pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(180)]
 
 
 def error_code(node: Client, key: str, keyspace: str) -> str | None:

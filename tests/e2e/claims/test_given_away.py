@@ -21,7 +21,7 @@ def holds(node: Client, keys: list[str]) -> bool:
     return False
 
 
-@pytest.mark.sampled(0)
+@pytest.mark.long
 @pytest.mark.timeout(180)
 def test_old_copy_of_a_moved_shard_is_no_evidence(daemons: Daemons, tmp_path: Path) -> None:
     """The shard is unavailable until the member that received it is back, and then has all its keys."""

@@ -13,7 +13,7 @@ CLAIMS = {
 }
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["healthy"])
 @pytest.mark.parametrize("claim", CLAIMS)
 def test_users_can_log_in_once_the_claim_is_made(bed, claim):
     """The member has synced from a near peer before it has measured the clock of a distant one."""
@@ -26,7 +26,6 @@ def test_users_can_log_in_once_the_claim_is_made(bed, claim):
         assert {it.key.decode() for it in client.scan()} == bed.truth.keys("default")
 
 
-@pytest.mark.rotating
 def test_a_damaged_list_of_users_makes_a_node_unready_until_it_is_repaired(bed):
     """With `--require-user`, the node serves no client until a peer has replaced the damaged row."""
     form_with_tls_and_users(bed)

@@ -21,7 +21,6 @@ def start_founder(bed: Testbed) -> None:
         node.put_many({f"key/{number}": f"{number:0100}" for number in range(SNAPSHOT_KEYS)})
 
 
-@pytest.mark.rotating
 def test_new_nodes_do_not_complete_each_other(bed: Testbed) -> None:
     """Two nodes that reach only each other grant no held lock, and accept no conditional write without a vote."""
     start_founder(bed)
@@ -61,7 +60,6 @@ def test_new_nodes_do_not_complete_each_other(bed: Testbed) -> None:
                 node.acquire("job", wait=0)
 
 
-@pytest.mark.rotating
 def test_members_replaced_one_by_one_keep_a_sharded_keyspace(bed: Testbed) -> None:
     """A rollout that deletes each directory, and waits only for `/readyz`, loses no key."""
     keys = {f"key/{number}" for number in range(300)}
@@ -81,7 +79,6 @@ def test_members_replaced_one_by_one_keep_a_sharded_keyspace(bed: Testbed) -> No
     assert bed.listing("c", "big") == keys
 
 
-@pytest.mark.rotating
 def test_only_complete_node_cannot_leave(bed: Testbed) -> None:
     """`leave` is refused while the other member cannot finish its snapshot, and succeeds once it has."""
     start_founder(bed)

@@ -92,7 +92,7 @@ def test_remaining_members_must_reach_each_other(cluster: Cluster) -> None:
     wait_until(has_both_reasons, what="a refusal for the majority and for the shards")
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["wan"])
 @pytest.mark.parametrize("network", ["wan", "metered"])
 def test_idle_links_are_tried(daemons: Daemons, network: str) -> None:
     """A link between the remaining members counts only if it works now, although it is not suspected yet."""

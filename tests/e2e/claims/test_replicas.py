@@ -31,7 +31,6 @@ def primaries(bed: Testbed, name: str, keyspace: str) -> set[str]:
     return {it["primary"] for it in bed.placement(name, keyspace)["map"]}
 
 
-@pytest.mark.rotating
 def test_full_replica_is_not_the_primary(bed: Testbed) -> None:
     """Through a node without a replica, Redis writes succeed, and reads and a backup have the new values."""
     keys = [f"key/{number}" for number in range(600)]
@@ -86,7 +85,6 @@ def test_third_node_notices_replicas_that_are_cut(bed: Testbed) -> None:
     assert not bed.call("c", "node.health")["healthy"]
 
 
-@pytest.mark.rotating
 def test_restarted_replica_is_healthy_only_with_its_keys(bed: Testbed) -> None:
     """The other replica may be stopped at the first moment at which `health` passes."""
     keys = {f"key/{number}" for number in range(8000)}
@@ -138,7 +136,7 @@ def test_forgetting_the_only_copy(bed: Testbed) -> None:
     assert bed.listing("c", "big") == lost | kept
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_partial_backup(bed: Testbed) -> None:
     """An unavailable shard prevents a backup. With `--partial`, the rest is saved, and can be restored elsewhere."""
     _, kept = lose_only_copies(bed)
@@ -163,7 +161,7 @@ def test_partial_backup(bed: Testbed) -> None:
         assert {it.key.decode() for it in node.scan(keyspace="big")} == kept
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_member_of_0_3_is_compared_afresh(bed: Testbed) -> None:
     """It answers no survey. What it has announced earlier shows neither its later writes nor that it is alive."""
     bed.use_release("b", SCHEMA_6)

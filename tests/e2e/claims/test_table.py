@@ -32,7 +32,7 @@ Judge = Callable[[Claim, Testbed, str], None]
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.sampled(3)
+@pytest.mark.long(except_for=["power_cut", "old_copy", "previous_release"])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_claims(bed: Testbed, fault: str) -> None:
     """No claim is false during the fault, and every claim is made after it."""
@@ -50,7 +50,7 @@ def test_claims(bed: Testbed, fault: str) -> None:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.sampled(1)
+@pytest.mark.long(except_for=["lost_directory"])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_bridge_claims(tmp_path: Path, fault: str) -> None:
     """No claim of a bridge is false during the fault, and after it all copies are complete and are called equal."""
@@ -73,7 +73,7 @@ def test_bridge_claims(tmp_path: Path, fault: str) -> None:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.sampled(1)
+@pytest.mark.long(except_for=["restored_hub"])
 @pytest.mark.parametrize("fault", LEAF_FAULTS)
 def test_leaf_claims(tmp_path: Path, fault: str) -> None:
     """No claim of a leaf is false during the fault. After it every claim is made, and each write has arrived once."""

@@ -97,7 +97,7 @@ def test_monitoring_describes_sites_and_opens_no_link(daemons: Daemons) -> None:
     assert metric(hub, "relay_bytes_total") > [0]
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["sync.keys"])
 @pytest.mark.parametrize("request_name", ["sync.keys", "txn.status", "keyspace.create", "ticket.create"])
 def test_requests_include_sites_without_a_link(daemons: Daemons, request_name: str) -> None:
     """A request that concerns all members gives the right answer on a site that has no link to another."""
@@ -125,7 +125,7 @@ def test_requests_include_sites_without_a_link(daemons: Daemons, request_name: s
                 assert addresses_of(client.members())[0] == a.address
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_health_reports_a_link_that_a_relay_has_replaced(daemons: Daemons) -> None:
     """A direct link that breaks is a problem although a relay carries its traffic."""
     a = daemons("a").start()

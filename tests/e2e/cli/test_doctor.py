@@ -44,7 +44,7 @@ def findings(daemons: Daemons, level: str = "problem") -> dict[str, dict]:
     return {it["check"]: it for it in report["findings"] if it["level"] == level}
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_faults_local_to_other_members_are_reported(daemons: Daemons) -> None:
     """`doctor` reports faults of other members before they block writes, such as a wrong clock or key mode."""
     clock = Clock(daemons.home, "b", 0)
@@ -98,7 +98,7 @@ def test_disks_are_probed_while_idle(daemons: Daemons) -> None:
     assert {it.name for it in b.directory.iterdir() if it.name.startswith("tmp")} == set()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_firewall_is_distinguished_from_a_wrong_address(daemons: Daemons) -> None:
     """`doctor` distinguishes a firewalled node from one that advertises a wrong address.
 
@@ -208,7 +208,7 @@ def test_packet_loss_is_judged_by_its_rate() -> None:
     assert [degradation_reason(it)[:4] for it in lines] == ["", "", "25 %"]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_slow_network_is_not_mistaken_for_a_firewall_or_overload(daemons: Daemons) -> None:
     """`doctor` blames the network, not a firewall or a busy machine, when a large value saturates a slow link."""
     with hosts(2) as machines:

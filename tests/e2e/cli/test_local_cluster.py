@@ -163,7 +163,7 @@ def is_silent(ends: list[TcpEndpoint]) -> bool:
     return len(ends) == 2 and all(end.unacknowledged_bytes and end.retransmissions for end in ends)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_up_status_and_down_from_the_command_line(cluster: LocalCluster, tmp_path: Path) -> None:
     """`up` creates, grows and restarts a cluster with its data, and is idempotent. `down` leaves no process."""
     first = document(command(tmp_path, "up", "--json"))
@@ -243,7 +243,7 @@ def test_paused_node_can_be_resumed_and_stopped(cluster: LocalCluster) -> None:
     assert "daemon.stopping" in cluster.logs(["n2"])["n2"].read_text()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_cut_drops_packets_both_ways_and_survives_a_restart(cluster: LocalCluster) -> None:
     """`cut` drops all packets between two nodes, including TCP ACKs, until `heal`.
 
@@ -338,7 +338,7 @@ def test_a_partition_keeps_sides_apart_and_heals_to_equal_data(cluster: LocalClu
     assert keys(cluster, "n1") == keys(cluster, "n3") == [b"by-n1", b"by-n2", b"by-n3"]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_node_that_is_down_can_be_cut_off(cluster: LocalCluster) -> None:
     """A node that was down when a partition began restarts on its side of the partition."""
     cluster.up(3)

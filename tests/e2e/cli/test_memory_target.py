@@ -64,7 +64,7 @@ def test_invalid_sizes(value: str, remedy: str) -> None:
         parsed("--memory", value)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_nodes_stay_within_the_target(daemons: Daemons) -> None:
     """More data than the target leaves room for passes through a writer, a receiver, a joiner and a restart."""
     a = daemons("a").start(*SMALL)

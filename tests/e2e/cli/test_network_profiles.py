@@ -66,7 +66,7 @@ def test_profile_is_shown_and_sets_the_default_lease(daemons: Daemons) -> None:
     assert "metered, dead after 120 s" in daemons.command("status", "--node", "a").stdout
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_member_of_release_0_3(daemons: Daemons, tmp_path: Path) -> None:
     """`doctor` names the member that ignores a profile, and its own clients get its fixed lease."""
     prefix = ("env", f"PYTHONPATH={old_releases.code_of(SCHEMA_6, tmp_path / 'old')}")

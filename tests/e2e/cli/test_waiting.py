@@ -99,7 +99,7 @@ def test_a_paused_member(daemons: Daemons) -> None:
     )
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_stuck_disk(daemons: Daemons) -> None:
     """A transfer to a member with a stuck disk says what it waits for, and so does that member when it stops."""
     a, large = daemons("a").start(), daemons.home / "large.jsonl"

@@ -55,7 +55,7 @@ def put_everywhere(on: Clients, *keys: str) -> None:
 # Local entries
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_entries_are_not_replicated(on: Clients) -> None:
     """A cache entry is absent on other nodes, even after a later write to the store has replicated."""
     on["a"].cache_put("k", b"\xffvalue")
@@ -94,7 +94,7 @@ def test_expired_entries_are_evicted_without_access(on: Clients) -> None:
 # Cluster-wide invalidation
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_an_invalidated_key_leaves_every_node(on: Clients) -> None:
     """Invalidating a key removes only that key on all nodes, and subscribers learn the originating node."""
     put_everywhere(on, "user/1", "user/2")

@@ -20,7 +20,7 @@ from ..harness.old_releases import ROOT
 ClientFactory = Callable[[str], AbstractAsyncContextManager[peernode.AsyncClient]]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_public_classes_work_in_every_execution_context() -> None:
     """Each public class works across threads, contexts, event loops and forks, and after signals."""
     command = [sys.executable, "-m", "tests.soak.client_contexts", "--forks", "25", "--signals", "25"]

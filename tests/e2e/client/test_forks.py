@@ -91,7 +91,6 @@ def work(number: int) -> list[str]:
         return [key for keys in found for key in keys]
 
 
-@pytest.mark.rotating
 def test_workers_get_their_own_answers(node: Client) -> None:
     """Each thread of each forked worker reads its own writes while the parent also uses the client."""
     LOADED[:] = [node]
@@ -101,7 +100,7 @@ def test_workers_get_their_own_answers(node: Client) -> None:
         assert [each.result(STUCK_S) for each in served] == [[]] * 6
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_fork_while_threads_wait(node: Client) -> None:
     """A child can use the client even if other threads held its internal locks at the time of the fork."""
     over = Event()

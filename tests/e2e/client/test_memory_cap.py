@@ -14,7 +14,7 @@ from ..harness.patched_daemon import ONE_GIB, patched
 pytestmark = pytest.mark.fresh_interpreter
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize(
     "load", ["event_replies", "unfinished_requests", "idle_http_connections", "http_watches"]
 )

@@ -119,7 +119,6 @@ def play(one: Daemon, others: list[Daemon]) -> None:
         assert node.near.hits > ROUNDS
 
 
-@pytest.mark.rotating
 def test_cached_reads_are_monotonic(daemons: Daemons) -> None:
     """Cached reads from several threads never go backwards under writes, deletes and expiries on any node."""
     one, *others = daemons.start("abc")

@@ -164,7 +164,7 @@ async def test_tasks_share_a_cluster(trio_of_daemons: list[Daemon]) -> None:
     assert responders.keys() == {"a", "b", "c"}
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.timeout(600)  # the faults go by the clock, so a slow machine meets more of them for each call
 def test_session_consistency_holds_under_faults(trio_of_daemons: list[Daemon]) -> None:
     """A client sees the effects of all its own operations while nodes are killed and paused."""

@@ -21,7 +21,7 @@ def probe_timers_s(port: str) -> list[float]:
     return [int(seconds or 0) + int(ms or 0) / 1000 for seconds, ms in timers]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_only_the_owner_of_ephemeral_keys_is_probed_every_second(
     daemons: Daemons, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

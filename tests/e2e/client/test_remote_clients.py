@@ -55,7 +55,7 @@ def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "elsewhere"
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_remote_client_needs_only_a_ticket(daemons: Daemons, tmp_path: Path) -> None:
     """A client on another host connects with only a ticket, without becoming a member.
 
@@ -157,7 +157,7 @@ def test_a_tunnel_serves_programs_in_any_language(daemons: Daemons, elsewhere: P
     assert not path.exists()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_remote_client_connects_while_the_ticket_issuer_is_down(daemons: Daemons, elsewhere: Path) -> None:
     """A ticket can be used for the first time while the node that issued it is down.
 
@@ -266,7 +266,7 @@ with peernode.connect_sync(ticket=sys.argv[1]) as node, node.watch("news") as ch
 """
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_both_ends_notice_a_machine_that_is_off(daemons: Daemons, tmp_path: Path) -> None:
     """When a member's machine drops off the network, both the remote client and the member notice.
 

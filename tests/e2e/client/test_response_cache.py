@@ -88,7 +88,6 @@ def play(one: Daemon, other: Daemon) -> None:
             writer.join()
 
 
-@pytest.mark.rotating
 def test_cached_responses_are_never_stale(daemons: Daemons) -> None:
     """Cached responses stay current under local and remote writes, TTLs, and a rename of the writing node."""
     a = daemons("a").start()

@@ -158,7 +158,7 @@ def publish_request(daemon: Daemon) -> None:
         node.request("up")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.anyio
 async def test_async_subscriptions_resume_after_a_restart(pair: Pair) -> None:
     """Async iterators and handlers for events, requests, members and the cache resume after a daemon restart."""

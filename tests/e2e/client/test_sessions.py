@@ -106,7 +106,7 @@ def read_randomly(session: Session, keyspace: str, key: bytes) -> bytes | None:
     return items[0]["value"] if items else None
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("keyspace", "durability"), [("default", "memory"), ("default", None), ("bank", None)]
 )

@@ -108,7 +108,6 @@ def test_watch_resumes_on_any_node(daemons: Daemons) -> None:
             other.watch("x", resume=change.token)
 
 
-@pytest.mark.rotating
 def test_lost_history_causes_a_resync(daemons: Daemons) -> None:
     """Resuming from a write that only a dead node has yields `resync`, followed by all current keys.
 
@@ -211,7 +210,7 @@ def test_async_watch(daemons: Daemons) -> None:
     anyio.run(watch, backend="asyncio")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_slow_watcher_gets_the_latest_state(daemons: Daemons) -> None:
     """A watcher that does not read blocks no writes, and later receives the latest state of each key."""
     a, _, _ = daemons.all
@@ -226,7 +225,7 @@ def test_slow_watcher_gets_the_latest_state(daemons: Daemons) -> None:
         assert {int((it or b"")[len(value) :]) for it in mirror.values()} == {297, 298, 299}
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_nothing_is_missed_across_kills_and_nodes(daemons: Daemons) -> None:
     """A watcher that resumes on random nodes, while nodes are killed, ends up with exactly the stored keys."""
     watch_across_nodes(daemons, RESUMES)

@@ -127,7 +127,7 @@ def children_of(pid: int) -> list[int]:
     return [int(it) for it in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @needs_root
 @pytest.mark.parametrize(
     "arguments",
@@ -164,7 +164,7 @@ def test_the_first_process_of_a_container_leaves_no_zombies(daemons: Daemons) ->
         wait_until(lambda: len(children_of(first)) == 1, what="the orphans to be reaped")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_group_permissions_are_removed_from_the_data_directory(daemons: Daemons) -> None:
     """The daemon removes group permissions from its data directory, as Kubernetes' fsGroup adds them.
 

@@ -104,7 +104,7 @@ def installed(tmp_path: Path, source: str | Path) -> Iterator[VirtualEnv]:
         user("peernode", "cluster", "down", "--purge")
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["wheel"])
 def test_an_installation_works_beside_another_protocol(installed: VirtualEnv) -> None:
     """An installation adds only the package `peernode`, leaves `protocol` intact, and can run a cluster."""
     assert installed.pip("check") == ""

@@ -26,7 +26,7 @@ def expected_commands(daemons: Daemons) -> str:
     return "".join(it.read_text() for it in daemons.home.rglob("own-bridges"))
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_responder_hides_its_unit_and_is_dismissed_by_its_name(install, daemons: Daemons, monkeypatch):
     """A command must not inherit NOTIFY_SOCKET, with which `podman run` waits for its container to report."""
     monkeypatch.setattr(unit_files, "SETTLE_S", 0)
@@ -46,7 +46,6 @@ def test_a_responder_hides_its_unit_and_is_dismissed_by_its_name(install, daemon
         assert (answer, client.health()["reasons"]) == ("a  none\n", [])
 
 
-@pytest.mark.rotating
 def test_a_member_that_has_just_started_reports_a_failure(daemons: Daemons):
     """The time that it allows for commands to return excuses only their absence."""
     endless_grace = patched("import peernode.admin.claims.bridges as it; it.RETURN_S = 1e9")
@@ -62,7 +61,7 @@ def test_a_member_that_has_just_started_reports_a_failure(daemons: Daemons):
         assert client.call("members.problems")[0]["site_problems"] == []
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_leaf_forgets_a_responder_that_a_person_has_ended(daemons: Daemons):
     """`kill` and a closed terminal count like Ctrl-C, and the process still ends with that signal."""
     start_leaf(leaf := daemons("box"), "--ticket", invite_leaf(daemons("hub").start(), "north"))

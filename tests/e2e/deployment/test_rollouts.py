@@ -15,7 +15,7 @@ from ..harness.shard_deadlines import TOLERATES_STALLS
 from ..sharding.zoned_cluster import is_placed
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_messages_tell_a_dead_member_from_its_replacement(daemons: Daemons) -> None:
     """No report about the dead member reads as if it were about the new one, even on that node itself."""
     a = daemons("a").start("--require-user", prefix=TOLERATES_STALLS)
@@ -44,7 +44,7 @@ def test_messages_tell_a_dead_member_from_its_replacement(daemons: Daemons) -> N
             assert f"peernode forget {old_id}" in str(node.health()["reasons"])
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_new_member_without_a_zone_is_explained(daemons: Daemons) -> None:
     """`keyspace show` names the delay and how to skip it, and `doctor` the missing tag."""
     a = daemons("a").start("--tag", "zone=eu", prefix=TOLERATES_STALLS)

@@ -47,7 +47,7 @@ def test_only_a_service_retries_and_only_what_can_pass(tmp_path, monkeypatch, li
         assert run(line.split()) == expected
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_daemon_is_restarted_for_a_late_file(tmp_path):
     """Its units do not restart it after the exit code 2."""
     command = [sys.executable, "-P", "-m", "peernode", "run", "--secret-file", tmp_path / "late"]
@@ -56,7 +56,7 @@ def test_a_daemon_is_restarted_for_a_late_file(tmp_path):
     assert codes == [2, 75]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_node_that_waits_to_join_lets_the_boot_continue(daemons: Daemons):
     """It reports readiness without claiming to run, and turns off the watchdog that it cannot serve yet."""
     ticket = Ticket(bytes(8), bytes(16), bytes(32), (f"127.0.0.1:{free_port()}",)).text()
@@ -103,7 +103,7 @@ def install(daemons: Daemons, tmp_path: Path, monkeypatch, capsys):
     subprocess.run([tmp_path / "systemctl", "power-cut"], check=True)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_install_sees_each_kind_of_command_run(install, monkeypatch):
     """A command that never reported would make the installation time out."""
     monkeypatch.setattr(unit_files, "SETTLE_S", 0)
@@ -127,7 +127,6 @@ def test_install_sees_each_kind_of_command_run(install, monkeypatch):
         assert code == 0, f"{line}: {errors}"
 
 
-@pytest.mark.rotating
 def test_install_shows_why_a_command_does_not_run(install, daemons: Daemons, monkeypatch):
     """A failure exits with 1, and a wait with 5. Repeating the installation succeeds once the cause is gone."""
     node = daemons("a").start()

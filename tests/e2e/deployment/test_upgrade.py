@@ -23,7 +23,6 @@ def older(tmp_path_factory: pytest.TempPathFactory) -> str:
         skip(missing)
 
 
-@pytest.mark.rotating
 @pytest.mark.timeout(600)
 def test_nodes_are_upgraded_one_by_one_under_load(
     cluster: Cluster, older: str, monkeypatch: pytest.MonkeyPatch, request: Any

@@ -214,7 +214,6 @@ def backend_at(host: str, port: int) -> int | None:
     return None
 
 
-@pytest.mark.rotating
 def test_proxies_follow_the_instances(tmp_path):
     """Without retries, a rolling restart fails no request, and both proxies stop using a hung or a killed instance.
 

@@ -25,7 +25,7 @@ from ..redis.servers import free_port
 from .name_server import NameServer, name_server, outcome, query
 from .test_guide import HAPROXY, NGINX, UNBOUND, example, nginx_has_resolve, running
 
-pytestmark = pytest.mark.rotating
+pytestmark = pytest.mark.long
 
 OUTAGE_S = 12
 """Longer than the scaled timers need to give up on the node."""

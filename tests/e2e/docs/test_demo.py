@@ -34,7 +34,6 @@ def test_demo_succeeds_and_reports_json() -> None:
     assert (facts["aborted_by"], facts["balances"]) == (["bob"], ["70", "30"])
 
 
-@pytest.mark.rotating
 def test_demo_needs_no_privileges_and_fits_on_two_screens() -> None:
     """Without any capability, the demo shows all eight scenes in at most 48 lines of 100 columns."""
     unprivileged = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"] if os.geteuid() == 0 else []

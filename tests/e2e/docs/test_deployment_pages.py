@@ -52,7 +52,6 @@ def test_witness(machine: Machine, daemons: Daemons) -> None:
         wait_until(lambda: "locks and transactions: any 1 of a, b, w may fail" in str(owner.health()))
 
 
-@pytest.mark.rotating
 def test_secret(machine: Machine, daemons: Daemons) -> None:
     """Three nodes form a cluster from the secret. After the rotation, the old secret admits no node."""
     seed = f"127.0.0.1:{free_port()}"

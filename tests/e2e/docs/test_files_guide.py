@@ -46,7 +46,6 @@ def test_every_example_has_a_test():
     check_sections(REFERENCE, LARGE + SUBDIRECTORIES)
 
 
-@pytest.mark.rotating
 def test_sites(machines):
     """The examples share a directory, undo mistakes, roll back, ignore files, and make one copy receive-only."""
     a, b = machines
@@ -114,7 +113,6 @@ def test_sites(machines):
         assert texts(two)["shop.conf"] == texts(one)["shop.conf"] == original["shop.conf"]
 
 
-@pytest.mark.rotating
 def test_large_files(machines):
     """The status shows the progress of a transfer, and a file above `--max-file-size` is skipped."""
     a, b = machines
@@ -136,7 +134,6 @@ def test_large_files(machines):
         wait_for_value(lambda: [it.read_bytes() == content for it in (b.directory / "www").iterdir()], [True])
 
 
-@pytest.mark.rotating
 def test_subdirectories(machines):
     """The second machine gets one subdirectory, and not its neighbor."""
     a, b = machines

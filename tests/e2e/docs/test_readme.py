@@ -132,7 +132,6 @@ def test_getting_started(tmp_path: Path) -> None:
         assert shell.run("ls -A .local/state/peernode/dev") == ""
 
 
-@pytest.mark.rotating
 def test_guide(tmp_path: Path) -> None:
     """Every block of the guide produces its documented output on a new local cluster."""
     with shell_in(tmp_path) as shell:
@@ -161,7 +160,6 @@ def test_other_clients(tmp_path: Path, page: str, client: str, package: str) -> 
             shell.run("bin/peernode cluster down --purge")
 
 
-@pytest.mark.rotating
 @pytest.mark.parametrize("page", [MONITORING, NETWORKS])
 def test_operations_page(tmp_path: Path, page: str) -> None:
     """The examples on the page work. The first block starts their cluster."""
@@ -185,7 +183,6 @@ def test_example_config_file(tmp_path: Path) -> None:
     )
 
 
-@pytest.mark.rotating
 def test_adding_a_machine(tmp_path: Path) -> None:
     """The example of adding a machine works: the new node needs a ticket, and joins with it."""
     with shell_in(tmp_path) as shell:

@@ -18,8 +18,7 @@ from .test_readme import ROOT, blocks_of, matches, steps_of
 RECIPES = ROOT / "docs" / "recipes"
 NAMES = sorted({page.parent.name for page in RECIPES.glob("*/README.md")} - {"shops"})
 """The recipes with a `run` script. tests/e2e/nat/shops runs the commands of the other one."""
-MARKS = {"balance": pytest.mark.fast, "webapp": pytest.mark.slow}
-"""The recipes that CI always runs."""
+MARKS = {"balance": pytest.mark.fast}
 
 
 class RecipeRunner:
@@ -61,9 +60,7 @@ def player(tmp_path: Path) -> Iterator[RecipeRunner]:
             os.kill(pid, signal.SIGKILL)
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=MARKS.get(name, pytest.mark.rotating)) for name in NAMES]
-)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=MARKS.get(name, ())) for name in NAMES])
 def test_recipe(name: str, player: RecipeRunner) -> None:
     """Each recipe passes its own checks, prints its documented output, and leaves no process or file."""
     blocks = blocks_of(f"docs/recipes/{name}/README.md")

@@ -67,7 +67,6 @@ def test_examples_are_found_and_must_be_run():
         pass
 
 
-@pytest.mark.rotating
 def test_sql_copies(machines):
     """The examples of the fixed roles copy a file, and move its sender to another machine."""
     a, b = machines
@@ -85,7 +84,6 @@ def test_sql_copies(machines):
         b.start(examples.take("peernode sql keep till.db"), says="b sends till.db")
 
 
-@pytest.mark.rotating
 def test_sql_keep(machines):
     """The examples of `sql keep` replicate, back up and restore a database, and show the transfer of a large one."""
     a, b = machines
@@ -134,7 +132,6 @@ def test_sql_keep(machines):
         wait_for_notes("first\n")
 
 
-@pytest.mark.rotating
 def test_sql_sync(machines):
     """The examples of `sql sync` merge SQLite with PostgreSQL, resolve a conflict, and restore a backup."""
     a, b = machines

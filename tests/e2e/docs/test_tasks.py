@@ -30,7 +30,6 @@ def expect(shell: Shell, command: str, *shown: str) -> None:
     run_step(Step(command, list(shown)), shell, {})
 
 
-@pytest.mark.rotating
 @pytest.mark.parametrize("page", TASKS)
 def test_page(shell: Shell, page: str) -> None:
     """The examples on the page work. The first block starts their cluster."""
@@ -41,7 +40,6 @@ def test_page(shell: Shell, page: str) -> None:
         bindings |= run_step(step, shell, bindings)
 
 
-@pytest.mark.rotating
 def test_replacing_a_lost_machine(shell: Shell) -> None:
     """The steps for a planned replacement, without `leave`, also replace a killed node under its old name."""
     *steps, _cleanup = (step for block in blocks_of(REPLACE) for step in steps_of(block))

@@ -7,8 +7,6 @@ import shutil
 from contextlib import ExitStack
 from pathlib import Path
 
-import pytest
-
 from peernode.client import Client
 
 from ...waiting import wait_until
@@ -20,7 +18,6 @@ from .machines import Machine, examples_in
 MARK = "from a revoked member"
 
 
-@pytest.mark.rotating
 def test_procedure_locks_the_thief_out(daemons: Daemons, tmp_path: Path) -> None:
     """The thief adds an administrator behind a partition, and rejoins with the secret. Neither outlasts the steps."""
     with ExitStack() as stack, examples_in("docs/operations/security.md", ["A machine was stolen"]) as page:

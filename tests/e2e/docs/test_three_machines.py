@@ -88,7 +88,7 @@ def install(installer: str, source: object, home: Path) -> Path:
     return home / ".local/bin"
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["uv"])
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("installer", ["uv", "pipx"])
 def test_readme(installer: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:

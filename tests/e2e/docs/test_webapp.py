@@ -179,7 +179,7 @@ class Customers:
 @pytest.mark.parametrize("server", SERVERS)
 @pytest.mark.parametrize(
     ("workers", "stop_s", "outage_s"),
-    [pytest.param(2, 6, 0, id="short"), pytest.param(4, 60, 20, id="full", marks=pytest.mark.sampled(0))],
+    [pytest.param(2, 6, 0, id="short"), pytest.param(4, 60, 20, id="full", marks=pytest.mark.long)],
 )
 def test_the_shop_outlives_every_outage(
     daemons: Daemons,

@@ -180,7 +180,7 @@ def test_public_address_requires_a_token(daemons: Daemons, options: tuple[str, .
     assert (ended.returncode, said in ended.stderr) == (2, True)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_node_that_waits_for_its_seed_is_alive_and_not_ready(daemons: Daemons) -> None:
     """A node that is waiting for its seed passes `/livez` and fails `/readyz`.
 

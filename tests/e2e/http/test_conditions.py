@@ -41,7 +41,7 @@ CASES = [
 ]
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["lww"])
 @pytest.mark.parametrize("policy", ["lww", "coordinated", "primary", "manual"])
 def test_every_method_evaluates_every_precondition(web, policy):
     """A write whose precondition is false changes nothing."""

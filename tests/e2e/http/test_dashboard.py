@@ -11,7 +11,7 @@ from .browser import MARKUP, browser_at, check_layout, write_concurrently
 from .http_client import HttpClient
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.timeout(INSTALL_S_MAX + 120)
 def test_dashboard_walkthrough(daemons: Daemons) -> None:
     """The dashboard escapes markup, resolves a conflict by keyboard, shows a dead member, and reconnects."""

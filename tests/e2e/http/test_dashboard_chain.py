@@ -22,7 +22,7 @@ from ..redis.packages.installed import INSTALL_S_MAX
 from .browser import MARKUP, Browser, browser_at, check_layout
 from .http_client import HttpClient
 
-pytestmark = [pytest.mark.rotating, pytest.mark.timeout(INSTALL_S_MAX + 120)]
+pytestmark = pytest.mark.timeout(INSTALL_S_MAX + 120)
 
 
 def await_texts(browser: Browser, selector: str, *texts: str) -> None:
@@ -33,6 +33,7 @@ def await_texts(browser: Browser, selector: str, *texts: str) -> None:
         raise
 
 
+@pytest.mark.long
 def test_the_page_counts_the_shops_everywhere(daemons: Daemons, tmp_path: Path) -> None:
     """The verdict, the header, the prices and the till all show it when a shop is away with old prices."""
     hub, prices = HttpClient(daemons("hub")).start(), tmp_path / "prices"
@@ -99,6 +100,7 @@ def answered(browser: Browser, path: str, document: object) -> Iterator[None]:
         browser(f"page.unroute('**/v1/overview/{path}*')")
 
 
+@pytest.mark.long
 def test_a_thousand_shops_take_a_few_rows(site: tuple[HttpClient, Browser], browser: Browser) -> None:
     """The server has a process for each of 200 tills, as in version 0.5. The responses about shops are imitated."""
     away = {"connected": False, "current": False, "site_problems": [MARKUP], "problem_ms": 10_800_000}

@@ -25,7 +25,6 @@ POLL_OFTEN = """page.route("**/page.js", async (route) => {
 }).then(() => null)"""
 
 
-@pytest.mark.rotating
 @pytest.mark.timeout(INSTALL_S_MAX + 120)
 def test_a_directory_is_up_to_date_only_while_its_bridges_confirm_it(daemons: Daemons, tmp_path) -> None:
     """The page follows a skipped file, a suspended bridge and a lost connection, and shows names as text."""
@@ -71,7 +70,7 @@ def test_a_directory_is_up_to_date_only_while_its_bridges_confirm_it(daemons: Da
         assert browser("errors") == []
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_the_list_of_bridges_survives_any_report(web: HttpClient) -> None:
     """Malformed reports are left out, one of a path that is not UTF-8 is listed, and none is said to be equal."""
 

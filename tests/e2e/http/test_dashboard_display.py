@@ -34,7 +34,7 @@ def files_report(node: Client, keyspace: str, **fields: object) -> Iterator[None
     node.delete(key, keyspace="bridges")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_header_counts_the_keys_of_users(
     site: tuple[HttpClient, Browser], browser: Browser, daemons: Daemons
 ) -> None:
@@ -74,7 +74,7 @@ def test_header_counts_the_keys_of_users(
             browser.visit(site[0].port)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_phone_has_navigation(browser: Browser) -> None:
     """The bar lists the visible sections and stays in view. Its buttons move the focus, and leave the URL alone."""
     browser.go_to("keyspace=default&prefix=phone")
@@ -94,7 +94,7 @@ def test_phone_has_navigation(browser: Browser) -> None:
     check_layout(browser)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_tap_survives_an_update_of_its_button(browser: Browser) -> None:
     """A button of the bar works although the page scrolls to its section while the button is held down."""
     browser("page.setViewportSize({width: 360, height: 640})")

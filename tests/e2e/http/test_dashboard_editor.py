@@ -19,7 +19,7 @@ pytestmark = pytest.mark.timeout(INSTALL_S_MAX + 120)
 HOUR_MS = 3_600_000
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_flag_is_changed_by_keyboard_alone(browser: Browser, node: Client) -> None:
     """Tab and Enter lead through the tree to a key and change it. Its URL opens it again."""
     node.put_many([("flags/beta", "off"), ("other", "v")], keyspace="app")
@@ -45,7 +45,7 @@ def test_flag_is_changed_by_keyboard_alone(browser: Browser, node: Client) -> No
     assert browser("page.inputValue('#value')") == "on"
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("keyspace", ["default", "voted", "sharded", "manual"])
 def test_stale_writes_are_refused(browser: Browser, node: Client, keyspace: str) -> None:
     """A change or deletion of an older version writes nothing and keeps the draft. A deleted key stays deleted."""
@@ -65,7 +65,7 @@ def test_stale_writes_are_refused(browser: Browser, node: Client, keyspace: str)
     assert node.get("stale", keyspace=keyspace) is None
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_markup_stays_text_from_creation_to_deletion(browser: Browser, node: Client) -> None:
     """A new key overwrites nothing. Its markup stays text in every part, and the editor is accessible."""
     node.put("taken", "v", keyspace="new")

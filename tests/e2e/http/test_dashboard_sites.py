@@ -32,7 +32,7 @@ def copies(web: HttpClient) -> dict[str, tuple[str | None, bool]]:
     return {it["place"].rpartition("/")[2]: (it["version"], it["gone_ms"] is not None) for it in rows}
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_watching_sends_nothing_to_a_metered_member(daemons: Daemons, tmp_path) -> None:
     """After one broadcast for all watchers, its report only grows older, until the user asks for that member."""
     hub = HttpClient(daemons("hub")).start()
@@ -88,7 +88,7 @@ def test_a_report_that_comes_after_the_timeout_is_kept(daemons: Daemons) -> None
             wait_until(lambda it=node: len(it.call("members.reports", timeout_ms=1)["replies"]) == 3)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.timeout(INSTALL_S_MAX + 120)
 def test_the_page_hides_no_member_and_no_absence(daemons: Daemons, tmp_path) -> None:
     """A stopped member is away, unlike one that has left. A cut table says so, and a heading has the local path."""
@@ -117,7 +117,7 @@ def test_the_page_hides_no_member_and_no_absence(daemons: Daemons, tmp_path) -> 
         )
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.timeout(INSTALL_S_MAX + 120)
 def test_the_page_tells_which_sites_have_the_current_version(daemons: Daemons, tmp_path) -> None:
     """A site that is away and a bridge that has stopped stay listed, also after the hub has restarted."""
@@ -168,7 +168,6 @@ def test_the_page_tells_which_sites_have_the_current_version(daemons: Daemons, t
         wait_until(lambda: copies(hub).get(odd.name) == ("older", True))
 
 
-@pytest.mark.rotating
 def test_a_database_is_current_only_with_all_changes(daemons: Daemons, tmp_path) -> None:
     """A copy of `sql sync` or `sql keep` that has missed a change is not current, whatever its last report says."""
     web = HttpClient(daemons("a")).start()
@@ -198,7 +197,7 @@ def test_a_database_is_current_only_with_all_changes(daemons: Daemons, tmp_path)
         )
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_sender_and_its_copy_are_asked_for_their_versions(daemons: Daemons, tmp_path) -> None:
     """Their stored reports have no checksum, so only their replies show that the copy is up to date."""
     hub = HttpClient(daemons("hub")).start()
@@ -210,7 +209,6 @@ def test_a_sender_and_its_copy_are_asked_for_their_versions(daemons: Daemons, tm
         wait_until(lambda: copies(hub) == dict.fromkeys(("till", "copy"), ("current", False)))
 
 
-@pytest.mark.rotating
 def test_a_refresh_asks_the_bridges_of_all_databases_once(daemons: Daemons, tmp_path) -> None:
     """All `sql keep` bridges answer on one topic, so a request for each keyspace would cost their number squared."""
     hub = HttpClient(daemons("hub")).start()

@@ -22,7 +22,7 @@ def undo(browser: Browser, outcome: str = "Undid") -> None:
     browser.wait_for_text("#outcome", outcome)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_broken_json_is_saved_only_after_a_warning(browser: Browser, node: Client) -> None:
     """The warning gives the position of the mistake, and puts the cursor there. Other values cause no warning."""
     valid = '\ufeff{\r\n  "a": 1\r\n}'.encode()
@@ -67,7 +67,7 @@ def test_json_errors_agree_with_the_browser(browser: Browser) -> None:
     assert browser(f"page.evaluate({compare})") == []
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("keyspace", ["default", "voted", "primary", "sharded", "manual"])
 def test_undo_goes_back_through_delete_save_and_create(browser: Browser, node: Client, keyspace: str) -> None:
     """Each undo restores the exact bytes, and the last one removes the new key."""

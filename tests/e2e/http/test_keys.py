@@ -56,7 +56,7 @@ def test_conditions_hold(web: HttpClient, keyspace: str) -> None:
     assert web.ask("DELETE", path, if_match=new).status == 200
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_no_update_is_lost_with_if_match(web: HttpClient) -> None:
     """Four clients that increment a value with If-Match, retrying on conflicts, lose no update."""
     web.ask("PUT", "/v1/kv/sum", b"0")
@@ -152,7 +152,7 @@ def resident_mb(web: HttpClient) -> float:
     return int(Path(f"/proc/{web.daemon.pid}/statm").read_text().split()[1]) * 4096 / 1e6
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.slow
 def test_readers_that_do_not_read_cost_no_memory(web: HttpClient) -> None:
     """100 idle streams, and 10 watches with 10 MB unread each, use little memory.
@@ -180,7 +180,7 @@ def test_readers_that_do_not_read_cost_no_memory(web: HttpClient) -> None:
             wait_until(lambda it=stream: it.next()[1]["value"] == "last")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_streams_leave_room_for_probes(daemons: Daemons) -> None:
     """Probes still work at the stream limit, and a closed stream's slot is freed without waiting for a heartbeat."""
     no_heartbeat = patched("from peernode.frontends.http import streams; streams.HTTP_HEARTBEAT_S = 3600")

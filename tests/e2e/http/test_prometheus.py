@@ -59,7 +59,7 @@ def prometheus(directory: Path, first: HttpClient) -> Iterator[Callable[[str], l
         server.wait()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.timeout(180)
 def test_each_alert_fires_for_its_fault(daemons: Daemons, tmp_path: Path) -> None:
     """Every alert fires for its fault.
@@ -149,7 +149,7 @@ def test_disk_alert_fires_a_day_ahead(tmp_path: Path) -> None:
     subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("away_s", "at", "firing"),
     [

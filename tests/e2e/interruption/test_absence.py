@@ -38,7 +38,7 @@ def purge_other_deletes(keyspace, *members):
             wait_until(lambda: node.status()["markers"] <= KEPT, what="the purge")
 
 
-@pytest.mark.sampled(0)
+@pytest.mark.long
 @pytest.mark.parametrize("policy", ["coordinated", "primary"])
 def test_flipped_bit_on_one_voter_hides_no_value(daemons, policy):
     """After a purge, a bit of a key flips on one voter. The value is still read, and is not replaced as absent."""
@@ -83,7 +83,7 @@ def roll_back(directory, snapshot):
     shutil.copytree(snapshot, directory, dirs_exist_ok=True)
 
 
-@pytest.mark.sampled(0)
+@pytest.mark.long
 @pytest.mark.parametrize(("durability", "stop"), [("memory", "kill"), ("disk", "terminate")])
 def test_write_survives_a_rollback_while_its_only_holder_is_down(daemons, tmp_path, durability, stop):
     """The write's token is not satisfied without the write, and a manifest does not erase it."""

@@ -19,7 +19,7 @@ from ..harness.daemons import cut
 from ..harness.patched_daemon import patched
 from ..harness.system_calls import read_calls
 
-pytestmark = pytest.mark.sampled(0)
+pytestmark = pytest.mark.long
 
 NEVER_PURGES = """
 from peernode.protocol.kv.conflicts.purge import DeadKeyPurger

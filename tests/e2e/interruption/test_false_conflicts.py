@@ -14,7 +14,7 @@ from ..bridges.directories import write
 from ..bridges.test_forgotten_deletes import Site, await_files
 from ..harness.daemons import Daemons, cut
 
-pytestmark = pytest.mark.sampled(0)
+pytestmark = pytest.mark.long
 
 
 def test_a_deleted_file_does_not_return_as_a_conflict_copy(daemons: Daemons, tmp_path) -> None:

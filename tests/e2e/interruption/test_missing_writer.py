@@ -12,7 +12,7 @@ from ...waiting import wait_until
 from ..harness.clusters import digests
 from ..harness.daemons import Daemon, Daemons, cut
 
-pytestmark = pytest.mark.sampled(0)
+pytestmark = pytest.mark.long
 
 BACKLOG = 20_000
 

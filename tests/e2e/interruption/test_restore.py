@@ -5,12 +5,8 @@ from __future__ import annotations
 import json
 import os
 
-import pytest
-
 from ...waiting import wait_until
 from ..harness.daemons import Daemons, cut
-
-pytestmark = pytest.mark.rotating
 
 
 def test_restore_does_not_trust_half_of_a_sync(daemons: Daemons, tmp_path) -> None:

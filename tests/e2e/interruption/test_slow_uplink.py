@@ -10,7 +10,7 @@ import pytest
 from ...waiting import wait_until
 from ..harness.nat import PUBLIC, internet_in
 
-pytestmark = pytest.mark.sampled(0)
+pytestmark = pytest.mark.long
 
 BACKLOG = 1000
 

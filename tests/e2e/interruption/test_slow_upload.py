@@ -10,7 +10,7 @@ import pytest
 from ...waiting import wait_until
 from ..harness.daemons import Daemons, cut
 
-pytestmark = pytest.mark.sampled(0)
+pytestmark = pytest.mark.long
 
 BACKLOG = 100
 

@@ -17,7 +17,6 @@ from .test_bridges import TABLES, Fleet, database, files_in, fleet, query
 
 __all__ = ["fleet"]
 
-pytestmark = pytest.mark.rotating
 
 IMPORTS = "from peernode.protocol.features.leaves import intake, version_intake\n"
 FEW_VERSIONS = patched(
@@ -57,6 +56,7 @@ def test_a_file_and_a_row_sync_after_more_starts_than_a_key_has_versions(
     assert files_in(shop) == {"notes": b"day 4"}
 
 
+@pytest.mark.long
 def test_health_names_a_counter_that_is_half_full(daemons: Daemons) -> None:
     """It does so before an increment is refused, after a restart too, and until the counter is deleted."""
     hub = daemons("hub").start(prefix=FEW_COUNTER_ROWS)
@@ -74,6 +74,7 @@ def test_health_names_a_counter_that_is_half_full(daemons: Daemons) -> None:
         wait_until(lambda: owner.health()["healthy"])
 
 
+@pytest.mark.long
 def test_a_dropped_keyspace_can_be_created_again(daemons: Daemons) -> None:
     """The leaf refuses writes to it in the meantime."""
     hub = daemons("hub").start()

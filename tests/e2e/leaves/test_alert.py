@@ -369,7 +369,7 @@ def await_alert(shop: Shop, fault: Fault) -> None:
         assert message.startswith("problem for ") and re.search(fault.cause, message), message
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.long(except_for=["shared is killed"])
 @pytest.mark.parametrize("name", FAULTS)
 def test_the_alert_names_the_cause_before_and_after_a_reboot(shop: Shop, name: str) -> None:
     """The shop was fine before the fault. The fault is then present at the boot, or happens again after it."""
@@ -389,7 +389,7 @@ def test_the_alert_names_the_cause_before_and_after_a_reboot(shop: Shop, name: s
         await_alert(shop, fault)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_shop_is_expected_from_its_first_day_and_its_old_box_is_not(shop: Shop, tmp_path: Path) -> None:
     """A shop that has never connected is reported, and so is its lost box, until another one sends its till."""
     server, user = shop.server, shop.user
@@ -423,7 +423,7 @@ def test_a_shop_is_expected_from_its_first_day_and_its_old_box_is_not(shop: Shop
             new.power_off()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_dead_bridge_of_the_server_is_the_problem_of_the_server_alone(shop: Shop) -> None:
     """The duration outlasts a restart of the server, whose outage the alert reports too."""
     server = shop.server

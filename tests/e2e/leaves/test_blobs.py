@@ -130,7 +130,7 @@ Uploads.admit_write = lambda *_: lambda: None
 """
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["lww"])
 @pytest.mark.parametrize("policy", ["lww", "manual"])
 def test_a_hash_gives_no_access(daemons: Daemons, tmp_path: Path, policy: str) -> None:
     """A leaf without its local rules asks for another site's blob, names it, and lists its chunks as its own."""

@@ -62,7 +62,6 @@ def test_a_cut_off_leaf_does_not_claim_the_version_of_the_cluster(fleet: Fleet, 
     assert (recovered.returncode, "may have a later version" in recovered.stderr) == (8, True)
 
 
-@pytest.mark.rotating
 def test_a_leaf_with_a_silent_member_does_not_claim_its_version(fleet: Fleet, tmp_path: Path) -> None:
     """The link still counts as connected."""
     fleet.leaf("shop", "write till", till="lww")
@@ -77,7 +76,6 @@ def test_a_leaf_with_a_silent_member_does_not_claim_its_version(fleet: Fleet, tm
         os.kill(fleet.hub.pid, signal.SIGCONT)
 
 
-@pytest.mark.rotating
 def test_a_sender_that_holds_sales_back_prevents_a_stop(fleet: Fleet, tmp_path: Path) -> None:
     """The leaf has uploaded all its keys. Once the answer is yes, the hub has every sale."""
     fleet.leaf("shop", "write till", till="lww", prefix=IMPATIENT)
@@ -95,7 +93,6 @@ def test_a_sender_that_holds_sales_back_prevents_a_stop(fleet: Fleet, tmp_path: 
     assert query(tmp_path / "new", "SELECT count(*) FROM sale") == [(2,)]
 
 
-@pytest.mark.rotating
 def test_files_and_sql_sync_are_asked_afresh(fleet: Fleet, tmp_path: Path) -> None:
     """Their last reports show nothing pending. One is suspended, and a file of the other is too large."""
     fleet.leaf("shop", "write docs", "write rows", docs="manual", rows="manual", prefix=IMPATIENT)
@@ -121,7 +118,6 @@ def test_files_and_sql_sync_are_asked_afresh(fleet: Fleet, tmp_path: Path) -> No
         assert hub.get("large", keyspace="docs") and list(hub.scan('["sale"', keyspace="rows"))
 
 
-@pytest.mark.rotating
 def test_changes_after_the_question_do_not_keep_a_node_from_stopping(fleet: Fleet, tmp_path: Path) -> None:
     """A new file appears before the one before it has settled, so the bridge is never idle."""
     fleet.leaf("shop", "write docs", docs="manual")
@@ -192,7 +188,7 @@ def test_a_leaf_remembers_stopped_bridges_until_they_are_dismissed(
     await_ok_to_stop(fleet, "shop")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_member_forgets_only_a_bridge_that_was_ended_with_nothing_unsent(
     fleet: Fleet, tmp_path: Path
 ) -> None:

@@ -24,8 +24,6 @@ GRANTS = "write docs", "write db", "write till"
 SCHEMA = "CREATE TABLE t (id text PRIMARY KEY, content)"
 LARGE = Random(0).randbytes(1_200_000)
 
-pytestmark = pytest.mark.rotating
-
 
 class Site:
     """A directory, a synchronized table and a till, in which an application keeps the same items."""
@@ -138,6 +136,7 @@ def chain(fleet: Fleet) -> Chain:  # noqa: F811
     return Chain(fleet)
 
 
+@pytest.mark.long
 def test_bridges_recover_when_their_grants_return(chain: Chain) -> None:
     """A bridge that exits for lack of its grant is started again, as by its service."""
     hub = chain.fleet.hub
@@ -154,6 +153,7 @@ def test_bridges_recover_when_their_grants_return(chain: Chain) -> None:
     chain.await_recovery()
 
 
+@pytest.mark.long(except_for=["False"])
 @pytest.mark.parametrize("is_restarted", [False, True])
 def test_bridges_bring_a_new_cluster_up_to_date(chain: Chain, is_restarted: bool) -> None:
     """The backup lacks changes that the old hub had, and those made offline. The new office starts empty."""
@@ -172,6 +172,7 @@ def test_bridges_bring_a_new_cluster_up_to_date(chain: Chain, is_restarted: bool
     chain.await_recovery()
 
 
+@pytest.mark.long
 def test_bridges_take_the_later_changes_of_a_new_cluster(chain: Chain) -> None:
     """The backup has edits that the leaf has missed, so no bridge writes those keys again."""
     backup, hub = chain.fleet.directory / "all.jsonl", chain.fleet.hub

@@ -97,7 +97,7 @@ def version(body: object, **fields: object) -> bytes:
     return ItemVersion(os.urandom(8), (), 1, "shop", body)._replace(**fields).packed
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_files_converge_after_offline_edits(fleet: Fleet, tmp_path: Path) -> None:
     """Both versions of a large file survive, and a leaf that may only read receives them too."""
     fleet.leaf("shop", "write docs", docs="manual")
@@ -175,7 +175,7 @@ def test_files_of_a_leaf_are_untrusted(fleet: Fleet, tmp_path: Path) -> None:
         fleet.wait_for(lambda: site.get("new", keyspace="docs"))
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_owners_and_ignore_files_stay_at_a_leaf(fleet: Fleet, tmp_path: Path) -> None:
     """An edit from a leaf keeps the owner of the hub's file, and a site's own rules work without being sent."""
     leaf, office, shop = (
@@ -278,7 +278,7 @@ def test_sql_sync_on_prefixes(fleet: Fleet, tmp_path: Path) -> None:
     assert query(office, "SELECT note FROM receipt ORDER BY shop") == [("paid",), ("forged",)]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_replacement_leaf_recovers_a_sent_database(fleet: Fleet, tmp_path: Path) -> None:
     """Without its keyspace or its grant, the sender names the commands that a member has to run."""
     leaf = fleet.leaf("shop", "write till", "write undefined", till="lww")

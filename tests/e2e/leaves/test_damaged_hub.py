@@ -53,7 +53,6 @@ def start_shop(daemons: Daemons) -> tuple[Daemon, Daemon]:
     return hub, shop
 
 
-@pytest.mark.rotating
 def test_flipped_bits_delay_only_their_keys(daemons: Daemons) -> None:
     """The leaf returns what it may write. A new leaf names the other key, also after `health --seen`."""
     hub, shop = start_shop(daemons)
@@ -82,7 +81,6 @@ def test_flipped_bits_delay_only_their_keys(daemons: Daemons) -> None:
     await_in_sync(new)
 
 
-@pytest.mark.rotating
 def test_vanished_rows_are_no_deletes(daemons: Daemons) -> None:
     """The leaf returns its sale, and keeps the price until the loss is accepted."""
     hub, shop = start_shop(daemons)
@@ -102,7 +100,7 @@ def test_vanished_rows_are_no_deletes(daemons: Daemons) -> None:
     assert read(shop, "prices/tea") is None
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_reconnect_reads_few_tombstones(daemons: Daemons, tmp_path: Path) -> None:
     """The delete that the leaf has missed arrives all the same."""
     log, keys = tmp_path / "pages", [f"sales/{number}" for number in range(10_000)]

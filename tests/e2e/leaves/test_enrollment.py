@@ -39,7 +39,7 @@ def test_only_the_first_start_needs_a_ticket_and_a_member(daemons: Daemons) -> N
     await_uplink(leaf)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_wrong_tickets_and_directories_are_refused(daemons: Daemons) -> None:
     """No certificate without a user stays on the site's disk."""
     hub, leaf = daemons("hub").start(), daemons("shop")
@@ -60,7 +60,7 @@ def test_wrong_tickets_and_directories_are_refused(daemons: Daemons) -> None:
     assert (code, "directory of a member" in error) == (2, True)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_new_ticket_enrolls_the_leaf_again(daemons: Daemons) -> None:
     """That also works in another cluster. The earlier ticket does not take the leaf back, and its key is gone."""
     old, new = daemons("old").start(), daemons("new", "other").start()

@@ -17,7 +17,6 @@ from .test_bridges import Fleet, fleet  # noqa: F401
 
 # ruff: noqa: F811
 
-pytestmark = pytest.mark.rotating
 
 NO_FILES = "it runs no `files` for the keyspace shared; start one there, or remove its user's grant"
 NO_RESPONDER = "it runs no responder for the topic shop; start one there, or remove its user's grant"
@@ -61,6 +60,7 @@ def test_a_command_that_was_never_installed_is_missed(fleet: Fleet, tmp_path: Pa
     await_problems(hub, kiosk=[], shop=[NO_RESPONDER], office=[NO_RESPONDER])
 
 
+@pytest.mark.long
 def test_a_member_misses_an_ended_bridge_only_if_a_leaf_needs_it(fleet: Fleet, tmp_path: Path) -> None:
     """All are started by hand. No leaf needs an unrelated directory, a second sender or a copy of the prices."""
     fleet.leaf("shop", "read shared", "write till/shop", shared="manual", **{"till/shop": "lww"})
@@ -88,6 +88,7 @@ def test_a_member_misses_an_ended_bridge_only_if_a_leaf_needs_it(fleet: Fleet, t
     assert fleet.command("hub", "health").returncode == 8
 
 
+@pytest.mark.long
 def test_a_bridge_says_once_that_the_disk_is_full(fleet: Fleet, tmp_path: Path) -> None:
     """Only its report cannot be stored, so it works between the errors. It says when they have ended."""
     daemon = fleet.daemons("full")

@@ -26,7 +26,7 @@ def site_problems(fleet: Fleet) -> list[str]:
     return wait_until(reported)[0]["site_problems"]
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["files"])
 @pytest.mark.parametrize("kind", ["files", "sql keep"])
 def test_a_second_copy_on_a_member_may_end(fleet: Fleet, tmp_path: Path, kind: str) -> None:
     """A receive-only copy that was made by hand is not missed while a more general command still receives."""
@@ -45,7 +45,7 @@ def test_a_second_copy_on_a_member_may_end(fleet: Fleet, tmp_path: Path, kind: s
         assert owner.call("bridge.dismiss", place=str(tmp_path / "look")) == {"dismissed": []}
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_grants_may_be_meant_for_other_logins(fleet: Fleet) -> None:
     """A leaf need not use a grant of a user who also has a password or a remote client. A ticket is no login."""
     fleet.leaf("shop")
@@ -56,7 +56,7 @@ def test_grants_may_be_meant_for_other_logins(fleet: Fleet) -> None:
     assert site_problems(fleet) == []
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_service_that_never_started_is_not_expected_of_leaves(fleet: Fleet) -> None:
     """A `files` service that was given a keyspace of ordinary keys by mistake does not make that a directory."""
     fleet.leaf("shop", "read prices", prices="lww")

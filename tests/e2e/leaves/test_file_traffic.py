@@ -18,7 +18,7 @@ from .test_bridges import Fleet, files_in, fleet
 __all__ = ["fleet"]
 
 pytestmark = [
-    pytest.mark.rotating,
+    pytest.mark.long,
     pytest.mark.parametrize("kind", ["leaf", "member"]),
     pytest.mark.parametrize("receiver", ["site", "hub"]),
 ]

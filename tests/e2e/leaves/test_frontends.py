@@ -161,7 +161,6 @@ def test_no_claim_survives_the_loss_of_the_member(daemons: Daemons) -> None:
         wait_until(lambda: claims() == (True, True, True, "synced"), what="the second upload")
 
 
-@pytest.mark.rotating
 def test_a_range_is_unavailable_until_it_is_filled(daemons: Daemons) -> None:
     """While a new grant is filled, a key that exists is never reported as absent."""
     site = start_site(daemons)

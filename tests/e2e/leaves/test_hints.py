@@ -15,7 +15,7 @@ from .test_bridges import Fleet, database, fleet, query
 __all__ = ["fleet"]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_sql_sync_names_the_grant_that_it_needs(fleet: Fleet, tmp_path: Path) -> None:
     """`sql sync` needs its tables and their horizons."""
     fleet.leaf(
@@ -84,7 +84,7 @@ def test_no_grant_is_suggested_for_a_sharded_keyspace(fleet: Fleet) -> None:
         assert refusal.value.hint.startswith("peernode user grant shop read --keyspace bi --prefix a/  #")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_receiver_names_the_command_that_creates_its_keyspace(fleet: Fleet, tmp_path: Path) -> None:
     """A sender on a leaf cannot create it."""
     copy = fleet.start("hub", "sql", "keep", tmp_path / "copy.db", "--receive-only", "-k", "till")

@@ -76,7 +76,6 @@ def test_a_long_problem_keeps_its_remedy(daemons: Daemons) -> None:
         assert ("..." in table, table.endswith(f"{remedy}\n")) == (True, True)
 
 
-@pytest.mark.rotating
 def test_equal_needs_a_confirmation_from_the_members_directory(daemons: Daemons, tmp_path: Path) -> None:
     """The stored report of the hub's bridge lacks a new price, as it does for a moment after each change."""
 
@@ -123,7 +122,7 @@ def test_a_bridge_that_has_exited_is_listed_as_stopped(daemons: Daemons, tmp_pat
     assert (overview["attention"], overview["items"][0]["remarks"][-1][-13:]) == (1, "docs: stopped")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_local_cluster_keeps_its_leaves(daemons: Daemons) -> None:
     """They work as soon as `cluster up` returns, and start again without a ticket."""
     try:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons
 from ..harness.leaves import REFUSED, add_leaf, await_values, invite_leaf, start_leaf, values_of
@@ -64,7 +62,6 @@ def test_a_write_counts_once_after_a_move_to_a_new_cluster(daemons: Daemons) -> 
     await_all_sent(leaf)
 
 
-@pytest.mark.rotating
 def test_a_write_counts_once_after_a_change_of_user(daemons: Daemons) -> None:
     """The new user has the same grant. What the member has already is not refused."""
     hub = daemons("hub").start()

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-import pytest
-
 from peernode.client.blobs import Blobs
 
 from ...waiting import wait_until
@@ -16,8 +14,6 @@ from ..harness.ordering import await_in_sync
 from ..redis.resp import RespClient
 from ..redis.servers import free_port
 from .test_blobs import content, put_blob, read_blob
-
-pytestmark = pytest.mark.rotating
 
 
 @contextmanager

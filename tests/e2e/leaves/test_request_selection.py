@@ -123,7 +123,6 @@ def test_output_is_shown_and_cut(chain: Chain) -> None:
     assert (result["stdout"], "data" in result) == ("half\x1b[2J", False)
 
 
-@pytest.mark.rotating
 def test_unknown_and_outdated_tags_skip_no_leaf(daemons: Daemons) -> None:
     """A leaf without a summary is asked, an absent one is named, and its new tag arrives with its next link."""
     hub = daemons("hub").start("--tag=ring=1")
@@ -143,7 +142,7 @@ def test_unknown_and_outdated_tags_skip_no_leaf(daemons: Daemons) -> None:
     await_row(hub, user="away", tags={"ring": "1"})
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_node_that_has_heard_no_member_does_not_select(daemons: Daemons) -> None:
     """The other member may have changed its tags, or admitted further ones, while this node was stopped."""
     first, second = daemons.start("ab")
@@ -158,7 +157,6 @@ def test_a_node_that_has_heard_no_member_does_not_select(daemons: Daemons) -> No
     wait_until(lambda: '"member"' in request(first, "shop", "--all", "--json", "--skip-away", PATIENT).stdout)
 
 
-@pytest.mark.rotating
 def test_a_replaced_box_is_not_selected(daemons: Daemons) -> None:
     """Its identity is still listed, but neither blocks a staged request nor makes its user's name ambiguous."""
     hub = daemons("hub").start()

@@ -117,7 +117,7 @@ def test_selections_include_the_leaves_with_the_grant(fleet: Fleet, shops: tuple
                 node.request_members("shop.echo", to="south")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_paused_leaf_delays_no_other_and_never_starts_late(
     fleet: Fleet, shops: tuple[Daemon, Daemon], tmp_path: Path
 ) -> None:
@@ -132,7 +132,7 @@ def test_a_paused_leaf_delays_no_other_and_never_starts_late(
     assert (tmp_path / "runs").read_text() == "next"
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_lying_leaf_answers_only_for_itself_and_once(fleet: Fleet) -> None:
     """Its user is named like a member. It also answers a plain request, and one that selects that member."""
     fleet.add("b", fleet.b, "lie", code=LIAR)
@@ -153,7 +153,7 @@ def test_a_lying_leaf_answers_only_for_itself_and_once(fleet: Fleet) -> None:
         assert [(it.member, it.data) for it in selected.result()] == [("b", b"true")]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_leaf_that_changes_members_runs_a_request_once(fleet: Fleet, tmp_path: Path) -> None:
     """It is away at first, gets the request on its return, and answers through the other member."""
     leaf, runs, gate = fleet.add("van", fleet.a, "van"), tmp_path / "runs", tmp_path / "gate"
@@ -177,7 +177,6 @@ def test_a_leaf_that_changes_members_runs_a_request_once(fleet: Fleet, tmp_path:
         assert (waiting.result().stdout, runs.read_text()) == ("van  done\n", "run\n")
 
 
-@pytest.mark.rotating
 def test_two_machines_with_one_identity_run_a_request_once(fleet: Fleet, tmp_path: Path) -> None:
     """Both are connected to the same member, so both get each offer."""
     first, second = fleet.add("twin", fleet.b, "twin"), fleet.daemons("copy")

@@ -26,7 +26,7 @@ def await_reason(leaf: Daemon, reason: str) -> None:
     wait_until(lambda: any(reason in line for line in uplink_events(leaf)), what=reason)
 
 
-@pytest.mark.parametrize("way", ["user remove", pytest.param("revoke", marks=pytest.mark.rotating)])
+@pytest.mark.parametrize("way", ["user remove", pytest.param("revoke", marks=pytest.mark.long)])
 def test_losing_access_closes_the_link(daemons: Daemons, way: str) -> None:
     """The leaf is refused from then on, and keeps running. The audit log has its login."""
     hub = daemons("hub").start()
@@ -43,7 +43,6 @@ def test_losing_access_closes_the_link(daemons: Daemons, way: str) -> None:
     assert any("audit.login " in line and "frontend=leaf" in line for line in log.splitlines())
 
 
-@pytest.mark.rotating
 def test_a_stolen_and_revoked_member_is_refused(
     daemons: Daemons, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -70,7 +69,7 @@ def test_a_stolen_and_revoked_member_is_refused(
     assert "leaf.connected" not in stolen.log.read_text().rpartition("daemon.started")[2]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_revoking_a_member_keeps_its_leaves_and_the_clients_of_users(
     daemons: Daemons, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -125,7 +124,7 @@ def refusal_of(credential: Credential, member: Daemon) -> str:
     return trio.run(connect).decode(errors="replace")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_revoking_with_invited_names_the_leaves_that_it_locks_out(daemons: Daemons) -> None:
     """The leaf of another member is not named."""
     hub, stolen = daemons.start(("hub", "stolen"))

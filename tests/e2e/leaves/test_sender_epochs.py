@@ -18,8 +18,6 @@ SCHEMA = "CREATE TABLE sale (id INTEGER PRIMARY KEY, receipt)"
 SALE = "INSERT INTO sale (receipt) VALUES (randomblob(40))"
 COUNT = "SELECT count(*) FROM sale"
 
-pytestmark = pytest.mark.rotating
-
 
 def test_a_leaf_that_is_cut_off_stores_nothing_and_sends_its_sales_later(fleet: Fleet) -> None:  # noqa: F811
     """Its store knows of the outage, and does not take an old receipt for a confirmation."""
@@ -55,6 +53,7 @@ def sell(fleet: Fleet, till: Path, copy: Path, count: int) -> None:  # noqa: F81
         fleet.wait_for(lambda: rows(copy, COUNT) == query(till, COUNT))
 
 
+@pytest.mark.long
 def test_a_hole_in_the_log_is_reported_and_repaired(fleet: Fleet) -> None:  # noqa: F811
     """The sender is paused while the hole is examined. It then loses its image too, while it is stopped."""
     fleet.leaf("shop", "write till", till="lww")
@@ -112,6 +111,7 @@ def test_a_recovery_admits_that_the_last_record_is_gone(fleet: Fleet) -> None:  
     assert (code, sales) == (8, [(3,)]) and key.decode() in messages, messages
 
 
+@pytest.mark.long
 def test_restarts_write_their_sales_under_the_same_ids(fleet: Fleet) -> None:  # noqa: F811
     """Each process sells until it has left its own id, whose keys would remain as tombstones."""
     fleet.leaf("shop", "write till", till="lww")

@@ -1,12 +1,9 @@
 """A sender on a leaf needs only one member."""
 
-import pytest
-
 from .test_bridges import Fleet, fleet  # noqa: F401 (a fixture)
 from .test_sender_takeover import Shop, sell
 
 
-@pytest.mark.rotating
 def test_a_sender_restarts_while_another_member_is_down(fleet: Fleet) -> None:  # noqa: F811
     """The sales of each start reach the copy."""
     shop = Shop(fleet, "leaf")

@@ -85,7 +85,7 @@ def test_a_quiet_shop_is_told_from_a_hung_one(fleet):  # noqa: F811
     shop.await_age(3000)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_report_ages_while_the_file_cannot_be_read_or_the_leaf_is_silent(fleet):  # noqa: F811
     """A sender that runs but cannot look vouches for nothing. Another member shows the same report."""
     shop = Shop(fleet)
@@ -100,7 +100,6 @@ def test_a_report_ages_while_the_file_cannot_be_read_or_the_leaf_is_silent(fleet
     shop.await_age(3000)
 
 
-@pytest.mark.rotating
 def test_the_report_reveals_that_the_last_records_are_gone(fleet):  # noqa: F811
     """`sql status`, `sql verify` and `sql recover` all notice a version that only the sender has had."""
     shop = Shop(fleet)
@@ -116,7 +115,7 @@ def test_the_report_reveals_that_the_last_records_are_gone(fleet):  # noqa: F811
         assert result.returncode == 8 and "shop has reported a later version" in result.stdout + result.stderr
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_sender_that_makes_no_reports_is_known_but_not_vouched_for(fleet):  # noqa: F811
     """A leaf of version 0.5 lacks the channel, and only its summary names the sender."""
     shop = Shop(
@@ -130,13 +129,13 @@ def test_a_sender_that_makes_no_reports_is_known_but_not_vouched_for(fleet):  # 
     assert " unknown " in line and "no report" in line
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_shop_with_a_wrong_clock_reports_in_place_of_a_ping(fleet):  # noqa: F811
     """With its real pacing and a clock that is a day behind, a leaf renews its report, and the age is right."""
     Shop(fleet, Clock(fleet.directory, "shop", -86400).prefix).await_report("a.db")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_collected_copy_is_evidence_of_a_later_version(fleet):  # noqa: F811
     """A node that holds only an earlier version learns of the later one from a collector elsewhere."""
     shop = Shop(fleet)

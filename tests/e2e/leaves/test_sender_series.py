@@ -9,7 +9,7 @@ from peernode.bridges.sql_keep.shared.sent_store import SentStore
 from .test_bridges import Fleet, database, fleet  # noqa: F401 (a fixture)
 from .test_sender_epochs import SCHEMA, sell
 
-pytestmark = pytest.mark.rotating
+pytestmark = pytest.mark.long
 
 
 def test_restarts_share_their_ids_while_a_hub_is_away(fleet: Fleet) -> None:  # noqa: F811

@@ -18,8 +18,6 @@ from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons, environment
 from ..harness.leaves import add_leaf
 
-pytestmark = pytest.mark.rotating
-
 GRANT = "write till"
 
 
@@ -108,6 +106,7 @@ def shops(daemons: Daemons) -> Iterator[Shops]:
         sender.wait()
 
 
+@pytest.mark.long
 def test_a_file_that_was_recovered_on_another_node_takes_over(shops: Shops, tmp_path: Path) -> None:
     """It is prepared on the hub or on the old leaf, whose cluster ids differ from that of the new leaf."""
     source, _ = shops.first_box()

@@ -17,7 +17,6 @@ from ..harness.full_disk import small_disk
 from ..harness.leaves import await_empty_outbox, start_leaf
 from .test_bridges import Fleet, fleet  # noqa: F401 (a fixture)
 
-pytestmark = pytest.mark.rotating
 on_both = pytest.mark.parametrize("kind", ["leaf", "member"])
 
 
@@ -79,6 +78,7 @@ def sell(path: Path, count: int, size: int = 40) -> None:
     )
 
 
+@pytest.mark.long(except_for=["leaf"])
 @on_both
 def test_sales_after_a_prepared_takeover_are_saved(fleet: Fleet, kind: str) -> None:  # noqa: F811
     """The new box boots offline, when the old one has made 40 more sales."""
@@ -104,6 +104,7 @@ def test_sales_after_a_prepared_takeover_are_saved(fleet: Fleet, kind: str) -> N
     fleet.wait_for(lambda: "is saved in" in shop.health("new"))
 
 
+@pytest.mark.long(except_for=["leaf"])
 @on_both
 def test_an_old_disk_is_refused_and_its_takeover_saves_the_later_sales(fleet: Fleet, kind: str) -> None:  # noqa: F811
     """The daemon's data, the sender's state and the file all go back, and the machine boots offline."""
@@ -140,6 +141,7 @@ def test_an_old_disk_is_refused_and_its_takeover_saves_the_later_sales(fleet: Fl
     assert newest in shop.saved(shop.till)
 
 
+@pytest.mark.long
 def test_a_takeover_saves_a_version_that_arrives_later(fleet: Fleet) -> None:  # noqa: F811
     """The leaf has received the rows, and the hub stops before the image is needed."""
     shop, hub, path = Shop(fleet, "leaf"), fleet.hub, fleet.directory / "new.db"
@@ -160,6 +162,7 @@ def test_a_takeover_saves_a_version_that_arrives_later(fleet: Fleet) -> None:  #
     fleet.wait_for(lambda: dump(shop.till) in shop.saved(path))
 
 
+@pytest.mark.long
 def test_a_file_from_a_history_is_not_older_than_its_own_version(fleet: Fleet) -> None:  # noqa: F811
     """It has the schema cookie 1, and further sales."""
     shop = Shop(fleet, "leaf")
@@ -180,6 +183,7 @@ def test_a_file_from_a_history_is_not_older_than_its_own_version(fleet: Fleet) -
     assert shop.saved(shop.till) == [before] and "till.db" not in shop.health("old")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "forged",
     [{"term": 2047}, {"term": 2047, "sent": {(1 << 63) - (2 << 24): 0}}],
@@ -203,6 +207,7 @@ def test_no_state_of_a_thief_blocks_the_successor(fleet: Fleet, forged: dict) ->
         path = shop.recover("new", successor) if successor else path
 
 
+@pytest.mark.long
 def test_a_smaller_file_is_sent_without_taking_the_last_space(fleet: Fleet) -> None:  # noqa: F811
     """The sender's directory has room for the version, but hardly for more."""
     shop = Shop(fleet, "leaf")

@@ -66,7 +66,7 @@ def push_until_it_waits(thief: Thief, name: bytes, size: int) -> int:
     raise AssertionError("the hub takes more than its disk holds")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_rows_are_limited_to_a_share(daemons: Daemons, hub: Daemon) -> None:
     """The disk is 85 % full. The share outlasts a restart, deletes of all types pass, and the other shop works."""
     with hub.connect() as node:
@@ -150,7 +150,7 @@ def next_response(thief: Thief, chunks: dict[bytes, bytes]) -> Pushed | None:
     return decode_update(content[1:]).pushed if content[:1] == bytes([CORE]) else None
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_blobs_count_at_their_declared_size(daemons: Daemons, hub: Daemon) -> None:
     """Neither a repeated chunk nor a repeated blob makes a backup too large for the hub's own disk."""
     stolen = add_leaf(daemons, hub, "stolen", "write sales stolen/")
@@ -265,7 +265,7 @@ LeafRecordsTask.step = showing
 """Makes a member list its presence rows and receipts in a file, with a star for those of other members."""
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_the_records_of_a_replaced_member_are_deleted(daemons: Daemons, tmp_path: Path) -> None:
     """An absent leaf stays listed. When it returns, it sends what is new, and not what was deleted meanwhile."""
     (records := tmp_path / "records").touch()

@@ -53,7 +53,7 @@ def test_a_leaf_misses_its_receiver_and_its_responder(fleet: Fleet, tmp_path: Pa
         assert site.health()["healthy"]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_member_misses_a_service_but_not_what_a_person_has_ended(fleet: Fleet, tmp_path: Path) -> None:
     """The collector is stopped as at a shutdown, and does not return. The directory has an unsent file."""
     fleet.hub.terminate()
@@ -75,7 +75,7 @@ def test_a_member_misses_a_service_but_not_what_a_person_has_ended(fleet: Fleet,
         assert hub.health()["healthy"]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_wrong_path_or_keyspace_of_sql_keep_is_a_problem(fleet: Fleet, tmp_path: Path) -> None:
     """A sender's file is missing, a service's is a directory, and a copy's keyspace does not exist."""
     leaf = fleet.leaf("shop", "write till", till="lww")

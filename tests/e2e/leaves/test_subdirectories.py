@@ -49,7 +49,6 @@ def equality(fleet: Fleet) -> dict[str, list[bool | None]]:
     return {leaf["user"]: [it["equal"] for it in leaf["bridges"]] for leaf in leaves}
 
 
-@pytest.mark.rotating
 def test_a_leaf_follows_its_subdirectory_with_one_grant(fleet: Fleet, tmp_path: Path) -> None:
     """All kinds of paths and changes arrive, and the commands for a directory work on the copy."""
     fleet.hub.terminate()
@@ -98,7 +97,6 @@ def test_a_leaf_follows_its_subdirectory_with_one_grant(fleet: Fleet, tmp_path: 
     fleet.wait_for(lambda: sorted(contents(shop)) == ["again", "local"])
 
 
-@pytest.mark.rotating
 def test_a_forgotten_delete_needs_no_other_grant(fleet: Fleet, tmp_path: Path) -> None:
     """A leaf that has missed the delete sets the file aside. A removed directory leaves no key behind."""
     fleet.hub.terminate()
@@ -123,7 +121,7 @@ def test_a_forgotten_delete_needs_no_other_grant(fleet: Fleet, tmp_path: Path) -
     assert [it.read_bytes() for it in fleet.daemons.home.glob(".files/*.saved/**/gone*")] == [b"1"]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_another_keyspace_or_subdirectory_loses_no_file(fleet: Fleet, tmp_path: Path) -> None:
     """A member's copy moves from its own keyspace to a subdirectory, to another one, and back."""
     cafe = unicodedata.normalize("NFD", "café")
@@ -165,7 +163,7 @@ def test_another_keyspace_or_subdirectory_loses_no_file(fleet: Fleet, tmp_path: 
     assert [it["path"] for it in history] == ["both", "both"]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_wrong_grant_is_named(fleet: Fleet, tmp_path: Path) -> None:
     """The grant is too narrow, or lacks its slash, of which `user grant` warns."""
     fleet.leaf("shop1", "read private shop1", "read private shop2/sub/", private="manual")
@@ -188,7 +186,7 @@ def test_a_wrong_grant_is_named(fleet: Fleet, tmp_path: Path) -> None:
         assert ("without a final /" in result.stderr) == (prefix == "shop3")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_subdirectory_beyond_the_watch_limit_is_reported(fleet: Fleet, tmp_path: Path) -> None:
     """The limit is reached long after the start, and the files are still sent."""
     server, home = write(tmp_path / "server", {"first/a": b"1"}), f"PEERNODE_HOME={fleet.daemons.home}"

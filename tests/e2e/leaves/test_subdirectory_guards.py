@@ -32,7 +32,6 @@ def skipped(fleet: Fleet) -> list[str]:
     return [it["path"] for row in rows for it in row["left_out"]]
 
 
-@pytest.mark.rotating
 def test_an_emptied_subdirectory_is_paused(fleet: Fleet, tmp_path: Path) -> None:
     """Other paths go on meanwhile. A new file brings the others back, and the end of the grant deletes them."""
     fleet.leaf("shop1", "read private shop1/", private="manual")
@@ -66,7 +65,7 @@ def test_an_emptied_subdirectory_is_paused(fleet: Fleet, tmp_path: Path) -> None
     assert not own.exists()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_the_forgotten_delete_of_a_subdirectory_reaches_its_leaf(fleet: Fleet, tmp_path: Path) -> None:
     """The leaf is away while the last file, and then the subdirectory, are deleted and forgotten."""
     fleet.hub.terminate()
@@ -87,7 +86,6 @@ def test_the_forgotten_delete_of_a_subdirectory_reaches_its_leaf(fleet: Fleet, t
     fleet.wait_for(lambda: not contents(shop))
 
 
-@pytest.mark.rotating
 def test_equal_is_current_and_on_the_dashboard(fleet: Fleet, tmp_path: Path) -> None:
     """The server's bridge has no inotify, and one of the leaf's subdirectories lies behind a link."""
     fleet.hub.terminate()

@@ -48,7 +48,7 @@ def is_stored(shop: Client, price: bytes) -> bool:
     return False
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_leaf_moves_to_a_member_that_joined_later(daemons: Daemons) -> None:
     """It remembers that member's address over a restart."""
     first = daemons("first").start()
@@ -61,7 +61,7 @@ def test_a_leaf_moves_to_a_member_that_joined_later(daemons: Daemons) -> None:
     await_price(second, leaf, os.urandom(100_000).hex().encode())
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_leaf_remembers_the_member_that_a_seed_has_led_to(daemons: Daemons) -> None:
     """The only hub was replaced while the leaf was off, so it needs `--seed`, but only once."""
     first = daemons("first").start()
@@ -75,7 +75,7 @@ def test_a_leaf_remembers_the_member_that_a_seed_has_led_to(daemons: Daemons) ->
     await_uplink(start_leaf(leaf))
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_leaf_keeps_a_working_address_that_no_member_advertises(daemons: Daemons) -> None:
     """Such is the address of a proxy."""
     hub = daemons("hub").start()
@@ -87,7 +87,7 @@ def test_a_leaf_keeps_a_working_address_that_no_member_advertises(daemons: Daemo
         await_price(hub, start_leaf(leaf, *options), b"%d" % number)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_both_ends_notice_a_lost_nat_mapping(tmp_path: Path) -> None:
     """The router drops the packets of the old connection silently, and the leaf opens a new one."""
     with internet_in(tmp_path) as internet:
@@ -103,7 +103,7 @@ def test_both_ends_notice_a_lost_nat_mapping(tmp_path: Path) -> None:
         await_price(hub, leaf, b"2")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_leaf_gives_up_a_paused_member(daemons: Daemons) -> None:
     """The member's kernel still acknowledges all packets."""
     hub = daemons("hub").start(prefix=FAST_PINGS)
@@ -114,7 +114,7 @@ def test_a_leaf_gives_up_a_paused_member(daemons: Daemons) -> None:
     await_uplink(leaf, 2)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_leaf_replaces_its_link_after_a_long_suspend(daemons: Daemons) -> None:
     """The time of the suspend counts as silence."""
     hub, machine = daemons("hub").start(), Machine(daemons.home, "shop")
@@ -125,7 +125,7 @@ def test_a_leaf_replaces_its_link_after_a_long_suspend(daemons: Daemons) -> None
     await_price(hub, leaf, b"2")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_leaf_tries_to_leave_a_member_that_reaches_no_other(daemons: Daemons) -> None:
     """It returns if it finds no other, and `health` and `leaf list` give the age of their evidence."""
     hub, other = daemons.start(("hub", "other"))
@@ -140,7 +140,7 @@ def test_a_leaf_tries_to_leave_a_member_that_reaches_no_other(daemons: Daemons) 
     wait_until(lambda: "  <3" in daemons.command("leaf", "list", "--node", "hub").stdout)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_full_counter_is_reported_at_both_ends(daemons: Daemons) -> None:
     """The leaf gives the cause after a restart too."""
     small = patched("from peernode.protocol.features.leaves import intake\nintake.COUNTER_ROWS_MAX = 1")
@@ -158,7 +158,6 @@ def test_a_full_counter_is_reported_at_both_ends(daemons: Daemons) -> None:
         assert cause in str(site.health()["reasons"])
 
 
-@pytest.mark.rotating
 def test_a_change_of_grants_is_no_refusal(daemons: Daemons) -> None:
     """Each change ends the link. After refusals, the leaf would soon avoid its only member for minutes."""
     hub = daemons("hub").start()

@@ -17,8 +17,6 @@ from .test_wrong_hub import GRANT, SALES, assert_counted_as_unsent, await_all_se
 
 DOCS = "docs"
 
-pytestmark = pytest.mark.rotating
-
 
 def second_hub_and_leaf(daemons: Daemons, first: Daemon) -> tuple[Daemon, Daemon]:
     with first.connect() as office:
@@ -43,6 +41,7 @@ def known_only_to(first: Daemon, second: Daemon, leaf: Daemon) -> Iterator[None]
     await_uplink(start_leaf(leaf, "--seed", second.address))
 
 
+@pytest.mark.long
 def test_other_keys_pass_a_waiting_edit(daemons: Daemons) -> None:
     """The rest of its commit waits with it. The leaf names the key, and the edit later replaces its predecessor."""
     first = daemons("first").start()

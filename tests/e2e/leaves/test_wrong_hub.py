@@ -30,8 +30,6 @@ HOUR_S = 3600
 EARLY_PURGE = "from peernode.protocol.gc import expired_values\nexpired_values.JUMP_HOLD_S = 0"
 """A patch with which a node without peers trusts its clock from the start."""
 
-pytestmark = pytest.mark.rotating
-
 
 def run(daemons: Daemons, *words: object) -> None:
     result = daemons.command(*map(str, words))
@@ -119,6 +117,7 @@ def test_refused_writes_are_uploaded_whole_when_their_grant_returns(daemons: Dae
         assert 0 < office.get("voucher", keyspace=SALES).expires_in_ms <= 1000 * HOUR_S
 
 
+@pytest.mark.long
 def test_giving_up_the_last_refused_write_restores_the_claims(daemons: Daemons) -> None:
     """The write does not come back with its grant."""
     hub = daemons("hub").start()
@@ -132,6 +131,7 @@ def test_giving_up_the_last_refused_write_restores_the_claims(daemons: Daemons) 
     assert values_of(hub, SALES) == values_of(leaf, SALES) == {}
 
 
+@pytest.mark.long
 def test_what_version_0_5_has_refused_is_not_retried(daemons: Daemons) -> None:
     """That version shows a delete as an empty value, which must not be written."""
     try:

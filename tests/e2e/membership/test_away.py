@@ -21,7 +21,7 @@ def away(daemon: Daemon, for_ms: int = 0) -> dict[str, Any]:
         return {it["name"]: it for it in node.roster() if it["away_ms"] > for_ms}
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_stopped_member_is_listed_until_it_is_forgotten(daemons: Daemons) -> None:
     """A clean shutdown is an absence, which sets the exit code until `forget`."""
     a, b = daemons.start("ab")
@@ -71,7 +71,7 @@ def test_watch_reports_leaves(daemons: Daemons) -> None:
         assert out.read_text().splitlines() == ["shop away", "shop returned"]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_new_watch_reports_those_that_are_already_away(daemons: Daemons) -> None:
     """A watch that starts late reports a member that was killed, and `revoke` removes that from the roster."""
     a, b = daemons.start("ab")

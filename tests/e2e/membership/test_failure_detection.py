@@ -76,7 +76,7 @@ def test_terminated_member_leaves_and_is_never_declared_dead(daemons: Daemons) -
     assert [dead_declarations(node) for node in others] == [[], []]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_paused_member_is_stalled_and_suspects_no_peer_after_resuming(daemons: Daemons) -> None:
     """A member paused for five seconds is not declared dead, because its kernel still acknowledges.
 

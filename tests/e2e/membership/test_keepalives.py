@@ -96,7 +96,7 @@ def receive_from_lua(node, redis):
     assert redis("EVAL", "return string.rep('x', 4e6)", 0).startswith(b"$4000000")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("ask", "step", "delay_s"),
     [
@@ -129,7 +129,7 @@ def test_a_long_turn_sends_keepalives(daemons, ask, step, delay_s):
     assert [it for it in ("member.stalled", "link.cut", "link.down") if it in peer.log.read_text()] == []
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_many_http_watches_that_start_together_do_not_silence_the_node(daemons):
     """Each stream has its own task, and all tasks that are ready run before the next heartbeat can."""
     step = "watch.WatchSubscription._build_notification"

@@ -48,7 +48,7 @@ def failed_dials(daemon: Daemon) -> int:
     return daemon.log.read_text().count("dial.failed")
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["2"])
 @pytest.mark.parametrize("number", [2, 3])
 def test_member_behind_rejecting_firewall_is_not_declared_dead(number: int, daemons: Daemons) -> None:
     """A firewall's rejection resembles a closed port, but the isolated node declares no member dead."""
@@ -64,7 +64,7 @@ def test_member_behind_rejecting_firewall_is_not_declared_dead(number: int, daem
         assert "member.dead" not in isolated.log.read_text()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_member_that_blocks_inbound_connections_works_normally(daemons: Daemons) -> None:
     """A node that can only dial out joins and replicates in both directions, even after a restart."""
     with hosts(3) as machines:
@@ -84,7 +84,7 @@ def test_member_that_blocks_inbound_connections_works_normally(daemons: Daemons)
             c.start(listen=f"{machines[2].address}:7755", prefix=machines[2].prefix)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_long_paused_member_is_not_declared_dead(daemons: Daemons) -> None:
     """A paused member stays `stalled` through repeated dials, even with a listen backlog of only four."""
     with hosts(3) as machines:
@@ -147,7 +147,7 @@ NETWORKS = {
 }
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("network", NETWORKS.values(), ids=NETWORKS)
 def test_members_advertise_a_reachable_address(network: str, daemons: Daemons) -> None:
     """Members with several addresses advertise the one on the shared network.

@@ -139,7 +139,7 @@ def test_daemon_makes_no_claim_from_before_a_suspend(daemons: Daemons) -> None:
         assert value(at_site, "key") == b"new"
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_silence_timeout_applies_on_a_metered_link(daemons: Daemons) -> None:
     """The hub hides the key of a silent metered site while the site's profile still lets it count as alive."""
     hub, site = daemons("hub").start(), daemons("site")

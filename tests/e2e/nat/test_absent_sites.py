@@ -9,7 +9,7 @@ from ..harness.nat import Internet
 from ..membership.test_away import away
 from .test_verdicts import outage
 
-pytestmark = pytest.mark.rotating
+pytestmark = pytest.mark.long
 
 
 def test_two_of_three_shops_are_offline(net: Internet) -> None:

@@ -15,7 +15,7 @@ from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import environment
 from ..harness.nat import PORT, PRIVATE, PUBLIC, Internet
 
-pytestmark = pytest.mark.sampled(0)
+pytestmark = pytest.mark.long
 
 LOOK_UP = """
 import sys, dns.message, dns.query

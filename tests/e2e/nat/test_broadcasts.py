@@ -39,7 +39,7 @@ def is_idle(net: Internet, site: str) -> bool:
     return total() - before < 4 * IDLE_BYTES_PER_S
 
 
-@pytest.mark.sampled(0)
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("away", "restarts_hub", "old"),
     [("a", False, ""), ("a", True, ""), ("b", True, ""), ("a", False, "hub"), ("a", False, "b")],

@@ -60,7 +60,7 @@ class Clone:
         self.host.run("nft delete table inet off")
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.long(except_for=["two-sites"])
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     ("members", "machine"),

@@ -23,7 +23,7 @@ from ..harness.nat import PORT, PRIVATE, PUBLIC, Internet
 from ..harness.patched_daemon import patched
 from ..sharding.zoned_cluster import is_placed
 
-pytestmark = pytest.mark.sampled(0)
+pytestmark = pytest.mark.long
 
 OUTAGE_S = 15.0
 """The length of an outage that is long enough for a member without a link to be declared dead."""

@@ -27,7 +27,7 @@ TWICE = ("first", "again")
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    layouts = [LAYOUTS[0], *(pytest.param(it, marks=pytest.mark.sampled(0)) for it in LAYOUTS[1:])]
+    layouts = [LAYOUTS[0], *(pytest.param(it, marks=pytest.mark.long) for it in LAYOUTS[1:])]
     metafunc.parametrize("net", layouts, indirect=True, scope="module")
 
 

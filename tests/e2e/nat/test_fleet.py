@@ -9,7 +9,7 @@ from ...waiting import wait_until
 from ..harness.responders import replying, request, statuses
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_staged_command(net, tmp_path):
     """Of the sites, `a` is slow and restarts, `b` returns in time, `c` fails, `d` is off, and `e` is not reached."""
     net.start("hub", *"abcde")

@@ -19,7 +19,7 @@ def start_site(net: Internet, prefix: tuple[str, ...] = ()) -> None:
     net.await_alive()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("stop", ["kill", "terminate"])
 def test_site_returns_to_its_restarted_hub(net: Internet, stop: str) -> None:
     """The hub cannot dial the site, so the site must not treat it as a dead member that will call back."""
@@ -31,7 +31,7 @@ def test_site_returns_to_its_restarted_hub(net: Internet, stop: str) -> None:
     net.await_alive()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_paused_hub_gets_keepalives_at_the_pace_of_pings(net: Internet) -> None:
     """The connection that waits for a paused member would cost 9 MB a day with a TCP keepalive every second."""
     start_site(net, prefix=patched("from peernode.runtime import outbound\noutbound.HANDSHAKE_S = 2.0"))

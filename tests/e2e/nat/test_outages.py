@@ -22,8 +22,8 @@ REMOTE = ["hub4", "a"]
 OUTAGES = [
     # This outage leaves time for a busy machine to restore the network.
     pytest.param(("--network", "wan", "--dead-after", "5s"), 3.0, id="short"),
-    pytest.param(("--network", "wan"), 15.0, id="wan", marks=pytest.mark.sampled(0)),
-    pytest.param(("--network", "metered"), 120.0, id="metered", marks=pytest.mark.sampled(0)),
+    pytest.param(("--network", "wan"), 15.0, id="wan", marks=pytest.mark.long),
+    pytest.param(("--network", "metered"), 120.0, id="metered", marks=pytest.mark.long),
 ]
 APPLICATION = ("sh", "-c", 'echo $$ >>"$0"; exec sleep 900')
 """A command that appends its process id to the file that follows it."""
@@ -49,7 +49,7 @@ def registered(net: Internet) -> list[str]:
         return [it for it in REMOTE if hub.get(f"up/{it}") is not None]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("options", "outage_s"), OUTAGES)
 def test_outage_is_a_death_only_after_the_profiles_time(
@@ -98,7 +98,7 @@ def test_outage_is_a_death_only_after_the_profiles_time(
             net.await_states("hub", dict.fromkeys(dying, "dead"))
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_default_lease_follows_the_profile_of_the_only_hub(net: Internet) -> None:
     """Two `lan` sites need their `wan` hub for every majority, so `lock` and `sql keep` tolerate its outage."""
     net.spawn("hub", "--network", "wan")

@@ -19,7 +19,7 @@ from ..harness.full_disk import enlarge, fill_up, small_disk
 from ..harness.nat import PRIVATE, Internet
 from .test_faults import await_key, commit, create_bank
 
-pytestmark = pytest.mark.sampled(0)
+pytestmark = pytest.mark.long
 
 LOOK_UP = """
 import dns.message, dns.query

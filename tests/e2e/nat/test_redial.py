@@ -75,7 +75,7 @@ def await_dials(site: Daemon, count: int) -> None:
     wait_until(lambda: dials(site) >= wanted)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.long(except_for=["ticket-leave-False-ticket"])
 @pytest.mark.parametrize("hub_has", ["ticket", "secret"])
 @pytest.mark.parametrize(
     ("sites_have", "end", "restart"),
@@ -107,7 +107,7 @@ def test_only_hub_is_replaced(net: Internet, hub_has: str, sites_have: str, end:
     assert on(net, "b", "set", "relayed", "yes", "--acks", "2").returncode == 0
 
 
-@pytest.mark.sampled(0)
+@pytest.mark.long
 def test_wrong_ticket_at_the_hubs_address_is_not_admitted(net: Internet) -> None:
     """A node with a wrong secret in its ticket gets no certificate, and does not use up the real ticket."""
     net.start("hub", "a")
@@ -124,7 +124,7 @@ def test_wrong_ticket_at_the_hubs_address_is_not_admitted(net: Internet) -> None
     launch(net, "new", net.hosts["hub"], "--ticket", real.text()).await_ready()
 
 
-@pytest.mark.sampled(0)
+@pytest.mark.long
 def test_only_hub_gets_a_new_address(net: Internet) -> None:
     """`join` on one machine of a site brings the whole site to the hub's new address."""
     net.start("hub", "a", "a2")
@@ -137,7 +137,7 @@ def test_only_hub_gets_a_new_address(net: Internet) -> None:
     net.await_alive()
 
 
-@pytest.mark.sampled(0)
+@pytest.mark.long
 def test_metered_site_of_two_returns_to_its_restarted_hub(net: Internet) -> None:
     """The link inside the site does not make its machines wait for the hub to dial."""
     net.start("hub")
@@ -150,7 +150,7 @@ def test_metered_site_of_two_returns_to_its_restarted_hub(net: Internet) -> None
     net.await_alive()
 
 
-@pytest.mark.sampled(0)
+@pytest.mark.long
 @pytest.mark.parametrize("returning", ["hub", "hub2"])
 def test_site_returns_after_two_hubs_have_died_in_turn(net: Internet, returning: str) -> None:
     """The site keeps dialing the hub that it knows to be dead, as well as the one that it lost last."""
@@ -166,7 +166,7 @@ def test_site_returns_after_two_hubs_have_died_in_turn(net: Internet, returning:
     assert on(net, "a", "set", "back", "yes", "--acks", "1").returncode == 0
 
 
-@pytest.mark.sampled(0)
+@pytest.mark.long
 @pytest.mark.parametrize("listener", ["refused", "silent", "proxy", "node"])
 def test_search_costs_less_than_two_megabytes_a_day(net: Internet, listener: str) -> None:
     """The router counts the bytes of each dial, whatever is at the hub's address. The site then finds the hub."""
@@ -208,7 +208,7 @@ def test_search_costs_less_than_two_megabytes_a_day(net: Internet, listener: str
     net.await_alive()
 
 
-@pytest.mark.sampled(0)
+@pytest.mark.long
 def test_first_name_server_is_silent(net: Internet) -> None:
     """Every lookup takes 5 s. A site still joins, links, and opens a relayed link, and declares no member dead."""
     net.spawn("hub", "--advertise", f"hub.test:{PORT}")

@@ -17,7 +17,7 @@ from ..bridges.running import pause_for
 from ..harness.nat import PORT, Internet, known_states
 from ..harness.network_namespaces import Host
 
-pytestmark = pytest.mark.sampled(0)
+pytestmark = pytest.mark.long
 
 SILENCE_S = 13.0
 """A silence that is long enough for a member behind NAT to be declared dead."""

@@ -65,7 +65,6 @@ def test_a_scan_returns_each_lasting_member_once(pair):
     assert sorted(name for page in pages for name in page) == sorted(lasting)
 
 
-@pytest.mark.rotating
 def test_a_stopped_script_leaves_a_collection_unchanged(redis):
     """Stopping a script rolls back its changes to both the rows and the index of a collection."""
     redis.ask(("ZADD", "z", 1, "a", 2, "b"), ("ZCARD", "z"))
@@ -194,7 +193,7 @@ Otherwise either can outrun a commit.
 """
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_large_sorted_set_is_loaded_and_removed_while_others_are_served(daemons, tmp_path):
     """Loading or emptying a large sorted set does not block other clients.
 

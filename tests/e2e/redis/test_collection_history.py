@@ -11,14 +11,14 @@ from ...release.released import released, released_code
 from .collection_history import ALL_ABSENT, FAULTS, KEYS, Step, rounds, unexplained
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_every_member_is_explained(daemons):
     """After 300 random commands under each kind of fault, all collections are consistent with the history."""
     for fault, *outcome in islice(rounds(daemons, seed=1, steps_per_client=100), len(FAULTS)):
         assert list(unexplained(*outcome)) == [], fault
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_the_checker_rejects_whole_collections_as_values(daemons, tmp_path_factory):
     """The checker fails release 0.2.0, which stores a collection as one value and loses or resurrects members."""
     with released(released_code(SCHEMA_5, tmp_path_factory)):

@@ -64,7 +64,6 @@ def on_both(pair: tuple[RespClient, RespClient], command: str) -> list[str]:
     return first
 
 
-@pytest.mark.rotating
 def test_interleaved_adds_all_survive(pair):
     """When two connected nodes each add 400 members to one set, all 800 survive."""
     for number in range(400):

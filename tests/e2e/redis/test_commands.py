@@ -28,7 +28,7 @@ def test_pipelined_commands_see_earlier_writes(redis: RespClient) -> None:
     assert redis.ask(*requests) == [OK, b":2\r\n", b":2\r\n", b"$2\r\n20\r\n", b":1\r\n", b"$-1\r\n"]
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_acknowledged_writes_survive_a_kill(daemons: Daemons) -> None:
     """Every acknowledged write survives kill -9."""
     port = free_port()

@@ -5,8 +5,6 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
-import pytest
-
 from ...soak.store_growth import RedisPair
 from ...waiting import wait_until
 from ..harness.daemons import Daemons
@@ -19,7 +17,6 @@ def number_in(answer: bytes) -> int:
     return 0 if answer == b"$-1\r\n" else int(answer.split()[1])
 
 
-@pytest.mark.rotating
 def test_counter_resets_return_each_increment_once(daemons: Daemons) -> None:
     """GETSET and GETDEL on alternating nodes return each increment exactly once while both nodes increment."""
 

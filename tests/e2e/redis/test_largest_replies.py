@@ -69,7 +69,7 @@ def amplifying(key: str) -> Iterator[tuple[object, ...]]:
         yield (key, 0, -1, *options)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("key", KEYS)
 def test_no_command_repeats_a_value_without_bound(client: RespClient, key: str) -> None:
     """No read command exceeds the reply limit when given repeated keys, repeated fields or extreme counts."""
@@ -115,7 +115,7 @@ SLOW = {
 }
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("how", SLOW)
 def test_no_arguments_make_a_command_slow(client: RespClient, how: str) -> None:
     """Pathological arguments neither hang nor crash the daemon. Any reply is acceptable."""

@@ -39,7 +39,7 @@ def names(node: RespClient, *command: str) -> set[str]:
     return {part.split(b"\r\n")[1].decode() for part in split_array(node(*command))}
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_interleaved_adds_all_survive(nodes):
     """When two nodes each add 400 members to one set, a few milliseconds apart, all 800 survive."""
     a, b, _ = nodes
@@ -77,7 +77,7 @@ def test_a_replacement_on_another_node_holds(nodes):
     assert [names(node, "SMEMBERS", "replaced") for node in nodes] == [{"new"}] * 3
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_removed_members_do_not_use_up_the_size_limit(nodes):
     """A sorted set with one member accepts any number of successive large members."""
     for number in range(300):

@@ -144,7 +144,7 @@ def test_only_a_request_of_several_writes_is_too_large_for_the_write_queue(daemo
         assert (client("EXISTS", "new"), client("HLEN", "hash")) == (b":0\r\n", b":2000\r\n")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("machine", ["", SLOW_MACHINE], ids=["this machine", "a slow machine"])
 @pytest.mark.timeout(2 * LONGEST_SCRIPT_S)
 @pytest.mark.fresh_interpreter  # a fork would spend some of the CPU budget on copying pages

@@ -33,7 +33,7 @@ RUNAWAY_SCRIPTS = {
 }
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("how", RUNAWAY_SCRIPTS)
 def test_runaway_script_fails_without_affecting_the_next(how: str, redis: RespClient) -> None:
     """A script that exhausts a resource gets an error, and the next script runs normally.
@@ -67,7 +67,7 @@ def test_script_cannot_escape_its_sandbox(script: str, redis: RespClient) -> Non
     assert redis("EVAL", script, 0).startswith(b"-ERR ")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.slow
 def test_endless_scripts_do_not_block_heartbeats(daemons: Daemons) -> None:
     """Scripts that loop forever do not get their node declared dead.
@@ -106,7 +106,7 @@ def test_without_lupa_the_scripts_of_lock_packages_run(daemons: Daemons) -> None
             assert redis("EXISTS", key) == b":0\r\n"
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_missing_lupa_is_reported_with_install_instructions(daemons: Daemons) -> None:
     """A node without lupa logs this at startup and replies to scripts with install instructions.
 

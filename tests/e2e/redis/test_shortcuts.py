@@ -52,7 +52,7 @@ def with_shortcuts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
         yield start(daemons("on"))
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("switch", SWITCHES)
 def test_replies_do_not_depend_on_a_shortcut(daemons: Daemons, with_shortcuts: int, switch: str) -> None:
     """A seeded sequence of pipelined commands gets the same replies from nodes with and without a shortcut."""

@@ -23,7 +23,7 @@ Keepalives.send = lambda self: None
 """
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutation", ["", NO_KEEPALIVES], ids=["unchanged", "without keepalives"])
 def test_the_check_fails_only_without_keepalives(daemons: Daemons, mutation: str) -> None:
     """After a transaction uses up its CPU budget, `assert_never_silent` fails only if keepalives are disabled."""

@@ -131,7 +131,7 @@ def test_caches_follow_the_members(site):
             wait_until(lambda it=is_member: (b"second" in near.get("tags").value) == it, what=command)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_large_collection_does_not_hide_its_neighbours(site):
     """`get` rejects an oversized collection with a hint. Listings and watches show it without a value."""
     site.node.put("a", "1")
@@ -193,7 +193,6 @@ class InterferingClient:
         return self._site.node.call(method, **params)
 
 
-@pytest.mark.rotating
 def test_a_collection_that_is_replaced_during_a_backup_is_not_mixed(site):
     """A backup holds the complete new value, or reports a failure if the key is replaced on every attempt."""
     other = {b"other%03d" % number: b"y" * 4000 for number in range(200)}

@@ -29,7 +29,7 @@ def test_five_nodes_read_what_each_wrote(cluster: Cluster) -> None:
     wait_until(lambda: all(set(states(node).items()) == all_alive for node in nodes))
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_gossip_routes_around_a_broken_link(cluster: Cluster) -> None:
     """If two nodes cannot reach each other, the third relays their writes, and none is declared dead."""
     cluster.up(3)
@@ -45,7 +45,7 @@ def test_gossip_routes_around_a_broken_link(cluster: Cluster) -> None:
     assert dead(nodes) == []
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_healed_partition_converges(cluster: Cluster) -> None:
     """Both sides of a 2-3 partition write. After healing, all nodes have equal data and are alive."""
     cluster.up(5)
@@ -65,7 +65,6 @@ def test_healed_partition_converges(cluster: Cluster) -> None:
     wait_until(lambda: all(set(states(node).values()) == {"alive"} for node in nodes))
 
 
-@pytest.mark.rotating
 def test_no_acknowledged_write_is_missing_after_kills(cluster: Cluster, request: Any) -> None:
     """No acknowledged write is lost while random nodes are repeatedly killed and restarted under load."""
     names = ["n1", "n2", "n3"]
@@ -86,7 +85,7 @@ def test_no_acknowledged_write_is_missing_after_kills(cluster: Cluster, request:
         assert {key: stored.get(key) for key in load.acknowledged} == load.acknowledged
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_returning_node_receives_little_more_than_the_changes(cluster: Cluster) -> None:
     """A node that missed changes to 1,000 of 20,000 keys receives at most 1.5 times their size.
 

@@ -37,7 +37,7 @@ def contents(client: Client) -> tuple[bytes | None, ...]:
     return tuple(value(client, key) for key in ("lost", "changed", "deleted"))
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["damaged"])
 @pytest.mark.parametrize(
     ("edits", "changed"), [(EDITS, b"1"), (EDITS + FIX_CHECKSUMS, b"2")], ids=["damaged", "sealed"]
 )

@@ -196,7 +196,7 @@ def test_subscriber_from_before_the_first_link_resumes_without_history(tmp_path,
         local.down(purge=True)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize(("count", "is_too_much"), [(16, False), (50, True)])
 def test_slow_subscriber_loses_only_evicted_events(
     cluster: LocalCluster, count: int, is_too_much: bool
@@ -283,7 +283,7 @@ async def test_async_subscribe(cluster: LocalCluster) -> None:
                         _ = 1 / 0
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.trio
 async def test_all_arrive_in_order_though_a_publisher_is_killed(cluster: LocalCluster) -> None:
     """Hundreds of events arrive once and in order, including all that the killed node acknowledged.

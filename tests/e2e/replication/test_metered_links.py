@@ -44,7 +44,7 @@ def start_pair(daemons: Daemons, hub_options=(), site_options=METERED, prefix=()
     return hub, site
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_backlog_expands_in_small_portions(daemons: Daemons) -> None:
     """The kernel can hold a thousand times more for a paused member than one of its reads should yield."""
     hub, site = start_pair(daemons, prefix=patched(RECORD_READS))
@@ -75,7 +75,7 @@ def test_a_write_is_unknown_until_the_member_is_asked(daemons: Daemons) -> None:
         assert client.call("sync.keys")["items"][0]["missing"] == ["site"]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("hub_options", "site_options", "is_compressed"),
     [((), METERED, True), ((REFUSE,), METERED, False), ((), (*METERED, REFUSE), False), ((), (), False)],

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from ...soak.store_growth import tombstone_gc_prefix
 from ...waiting import wait_until
 from ..harness.clusters import value
@@ -52,7 +50,6 @@ def converged(key: str, *daemons: Daemon) -> set[bytes | None]:
     return values
 
 
-@pytest.mark.rotating
 def test_later_writes_win_when_their_node_returns_last(daemons: Daemons) -> None:
     """A node's second write wins over its first, and a stale TTL refresh does not delete a later login."""
     c = start(daemons, "c")
@@ -82,7 +79,6 @@ def test_later_writes_win_when_their_node_returns_last(daemons: Daemons) -> None
         assert (converged("setting", a, b, c), converged("session", a, b, c)) == ({b"v2"}, {b"new login"})
 
 
-@pytest.mark.rotating
 def test_a_deleted_count_does_not_return(daemons: Daemons) -> None:
     """Increments that a delete had seen stay deleted after its tombstone is purged. Later ones remain."""
     c = start(daemons, "c")

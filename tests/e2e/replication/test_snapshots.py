@@ -160,7 +160,7 @@ def test_released_member_prevents_snapshots(daemons, donor):
     assert "snapshot." not in joiner.log.read_text()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_shard_fills_only_where_it_may_reside(daemons, donor):
     """A node's own snapshot has no rows of shards. A replica fills from a snapshot once the node's tags allow it."""
     with donor.connect() as there:

@@ -77,7 +77,7 @@ def test_cluster_survives_permanent_loss_of_founder(daemons: Daemons) -> None:
         assert on_c.get("k").value == b"v"
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_terminated_node_leaves_and_rejoins(daemons: Daemons) -> None:
     """SIGTERM makes a member `left`, not `dead`, and its next `run` rejoins without options."""
     a = daemons("a").start()
@@ -110,7 +110,7 @@ def test_sighup_causes_graceful_leave(daemons: Daemons) -> None:
     assert a.state_of("b") == "left"
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_no_acknowledged_write_is_lost_in_twenty_kills(daemons: Daemons) -> None:
     """After twenty rounds of writing to both nodes and crashing one, both nodes have every write."""
     nodes = [daemons("a").start()]

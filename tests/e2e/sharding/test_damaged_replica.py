@@ -29,7 +29,7 @@ Scrubber.scrub_step = step_and_report
 """A patch with which a daemon logs the end of each scrub, and names the store or shard replica by a number."""
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["big-shard_entry-False"])
 @pytest.mark.parametrize(
     ("keyspace", "table", "is_lost"),
     [("big", "shard_entry", False), ("big", "shard_entry", True), ("default", "entry", False)],

@@ -4,14 +4,11 @@ They forward writes, which fail if a member stalls for a few seconds. They there
 timeouts, and not on the cluster that the other guides share.
 """
 
-import pytest
-
 from ...waiting import wait_until
 from ..docs.test_readme import SHARDING, Step, blocks_of, run_step, shell_in, steps_of
 from .deadlines import PATIENT
 
 
-@pytest.mark.rotating
 def test_sharding_guide(daemons):
     """Every block of the page produces its documented output."""
     first = daemons("n1").start(prefix=PATIENT)

@@ -164,7 +164,6 @@ def test_backup_under_load_is_complete(two: Daemons, clients: tuple[Client, Clie
     assert {key: value for key, value in contents(target).items() if value == b"steady"} == steady
 
 
-@pytest.mark.rotating
 def test_corrupt_backup_restores_nothing(
     two: Daemons, clients: tuple[Client, Client], tmp_path: Path
 ) -> None:

@@ -129,7 +129,7 @@ def test_keys_hidden_by_index_are_not_reported_lost(daemons: Daemons) -> None:
         assert ("store.altered" in a.log.read_text(), "are gone" in str(node.health())) == (True, False)
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["backup"])
 @pytest.mark.parametrize("command", [("backup",), ("kv", "export")], ids=" ".join)
 def test_possibly_incomplete_backup_is_not_written(daemons: Daemons, command: tuple[str, ...]) -> None:
     """A backup or export of a corrupt database writes no file. After the rebuild, a retry has all keys."""
@@ -229,7 +229,6 @@ def test_set_members_on_lost_page_are_not_treated_as_absent(daemons: Daemons) ->
         wait_until(lambda: node.health()["reasons"] == [], what="the damaged rows to be swept")
 
 
-@pytest.mark.rotating
 def test_set_members_on_lost_page_are_repaired_from_peer(daemons: Daemons) -> None:
     """Reads of a corrupt set fail until a peer has repaired it, so a partial set is never returned."""
     a = daemons("a").start()
@@ -251,7 +250,7 @@ def test_missing_set_members_are_reported(daemons: Daemons) -> None:
         wait_until(lambda: "sorted sets may be lost" in str(node.health()))
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=[".journal-1"])
 @pytest.mark.parametrize("suffix", [".journal-1", "-wal"])
 def test_single_node_reports_lost_commits(daemons: Daemons, suffix: str) -> None:
     """Lost commits are logged once, and `health` reports them across restarts until `health --seen`."""
@@ -278,7 +277,7 @@ def test_single_node_reports_lost_commits(daemons: Daemons, suffix: str) -> None
     assert daemons.command("health").returncode == 0
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("has_peer", [False, True])
 def test_any_bit_flip_is_repaired_or_reported(tmp_path: Path, has_peer: bool) -> None:
     """Run a small sample of the cases of `python -m tests.soak.bit_flips`."""

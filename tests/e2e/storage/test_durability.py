@@ -52,7 +52,7 @@ def test_every_acknowledgement_follows_a_sync(daemons: Daemons, patch: str) -> N
     assert unsynced(read_calls(trace), values) == []
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize(
     "patch", [JOURNAL_UNSYNCED, BYPASSES_JOURNAL + SYNCHRONOUS_OFF], ids=["journal", "direct"]
 )
@@ -157,7 +157,7 @@ def try_put(node: Client, key: str, value: str) -> bool:
     return True
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_exceeded_quota_is_treated_as_full_disk(daemons: Daemons) -> None:
     """An exceeded disk quota does not stop the daemon, although SQLite reports it as an I/O error."""
     a = daemons("a")

@@ -54,7 +54,7 @@ def write_until_refused(daemon: Daemon) -> list[str]:
     return stored
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["tmpfs"])
 def test_running_node(daemons: Daemons, ballast: Ballast) -> None:
     """A node whose disk fills up refuses writes, serves reads, and resumes writes when there is space."""
     web = HttpClient(a := daemons("a")).start()
@@ -67,7 +67,7 @@ def test_running_node(daemons: Daemons, ballast: Ballast) -> None:
         wait_until(lambda: try_put(node, "after", "v"))
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_start(daemons: Daemons, ballast: Ballast) -> None:
     """A killed and a stopped node start on a full disk, and serve reads. With space, they accept writes again."""
     nodes = killed, stopped = daemons("a").start(), daemons("b").start()

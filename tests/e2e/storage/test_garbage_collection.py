@@ -45,7 +45,7 @@ def churn(node: Client, name: str) -> None:
     )
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["away", "limits"])
 def test_tombstones_stay_bounded_under_churn(daemons: Daemons, kind: str) -> None:
     """Churning 800 keys leaves a bounded number of tombstones.
@@ -56,7 +56,6 @@ def test_tombstones_stay_bounded_under_churn(daemons: Daemons, kind: str) -> Non
     assert stats["rolls"] >= 1
 
 
-@pytest.mark.rotating
 def test_active_site_reconciles_after_partition_beyond_gc_horizon(daemons: Daemons) -> None:
     """After a long partition, new keys survive, deleted keys stay deleted, and resurrections are listed."""
     a, b = daemons("a"), daemons("b")
@@ -102,7 +101,6 @@ def test_active_site_reconciles_after_partition_beyond_gc_horizon(daemons: Daemo
         assert "came back" in daemons.command("kv", "conflicts", "--node", "a").stdout
 
 
-@pytest.mark.rotating
 def test_key_removed_without_a_tombstone_leaves_the_response_cache(daemons: Daemons) -> None:
     """A node that missed a delete whose tombstone was purged stops serving its cached response for the key."""
     a, b = daemons("a"), daemons("b")
@@ -145,7 +143,7 @@ def test_mostly_empty_database_is_compacted_at_startup(daemons: Daemons) -> None
     assert "compacting " in a.log.read_text()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_closed_client_connections_do_not_leak_memory(daemons: Daemons, tmp_path: Path) -> None:
     """Closed Redis sessions are freed, although they are in reference cycles that need Python's GC."""
     count_file, port, clients = tmp_path / "sessions", free_port(), 2000

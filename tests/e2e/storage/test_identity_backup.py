@@ -130,7 +130,6 @@ def test_leaves_send_again_what_the_restored_hub_lacks(daemons: Daemons) -> None
     assert "uplink.connected" not in wait_until(lambda: uplink_events(stolen))[0]
 
 
-@pytest.mark.rotating
 def test_counters_and_late_leaves_survive_two_restores(daemons: Daemons) -> None:
     """Increments count once, and a leaf that enrolled after the backup brings its writes with a new ticket."""
     hub, archive = daemons("hub").start(), daemons.home / "hub.tar"
@@ -158,7 +157,6 @@ def test_counters_and_late_leaves_survive_two_restores(daemons: Daemons) -> None
     assert values_at(shop, "sales", "a/") == {b"a/count": b"2"}
 
 
-@pytest.mark.rotating
 def test_surviving_member_supplies_later_removals(daemons: Daemons) -> None:
     """The restored node admits no user until it has heard from the other member, and then has its writes."""
     (hub, other), archive = daemons.start(["hub", "other"]), daemons.home / "hub.tar"
@@ -182,7 +180,7 @@ def test_surviving_member_supplies_later_removals(daemons: Daemons) -> None:
         assert node.call("kv.get", key="later")["value"] == b"v"
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_hub_that_has_replaced_another_is_restored(daemons: Daemons) -> None:
     """A hub that once joined through another member waits for it, and `restore` names the way out."""
     (first, hub), archive = daemons.start(["first", "hub"]), daemons.home / "hub.tar"

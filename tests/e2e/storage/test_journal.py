@@ -22,7 +22,6 @@ def test_digests_equal_a_recount_after_kills(daemons: Daemons) -> None:
     run_kills(daemons, writes=2000, kills=2, seed=1)
 
 
-@pytest.mark.rotating
 def test_corrupt_database_is_rebuilt_with_its_journal(daemons: Daemons) -> None:
     """Journaled writes and deletes survive a rebuild, also those of the keys that a corrupt index hides."""
     a = filled_node(daemons)

@@ -69,7 +69,6 @@ def request_outcomes(node: Client) -> dict[str, str]:
     return outcomes
 
 
-@pytest.mark.rotating
 def test_founder_without_store_rejects_requests_until_synced(daemons: Daemons) -> None:
     """A founder that lost its database rejects requests that depend on existing data until it has synced.
 
@@ -99,7 +98,6 @@ def test_founder_without_store_rejects_requests_until_synced(daemons: Daemons) -
         client.put("k", "after", keyspace="bank")
 
 
-@pytest.mark.rotating
 def test_unsynced_node_never_reports_empty_results(daemons: Daemons) -> None:
     """Before a node has synced, commands fail, a watcher waits, and a multi-node client fails over."""
     a, b = founder_and_member(daemons)
@@ -126,7 +124,7 @@ def test_unsynced_node_never_reports_empty_results(daemons: Daemons) -> None:
         assert changes.hear(DEADLINE_S).key == b"backends/2"
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_data_dir_without_peer_list_is_assumed_to_have_peers(daemons: Daemons) -> None:
     """A node without a database or `others` file, as an older version leaves it, waits for its peers.
 
@@ -180,7 +178,6 @@ def test_node_that_never_had_peers_does_not_wait(daemons: Daemons) -> None:
         client.create_keyspace("bank", "coordinated")
 
 
-@pytest.mark.rotating
 def test_two_nodes_without_stores_do_not_complete_each_others_sync(daemons: Daemons) -> None:
     """Two nodes that lost their databases keep waiting until a member that still has the data returns."""
     a, b = founder_and_member(daemons)
@@ -202,7 +199,7 @@ def test_two_nodes_without_stores_do_not_complete_each_others_sync(daemons: Daem
         assert [found["name"] for found in client.keyspaces()] == ["bank"]
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["True"])
 @pytest.mark.parametrize("tells", [True, False])
 def test_founder_with_lost_store_does_not_abandon_its_cluster(daemons: Daemons, tells: bool) -> None:
     """A founder that lost its database looks unused, but keeps its cluster key and joins no other cluster."""

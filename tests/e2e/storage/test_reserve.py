@@ -113,7 +113,7 @@ def replicas_on(daemon: Daemon) -> tuple[int, int]:
     return status["shard_replicas"], status["shard_keys"]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize(("size", "policy"), [(1900, "lww"), (100_000, "lww"), (100_000, "manual")])
 def test_deleting_makes_a_full_disk_writable_again(start, size: int, policy: str) -> None:
     """Deletes succeed on a disk that the node has filled, and their space takes new values without a restart."""
@@ -169,7 +169,7 @@ def test_redis_clients_can_remove_data_from_a_full_disk(start) -> None:
         assert redis.ask(("DBSIZE",), ("SET", "new", "v")) == [b":0\r\n", b"+OK\r\n"]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_deletes_on_another_member_free_a_full_one(start) -> None:
     """A member that lacks values for want of space still applies tombstones, and then catches up by itself."""
     a, b = start("a"), start("b", is_small=True)
@@ -189,7 +189,7 @@ def test_deletes_on_another_member_free_a_full_one(start) -> None:
         assert on_b.status()["digest"] == digest
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_full_member_that_is_behind_serves_after_a_restart(start) -> None:
     """It needs only the keyspaces and users of the others. Deletes of keys that it never held take no reserve."""
     a, b = start("a"), start("b", is_small=True)
@@ -216,7 +216,7 @@ def test_a_full_member_that_is_behind_serves_after_a_restart(start) -> None:
         assert wait_until(lambda: on_b.status()["markers"]) == 1
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("way", ["tags set weight=0", "leave"])
 def test_a_full_member_can_be_drained(daemons: Daemons, start, way: str) -> None:
@@ -244,7 +244,7 @@ def test_a_full_member_can_be_drained(daemons: Daemons, start, way: str) -> None
         assert replicas_on(a) == replicas_on(b) == (3, 60)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.timeout(180)
 def test_a_move_waits_for_room_and_says_so(daemons: Daemons, start) -> None:
     """A shard that does not fit leaves its target writable. `leave` names the target, and can be cancelled."""
@@ -274,7 +274,7 @@ def test_a_move_waits_for_room_and_says_so(daemons: Daemons, start) -> None:
             assert replicas_on(b) == (1, 200)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.timeout(180)
 def test_the_plan_avoids_a_member_without_room(daemons: Daemons, start) -> None:
     """Shards that do not fit on one successor go to another, and `leave` ends by itself."""
@@ -290,7 +290,7 @@ def test_the_plan_avoids_a_member_without_room(daemons: Daemons, start) -> None:
         node.put("k", bytes(200_000))
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.timeout(180)
 def test_leave_names_the_stopped_member_that_it_waits_for(daemons: Daemons, start) -> None:
     """The command says which member its handoff needs, and ends when that member is back."""

@@ -55,7 +55,7 @@ def restore_database_only(backup: Path, directory: Path) -> None:
         shutil.copy(file, directory)
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["restore_in_place"])
 @pytest.mark.parametrize("restore", [restore_in_place, restore_database_only])
 def test_restored_voter_cannot_vote(cluster: Daemons, restore: Restore, tmp_path: Path) -> None:
     """A voter restored from an old copy must not form a quorum with a voter that missed the last write.
@@ -106,7 +106,7 @@ def item_version(client: Client) -> str:
     return item.version
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_vouch_reinstates_voters_whose_data_dirs_were_moved(cluster: Daemons) -> None:
     """If all data directories move at once, no voter can vote until the operator runs `keyspace vouch`."""
     for daemon in cluster.all:

@@ -29,7 +29,7 @@ def tombstones(node):
     return node.status()["markers"]
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["coordinated"])
 @pytest.mark.parametrize("policy", ["coordinated", "primary"])
 def test_absent_voter_brings_nothing_back(daemons, policy):
     """Deletes are purged while a voter is away. It drops the old value, and a watch that missed it gets `resync`."""
@@ -66,7 +66,6 @@ def test_idle_locks_are_deleted_and_their_tokens_keep_growing(daemons):
         assert node.call("lock.acquire", name=b"expired")["fence"] > expired
 
 
-@pytest.mark.rotating
 def test_a_deleted_lock_still_shows_that_the_keyspace_is_established(daemons):
     """Only the very first lock waits for half of the members, even after a restart and with no lock left."""
     first, *_ = start(daemons, "a", "b", "c", "d")
@@ -79,7 +78,7 @@ def test_a_deleted_lock_still_shows_that_the_keyspace_is_established(daemons):
         cycle(node, "lock", b"next")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.slow
 def test_nothing_is_purged_while_a_member_runs_0_3(daemons, tmp_path_factory):
     """The tombstones of `lww` go, and those of a coordinated keyspace stay until the member is upgraded."""

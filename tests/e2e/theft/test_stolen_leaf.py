@@ -92,7 +92,7 @@ def test_a_prefix_cannot_claim_the_keyspace_of_a_bridge(scene: Scene) -> None:
     scene.owner.call("keyspace.create", name="sql", policy="manual")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_arbitrary_rows_change_nothing_else_and_lose_to_the_next_write(scene: Scene) -> None:
     """Reads, listings and watches outside the write grants stay the same on both members."""
     owner, thief, before = scene.owner, scene.thief().open(), outside_grants(scene.owner)

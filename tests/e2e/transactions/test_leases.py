@@ -27,7 +27,7 @@ def outlast_lease() -> None:
     wait_until(lambda: boot_time_s() > end_s, what="the end of the lease")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_expired_lock_is_granted_at_the_first_request(daemons: Daemons) -> None:
     """`lock --wait 0s` runs its command on a node that has seen the last renewal of a holder that is gone."""
     a, b, _ = daemons.start("abc")
@@ -58,7 +58,7 @@ def test_count_survives_a_crash(daemons: Daemons, tmp_path: Path) -> None:
             client.call("lock.acquire", name=b"held")
 
 
-@pytest.mark.parametrize("offset_s", [-3600, pytest.param(None, id="1970", marks=pytest.mark.rotating)])
+@pytest.mark.parametrize("offset_s", [-3600, pytest.param(None, id="1970", marks=pytest.mark.long)])
 def test_clock_is_behind(daemons: Daemons, tmp_path: Path, offset_s: int | None) -> None:
     """Free locks are granted with higher tokens, and a Redis client is told no more than the lease it asked for."""
     node, port = daemons("a").start(), free_port()

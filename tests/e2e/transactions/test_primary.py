@@ -93,7 +93,7 @@ def test_unsupported_writes_are_rejected(
     assert (refused.value.code, refused.value.hint) == ("invalid", way_out)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_zero_lag_reads_are_balanced_and_current(daemons: Daemons) -> None:
     """Reads with `max_lag=0` are spread evenly over three nodes, and see every acknowledged write."""
     requests_by_node: Counter[str] = Counter()
@@ -130,7 +130,6 @@ def test_replica_reports_its_staleness_bound(daemons: Daemons) -> None:
             reader.get("age", max_lag=2)
 
 
-@pytest.mark.rotating
 def test_reported_lag_never_exceeds_max_lag(daemons: Daemons) -> None:
     """A response stays within `max_lag_ms`, even if the replica is right at that limit when checked."""
     with other_than(daemons, primary_of(daemons)).connect() as node:

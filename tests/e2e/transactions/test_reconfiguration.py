@@ -149,7 +149,7 @@ def test_reconfiguration_only_delays_clients(cluster: Daemons) -> None:
         assert here.keyspace("bank")["epoch"] == 5
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_lost_majority_requires_force(cluster: Daemons) -> None:
     """Replacing a lost majority of voters requires `force`, and the possible data loss is recorded."""
     a, b, c, d = cluster.all
@@ -180,7 +180,7 @@ def test_lost_majority_requires_force(cluster: Daemons) -> None:
         )
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize(("names", "code"), [("a,b", 2), ("a,a,b", 2), ("a,b,nobody", 3)])
 def test_invalid_voter_sets_are_rejected(cluster: Daemons, names: str, code: int) -> None:
     """A voter list is rejected if it has an even length, a duplicate, or an unknown member."""

@@ -254,7 +254,7 @@ def test_a_lease_that_is_not_renewed_is_taken_over(a: Client, b: Client) -> None
     b.renew(taken)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_renewed_lease_is_not_taken_over(a: Client, b: Client) -> None:
     """A renewed lease still excludes other clients well after its original TTL."""
     lease = a.acquire("renewed", ttl=0.3)
@@ -475,7 +475,7 @@ async def test_lock_is_released_during_a_renewal(cluster: Daemons, b: Client) ->
         b.release(b.acquire("renewing"))
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.anyio
 async def test_async_client_reports_dead_daemon_and_reconnects(tmp_path: Path) -> None:
     """Calls fail instead of hanging while the daemon is dead, and succeed again after it restarts."""

@@ -26,7 +26,6 @@ def test_coordinator_crash_between_phases_does_not_block(cluster: Daemons) -> No
         takeover(cluster, number)
 
 
-@pytest.mark.rotating
 def test_transfers_preserve_the_total_balance(cluster: Daemons) -> None:
     """While voters are killed during bank transfers, every snapshot and every node has the same total."""
     transfers = Transfers(cluster, seed=7)

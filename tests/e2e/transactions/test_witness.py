@@ -22,7 +22,7 @@ def voters(client, keyspace):
     return sorted(it["name"] for it in client.keyspace(keyspace)["voters"])
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_any_one_of_three_nodes_may_die(daemons):
     """Under load nothing is lost that was acknowledged, no lock is held twice, and transactions are linearizable."""
     start_cluster(daemons)
@@ -68,7 +68,7 @@ def test_a_witness_is_a_voter_and_serves_no_keys(daemons):
             witness.get("k", keyspace=BANK)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_witness_votes_automatically_until_a_full_member_replaces_it(daemons):
     """A witness votes until a third full member joins. It serves no keys and does not count for `acks`.
 
@@ -141,7 +141,7 @@ VoterSets.version = property(lambda self, version=VoterSets.version.fget: (versi
 """Makes a daemon unable to vote, for the reason that the flag file contains."""
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_unavailable_voter_reduces_fault_tolerance(daemons):
     """Another member's health and metrics report a voter that cannot vote, until it recovers.
 

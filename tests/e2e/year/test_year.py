@@ -52,7 +52,8 @@ def test_five_events(tmp_path_factory: pytest.TempPathFactory) -> None:
 
 
 @pytest.mark.timeout(3600)
-@pytest.mark.seeds(3, sample=0)
+@pytest.mark.long
+@pytest.mark.seeds(3, sample=1)
 def test_whole_year(tmp_path_factory: pytest.TempPathFactory, seed: int) -> None:
     """A random sequence with every kind of event changes no data, and leaves no alarm."""
     random = Random(seed)
@@ -73,7 +74,7 @@ def test_event_alone(tmp_path_factory: pytest.TempPathFactory, seed: int, kind: 
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.sampled(0)
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("mutation", "objection"),
     [(FORGETS_THE_STOCK, "orders_and_stock"), (ALERTS_AT_ONCE, "alerts: needless")],

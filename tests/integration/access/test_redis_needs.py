@@ -112,7 +112,7 @@ def test_every_command_declares_its_needs() -> None:
     assert keyless <= NEEDS.keys() <= commands.keys()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("is_cluster", [False, True])
 def test_commands_touch_only_what_they_need(node: tuple[Member, str], is_cluster: bool) -> None:
     """Each command runs on a recording store: unsharded on the ordinary port, and sharded on the cluster port."""

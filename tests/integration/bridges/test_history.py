@@ -43,7 +43,7 @@ def disk_bytes(archive):
     return sum(it.stat().st_blocks * 512 for it in archive.path.iterdir())
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_large_files_are_dropped_first_and_stay_listed(tmp_path, monkeypatch):
     """The size limit holds, large files go before older small ones, and a dropped version is still named."""
     monkeypatch.setattr(archive_module, "FILE_HISTORY_BYTES_MAX", 1 << 20)

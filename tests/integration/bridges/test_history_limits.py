@@ -15,7 +15,7 @@ from peernode.cli.commands import sql_history
 from .test_sql_history_trust import DAY_S, apply, check_old_state, copy_on_disk, insert, rewrite, wait
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_a_history_of_one_day_keeps_its_pinned_state_until_a_later_one_is_that_old():
     """That state is a day old already when large changes displace the others. It still expires in the end."""
     with copy_on_disk(history_bytes_max=250_000) as copy:

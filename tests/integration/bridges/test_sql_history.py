@@ -225,7 +225,7 @@ def trusts_every_mark(patch):
     wrap(patch, reader.HistoryReader, "_marks", lambda marks, it: ((*mark[:2], True) for mark in marks(it)))
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """The model test notices each deliberate bug."""
@@ -243,7 +243,7 @@ def apply(copy, sql, after_s=0.1):
     copy.follow()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_small_commits_share_a_private_file_and_its_syncs(copy):
     """The size follows the changes, and pages that change repeatedly are synced once in an epoch."""
     apply(copy, insert(300))
@@ -255,7 +255,7 @@ def test_small_commits_share_a_private_file_and_its_syncs(copy):
     assert [it.stat().st_mode & 0o077 for it in (segment, copy.path)] == [0, 0]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_small_commits_are_saved_as_differences_with_whole_pages_in_between(copy, monkeypatch):
     """A damaged difference costs the states back to the last whole page, and yields no wrong state."""
     monkeypatch.setattr(recorder, "WHOLE_INTERVAL_PAGES", 16)
@@ -290,7 +290,7 @@ def test_an_update_of_every_row_is_saved_as_differences(copy, monkeypatch):
     assert [copy.recover(at_ms + 1) for at_ms, _ in copy.had[:-1]] == copy.had[:-1]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("has_wal", [False, True])
 def test_a_large_file_keeps_its_history_as_the_writer(copy, monkeypatch, has_wal):
     """The image is saved in steps, while the application replaces every page and asks for a checkpoint."""
@@ -352,7 +352,7 @@ def test_a_change_that_exceeds_the_size_limit_is_skipped(copy, monkeypatch):
     assert copy.statuses() == [("recoverable", 1), ("lost", 1), ("recoverable", 2)]
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_damage_spares_later_states_and_those_before_an_image(copy):
     """A flipped bit costs one record, and the states before the last image need neither it nor the file."""
     apply(copy, insert(8))

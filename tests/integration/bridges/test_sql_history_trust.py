@@ -213,7 +213,7 @@ def drops_the_pinned_state_silently(patch):
     patch.setattr(pinning.StatePinner, "_record_loss", noop)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """The model test notices each deliberate bug."""

@@ -29,7 +29,7 @@ def commands(at: click.Context) -> list[str]:
     return at.command.list_commands(at) if isinstance(at.command, click.Group) else []
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize(("group", "name", "word"), ALIAS_CASES, ids=lambda part: part or "peernode")
 def test_alias_resolves_to_its_command(
     group: str, name: str, word: str, capsys: pytest.CaptureFixture[str]

@@ -112,7 +112,7 @@ def test_restored_key_keeps_its_expiry_time() -> None:
     assert [line.item and line.item.ttl_ms for (line,) in archives] == [400, 1, None, None]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT])
 def test_signal_leaves_no_partial_file(tmp_path: Path, number: signal.Signals) -> None:
     """A process that is terminated while writing leaves neither the output file nor a temporary file."""

@@ -67,7 +67,6 @@ def offline(tmp_path: Path) -> Callable[..., subprocess.CompletedProcess[str]]:
     return run
 
 
-@pytest.mark.rotating
 @pytest.mark.slow
 def test_a_first_run_without_a_network(
     offline: Callable[..., subprocess.CompletedProcess[str]], tmp_path: Path

@@ -203,7 +203,7 @@ def test_rows_before_a_parse_error_are_read(tmp_path: Path, name: str, content: 
     assert any(reason in one for one in told)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize(("begin", "end"), [('{"a":', "}"), ('{"a":[', "]}"), ('[{"a":', "}]")])
 def test_deep_nesting_does_not_crash(tmp_path: Path, begin: str, end: str) -> None:
     """JSON of any nesting depth is either imported or rejected with an ordinary error message."""

@@ -124,7 +124,7 @@ sleep 600 & echo $!
 """A shell script that starts two children: one obeys SIGTERM, and the other detaches and ignores it."""
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 def test_terminating_the_holder_terminates_its_process_tree(tmp_path: Path, number: int) -> None:
     """On SIGTERM or SIGHUP, `lock` terminates the command and its descendants before releasing the lock."""
@@ -134,7 +134,7 @@ def test_terminating_the_holder_terminates_its_process_tree(tmp_path: Path, numb
         assert [process_started(pid) for pid in pids] == [None, None]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_killing_the_holder_kills_its_process_tree(tmp_path: Path) -> None:
     """SIGKILL of `peernode lock` also ends the command's process tree. The lock is then left to expire."""
     with lock_holder(tmp_path, 60.0, f"{SPAWN_CHILDREN} wait") as (holder, pids):
@@ -142,7 +142,7 @@ def test_killing_the_holder_kills_its_process_tree(tmp_path: Path) -> None:
         wait_until(lambda: [process_started(pid) for pid in pids] == [None, None])
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 def test_lost_lock_terminates_the_process_tree(tmp_path: Path) -> None:
     """When the lease expires, all descendants of the command are terminated, including detached ones."""
     with lock_holder(tmp_path, 0.5, f"{SPAWN_CHILDREN.replace('trap', ': ')} wait") as (holder, pids):
@@ -151,7 +151,7 @@ def test_lost_lock_terminates_the_process_tree(tmp_path: Path) -> None:
         assert [process_started(pid) for pid in pids] == [None, None]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_background_processes_survive_a_normal_exit(tmp_path: Path) -> None:
     """Background processes outlive a command that exits normally, so it can start a service under a lock."""
     with lock_holder(tmp_path, 5.0, SPAWN_CHILDREN) as (holder, pids):

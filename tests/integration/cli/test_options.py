@@ -87,7 +87,7 @@ COMMANDS = [at for at in ALL if at not in GROUPS or getattr(at.command, "invoke_
 by_path = pytest.mark.parametrize("at", COMMANDS, ids=lambda at: at.command_path)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @by_path
 def test_global_option_works_in_every_position(at: click.Context) -> None:
     """A global option has the same result before the group, before the subcommand, and after it."""
@@ -107,7 +107,7 @@ def test_global_option_works_in_every_position(at: click.Context) -> None:
         assert (after.code, after != bare) == (0 if is_accepted else 2, True), option
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @by_path
 def test_last_value_of_a_repeated_option_wins(at: click.Context) -> None:
     """The last value of a repeated option wins in any position, so a shell alias can be overridden."""
@@ -122,7 +122,7 @@ def test_last_value_of_a_repeated_option_wins(at: click.Context) -> None:
         assert line.call((line.positions[-1], [*first, *last])) == expected
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @by_path
 def test_json_and_output_are_one_option(at: click.Context) -> None:
     """`--json` is short for `-o json`. If both `--json` and `-o` are given, the last one wins."""

@@ -42,7 +42,7 @@ def run(script: bytes, kill_after_s: float = 600, shell: str = "sh") -> Captured
     return run_capturing(command, {}, stdin, 1000, kill_after_s)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_an_overdue_command_ends_with_all_its_children(pids: Path) -> None:
     """The children ignore SIGTERM, and some leave the session, the environment, the output or their parent."""
     forms = ("{} &", "(setsid {} >/dev/null &)", "env -i {} >/dev/null &", "(env -i {} &)")

@@ -194,7 +194,7 @@ connection_registry.CLOSE_S = 60
 """
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_rejected_client_can_finish_sending(daemons: Daemons) -> None:
     """The daemon drains an oversized request before it closes the connection.
 
@@ -233,7 +233,7 @@ def test_the_client_sends_nothing_oversized(daemon: Daemon) -> None:
         assert client.get("oversized") is None
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_threads_may_share_a_client(daemon: Daemon) -> None:
     """Threads that share one client each receive the responses to their own calls."""
     with daemon.connect(timeout_s=30) as client, ThreadPoolExecutor(8) as threads:
@@ -294,7 +294,7 @@ def test_request_of_a_disconnected_client_is_not_started(daemon: Daemon) -> None
         assert other.get("late") is None
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_daemon_survives_mutated_requests(daemon: Daemon) -> None:
     """Randomly mutated requests cause a response or a disconnect, and never crash the daemon."""
     rng = random.Random(1)
@@ -316,7 +316,7 @@ def test_daemon_survives_mutated_requests(daemon: Daemon) -> None:
 # Many clients, many requests
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_backlog_holds_hundreds_of_clients(daemon: Daemon) -> None:
     """500 clients can connect while the daemon is paused, and all are served after it resumes."""
     assert daemon.process is not None
@@ -347,7 +347,7 @@ def test_pipelined_read_sees_the_preceding_write(daemon: Daemon) -> None:
     assert responses[2][3]["value"] == b"v2"
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_client_that_does_not_read_costs_bounded_memory(daemon: Daemon) -> None:
     """If a client requests 500 MiB without reading, the daemon stops reading from it and serves others."""
     with daemon.connect() as other:
@@ -363,7 +363,7 @@ def test_a_client_that_does_not_read_costs_bounded_memory(daemon: Daemon) -> Non
     assert answered == list(range(2000))
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_reads_that_wait_for_a_write_cost_bounded_memory(daemon: Daemon) -> None:
     """When one write unblocks reads of 250 MiB, responses are built only as fast as the client reads them."""
     before_kib = reset_peak_kib(daemon)
@@ -387,7 +387,7 @@ CommitPipeline.commit = slowly
 """
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_writes_on_a_slow_disk_cost_bounded_memory(daemons: Daemons) -> None:
     """Pipelined writes of 64 MiB are accepted only as fast as the disk stores them, and all succeed."""
     slow = daemons("slow").start(prefix=patched(SLOW_DISK))
@@ -407,7 +407,7 @@ limits.OWNER_RESERVED = 0
 """
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_client_over_the_connection_limit_gets_overloaded(daemons: Daemons) -> None:
     """A client over the connection limit gets `overloaded`. A bare disconnect would look like a crash."""
     full = daemons("full").start(prefix=patched(ONE_CLIENT_LIMIT))
@@ -439,7 +439,7 @@ def test_socket_is_accessible_only_to_its_owner(daemon: Daemon) -> None:
     assert stat.S_IMODE(daemon.directory.stat().st_mode) == 0o700
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_second_daemon_on_the_same_data_dir_is_refused(daemon: Daemon) -> None:
     """A second daemon on a data directory exits with an error that names it. The first keeps running."""
     second = Daemons(daemon.home).command("run", "--name", "a", "--listen", "127.0.0.1:0")
@@ -449,7 +449,7 @@ def test_second_daemon_on_the_same_data_dir_is_refused(daemon: Daemon) -> None:
     assert second.stderr == f"peernode: error: another daemon runs on {daemon.directory}; {hint}\n"
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_second_daemon_on_the_same_socket_is_refused(daemon: Daemon, daemons: Daemons) -> None:
     """A daemon does not take over a socket on which another daemon is listening."""
     sock = str(daemon.directory / "sock")
@@ -459,7 +459,7 @@ def test_a_second_daemon_on_the_same_socket_is_refused(daemon: Daemon, daemons: 
     assert f"another daemon is listening at {sock}" in second.stderr
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_regular_file_at_the_socket_path_is_preserved(daemons: Daemons, tmp_path: Path) -> None:
     """If `--socket` names a regular file, the daemon fails to start and leaves the file intact."""
     precious = tmp_path / "precious"
@@ -471,7 +471,7 @@ def test_regular_file_at_the_socket_path_is_preserved(daemons: Daemons, tmp_path
     assert precious.read_text() == "data"
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_socket_left_by_a_killed_daemon_is_replaced(daemons: Daemons) -> None:
     """The stale socket file left by kill -9 is replaced at the next start."""
     a = daemons("a").start()
@@ -485,7 +485,7 @@ def test_a_socket_left_by_a_killed_daemon_is_replaced(daemons: Daemons) -> None:
     assert not (a.directory / "sock").exists()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_long_path_gets_a_short_socket(tmp_path: Path) -> None:
     """If the data directory's path is too long for a socket, the socket is in another private directory."""
     with daemons_in(tmp_path / ("long" * 20)) as daemons:

@@ -13,7 +13,7 @@ from peernode.protocol.limits import VALUE_BYTES_MAX
 from .resp_requests import encoded, fuzz, read
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.slow
 def test_parser_survives_fuzzing() -> None:
     """For 100,000 valid, mutated and random inputs, the parser returns requests or raises `RespError`."""
@@ -45,7 +45,7 @@ def test_oversized_value_is_discarded_without_buffering() -> None:
     assert [OversizedRequest(b"SET"), [b"PING"]] == parsed
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_many_small_arguments_are_too_large_together() -> None:
     """The request size limit also applies to the total of many small arguments."""
     request = [b"MSET", *[b"x"] * 200_000]

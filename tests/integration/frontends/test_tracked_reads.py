@@ -33,7 +33,7 @@ def summarize(message: list[Any] | None) -> Any:
     return message[1], (message[2] or message[3]).get("tracked", False)
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["disk"])
 @pytest.mark.parametrize("durability", ["disk", "memory"])
 def test_invalidation_precedes_the_write_response(daemons: Daemons, durability: str) -> None:
     """A tracked read yields one invalidation, which precedes the response to the write that caused it.
@@ -49,7 +49,7 @@ def test_invalidation_precedes_the_write_response(daemons: Daemons, durability: 
         assert receive_summaries(client, 3) == [(4, True), STALE, (5, False)]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_slow_reader_gets_a_full_invalidation(daemons: Daemons) -> None:
     """If a client's notification buffer is full, the daemon invalidates the client's whole cache."""
     one = daemons("a").start(prefix=patched(NO_NOTIFICATION_BUFFER))

@@ -82,7 +82,7 @@ def test_noise_is_only_sampled_until_text_follows():
     assert len(compression.pack(noise(10_000).hex().encode())) < 13_000
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_pings_count_towards_a_delivery():
     """Empty messages are delivered in bounded portions too."""
     wire, sender = Wire(), FrameCompression(LINK_WINDOW_BITS, FRAME_BYTES_MAX)

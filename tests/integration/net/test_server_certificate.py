@@ -149,7 +149,7 @@ def test_expiry_is_reported_two_weeks_ahead(tmp_path, days, issuer_days, expecte
     assert expected in found if expected else not found
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("lifetime_days", [1 / 24, 1, 6, 45])
 @pytest.mark.parametrize("is_issuer", [False, True])
 def test_short_lived_certificate_is_judged_by_the_share_that_is_left(tmp_path, lifetime_days, is_issuer):

@@ -120,7 +120,7 @@ async def test_partial_send_is_completed_in_order(secured: Ends) -> None:
         assert await read(far, lambda end: end.endswith(b"behind")) == b"before, " + DATA + b"behind"
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.trio
 async def test_bytes_may_come_one_by_one(ends: Ends) -> None:
     """The TLS handshake and the data transfer work when bytes arrive one at a time."""

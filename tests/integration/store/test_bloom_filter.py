@@ -25,7 +25,7 @@ def entries(keys: list[bytes]) -> list[Entry]:
     return [Entry(key[-1] % 2, key, 1, NodeId(bytes(32)), 1, 1, b"v") for key in keys]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_no_false_negatives_across_rebuilds(tmp_path: Path, monkeypatch) -> None:
     """After a churn of five times its capacity, the filter has all stored keys and rejects most others."""
     monkeypatch.setattr(bloom_filter, "KEY_FILTER_BYTES_MIN", 1024)

@@ -82,7 +82,7 @@ def test_nothing_is_acknowledged_after_a_failed_fsync(tmp_path: Path, is_journal
     assert writer.groups == 1
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["store.sqlite.journal-1-12+-1"])
 @pytest.mark.skipif(shutil.which("strace") is None, reason="strace makes the sync fail")
 @pytest.mark.parametrize(
     ("file", "when", "size"),

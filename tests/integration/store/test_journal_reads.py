@@ -141,9 +141,9 @@ def compare_with_sqlite(directory, seed, memory=FULL_BUDGET):
 @pytest.mark.parametrize(
     ("seed", "divisor"),
     [
-        pytest.param(1, 0, marks=pytest.mark.rotating),
+        pytest.param(1, 0, marks=pytest.mark.long),
         (2, 3),
-        pytest.param(3, indexes.RESORT_DIVISOR, marks=pytest.mark.rotating),
+        pytest.param(3, indexes.RESORT_DIVISOR, marks=pytest.mark.long),
     ],
 )
 def test_journaled_rows_read_like_stored_ones(tmp_path, monkeypatch, seed, divisor):
@@ -168,7 +168,7 @@ def test_a_new_bloom_filter_includes_journaled_keys(store):
     assert store.reader.may_hold([entry(0), entry(1)]) == {entry(0).key}
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_consuming_a_queue_takes_linear_time(store):
     """Reading and deleting the first key again and again does not skip all earlier deletes each time."""
     store.commit(*map(entry, range(600)))

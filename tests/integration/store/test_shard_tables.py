@@ -283,7 +283,7 @@ def test_a_purged_replica_leaves_no_trace(database: Database) -> None:
     assert database.execute(others).fetchall() == before
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("rows_max", [10, 10_000], ids=["compacted", "rewritten"])
 def test_erasure_resumes_after_a_restart(
     database: Database, monkeypatch: pytest.MonkeyPatch, rows_max: int

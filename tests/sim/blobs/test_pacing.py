@@ -17,7 +17,7 @@ from ..daemon.simulation import simulate
 from .cluster import BlobCluster
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_chunks_are_written_one_at_a_time_during_small_writes(tmp_path):
     """Chunks are written concurrently, except while a client writes often to a keyspace without blobs."""
 

@@ -382,14 +382,13 @@ def collects_after_lost_database(patch):
     patch.setattr(Collector, "begin_recovery", noop)
 
 
-@pytest.mark.rotating
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_rule(scenario):
     """The daemons keep the rule in the scenario's docstring."""
     simulated(scenario)()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Without the rule, its scenario loses a chunk."""

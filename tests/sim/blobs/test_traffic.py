@@ -240,14 +240,14 @@ def hub_hides_failure(patch):
     patch.setattr(Fetcher, "_serve_is_fetching", answers(True))
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_traffic(scenario):
     """The daemons keep the promise in the scenario's docstring."""
     simulated(scenario)()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""

@@ -34,7 +34,7 @@ def compacted_cluster(writers: int, rows: int = 1, **config: int) -> tuple[Churn
     return cluster, a
 
 
-@pytest.mark.parametrize("writers", [300, pytest.param(5000, marks=pytest.mark.sampled(0))])
+@pytest.mark.parametrize("writers", [300, pytest.param(5000, marks=pytest.mark.long)])
 def test_tokens_stay_short_under_writer_churn(writers: int) -> None:
     """Session tokens stay short after many writers come and go, as in `python -m tests.sim.churn`."""
     assert play(writers) < SHORT_VECTOR_HEADS

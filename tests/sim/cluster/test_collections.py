@@ -416,7 +416,7 @@ def test_schedule_passes_without_mutants(schedule: Callable[[], None]) -> None:
     schedule()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant, monkeypatch):
     """Each mutant makes its schedule violate its invariant."""

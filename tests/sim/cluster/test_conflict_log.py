@@ -110,7 +110,7 @@ def run_seed(seed: int, *, cuts: bool = True) -> None:
         require(not missing, f"L2: {len(missing)} writes were silently lost on {host.name}")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_every_losing_concurrent_write_is_logged(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every value that lost against a concurrent write is in the conflict log of every node."""
     monkeypatch.setattr(lww_log, "CONFLICT_LOG_PER_S", 1000)
@@ -118,7 +118,7 @@ def test_every_losing_concurrent_write_is_logged(monkeypatch: pytest.MonkeyPatch
         run_seed(seed)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_sequential_overwrites_are_not_logged(monkeypatch: pytest.MonkeyPatch) -> None:
     """While all nodes are connected, a value overwritten by a node that had seen it is not logged as a conflict.
 
@@ -141,6 +141,7 @@ def logs_every_overwrite(patch):
     patch.setattr(lww_log.ConflictLog, "_queue_unless_delivered", lambda self, _, entry: self._queue(entry))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant, monkeypatch):
     """The checks catch a mutant that logs too few conflicts, and one that logs too many."""

@@ -87,7 +87,7 @@ def seed_runner(*, restores: bool) -> Callable[[int], None]:
     return run
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["False"])
 @pytest.mark.parametrize("restores", [False, True])
 def test_acknowledged_increments_are_not_lost(restores: bool) -> None:
     """Increments survive crashes, partitions and pauses. A restored disk loses only unreplicated increments."""
@@ -122,6 +122,7 @@ def restart_reuses_counter_row(patch):
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """The counter decreases only with the mutant."""

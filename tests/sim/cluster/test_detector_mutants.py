@@ -294,7 +294,7 @@ def link_undoes_graceful_leave(patch):
     patch.setattr(MeshDetector, "evaluate", evaluate_all)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each failure detector mutant violates its invariant."""

@@ -87,14 +87,14 @@ def acks_before_replication(patch):
     wrap(patch, EventBus, "publish", publish)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each event bus mutant violates its invariant."""
     mutant.assert_caught()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_real_node_loses_no_events_when_links_break() -> None:
     """The unmodified node delivers thousands of events without loss while its link keeps breaking."""
     for seed in range(3):

@@ -412,14 +412,13 @@ def watchers_miss_unlisted_versions(patch):
 MUTANTS = mutants_of(__name__)
 
 
-@pytest.mark.rotating
 @pytest.mark.parametrize("schedule", scripts_of(MUTANTS))
 def test_schedule_passes_without_mutants(schedule):
     """Clients see what each schedule expects."""
     schedule()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant makes its schedule violate its invariant."""

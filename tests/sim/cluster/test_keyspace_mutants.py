@@ -31,6 +31,7 @@ def duplicate_definitions_are_kept(patch):
     patch.setattr(KeyspaceAdmin, "tick", lambda self, turn: None)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each keyspace mutant violates its invariant."""

@@ -280,7 +280,7 @@ def never_purges_values(patch):
     patch.setattr(ExpiredValuePurger, "confirmed_ms", lambda *_: 0)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each replication mutant violates its invariant."""
@@ -293,14 +293,14 @@ def test_script_passes_without_mutants(script):
     script()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("plan", [apart_plan, skewed_plan], ids=["apart", "skewed"])
 def test_real_node_passes_harsher_plans(plan: Callable[[int], Plan]) -> None:
     """All invariants hold if two nodes never meet, and if skewed nodes crash often."""
     Swarm(0, plan(0)).run()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_interrupted_sync_sessions_resume() -> None:
     """The unmodified node passes the plan with frequent link resets, and that plan does exercise resumed syncs."""
 

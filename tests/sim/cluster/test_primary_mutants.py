@@ -59,7 +59,7 @@ def primary_serves_before_catch_up(patch):
     patch.setattr(Failover, "_try_serve", serve)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each failover mutant violates its invariant."""

@@ -64,7 +64,7 @@ def test_invariants_hold_with_vector_checkpoints(seed: int) -> None:
     Swarm(seed, checkpoint_plan(seed)).run()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_the_same_seed_gives_the_same_trace() -> None:
     """A seed gives the same trace under different `PYTHONHASHSEED` values, so set order affects no decision."""
     traces = {trace_with_hash_seed(seed) for seed in ("1", "2")}

@@ -15,14 +15,13 @@ MODULES = (replication_mutants, tombstone_mutants, garbage_mutants, write_order_
 MUTANTS = mutants_of(*(it.__name__ for it in MODULES))
 
 
-@pytest.mark.rotating
 @pytest.mark.parametrize("schedule", scripts_of(MUTANTS))
 def test_schedule_passes_without_mutants(schedule):
     """Each schedule ends with the expected values, and violates no invariant."""
     schedule()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant makes its schedule violate its invariant."""

@@ -19,7 +19,7 @@ def write(swarm: Swarm, host: Host, prefix: str, keys: int = 5, **options) -> No
     swarm.advance(1.0)
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["restored-5-False-False"])
 @pytest.mark.parametrize(
     ("place", "late", "in_memory", "reuses"),
     [

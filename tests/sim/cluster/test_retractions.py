@@ -248,7 +248,6 @@ def refetch_lists_replaced_entries(patch):
 MUTANTS = mutants_of(__name__)
 
 
-@pytest.mark.rotating
 @pytest.mark.parametrize("schedule", scripts_of(MUTANTS))
 def test_schedule_passes_without_mutants(schedule):
     """No write loses against an older one, and nothing is re-fetched twice."""
@@ -295,7 +294,7 @@ def test_reuse_found_during_refetch_gets_its_own_refetch():
     assert served == [later.hlc - 2, 1]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant makes its schedule violate its invariant."""

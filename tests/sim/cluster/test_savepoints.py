@@ -129,6 +129,7 @@ def rollback_keeps_overlay_and_digests(patch):
     patch.setattr(Savepoint, "_restore_entries", noop)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """The checks catch each mutant whose rollback fails to undo one kind of state."""

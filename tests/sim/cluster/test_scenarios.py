@@ -25,7 +25,7 @@ SCENARIOS_AND_SIZES = [
     SCENARIOS_AND_SIZES,
     ids=[f"{drill.__name__}-{nodes}" for drill, nodes in SCENARIOS_AND_SIZES],
 )
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.seeds(2, sample=1)
 def test_scenario(drill: Scenario, nodes: int, seed: int) -> None:
     """Each scenario has the outcome that its docstring describes."""

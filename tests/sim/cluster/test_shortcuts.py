@@ -23,7 +23,7 @@ from .shortcut_runs import HASHES, HEADERS, SUMS, SWITCHES, UPDATES, visible_sho
 COUNTERS = (b"c", b"d")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("swarm", SWITCHES)
 def test_simulations_do_not_depend_on_shortcuts(swarm) -> None:
     """Under faults, a seed gives the same trace, rows, digests and replies with each shortcut turned off."""

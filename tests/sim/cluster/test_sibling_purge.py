@@ -420,6 +420,7 @@ def test_script_passes(script) -> None:
     script()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant) -> None:
     """The clients' reads reveal each wrong rule."""

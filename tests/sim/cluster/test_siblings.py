@@ -241,7 +241,7 @@ def seed_runner(policy: str, settings: Plan) -> Callable[[int], None]:
     return run
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["settings0-fww"])
 @pytest.mark.parametrize("policy", [FWW, MANUAL])
 @pytest.mark.parametrize(
     "settings", [plan(restores=False), plan(restores=True), plan(restores=False, wrong_clock=True)]
@@ -323,7 +323,7 @@ def context_is_not_transitive(patch):
     patch.setattr(KeyVersions, "next_write", next_row)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """The checks catch each mutant that loses a sibling or resurrects a replaced one."""

@@ -145,6 +145,7 @@ def test_schedule_passes_without_mutants(schedule):
     schedule()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant makes its schedule violate its invariant."""

@@ -127,7 +127,7 @@ def any_node_deletes_counter_rows_in_random_runs(patch):
     counter_mutants.any_node_deletes_counter_rows(patch)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant of garbage collection, counter resets or write order violates its invariant."""

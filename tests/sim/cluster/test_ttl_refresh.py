@@ -55,7 +55,6 @@ def run_seed(seed: int) -> None:
     assert sessions.refreshes > 10
 
 
-@pytest.mark.rotating
 def test_ttl_refresh_never_wins_against_a_later_write() -> None:
     """A TTL refresh of an old value never overrides a later set or delete, under crashes, partitions and pauses."""
     for seed in range(6):
@@ -68,7 +67,7 @@ def orders_by_timestamp_alone(patch):
     patch.setattr(merge, "outranks", lambda entry, other: entry.version > other.version)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """The checks catch a TTL refresh that wins against a later write."""

@@ -93,14 +93,13 @@ def expects_replaced_rows(patch):
 MUTANTS = mutants_of(__name__)
 
 
-@pytest.mark.rotating
 @pytest.mark.parametrize("schedule", scripts_of(MUTANTS))
 def test_schedule_passes_without_mutants(schedule):
     """Only a damaged store holds back its manifest."""
     schedule()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant makes its schedule violate its invariant."""

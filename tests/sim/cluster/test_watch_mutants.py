@@ -114,20 +114,21 @@ def test_schedule_passes_without_mutants(schedule):
     schedule()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each watcher mutant violates its invariant."""
     mutant.assert_caught()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_ephemeral_keys_disappear_with_their_node() -> None:
     """Watchers on every node see the ephemeral keys of running nodes, and none of dead nodes."""
     for seed in range(3):
         Swarm(seed, ephemeral_plan(seed)).run()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_watchers_resync_after_disk_rollback() -> None:
     """On unmodified nodes, watchers keep a correct view of the keys through repeated disk rollbacks."""
     for seed in range(15):

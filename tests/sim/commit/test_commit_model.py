@@ -70,7 +70,7 @@ def test_slow_disks_enter_every_path(fixed_runs: tuple[Totals, Counter[str]]) ->
     assert fixed_runs[1].keys() == PATHS
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_the_same_seed_gives_the_same_trace() -> None:
     """Two processes with different hash seeds print the same trace, so set iteration order has no effect."""
     traces = {trace_with_hash_seed(seed) for seed in ("1", "2")}

@@ -72,7 +72,7 @@ def test_uncontended_lock_operation_is_one_transaction(tmp_path, sent):
     assert (sent["ReadRequest"], sent["Prepare"], sent["Batch"]) == (0, 3 * WRITES, 3 * WRITES)
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["0"])
 @pytest.mark.parametrize("seed", range(3))
 def test_stale_replica_neither_grants_nor_refuses_a_lock(tmp_path, sent, seed):
     """Each request goes to another node at once, before that node has received the previous change."""

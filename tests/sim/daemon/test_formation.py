@@ -152,7 +152,7 @@ def test_scenario(scenario):
     scenario()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each rule is necessary: its scenario fails without it."""

@@ -26,7 +26,6 @@ def test_slow_disks_enter_every_path(monkeypatch) -> None:
     assert paths.keys() == PATHS
 
 
-@pytest.mark.rotating
 def test_registers_are_linearizable() -> None:
     """Quorum reads, writes, deletes and compare-and-set are linearizable under crashes, pauses and partitions."""
     result = play(0)
@@ -36,7 +35,7 @@ def test_registers_are_linearizable() -> None:
     assert result.faults.total() > 10
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_keyspace_with_a_primary_is_linearizable() -> None:
     """Zero-lag reads on any node are linearizable, although the primary fails as often as the other nodes."""
     result = play(0, led=True, operations=SHORT_RUN)
@@ -46,7 +45,7 @@ def test_a_keyspace_with_a_primary_is_linearizable() -> None:
     assert result.done[False] >= 0.8 * result.tried[False]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize(("seed", "led"), [(4, False), (0, True)])
 def test_two_machines_and_a_witness_are_linearizable(seed: int, led: bool) -> None:
     """A witness stores only entries committed by voters, and never becomes primary.
@@ -58,7 +57,7 @@ def test_two_machines_and_a_witness_are_linearizable(seed: int, led: bool) -> No
     assert result.done[False] >= 0.8 * result.tried[False]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_writes_that_share_a_transaction_are_linearizable() -> None:
     """The history is linearizable when all clients write one key through all nodes, with and without faults."""
     result = play(0, crowd=True)
@@ -67,7 +66,7 @@ def test_writes_that_share_a_transaction_are_linearizable() -> None:
     )
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_list_appends_are_serializable() -> None:
     """Transactions that read several lists and append to them are serializable."""
     result = play(0, appends=True)
@@ -76,20 +75,20 @@ def test_list_appends_are_serializable() -> None:
     )
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_the_seed_that_catches_stale_reads_passes() -> None:
     """The history in which `reads_one_voter` causes an anomaly has none without the mutant."""
     assert play(5).violation == ""
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(mutants.__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""
     mutant.assert_caught()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_the_same_seed_gives_the_same_history() -> None:
     """Two runs of one seed have identical traffic, logs and client histories, including all timings."""
     one, other = play(3, operations=SHORT_RUN), play(3, operations=SHORT_RUN)

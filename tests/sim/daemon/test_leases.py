@@ -324,13 +324,14 @@ def test_lease_is_counted_from_the_last_renewal(scenario):
     scenario()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""
     mutant.assert_caught()
 
 
-@pytest.mark.parametrize("profiles", ["lan", pytest.param("lan lan lan", marks=pytest.mark.rotating)])
+@pytest.mark.parametrize("profiles", ["lan", pytest.param("lan lan lan", marks=pytest.mark.long)])
 @pytest.mark.parametrize("skews_ms", [(-HOUR_MS, 0), (-EPOCH_MS, 0), (HOUR_MS, 0)], ids=str)
 def test_free_lock_is_granted_whatever_the_clocks_show(profiles, skews_ms):
     """Known and new locks are granted at the first request on each member, with growing tokens."""
@@ -353,7 +354,7 @@ def test_free_lock_is_granted_whatever_the_clocks_show(profiles, skews_ms):
     scenario()
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["lan"])
 @pytest.mark.parametrize("profiles", ["lan", "lan lan lan"])
 def test_token_of_a_deleted_lock_is_exceeded_after_the_clocks_come_back(profiles):
     """Running clocks go ahead twice, so that a lock of the future is deleted as idle, and then come back."""

@@ -174,7 +174,7 @@ def test_metered_node_joins_over_a_slow_link(tmp_path: Path, monkeypatch: pytest
     simulate(1, tmp_path, scenario)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_address_of_another_cluster_is_dialed_rarely(tmp_path, traffic) -> None:
     """A metered site whose hub's address now belongs to another cluster pays little, and finds the hub's return."""
 

@@ -168,7 +168,7 @@ def api_without_a_socket(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("hours", [1, pytest.param(24, marks=[pytest.mark.slow, pytest.mark.sampled(0)])])
+@pytest.mark.parametrize("hours", [1, pytest.param(24, marks=[pytest.mark.slow, pytest.mark.long])])
 def test_a_healthy_day_with_reboots_raises_no_alert(tmp_path: Path, hours: int) -> None:
     """In each hour the shop sells, gets prices and rests, and one machine reboots."""
 
@@ -187,7 +187,7 @@ def test_a_healthy_day_with_reboots_raises_no_alert(tmp_path: Path, hours: int) 
     simulate(1, tmp_path, scenario)
 
 
-@pytest.mark.parametrize("jump_s", [-24 * HOUR_S, pytest.param(24 * HOUR_S, marks=pytest.mark.rotating)])
+@pytest.mark.parametrize("jump_s", [-24 * HOUR_S, pytest.param(24 * HOUR_S, marks=pytest.mark.long)])
 def test_old_prices_raise_the_alert_in_time(tmp_path: Path, jump_s: int) -> None:
     """Meanwhile both machines crash, and the server's clock jumps."""
 

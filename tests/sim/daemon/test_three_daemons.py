@@ -134,7 +134,7 @@ def test_input_batch_is_stored_in_one_commit(tmp_path: Path) -> None:
     assert simulate(1, tmp_path, input_batch_scenario)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_the_same_seed_gives_the_same_trace(tmp_path: Path) -> None:
     """Two processes with different hash seeds produce identical network traffic and logs."""
     traces = {trace_with_hash_seed(seed, tmp_path / seed) for seed in ("1", "2")}

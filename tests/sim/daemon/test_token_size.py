@@ -87,7 +87,7 @@ def writes_in(host: Host, token: str) -> dict[tuple, int]:
     return writes
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("has_replicas", [True, False])
 def test_token_does_not_grow_with_restarts(tmp_path, has_replicas) -> None:
     """Sessions that join their token with each response keep few heads, and lose no write, also at a forwarder."""

@@ -128,7 +128,7 @@ def test_an_interrupted_send_is_not_repeated_after_a_skip(tmp_path):
     interrupted_send_before_a_skip(tmp_path)
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["False-False"])
 @pytest.mark.parametrize("purges", [False, True])
 @pytest.mark.parametrize("skips", [False, True])
 def test_a_removed_file_is_not_sent_again(tmp_path, purges, skips):
@@ -136,7 +136,7 @@ def test_a_removed_file_is_not_sent_again(tmp_path, purges, skips):
     removal_before_the_horizon(tmp_path, purges, skips)
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["a.conf-False-power cut-receives"])
 @pytest.mark.parametrize("direction", ["receives", "sends"])
 @pytest.mark.parametrize("failure", ["power cut", "kill"])
 @pytest.mark.parametrize("forgets", [False, True])
@@ -219,7 +219,7 @@ def repeats_an_interrupted_send(patch):
     patch.setattr(PathRecord, "unconfirmed_send_ms", lambda *_: 0)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""

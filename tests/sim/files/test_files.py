@@ -111,7 +111,7 @@ def test_a_touch_never_wins_a_conflict(tmp_path, change, expected):
     assert len({it.stat().st_mtime_ns for it in tmp_path.glob(f"n?/{NAME}")}) == len(expected)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_the_same_seed_gives_the_same_files(tmp_path_factory):
     """A failing seed can be replayed."""
     first, second = (play(tmp_path_factory.mktemp("run"), 1) for _ in range(2))
@@ -194,7 +194,7 @@ def does_not_sync_the_history(patch):
     patch.setattr(Archive, "_adopt", lambda *_: None)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""

@@ -52,7 +52,7 @@ def lose_edits(home, shared, lost, concurrent, later):
         return sorted(simulation.settle().values()), sorted(filter(None, (mine, theirs)))
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["0-1-0-0"])
 @pytest.mark.parametrize(
     ("shared", "lost", "concurrent", "later"), list(product((0, MANY), (1, MANY), (0, 1, MANY), (0, 1)))
 )
@@ -123,7 +123,7 @@ def test_a_resent_edit_does_not_conflict_with_its_distant_descendant(tmp_path):
         assert simulation.settle() == {NAME: newest}
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(10))
 def test_a_bridge_that_was_stopped_resends_nothing(tmp_path, seed):
     """However far two other bridges get ahead, with or without conflicts, the stopped one only receives."""

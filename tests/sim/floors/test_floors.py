@@ -42,7 +42,6 @@ from .unnoticed_losses import LOSS_SCENARIOS, let_floors_win
 SCENARIOS = PURGE_SCENARIOS | LOSS_SCENARIOS
 
 
-@pytest.mark.rotating
 @pytest.mark.parametrize("scenario", SCENARIOS.values(), ids=SCENARIOS)
 def test_scenario(scenario):
     """Each scripted schedule keeps all invariants."""
@@ -254,7 +253,7 @@ def trusts_the_wall_clock(patch):
     )
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""

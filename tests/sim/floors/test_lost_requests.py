@@ -42,7 +42,7 @@ def replace_links(swarm, host):
     assert before.isdisjoint(host.pipes)
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["forwarded write"])
 @pytest.mark.parametrize("name", REQUESTS)
 def test_links_are_replaced_during_a_request(name):
     """Each kind of request succeeds, at whichever step its node's links are replaced."""
@@ -57,7 +57,6 @@ def test_links_are_replaced_during_a_request(name):
     swarm.settle()
 
 
-@pytest.mark.rotating
 def test_a_write_reaches_a_restarted_primary_before_it_may_write():
     """The only voter waits for an absent member, and then becomes the primary again."""
     swarm = FloorSwarm(0, "v n n", faults_s=0).form("primary")

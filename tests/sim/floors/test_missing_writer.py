@@ -392,14 +392,13 @@ def closed_gap_cancels_every_announcement(patch):
 MUTANTS = mutants_of(__name__)
 
 
-@pytest.mark.rotating
 @pytest.mark.parametrize("schedule", scripts_of(MUTANTS))
 def test_schedule_passes_without_mutants(schedule):
     """The survivors go on, and keep all invariants."""
     schedule()
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant makes its schedule violate its invariant."""

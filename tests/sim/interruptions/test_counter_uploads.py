@@ -263,7 +263,7 @@ def test_random_uploads(seed):
     random_upload(seed)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.long(except_for=["(None, b'100', b'100')"])
 @pytest.mark.parametrize(
     "case", [(None, b"100", b"100"), (b"100", 3, b"103"), (b"100", "ttl", b"100"), (None, 3, b"3")], ids=str
 )
@@ -272,14 +272,14 @@ def test_no_change_overtakes_a_reset(case):
     change_overtakes_the_upload(*case)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.long(except_for=["None"])
 @pytest.mark.parametrize("change", [None, "ttl", 3], ids=str)
 def test_no_change_of_a_value_revives_increments(change):
     """A delete, a TTL or an increment of a former counter is not shown without the reset rows of another node."""
     survivor_builds_on_a_value(change)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.long(except_for=["False-n/a"])
 @pytest.mark.parametrize("first", [b"n/a", b"50"])
 @pytest.mark.parametrize("swap", [False, True])
 def test_a_value_is_uploaded_with_the_resets_of_others(first, swap):
@@ -302,7 +302,7 @@ def test_a_value_is_uploaded_with_the_resets_of_others(first, swap):
     cluster.require_increment(cluster.other)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.long(except_for=["((None,), (), None)"])
 @pytest.mark.parametrize(
     "case",
     [((None,), (), None), ((b"n/a", None), (3,), b"3"), (("short ttl",), (), None), ((5, None), (3,), b"3")],
@@ -410,7 +410,7 @@ def test_schedule_passes(script):
     script()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant violates the invariant that is meant to catch it."""

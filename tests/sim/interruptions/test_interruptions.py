@@ -36,7 +36,7 @@ def forgets_uncovered_writes(patch):
     forget_uncovered_writes(patch)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.long(except_for=["counter", "set"])
 @pytest.mark.parametrize(
     "case",
     [
@@ -224,7 +224,7 @@ def test_schedule_passes(script):
     script()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant violates the invariant that is meant to catch it."""

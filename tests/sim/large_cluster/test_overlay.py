@@ -8,7 +8,7 @@ from . import sharding
 from .scenarios import SCENARIOS
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize(
     "name",
     ["join", "crash", "split", "split30%", "leave", "traffic", "broadcast", "collapse", "remnant", "restart"],
@@ -19,7 +19,7 @@ def test_scenario_passes_above_the_mesh_limit(name: str) -> None:
     assert not outcome.violations, str(outcome)
 
 
-@pytest.mark.sampled(0)
+@pytest.mark.long
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_scenario_passes_at_scale(name: str) -> None:
     """Each scenario's guarantees hold with 80 members, which is more than a heartbeat can report on."""
@@ -27,21 +27,21 @@ def test_scenario_passes_at_scale(name: str) -> None:
     assert not outcome.violations, str(outcome)
 
 
-@pytest.mark.sampled(0)
+@pytest.mark.long
 def test_shards_move_at_scale() -> None:
     """The replicas of shards follow joins and deaths among 80 members."""
     outcome = sharding.moves(1, 80)
     assert not outcome.violations, str(outcome)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_cluster_switches_between_mesh_and_overlay() -> None:
     """A cluster switches from a full mesh to the partial overlay and back without declaring any node dead."""
     outcome = SCENARIOS["grow"](1, 14)
     assert not outcome.violations, str(outcome)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_shards_move_above_the_mesh_limit() -> None:
     """Replicas follow a join and a death without a full mesh, and every write ends up on exactly three disks."""
     outcome = sharding.moves(1, 14)
@@ -60,7 +60,7 @@ def test_replica_links_are_exempt_from_the_link_limit(monkeypatch: pytest.Monkey
     assert cluster.stats["links"] == links_opened
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_repeatedly_paused_node_is_not_declared_dead() -> None:
     """A node that repeatedly pauses for a short time is not declared dead."""
     outcome = SCENARIOS["stall"](1, 12)

@@ -68,7 +68,7 @@ def versions_on(host):
 
 
 @pytest.mark.parametrize(
-    "starts", [40, pytest.param(1000, marks=[pytest.mark.sampled(0), pytest.mark.timeout(600)])]
+    "starts", [40, pytest.param(1000, marks=[pytest.mark.long, pytest.mark.timeout(600)])]
 )
 def test_rows_and_work_level_off(monkeypatch, starts):
     """They are as large after all starts as after half of them, on the hub and on the leaf."""
@@ -160,7 +160,6 @@ def test_a_key_at_the_limit_syncs_again(monkeypatch):
     assert world.read(world.members[0], SHARED) == {value}
 
 
-@pytest.mark.rotating
 def test_names_that_return_after_their_purge_do_not_fill_a_key(monkeypatch):
     """A leaf that was away for long still has them in the context of its offline write."""
     for name, value in {"VERSION_NAMES_MAX": 15, "SUPERSEDED_ROWS_KEPT": 3, "ABSENT_NAMES_MAX": 4}.items():

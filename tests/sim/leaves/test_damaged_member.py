@@ -415,7 +415,7 @@ def test_script(script):
     script()
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=str)
 def test_mutant(mutant):
     """Each wrong rule violates the invariant that it should."""

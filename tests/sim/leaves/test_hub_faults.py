@@ -116,7 +116,7 @@ def blob_not_awaited(patch):
     patch.setattr(Uploads, "_missing_blob", noop)
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant(mutant):
     """Each wrong rule violates the invariant that it should."""

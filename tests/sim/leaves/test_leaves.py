@@ -317,7 +317,7 @@ def additions_hidden(patch):
     patch.setattr(Mirror, "_has_additions", noop)
 
 
-@pytest.mark.sampled(9)
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant(mutant):
     """Each wrong rule violates the invariant that it should."""

@@ -73,6 +73,7 @@ def chunks_are_free(patch):
     patch.setattr(Space, "charge", noop)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant(mutant):
     """Each wrong rule is caught."""

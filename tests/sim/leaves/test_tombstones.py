@@ -141,7 +141,7 @@ def test_a_sparse_round_brings_deletes(script):
     script()
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant(mutant):
     """Each wrong rule violates the invariant that it should."""

@@ -34,6 +34,7 @@ def keeps_the_address_to_itself(patch):
     patch.setattr(membership, "report_alias", lambda *_: None)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""

@@ -243,8 +243,8 @@ def lasting_difference_backs_off():
     require(len(syncs) <= 10, f"B5: {len(syncs)} syncs of member tables")
 
 
-@pytest.mark.rotating
-@pytest.mark.parametrize("is_chain", [False, pytest.param(True, marks=pytest.mark.sampled(4))])
+@pytest.mark.long(except_for=["events_arrive-author-False"])
+@pytest.mark.parametrize("is_chain", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize("outage", OUTAGES)
 @pytest.mark.parametrize(
     "scenario", [events_arrive, invalidation_arrives, revocation_arrives, dead_member_is_forgotten]
@@ -254,7 +254,7 @@ def test_broadcast_reaches_every_member(scenario, outage, is_chain):
     scenario(outage, is_chain=is_chain)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize(
     "scenario",
     [
@@ -334,7 +334,7 @@ def syncs_without_backoff(patch):
     patch.setattr(table_sync, "RESYNC_DELAY_MAX_S", 1.0)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""

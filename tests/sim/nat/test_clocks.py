@@ -108,7 +108,7 @@ SCENARIOS = {
 }
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_scenario(name):
     """Each scenario has the outcome that its docstring describes."""
@@ -144,6 +144,7 @@ def keeps_outdated_offsets(patch):
     patch.setattr(clock, "NOISE_MS", JUMP_MS)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""

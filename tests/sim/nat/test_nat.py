@@ -166,7 +166,7 @@ def idle_links_close(seed=0):
     require(dials < 10, f"a site has dialed another {dials} times")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize(
     "scenario",
@@ -182,7 +182,7 @@ def test_every_layout(scenario, layout):
     scenario(layout, LAYOUTS.index(layout))
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize(
     "scenario",
     [
@@ -215,7 +215,7 @@ def test_random_faults(seed):
     NatSwarm(seed).run()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_one_hub_serves_thirty_sites():
     """Thirty sites form a cluster, commit, and agree on a death, with few relayed links."""
     swarm = formed(" ".join(["H", *(f"s{it}" for it in range(30))]))
@@ -278,6 +278,7 @@ def forwards_nothing(patch):
     patch.setattr(Routes, "forwarding_links", lambda *_: [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""

@@ -169,7 +169,7 @@ SCENARIOS = {
 }
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_scenario(name):
     """Each scenario has the outcome that its docstring describes."""
@@ -213,6 +213,7 @@ def linked_hub_is_taken_to_store(patch):
     patch.setattr(MemberRecord, "passes_on_writes", property(lambda record: not record.witness))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""

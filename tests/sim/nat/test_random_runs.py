@@ -106,7 +106,7 @@ def trusts_proxies(patch):
     patch.setattr(Observer, "note_path", noop)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""

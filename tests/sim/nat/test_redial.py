@@ -168,7 +168,7 @@ def test_site_returns_to_the_hub_that_died_first():
     hubs_die_in_turn()
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.long(except_for=["refused-lan"])
 @pytest.mark.parametrize("profile", ["lan", "wan", "metered"])
 @pytest.mark.parametrize("fault", ["refused", "silent", "proxied", "forgotten", "restarted", "departed"])
 def test_long_outage(profile, fault):
@@ -214,7 +214,7 @@ def compares_without_backoff(patch):
     )
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""

@@ -287,7 +287,7 @@ SCHEDULES = {
 }
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["two of three"])
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_roster(name):
     """Each schedule keeps A1 to A3."""
@@ -347,6 +347,7 @@ def tells_no_returning_peer(patch):
     patch.setattr(Roster, "on_link_up", noop)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""

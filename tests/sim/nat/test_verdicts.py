@@ -282,14 +282,14 @@ SCENARIOS = {
 }
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["hub-restart"])
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_scenario(name):
     """Each scenario has the outcome that its docstring describes."""
     SCENARIOS[name]()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_hub_of_many_sites_restarts():
     """A clean restart of a hub with 24 sites gets none of them declared dead."""
     hub_of_many_sites_restarts()
@@ -362,7 +362,7 @@ def accepted_probe_never_fails(patch):
     patch.setattr(observer, "STALLED_PROBES_MIN", inf)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""

@@ -38,7 +38,7 @@ def syncs_of(life: int) -> list[tuple[Case, str]]:
     return cases
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["0-store"])
 @pytest.mark.parametrize(
     ("life", "file"), [(life, it) for life in (0, 1) for it in sorted(SYNCED_FILES[life])]
 )
@@ -48,13 +48,13 @@ def test_nothing_is_lost_whichever_sync_fails(life: int, file: str, scratch_dir:
     check_failed_syncs(syncs_of(life), file, scratch_dir)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_nothing_is_lost_if_an_interrupted_checkpoint_fails(scratch_dir: Path) -> None:
     """A failed sync of the database stops the store, also when commits bypass the journal."""
     check_failed_syncs(failed_checkpoints(DIRECT, scratch_dir), DATABASE_FILE, scratch_dir)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize(("life", "files"), [(0, DATA_FILES), (1, {WAL})], ids=["running", "replaying"])
 def test_nothing_is_lost_whichever_file_finds_the_disk_full(
     life: int, files: set[str], scratch_dir: Path

@@ -19,7 +19,7 @@ from .workload import DATABASE, JOURNALS, MUTANT_VARIABLE, STORE, WAL, Case
 pytestmark = pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(mutants.__name__), ids=str)
 def test_mutant_is_caught(mutant, monkeypatch):
     """Each mutant violates its guarantee after some power cut."""

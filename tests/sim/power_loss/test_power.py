@@ -65,7 +65,7 @@ def without_data(step: Step) -> Step | tuple[str, int, int]:
     return (step.name, step.offset, len(step.data)) if isinstance(step, Write) else step
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_power_cut_during_a_migration_loses_nothing(scratch_dir: Path) -> None:
     """A power cut during a schema migration leaves the database migrated or unchanged, and its backup intact."""
     recording = record(Case(1, 40, ("killed", "torn"), store="GoesBack"), scratch_dir / "recording")
@@ -78,7 +78,7 @@ def test_a_power_cut_during_a_migration_loses_nothing(scratch_dir: Path) -> None
     assert not failures, "\n".join(failures)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_power_cut_loses_no_shard_rows(scratch_dir: Path) -> None:
     """Commits are atomic and durable across all shard replicas, also while dropped ones are purged and erased."""
     recording = record(Case(1, 30, ("killed", "torn"), store="Sharded"), scratch_dir / "recording")

@@ -13,7 +13,7 @@ HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_messages_are_the_same_bytes() -> None:
     """The golden-file tests, which encode and decode messages of all protocol versions, pass with the substitute."""
     tests = [

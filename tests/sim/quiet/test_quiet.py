@@ -33,7 +33,7 @@ def test_one_fault_in_a_quiet_cluster(seed):
     QuietSwarm.of(seed).run()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_node_among_fifty_sends_little():
     """In a mesh of 50 idle members, a node sends at most 60 MB a day."""
 
@@ -52,7 +52,7 @@ def test_a_node_among_fifty_sends_little():
     assert not cluster.false_positives
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("layout", ["H H a", "H H H H H a"])
 def test_a_metered_site_stays_within_its_budget(layout):
     """A metered site causes at most 5 MB a day in both directions, and none of its links is idle for a minute."""
@@ -240,6 +240,7 @@ def standing_report_is_a_doubt(patch):
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant of quiet mode violates its invariant."""

@@ -175,6 +175,7 @@ def every_author_reaches_every_peer(patch):
     patch.setattr(HeartbeatSender, "_reaches", lambda self, author, pace: True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant of spared links loses a write for minutes."""

@@ -184,6 +184,7 @@ def pings_stay_frequent(patch):
     patch.setattr(EphemeralOwners, "shortest_own_silence_s", lambda _: SILENCE_S)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each deliberate bug violates its invariant."""

@@ -186,6 +186,7 @@ def test_the_product_passes_the_scenario(scenario):
     scenario()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=str)
 def test_mutant_is_caught(mutant):
     """The wrong rule gives the wrong answer that the right one prevents."""

@@ -14,6 +14,7 @@ def test_the_product_passes_the_scenario(scenario):
     scenario()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=str)
 def test_mutant_is_caught(mutant):
     """The wrong rule violates the invariant that the right one protects."""

@@ -240,6 +240,7 @@ MUTANTS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", MUTANTS)
 def test_mutant_is_caught(name, monkeypatch):
     """Each rule of the transfer is necessary: without it, a scenario violates an invariant."""

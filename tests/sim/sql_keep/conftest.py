@@ -7,6 +7,6 @@ from .simulation import Simulation
 on_member_and_leaf = pytest.mark.usefixtures("place")
 
 
-@pytest.fixture(params=["member", pytest.param("leaf", marks=pytest.mark.rotating)])
+@pytest.fixture(params=["member", pytest.param("leaf", marks=pytest.mark.long)])
 def place(request, monkeypatch):
     monkeypatch.setattr(Simulation, "has_leaves", request.param == "leaf")

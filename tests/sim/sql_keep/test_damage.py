@@ -157,6 +157,7 @@ def pins_nothing(patch):
     patch.setattr(StatePinner, "_write", noop)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """The check notices a deliberate bug."""

@@ -56,7 +56,7 @@ def test_crashes_of_the_sender_reuse_keys_while_an_office_is_away(monkeypatch):
     check_restarts(15, is_office_away=True)
 
 
-@pytest.mark.sampled(0)
+@pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("is_office_away", [False, True])
 def test_a_year_of_restarts_stays_small(is_office_away):

@@ -21,7 +21,7 @@ def simulation():
         yield simulation
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["member-recent backup-False"])
 @pytest.mark.parametrize("is_new_cluster", [False, True])
 @pytest.mark.parametrize("starts", [1, WRITER_TERMS_KEPT + 2], ids=["recent backup", "forgotten backup"])
 def test_a_sender_continues_after_its_cluster_was_restored(place, simulation, starts, is_new_cluster):

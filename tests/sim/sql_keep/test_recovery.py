@@ -132,6 +132,7 @@ def names_the_previous_version_after_an_outage(patch):
     wrap(patch, Sender, "_commit", commit)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """The check notices a deliberate bug."""

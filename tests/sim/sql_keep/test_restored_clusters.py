@@ -11,8 +11,6 @@ from .conftest import on_member_and_leaf
 from .nodes import KEYSPACE
 from .simulation import read, simulated
 
-pytestmark = pytest.mark.rotating
-
 
 def replace(simulation, old):
     """Retire a machine for good, and return its successor, which has made a sale."""
@@ -135,6 +133,7 @@ def test_script(script):
     script()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""

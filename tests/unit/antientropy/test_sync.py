@@ -105,7 +105,7 @@ def test_pull_reports_known_run_and_seqs_of_the_peer() -> None:
     assert pulls(rig.link(again)) == [pull(3, *vector, known_run=B.run, known=[(3, 5), (LINEAGE, 4)])]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_deferred_sessions_back_off_until_the_voters_are_known() -> None:
     """A peer knows later voters of a keyspace with a floor, and their entry does not arrive for ten minutes."""
     peer, rig = Peer("b", version=PROTOCOL_MAX), Rig().start()

@@ -179,7 +179,7 @@ keys = st.lists(st.sampled_from([b"1", b"2", b"3"]), min_size=1, max_size=3)
 steps = st.lists(st.tuples(st.sampled_from(["write", "commit", "fail", "later"]), ids, keys), max_size=15)
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @given(steps)
 def test_cache_entry_count_stays_accurate(plan: list[tuple[str, bytes, list[bytes]]]) -> None:
     """The cache's entry count is correct after retries, failed commits, evictions and reuse of an id."""

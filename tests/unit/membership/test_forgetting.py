@@ -174,7 +174,7 @@ def test_clock_step_does_not_forget_members_early() -> None:
     assert names(rig) == ["b", "c"]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_dials_to_departed_members_are_rate_limited() -> None:
     """Without a rate limit, a node in a cluster with high churn would do little but dial departed members."""
     rig = Rig().start()

@@ -190,7 +190,7 @@ def test_unknown_fields_at_the_end_are_ignored(sample: Payload) -> None:
     assert verify_and_decode(with_header(type=number, payload=longer, more=["new"]))[1] == sample
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("sample", SAMPLES.values(), ids=lambda sample: type(sample).__name__)
 def test_truncated_or_modified_envelope_is_rejected(sample: Payload) -> None:
     """Truncating or changing an envelope at any byte raises `ProtocolViolation` and no other exception."""

@@ -241,9 +241,10 @@ def compare(bridges, program, user=None, sender_prefix=lambda shop: ()):
 
 
 def marks_of(name):
-    return [pytest.mark.rotating, *[needs_root] * ("container" in name)]
+    return [needs_root] * ("container" in name)
 
 
+@pytest.mark.long(except_for=["member-WAL long"])
 @pytest.mark.parametrize("name", [pytest.param(it, marks=marks_of(it)) for it in PROGRAMS])
 @pytest.mark.usefixtures("sender_node")
 def test_an_application_cannot_tell_that_a_sender_runs(bridges, name):
@@ -252,7 +253,7 @@ def test_an_application_cannot_tell_that_a_sender_runs(bridges, name):
 
 
 @needs_root
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.skipif(not shutil.which("setpriv"), reason="setpriv is not installed")
 @pytest.mark.parametrize("name", ["DELETE short", "WAL short", "WAL long"])
 @pytest.mark.usefixtures("sender_node")
@@ -262,7 +263,7 @@ def test_a_sender_needs_only_permission_to_read(bridges, name):
 
 
 @needs_root
-@pytest.mark.parametrize("name", ["DELETE long", pytest.param("WAL long", marks=pytest.mark.rotating)])
+@pytest.mark.parametrize("name", ["DELETE long", pytest.param("WAL long", marks=pytest.mark.long)])
 @pytest.mark.usefixtures("sender_node")
 def test_a_sender_works_on_a_read_only_mount(bridges, name):
     """Only the sender sees the directory as read-only."""

@@ -17,8 +17,6 @@ from . import impatient
 from .application import REPRICE, SALE, SCHEMA, Application, insert, transaction
 from .test_applications import WAL, copied_state, mounting, needs_root
 
-pytestmark = pytest.mark.rotating
-
 PICTURES = (
     "CREATE TABLE picture (id INTEGER PRIMARY KEY, data); "
     "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 10000) "
@@ -68,6 +66,7 @@ def wait_for_last_commit(till, copy):
     wait_until(lambda: copied_state(copy) == copied_state(till), TIMEOUT_S, "the last commit")
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("sender_node")
 def test_one_connection_in_wal_mode_needs_no_pause(bridges):
     """Its updates overwrite pages all over the file while the first image is being stored."""
@@ -79,6 +78,7 @@ def test_one_connection_in_wal_mode_needs_no_pause(bridges):
     assert "keeping a connection" not in sender.output
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("sender_node")
 def test_short_connections_get_company_until_their_first_pause(bridges):
     """Afterwards the file is whole by itself again, and no lock is left on it."""
@@ -123,6 +123,7 @@ def test_the_connection_ends_when_vacuum_into_begins(tmp_path):
     assert sorted(it.name for it in tmp_path.iterdir()) == ["till.db", "till.db.new"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", ["rollback journal", pytest.param("read-only mount", marks=needs_root)])
 @pytest.mark.usefixtures("sender_node")
 def test_health_says_how_to_send_a_file_without_pauses(bridges, case):

@@ -21,7 +21,7 @@ SLEEPY = (
 """Runs the command line that follows with a sender that never looks at an idle file by itself."""
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["WAL", "DELETE"])
 def test_a_sender_that_does_not_poll_is_told(bridges, mode):
     """The sender sleeps for an hour whenever its file has been idle for half a second."""

@@ -18,7 +18,7 @@ from ..running import TIMEOUT_S
 from .application import SCHEMA
 from .test_applications import OTHER_USER, WITHOUT_PRIVILEGES, needs_root
 
-pytestmark = [pytest.mark.rotating, pytest.mark.usefixtures("sender_node")]
+pytestmark = pytest.mark.usefixtures("sender_node")
 
 
 class Till:
@@ -78,6 +78,7 @@ def restore(bridges, mode, way, sales):
     return till, newest
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("mode", "sales"), [("DELETE", 1), ("WAL", 40)])
 def test_a_directory_that_is_restored_as_new_files_is_sent_after_a_save(bridges, mode, sales):
     """The counters of another inode mean nothing."""
@@ -94,6 +95,7 @@ def test_a_restore_in_place_is_refused_while_its_counter_is_lower(bridges):
     till.expect_saved(newest)
 
 
+@pytest.mark.long(except_for=["member-DELETE"])
 @pytest.mark.parametrize("mode", ["DELETE", "WAL"])
 def test_a_restore_without_evidence_leaves_the_previous_version(bridges, mode):
     """Further sales have raised the counters again."""
@@ -103,6 +105,7 @@ def test_a_restore_without_evidence_leaves_the_previous_version(bridges, mode):
     assert (till.saved(), till.previous()) == ([], newest)
 
 
+@pytest.mark.long(except_for=["member-0"])
 @pytest.mark.parametrize("sales", [0, 40])
 def test_a_backup_from_vacuum_into_does_not_pass_for_a_compaction(bridges, sales):
     """It has a higher schema cookie than the cluster's version, and is renamed into place."""
@@ -120,6 +123,7 @@ def test_a_backup_from_vacuum_into_does_not_pass_for_a_compaction(bridges, sales
     till.expect_saved(newest)
 
 
+@pytest.mark.long(except_for=["member-older file"])
 @pytest.mark.parametrize("is_old", [False, True], ids=["newer file", "older file"])
 def test_after_a_lost_home_only_a_file_with_all_rows_is_sent(bridges, is_old):
     """The till has gone on selling in both cases."""
@@ -140,6 +144,7 @@ def test_after_a_lost_home_only_a_file_with_all_rows_is_sent(bridges, is_old):
         assert till.saved() == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("move", ["mv n1 moved", "mv n1 moved && ln -s moved n1", "cp -a n1 moved"])
 def test_a_moved_directory_keeps_its_sender(bridges, move):
     """The till sells at its new path before the sender starts there."""
@@ -186,6 +191,7 @@ def test_bridges_with_another_home_leave_the_file_alone(bridges):
         assert Databases(till.path.parent).is_managed(b"till.db")
 
 
+@pytest.mark.long
 @needs_root
 @pytest.mark.parametrize("mode", ["DELETE", "WAL"])
 def test_another_user_recovers_the_file_for_its_application(bridges, mode):
@@ -211,6 +217,7 @@ def test_another_user_recovers_the_file_for_its_application(bridges, mode):
     assert bridges.start(bridges.site, "sql", "keep", old, "--send-only").process.wait(TIMEOUT_S) == 6
 
 
+@pytest.mark.long
 def test_a_recovered_file_has_the_latest_journal_mode(bridges):
     """No checksum covers the mode, so it must also survive a new image that shares its first chunk."""
     till, new = Till(bridges), bridges.directory / "new.db"
@@ -225,6 +232,7 @@ def test_a_recovered_file_has_the_latest_journal_mode(bridges):
     assert rows(new, "PRAGMA journal_mode") == [("wal",)]
 
 
+@pytest.mark.long
 def test_a_file_with_page_checksums_is_refused(bridges):
     """The checksum VFS reserves the last eight bytes of each page, and would reject the header of a copy."""
     path = bridges.directory / "n1/till.db"

@@ -222,14 +222,14 @@ OTHERS = (
 SCRIPTS = [*scripts_of(MUTANTS), *OTHERS]
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda it: it.__name__)
 def test_script(script):
     """The file is suspect if, and only if, something other than a transaction has changed it."""
     script()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""

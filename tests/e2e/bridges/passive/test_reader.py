@@ -444,7 +444,7 @@ OTHERS = (
 )
 
 
-@pytest.mark.rotating
+@pytest.mark.slow
 @pytest.mark.parametrize("script", [*scripts_of(MUTANTS), *OTHERS], ids=lambda it: it.__name__)
 def test_script(script):
     """The reader takes the last commit, or says what it waits for."""
@@ -478,7 +478,7 @@ def test_a_wal_that_is_emptied_after_the_file_was_examined(ending, was_read):
     script()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant fails the check that is meant to catch it."""

@@ -113,7 +113,7 @@ def rounded(stamp):
     )
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.long(except_for=["DELETE long", "WAL short"])
 @pytest.mark.parametrize("setup", SETUPS)
 def test_every_snapshot_was_committed(setup, tmp_path, monkeypatch):
     """The snapshots come in order, none is taken for a replacement, and the last commit arrives."""

@@ -23,7 +23,7 @@ from ...harness.daemons import environment
 from .chain import PAGE, PROGRAMS, Chain, Recipe
 
 
-@pytest.mark.parametrize("servers", [1, pytest.param(2, marks=pytest.mark.rotating)])
+@pytest.mark.parametrize("servers", [1, pytest.param(2, marks=pytest.mark.long)])
 @pytest.mark.timeout(300)
 def test_a_backup_is_tested_beside_the_running_server(chain: Chain, servers: int) -> None:
     """The test counts the sales of the backup, disturbs no service, and fails for a damaged or incomplete backup."""

@@ -16,7 +16,7 @@ from .chain import PAGE, Box, Chain, Recipe, chain_in, query, text_of
 from .test_scripts import SENDING, await_health
 
 
-@pytest.mark.sampled(0)
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_a_chain_of_0_5_works_before_and_after_its_move(
     net: Internet, tmp_path_factory: pytest.TempPathFactory

@@ -51,7 +51,7 @@ def test_a_bad_name_is_refused_before_any_command(script: str, tmp_path: Path) -
         assert (done.returncode, done.stderr.partition(" has")[0]) == (2, f"{script}: a shop's name"), name
 
 
-@pytest.mark.sampled(0)
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_a_shop_is_added_and_closed_despite_mistakes(chain: Chain) -> None:
     """Each script is killed after each of its changes, and finishes when it is repeated."""
@@ -81,7 +81,6 @@ def test_a_shop_is_added_and_closed_despite_mistakes(chain: Chain) -> None:
     assert list(new.srv.glob("private/*")) == []
 
 
-@pytest.mark.rotating
 @pytest.mark.timeout(300)
 def test_the_total_names_a_copy_that_is_not_kept_current(chain: Chain) -> None:
     """The shop is listed as current throughout: first its sender hangs, and then the server's `sql keep` stops."""

@@ -14,7 +14,7 @@ from .test_scripts import SENDING, await_health
 from .test_steps import SHARED, await_prices
 
 
-@pytest.mark.sampled(0)
+@pytest.mark.long
 @pytest.mark.timeout(900)
 def test_the_second_server_takes_over(chain: Chain) -> None:
     """The shop was enrolled before the second server, and sells while the first one is lost."""
@@ -68,7 +68,7 @@ def close_on_both(chain: Chain, shop: Box, *servers: Box) -> None:
         assert not (server.srv / f"tills/{shop.name}.db").exists()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_a_failed_backup_is_mailed(chain: Chain) -> None:
     """The disk is not mounted, or the daemon is down at the time, and the backup before it stays."""
     server = chain.server

@@ -30,7 +30,7 @@ def test_page_is_short() -> None:
     assert len(PAGE.read_text().split()) <= 1400
 
 
-@pytest.mark.sampled(0)
+@pytest.mark.long
 @pytest.mark.timeout(1200)
 def test_owner_follows_the_page(chain: Chain) -> None:
     """Every command of the page runs, and has the effect that the page describes."""

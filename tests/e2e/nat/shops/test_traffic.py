@@ -58,7 +58,7 @@ class Meter:
         return time.monotonic()
 
 
-@pytest.mark.sampled(0)
+@pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_a_day_costs_less_than_ten_megabytes(chain: Chain) -> None:
     """While the shop is idle, another one loses its link without a sign, and the owner is alerted."""

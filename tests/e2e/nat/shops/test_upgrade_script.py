@@ -144,9 +144,9 @@ class Shop:
     ("new", "is_power_cut"),
     [
         ("good", True),
-        pytest.param("bad", True, marks=pytest.mark.rotating),
-        pytest.param("good", False, marks=pytest.mark.rotating),
-        pytest.param("bad", False, marks=pytest.mark.rotating),
+        pytest.param("bad", True, marks=pytest.mark.long),
+        pytest.param("good", False, marks=pytest.mark.long),
+        pytest.param("bad", False, marks=pytest.mark.long),
     ],
 )
 def test_an_interrupted_upgrade_leaves_one_working_version(

@@ -55,7 +55,7 @@ def check(programs: list[Program], member: Member) -> None:
             assert results == [KEY_COUNT, KEY_COUNT, 0, number(0)], program.library
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_clients_see_all_keys_as_masters_change(daemons: Daemons) -> None:
     """Scans, counts and flushes are exact after a rebalance and a rolling restart, with a stale map or a new one."""
     members = [start_with_ports(daemons, name) for name in "ab"]
@@ -87,7 +87,7 @@ def test_clients_see_all_keys_as_masters_change(daemons: Daemons) -> None:
         check_before_and_after_writes()
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 def test_socket_io_finds_all_sockets(daemons: Daemons) -> None:
     """`fetchSockets()` returns the sockets of both servers, with either adapter and each client."""
     members = [start_with_ports(daemons, name) for name in "ab"]

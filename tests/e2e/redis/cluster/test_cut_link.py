@@ -15,7 +15,7 @@ NOTICES_SILENCE = "serve.Config = partial(serve.Config, silence_s=2.0)"
 READ_MODIFY_WRITE = "return redis.call('SET', KEYS[1], (redis.call('GET', KEYS[1]) or 0) + 1)"
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("replicas", [2, 3])
 def test_another_replica_relays(daemons: Daemons, replicas: int) -> None:
     """Commands still run at the primary, whether or not the node has a replica, and clients are still sent there."""

@@ -33,7 +33,6 @@ SyncSender.on_pull = on_pull
 """
 
 
-@pytest.mark.rotating
 @pytest.mark.timeout(2 * INSTALL_S_MAX + 180)
 def test_rebalance_loses_no_increment(daemons: Daemons) -> None:
     """Every INCR and Lua read-modify-write of redis-py and ioredis counts once, on both ports, as shards move."""

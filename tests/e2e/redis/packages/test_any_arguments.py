@@ -58,7 +58,7 @@ def draw(rng: Random, scripts: list[bytes]) -> list[bytes]:
     return [rng.choice(COMMANDS.split()).encode(), *words]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.timeout(INSTALL_S_MAX + 120)
 @pytest.mark.parametrize("seed", [1, 2])
 def test_random_arguments_do_not_crash_the_node(daemons: Daemons, seed: int) -> None:

@@ -49,7 +49,7 @@ def outcome(redis: RespClient, start: list[tuple[object, ...]], request: tuple[o
     return redis.ask(("DEL", "a", "b"), ("MULTI",), *start, request, *reads, ("EXEC",))[-1]
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.timeout(2 * INSTALL_S_MAX + 120)
 def test_builtin_scripts_do_what_their_lua_does(daemons: Daemons, port: int) -> None:
     """With random keys, TTLs and arguments, a node without Lua gives the same replies and leaves the same keys."""

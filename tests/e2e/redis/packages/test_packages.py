@@ -89,7 +89,7 @@ def ended(
         }
 
 
-@pytest.mark.rotating
+@pytest.mark.long(except_for=["python"])
 @pytest.mark.timeout(INSTALL_S_MAX + 180)
 def test_packages_work_while_a_node_dies(ended: dict[str, ProgramResult]) -> None:
     """Each library reads on one node the data it wrote on another, and continues after that other node dies."""

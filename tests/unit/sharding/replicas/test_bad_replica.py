@@ -123,7 +123,7 @@ class FuzzedCluster(PlacedCluster):
         )
 
 
-@pytest.mark.rotating
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_fuzzed_shard_data_never_crashes_a_node(seed):
     """No generated item or directory row makes a node raise. Replay a failure with `-k` and its seed."""
