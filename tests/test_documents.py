@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from hashlib import sha256
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -35,30 +34,15 @@ from peernode.protocol.wiring import build_registry
 
 from .reference.limits import with_unit
 from .reference.pages import PAGES
-from .test_style import assert_none, lines_with
+from .reference_tables import ROOT, SOCKET, names_under, rows_under
+from .source_files import assert_none, lines_with
 
-ROOT = Path(__file__).parents[1]
 SPECIFICATION = (ROOT / "protocol" / "README.md").read_text()
-SOCKET = (ROOT / "docs/reference/rpc.md").read_text()
 
 RUN = 1_700_000_000_000
 
 
 # Tables
-
-
-def rows_under(text: str, heading: str) -> list[list[str]]:
-    """Return the body rows of the first Markdown table after the line that starts with `heading`."""
-    section = re.split(rf"^{re.escape(heading)}.*\n", text, maxsplit=1, flags=re.MULTILINE)
-    assert len(section) == 2, f"no line begins with {heading!r}"
-    table = re.search(r"(?:^\|.*\n)+", section[1], re.MULTILINE)
-    assert table, f"no table behind {heading!r}"
-    lines = table[0].splitlines()[2:]
-    return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
-
-
-def names_under(text: str, heading: str) -> list[str]:
-    return [row[0].strip("`") for row in rows_under(text, heading)]
 
 
 def test_every_message_is_specified() -> None:

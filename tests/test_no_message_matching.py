@@ -10,7 +10,7 @@ from functools import cache
 
 import pytest
 
-from .test_style import ROOT, assert_none, nodes_of, python_files, tree_of, violation
+from .source_files import ROOT, assert_none, nodes_of, python_files, tree_of, violation
 
 LEGACY_PARSER = "peernode/text/legacy.py"
 EXCEPTIONS = {

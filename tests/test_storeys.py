@@ -14,7 +14,7 @@ from collections import defaultdict
 
 import pytest
 
-from .test_style import ROOT, assert_none, code_lines, imported, matching_nodes, python_files, violation
+from .source_files import ROOT, assert_none, code_lines, imported, matching_nodes, python_files, violation
 
 BASE = ("peernode/api", "peernode/runtime", "peernode/store", "peernode/net", "protocol")
 COMPOSITION_ROOTS = ("protocol/wiring.py", "protocol/queries.py", "protocol/credentials.py")

@@ -9,8 +9,7 @@ from __future__ import annotations
 import ast
 import builtins
 import re
-import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -24,9 +23,23 @@ from peernode.client import errors
 from peernode.method_table import METHOD_TABLE
 
 from .branch_count import branch_count
+from .source_files import (
+    ROOT,
+    assert_none,
+    code_lines,
+    files,
+    imported,
+    lines_with,
+    matching_nodes,
+    module_parts,
+    nodes_of,
+    python_files,
+    text_of,
+    tree_of,
+    violation,
+)
 from .speed_assertions import speed_assertions
 
-ROOT = Path(__file__).parents[1]
 LINES_MAX = 500
 LENGTH_EXCEPTIONS = {
     "tests/e2e/claims/rows.py": "`FAULTS` is one table, with a short function for each row",
@@ -67,80 +80,6 @@ FORBIDDEN = tuple(
     "".join(parts) for parts in (("/wo", "rk/"), ("/ro", "ot/"), ("py", "pi.org"), ("npm", "js.org"))
 )
 """Strings that no file may contain: machine-specific paths and the hosts of package registries."""
-
-SCRATCH = {".git", ".venv", "__pycache__", "node_modules"}
-
-
-# Helpers
-
-
-@cache
-def files() -> tuple[Path, ...]:
-    """All files of the project: tracked, or new and not ignored."""
-    listed = subprocess.run(
-        ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    if listed.returncode == 0:
-        found = [ROOT / name for name in listed.stdout.split("\0") if name]
-    else:  # not a clone but an archive
-        found = [path for path in ROOT.rglob("*") if not SCRATCH & set(path.parts)]
-    return tuple(sorted(path for path in found if path.is_file()))
-
-
-@cache
-def text_of(path: Path) -> str:
-    """Return the text of a file, or an empty string if it is binary."""
-    content = path.read_bytes()
-    return "" if b"\0" in content else content.decode(errors="replace")
-
-
-@cache
-def tree_of(path: Path) -> ast.Module:
-    return ast.parse(text_of(path))
-
-
-@cache
-def nodes_of(path: Path) -> tuple[ast.AST, ...]:
-    """Return the nodes of a file's syntax tree, without the many that only say whether a name is read or written."""
-    return tuple(node for node in ast.walk(tree_of(path)) if not isinstance(node, ast.expr_context))
-
-
-def python_files(*directories: str) -> list[Path]:
-    """Return the Python files in `directories`, or in the whole project if none are given."""
-    below = tuple(f"{ROOT / directory}/" for directory in directories or ("",))
-    return [path for path in files() if path.suffix == ".py" and str(path).startswith(below)]
-
-
-def lines_with(pattern: str, paths: list[Path]) -> Iterator[str]:
-    """`file:line: text` for every line in which the pattern is found."""
-    search = re.compile(pattern).search
-    for path in paths:
-        for number, line in enumerate(text_of(path).splitlines(), 1):
-            if search(line):
-                yield violation(path, number, line.strip())
-
-
-def matching_nodes(is_bad: Callable[[ast.AST], bool], paths: list[Path]) -> Iterator[str]:
-    """Yield `file:line: code` for every AST node for which `is_bad` is true."""
-    for path in paths:
-        for node in nodes_of(path):
-            if is_bad(node):
-                assert isinstance(node, ast.expr | ast.stmt | ast.excepthandler), node
-                yield violation(path, node.lineno, ast.unparse(node).splitlines()[0])
-
-
-def violation(path: Path, line: int, what: str) -> str:
-    return f"{path.relative_to(ROOT)}:{line}: {what}"
-
-
-def assert_none(found: Iterator[str]) -> None:
-    """Fail with a list of all violations, if there are any."""
-    broken = list(found)
-    assert not broken, "\n" + "\n".join(broken)
 
 
 # protocol/ is pure
@@ -217,15 +156,6 @@ def test_every_test_has_a_docstring() -> None:
         return is_test and not ast.get_docstring(node)
 
     assert_none(matching_nodes(is_bad, python_files("tests")))
-
-
-def code_lines(path: Path) -> int:
-    """Count the lines of a file that are not part of a docstring or a comment. Blank lines count."""
-    statements = (node for node in nodes_of(path) if isinstance(node, ast.Expr))
-    docstrings = [node for node in statements if isinstance(getattr(node.value, "value", None), str)]
-    prose = {number for node in docstrings for number in range(node.lineno, node.end_lineno + 1)}
-    lines = enumerate(text_of(path).splitlines(), 1)
-    return sum(number not in prose and not line.lstrip().startswith("#") for number, line in lines)
 
 
 def test_no_file_is_too_long() -> None:
@@ -347,33 +277,9 @@ def test_every_limit_is_used() -> None:
 # Modules
 
 
-def module_parts(path: Path) -> tuple[str, ...]:
-    """Return the components of a file's module name. `protocol/` is imported as `peernode.protocol`."""
-    parts = path.relative_to(ROOT).with_suffix("").parts
-    return ("peernode", *parts) if parts[0] == "protocol" else parts
-
-
 def module_name(path: Path) -> str:
     parts = module_parts(path)
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
-
-
-def imported(path: Path, *, with_types: bool = True) -> Iterator[tuple[str, int]]:
-    """Yield the dotted name and the line number of every module or module member that a file imports."""
-    package = module_parts(path)[:-1]
-    skipped = set[ast.AST]()
-    for node in nodes_of(path):
-        if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING" and not with_types:
-            skipped.update(below for statement in node.body for below in ast.walk(statement))
-        if node in skipped:
-            continue
-        if isinstance(node, ast.Import):
-            yield from ((name.name, node.lineno) for name in node.names)
-        elif isinstance(node, ast.ImportFrom):
-            base = ".".join(package[: len(package) - node.level + 1]) if node.level else ""
-            source = ".".join(filter(None, (base, node.module)))
-            yield source, node.lineno
-            yield from ((f"{source}.{name.name}", node.lineno) for name in node.names)
 
 
 def test_no_module_is_dead() -> None:
@@ -411,6 +317,17 @@ def test_no_import_cycles() -> None:
         packages = {(it.rpartition(".")[0], line) for it, line in found}
         dependencies[name] = {it for it, _ in found - packages}
     tuple(TopologicalSorter(dependencies).static_order())  # raises CycleError, which names the files
+
+
+@pytest.mark.slow
+def test_nothing_is_imported_from_a_test_file() -> None:
+    """Shared helpers and fixtures are in modules that are named after them, and not in a `test_*.py` file."""
+    assert_none(
+        violation(path, line, name)
+        for path in python_files("tests")
+        for name, line in imported(path)
+        if name.startswith("tests.") and name.rpartition(".")[2].startswith("test_")
+    )
 
 
 def test_public_names_load_and_include_all_errors() -> None:

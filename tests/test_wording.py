@@ -6,7 +6,7 @@ import tokenize
 
 import pytest
 
-from .test_style import ROOT, files, python_files, text_of
+from .source_files import ROOT, files, python_files, text_of
 
 RETIRED = {
     "anew": "again",

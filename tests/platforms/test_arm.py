@@ -12,11 +12,11 @@ import pytest
 
 from ..e2e.harness.daemons import Daemon, daemons_in, environment
 from ..e2e.redis.differential import replies_match
+from ..e2e.redis.lua_cases import CASES, evaluated
 from ..e2e.redis.resp import RespClient
 from ..e2e.redis.servers import free_port
-from ..e2e.redis.test_lua_libraries import CASES, evaluated
 from ..e2e.redis.transcript import ask, recorded
-from ..integration.daemon.test_other_machines import INTEGERS_SCRIPT
+from ..integration.daemon.integer_script import INTEGERS_SCRIPT
 from ..waiting import wait_until
 from .downloads import run
 from .emulation import PLATFORMS, compile_bytecode, emulated_python, unpack

@@ -9,9 +9,9 @@ import pytest
 
 from ..e2e.harness.old_releases import ROOT
 from ..waiting import wait_until
+from .booted_machines import LUA_CLIENT
 from .downloads import attempt, pip, run
 from .namespaces import KINDS, children_of, debian_root, dependency_wheels, entering, namespaces, unpacked
-from .test_systemd import LUA_CLIENT
 
 DOCKERFILE = ROOT / "docs/deploy/Dockerfile"
 IMAGE = "peernode:local"

@@ -2,8 +2,8 @@
 
 import re
 
+from .booted_machines import HUB_ADDRESS, SHOP_ADDRESS, boot, layers, property_of, tools
 from .booting import connect
-from .test_systemd import HUB_ADDRESS, SHOP_ADDRESS, boot, layers, property_of, tools
 
 __all__ = ["boot", "layers", "tools"]
 

@@ -9,8 +9,8 @@ import pytest
 from ..e2e.bridges.keep import dump, write
 from ..e2e.harness.daemons import environment
 from . import PROTOCOL_8
+from .bridged_machines import await_contents, released_machines
 from .released import released_code
-from .test_old_bridges import await_contents, released_machines
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 

@@ -16,8 +16,8 @@ from .compatibility import breaking_changes
 from .log_events import log_events
 from .ports import ports
 from .released import released, released_code
+from .snapshots import SNAPSHOTS
 from .sources import source_files
-from .test_offer import SNAPSHOTS
 
 pytestmark = pytest.mark.slow
 

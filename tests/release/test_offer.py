@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from . import COMMITS, NEWEST, SCHEMA_3
+from . import NEWEST, SCHEMA_3
 from .compatibility import breaking_changes
 from .differences import LOSSES
 from .record import SECTIONS
-
-SNAPSHOTS = {it: json.loads(Path(__file__).with_name(f"offer-{it}.json").read_text()) for it in COMMITS}
+from .snapshots import SNAPSHOTS
 
 
 @pytest.mark.timeout(600)

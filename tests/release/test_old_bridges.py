@@ -11,94 +11,24 @@ import json
 import shutil
 import sqlite3
 import subprocess
-import sys
-from contextlib import closing, nullcontext
+from contextlib import closing
 from ctypes.util import find_library
 from pathlib import Path
 
 import pytest
 
-from ..e2e.harness.daemons import Daemon, environment
 from ..e2e.redis.servers import require_program
 from ..waiting import wait_until
 from . import SCHEMA_5
+from .bridged_machines import DEADLINE_S, Machine, await_contents, files_in, machines
 from .released import released, released_code
+
+__all__ = ["machines"]
 
 pytestmark = pytest.mark.slow
 
-DEADLINE_S = 60.0
-
-
-class Machine:
-    """A daemon and one bridge. Both run the released code until `upgrade` is called."""
-
-    def __init__(self, daemon: Daemon, code: str) -> None:
-        self.daemon, self._code = daemon, code
-        self.directory = daemon.home / f"{daemon.name}-files"
-        self.directory.mkdir(exist_ok=True)
-        self.log = daemon.home / f"{daemon.name}-bridge.log"
-        self.bridge: subprocess.Popen[bytes] | None = None
-
-    def start_bridge(self, *arguments: object, program: tuple[str, ...] = ("-P", "-m", "peernode")) -> None:
-        """Start the bridge; without arguments, with those of its last start."""
-        if arguments:
-            self._arguments = [*map(str, arguments)]
-        command = [sys.executable, *program, "--node", self.daemon.name, *self._arguments]
-        with released(self._code) if self._code else nullcontext(), self.log.open("a") as log:
-            self.bridge = subprocess.Popen(command, stdout=log, stderr=log, env=environment(self.daemon.home))
-
-    def stop_bridge(self) -> None:
-        self.bridge.terminate()
-        assert self.bridge.wait(DEADLINE_S) == 0
-
-    def kill_bridge(self) -> None:
-        if self.bridge is not None:
-            self.bridge.kill()
-            self.bridge.wait()
-
-    def upgrade(self) -> None:
-        """Restart the daemon with today's code. The bridge must be down, and will start with today's code too."""
-        assert self.daemon.terminate() == 0
-        self._code = ""
-        self.daemon.start(listen=self.daemon.address)
-
-    def versions(self, keyspace: str, containing: bytes) -> dict[bytes, str]:
-        """Return the version of each matching key. A key gets a new version whenever it is written."""
-        with self.daemon.connect() as node:
-            found = {it.key: it.version for it in node.scan(keyspace=keyspace) if containing in it.key}
-        assert found, f"no key of {keyspace} contains {containing!r}"
-        return found
-
-
-@pytest.fixture
-def machines(daemons, tmp_path_factory):
-    yield from released_machines(daemons, released_code(SCHEMA_5, tmp_path_factory))
-
-
-def released_machines(daemons, code: str):
-    """Yield two machines that run `code`, for a fixture, and then stop their bridges."""
-    with released(code):
-        both = [Machine(daemon, code) for daemon in daemons.start("ab")]
-    yield both
-    for machine in both:
-        machine.kill_bridge()
-        print(machine.log.read_text() if machine.log.exists() else "")  # shown if the test has failed
-
-
-def await_contents(read, places, expected) -> None:
-    for place in places:
-        wait_until(lambda it=place: read(it) == expected, DEADLINE_S, f"{expected} in {place}")
-
 
 # files
-
-
-def files_in(directory: Path) -> dict[str, str] | None:
-    """Return the text of each file, or None if one has disappeared while they were read."""
-    try:
-        return {str(it.relative_to(directory)): it.read_text() for it in directory.rglob("*") if it.is_file()}
-    except FileNotFoundError:
-        return None
 
 
 @pytest.mark.long

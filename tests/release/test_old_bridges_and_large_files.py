@@ -6,9 +6,9 @@ import pytest
 
 from peernode.bridges.files.comparison.convergence_check import directory_statuses
 
-from ..e2e.bridges.test_large_files import checksums
+from ..e2e.bridges.large_pairs import checksums
 from ..waiting import wait_until
-from .test_old_bridges import DEADLINE_S, await_contents, machines
+from .bridged_machines import DEADLINE_S, await_contents, machines
 
 __all__ = ["machines"]
 

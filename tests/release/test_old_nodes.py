@@ -19,6 +19,7 @@ from ..e2e.harness.patched_daemon import patched
 from ..waiting import DEADLINE_S, wait_until
 from . import SCHEMA_3, SCHEMA_4, SCHEMA_5, VERSIONS
 from .released import release_cases, released, released_code
+from .scanning import scan_all
 
 HOUR_MS = 3_600_000
 
@@ -32,11 +33,6 @@ def commit(request: pytest.FixtureRequest) -> str:
 def then(commit: str, tmp_path_factory: pytest.TempPathFactory) -> str:
     """The PYTHONPATH of the released code."""
     return released_code(commit, tmp_path_factory)
-
-
-def scan_all(node: Client, keyspace: str | None = None) -> dict[bytes, tuple[bytes, str]]:
-    """Return the value and the version of every key in a keyspace."""
-    return {item.key: (item.value, item.version) for item in node.scan(keyspace=keyspace)}
 
 
 def keyspace_ids(node: Client) -> dict[str, str]:

@@ -19,7 +19,7 @@ from ..e2e.harness.patched_daemon import patched
 from ..waiting import wait_until
 from . import PROTOCOL_8, PROTOCOL_9, SCHEMA_6, SCHEMA_7
 from .released import released, released_code
-from .test_old_nodes import scan_all
+from .scanning import scan_all
 
 pytestmark = pytest.mark.slow
 

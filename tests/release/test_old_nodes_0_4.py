@@ -12,9 +12,9 @@ from ..e2e.harness.daemons import Daemons
 from ..e2e.harness.patched_daemon import patched
 from ..waiting import wait_until
 from . import SCHEMA_7
+from .bridged_machines import Machine, await_contents, files_in, released_machines
 from .released import released, released_code
-from .test_old_bridges import Machine, await_contents, files_in, released_machines
-from .test_old_nodes import scan_all
+from .scanning import scan_all
 
 pytestmark = pytest.mark.slow
 

@@ -20,9 +20,9 @@ from ..e2e.harness.ordering import await_in_sync
 from ..e2e.harness.responders import replying, request, statuses
 from ..waiting import wait_until
 from . import PROTOCOL_8, VERSIONS
+from .bridged_machines import DEADLINE_S, Machine, await_contents, released_machines
 from .released import released, released_code
-from .test_old_bridges import DEADLINE_S, Machine, await_contents, released_machines
-from .test_old_nodes import scan_all
+from .scanning import scan_all
 
 pytestmark = pytest.mark.slow
 

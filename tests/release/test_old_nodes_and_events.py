@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from ..e2e.replication.test_lost_events import count_lost
+from ..e2e.replication.event_losses import count_lost
 from ..waiting import wait_until
 from . import PROTOCOL_8
 from .released import released, released_code

@@ -7,7 +7,7 @@ import pytest
 
 from ..e2e.harness.leaves import start_leaf
 from ..e2e.harness.responders import replying, request
-from ..e2e.leaves.test_request_selection import PATIENT, add_leaf, await_row
+from ..e2e.leaves.selected_leaves import PATIENT, add_leaf, await_row
 from ..waiting import wait_until
 from . import PROTOCOL_8
 from .released import released, released_code

@@ -12,11 +12,11 @@ from peernode import NoDaemon, NotAllowed
 from peernode.client.tunnel.client_certificate import credential_for_sync
 from peernode.client.tunnel.connect import connect_member
 
-from ..e2e.access.test_client_tickets import through, whoami
+from ..e2e.access.tunnels import through, whoami
 from ..e2e.access.users import add_user
 from ..e2e.harness.daemons import Daemons
 from ..e2e.harness.ordering import await_first_syncs
-from ..e2e.membership.test_joining import invite
+from ..e2e.membership.invitations import invite
 from ..waiting import wait_until
 from . import SCHEMA_5
 from .released import released, released_code

@@ -6,7 +6,7 @@ import shlex
 
 import pytest
 
-from ..e2e.membership.test_joining import invite
+from ..e2e.membership.invitations import invite
 from ..e2e.redis.resp import RespClient, split_array
 from ..e2e.redis.servers import free_port
 from ..waiting import wait_until

@@ -14,8 +14,8 @@ from ..e2e.bridges.running import repeating
 from ..e2e.harness.daemons import cut, environment
 from ..waiting import wait_until
 from . import PROTOCOL_8, PROTOCOL_9, SCHEMA_7
+from .bridged_machines import DEADLINE_S, Machine
 from .released import released, released_code
-from .test_old_bridges import DEADLINE_S, Machine
 
 pytestmark = pytest.mark.slow
 

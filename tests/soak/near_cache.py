@@ -21,7 +21,7 @@ from threading import Event, Thread
 
 from peernode import Client, PeernodeError
 
-from ..e2e.client.test_near_cache import MonotonicReadChecker, Stale, near, write
+from ..e2e.client.cached_reads import MonotonicReadChecker, Stale, near, write
 from ..e2e.harness.daemons import Daemon, daemons_in
 
 KEYS = ("b0", "b1", "b2")

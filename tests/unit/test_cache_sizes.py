@@ -14,8 +14,8 @@ from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 from peernode.protocol.limits import VALUE_BYTES_MAX
 
 from .fixtures.node import Peer, Rig
-from .kv.test_backlog import batch
-from .kv.test_writes import linked, put_many, staged, versions
+from .kv.batches import batch
+from .kv.write_requests import linked, put_many, staged, versions
 
 
 def freed_bytes(fill: Callable[[], None], clear: Callable[[], None]) -> int:

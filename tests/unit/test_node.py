@@ -10,7 +10,6 @@ import pytest
 
 from peernode.protocol.core.effects import Disconnect, Reply, Send, Stage
 from peernode.protocol.errors import CloseReason, RequestError
-from peernode.protocol.identity.tickets import JoinChallenge, Ticket, answer_challenge
 from peernode.protocol.inputs import Barrier, Delete, Put, Tick
 from peernode.protocol.limits import (
     KEY_BYTES_MAX,
@@ -19,7 +18,7 @@ from peernode.protocol.limits import (
     TTL_MS_MAX,
     VALUE_BYTES_MAX,
 )
-from peernode.protocol.membership.admission.invitations import CreateTicket, RedeemTicket, RevokeTicket
+from peernode.protocol.membership.admission.invitations import RevokeTicket
 from peernode.protocol.membership.record import Heartbeat
 from peernode.protocol.outcomes import BarrierPassed, Done, KeyAbsent, TicketCreated, TicketRedeemed, Written
 from peernode.protocol.replica.entry import WireEntry, version_text
@@ -27,8 +26,9 @@ from peernode.protocol.replica.messages import Batch
 from peernode.protocol.wire.hello import Confirm
 
 from ..sim.cluster.fakes import Authority
-from .fixtures.messages import ALICE, ALICE_GRANT, BOB, CLUSTER_KEY, key
+from .fixtures.messages import BOB
 from .fixtures.node import Peer, Rig, effects_of, heartbeat, outcomes, payloads
+from .ticket_requests import CREATE_TICKET, SECRET, TICKET_ID, redeem
 
 B, C = Peer("b"), Peer("c")
 STORAGE_FULL = RequestError(
@@ -196,19 +196,6 @@ def test_rows_of_a_peer_are_lost_with_a_failed_commit() -> None:
 
 
 # Tickets
-
-
-TICKET_ID, SECRET = b"8 bytes.", b"sixteen  bytes.."
-CREATE_TICKET = CreateTicket("made", TICKET_ID, SECRET, ttl_ms=60_000, uses=1)
-
-
-def redeem(rig: Rig, joiner: int = 5) -> RedeemTicket:
-    """Return the input with which node number `joiner` redeems the ticket at `rig`."""
-    ticket = Ticket(TICKET_ID, SECRET, CLUSTER_KEY.node_id, ())
-    rig.keys.credential = ALICE.credential
-    challenge = JoinChallenge(1, 1, ALICE_GRANT.chain, bytes(16))
-    request = answer_challenge(ticket, key(joiner), challenge, ALICE.credential[0], bytes(16))
-    return RedeemTicket("used", request, bytes(16), ALICE.credential[0])
 
 
 def test_ticket_is_returned_once_durable() -> None:

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 import peernode
 from peernode import NotAllowed, PeernodeError
@@ -21,8 +20,9 @@ from peernode.protocol.identity.certificates import cluster_id_of, from_pem
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import Daemon, Daemons, daemons_in
 from ..harness.ordering import await_first_syncs
-from ..membership.test_joining import tickets
+from ..membership.invitations import tickets
 from ..sharding.deadlines import PATIENT
+from .tunnels import through, whoami
 from .users import add_user, grant_params
 
 GRANT = "write --keyspace default --prefix app/"
@@ -64,16 +64,6 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
 
 def listed(daemon: Daemon, created: dict[str, Any]) -> dict[str, Any]:
     return next((it for it in tickets(daemon) if it["id"] == created["id"]), {})
-
-
-def through(created: dict[str, Any], *members: Daemon) -> str:
-    """Return a ticket that lists only the addresses of `members`."""
-    return replace(read_ticket(created["ticket"]), addresses=tuple(it.address for it in members)).text()
-
-
-def whoami(ticket: str) -> str:
-    with peernode.connect_sync(ticket=ticket, timeout_s=DEADLINE_S) as client:
-        return str(client.call("auth.whoami")["user"])
 
 
 def test_client_has_only_the_rights_of_its_user(cluster: Daemons, owner: Client, tmp_path: Path) -> None:

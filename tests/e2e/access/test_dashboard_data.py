@@ -10,7 +10,7 @@ import pytest
 from peernode.limits import DASHBOARD_ROWS_MAX, DASHBOARD_SCANS_MAX
 
 from ...waiting import wait_until
-from ..bridges.test_malformed_values import OLD_REPORTS
+from ..bridges.malformed_reports import OLD_REPORTS
 from ..harness.daemons import Daemons, cut, daemons_in
 from ..http.http_client import HttpClient
 from .users import add_user

@@ -20,7 +20,8 @@ from ..harness.patched_daemon import patched
 from ..redis.cluster.members import KEYS, Member, create, start_with_ports
 from ..redis.resp import RespClient, split_array
 from ..redis.servers import NO_LUPA, free_port
-from ..storage.test_lost_store import founder_and_member, lose_store
+from ..storage.lost_stores import founder_and_member, lose_store
+from .redis_errors import codes
 from .users import add_user, grant_params
 
 REMOTE, PLAIN, OTHER = 1, 2, 3
@@ -123,12 +124,6 @@ def cluster(members: tuple[Member, Member]) -> Iterator[Cluster]:
 
 def keys(level: str, database: int = PLAIN, prefix: str = "app:") -> str:
     return f"{level} --keyspace {f'redis/{database}' if database else 'redis'} --prefix '{prefix}'"
-
-
-def codes(client: RespClient, *requests: str) -> list[str]:
-    """Pipeline requests, and return the code of each error reply, or `ok` for any other reply."""
-    replies = client.ask(*map(str.split, requests))
-    return [it[1:].split()[0].decode() if it.startswith(b"-") else "ok" for it in replies]
 
 
 def assert_refused(client: RespClient, *requests: str) -> None:

@@ -1,18 +1,15 @@
 """A revocation outlives partitions, restores and damage to the disk, on real daemons."""
 
 import shutil
-import sqlite3
-from contextlib import closing
 
 import pytest
 
 from peernode.client import PeernodeError
-from peernode.protocol.access.rows import KEY_PREFIX, decode_row
 
 from ...waiting import wait_until
 from ..harness.daemons import cut
-from ..harness.journal import replay_journal
 from ..harness.ordering import await_first_syncs
+from .damaged_users import corrupt_removal
 from .users import PATIENT, add_user, grant_params, login_outcome, settled_login_outcome
 
 
@@ -89,12 +86,3 @@ def test_removal_holds_after_restores_and_damage(daemons):
     b.start("--seed", a.address)
     assert settled_login_outcome(a, password) == "not_allowed"
     assert login_outcome(a, kept) == "kept"
-
-
-def corrupt_removal(daemon):
-    path = daemon.directory / "store.sqlite"
-    replay_journal(path)
-    with closing(sqlite3.connect(path)) as database, database:
-        rows = database.execute("SELECT key, value FROM entry WHERE keyspace = 0").fetchall()
-        (key,) = (key for key, value in rows if key.startswith(KEY_PREFIX) and decode_row(value).is_removal)
-        database.execute("UPDATE entry SET value = x'39' WHERE key = ?", (key,))

@@ -12,14 +12,14 @@ from ...release import SCHEMA_7
 from ...release.released import released_code
 from ...waiting import wait_until
 from ..harness.daemons import cut
-from . import test_forgotten_deletes as forgetting
 from .directories import texts, write
+from .forgetful_sites import await_files, daemons, site
 from .pairs import SqliteFile
 from .postgres import driver
 from .running import TIMEOUT_S, wait_for_value
 from .sync import SCHEMA
 
-daemons, site, await_files = forgetting.daemons, forgetting.site, forgetting.await_files
+__all__ = ["daemons", "site"]
 
 
 def back_up(site):

@@ -13,6 +13,7 @@ import pytest
 from ...release import SCHEMA_5
 from ...release.released import released, released_code
 from ...waiting import wait_until
+from .file_arrivals import await_text, round_trip, write
 from .running import TIMEOUT_S, BridgeProcess
 
 
@@ -43,23 +44,6 @@ def start_released(bridges, tmp_path_factory):
         return bridges.all[-1]
 
     return start
-
-
-def write(root, files):
-    for name, text in files.items():
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_text(text)
-
-
-def await_text(path, text):
-    wait_until(lambda: path.exists() and path.read_text() == text, TIMEOUT_S, f"{text!r} in {path}")
-
-
-def round_trip(one, two, text):
-    """Wait until each bridge has sent a new file, and so has dealt with the changes before it."""
-    for source, target in ((one, two), (two, one)):
-        write(source, {f"{source.name}.conf": text})
-        await_text(target / f"{source.name}.conf", text)
 
 
 def test_ignore_files_keep_secrets_local(bridges):

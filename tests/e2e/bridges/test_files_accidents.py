@@ -18,9 +18,9 @@ from peernode.bridges.files.ignore.rules import IgnoreRules
 from ...waiting import wait_until
 from ..redis.servers import require_program
 from .directories import DirectoryPair, suspended, texts, write
+from .large_pairs import A, B, C, LargePair
 from .mounts import can_mount, mount_namespace
 from .running import NODES, TIMEOUT_S, wait_for_value
-from .test_large_files import A, B, C, LargePair
 
 FS_IOC_SHUTDOWN, WITHOUT_FLUSHING = 0x8004587D, 2
 AS_ORDINARY_USER = ("setpriv", "--bounding-set=-dac_override,-dac_read_search") * (os.geteuid() == 0)

@@ -10,9 +10,9 @@ from peernode.bridges.files.ignore.rules import IgnoreRules
 
 from ...waiting import wait_until
 from .directories import DirectoryPair, suspended
+from .file_arrivals import await_text, round_trip
 from .keep import rows, write
 from .running import TIMEOUT_S, BridgeProcess, wait_for_value
-from .test_file_rules import await_text, round_trip
 
 SCHEMA = "CREATE TABLE item (id text PRIMARY KEY); INSERT INTO item VALUES ('first')"
 ITEMS = "SELECT id FROM item ORDER BY id"

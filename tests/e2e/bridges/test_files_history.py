@@ -13,21 +13,9 @@ from ...waiting import wait_until
 from ..access.users import add_user
 from ..harness.full_disk import small_disk
 from .directories import DirectoryPair, suspended, texts, write
+from .file_histories import FILES, history, on_n2
+from .large_pairs import A, B, C, LargePair
 from .running import TIMEOUT_S, wait_for_value
-from .test_large_files import A, B, C, LargePair
-
-FILES = {"a": "a", "b": "b", "sub/c": "c", "sub/deep/d": "d"}
-
-
-def on_n2(pair, command, *words, code=0, root=None):
-    """Run a `files` command for the second directory, and return its JSON output."""
-    result = pair.bridges.command("files", command, root or pair.two, *words, "--json", node="n2")
-    assert result.returncode == code, result
-    return json.loads(result.stdout or result.stderr)
-
-
-def history(pair, *words):
-    return [(it["path"], it["change"], it["node"]) for it in on_n2(pair, "history", *words)]
 
 
 def test_deleted_tree_comes_back_everywhere(bridges):

@@ -4,8 +4,8 @@ from peernode.bridges.history_space import GAP_MS_MIN
 
 from ...waiting import wait_until
 from .directories import DirectoryPair, texts, write
+from .file_histories import FILES, on_n2
 from .running import TIMEOUT_S
-from .test_files_history import FILES, on_n2
 
 
 def replace(pair, text):

@@ -15,9 +15,9 @@ from peernode.bridges.versions import unpack_version
 from ...waiting import wait_until
 from ..harness.forking import PEERNODE
 from .directories import DirectoryPair, suspended, texts, write
+from .file_histories import FILES, history, on_n2
 from .pairs import start_pair
 from .running import TIMEOUT_S
-from .test_files_history import FILES, history, on_n2
 
 
 def change(pair, name, text=None):

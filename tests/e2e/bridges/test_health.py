@@ -2,9 +2,7 @@
 
 import signal
 import sqlite3
-import subprocess
-import sys
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing
 
 import pytest
 
@@ -14,17 +12,14 @@ from peernode.bridges.versions import ItemVersion
 from peernode.limits import BRIDGE_PROBLEM_CHARS_MAX, BRIDGE_PROBLEMS_MAX, BRIDGE_PROBLEMS_SHOWN_MAX
 
 from ...waiting import wait_until
-from ..harness.daemons import daemons_in, environment
+from ..harness.daemons import daemons_in
 from ..harness.patched_daemon import patched
 from ..http.http_client import HttpClient
+from .bridge_processes import bridge_process
 from .running import TIMEOUT_S
 
 SHORT_SILENCE = (
     "import peernode.admin.bridge_heartbeat\npeernode.admin.bridge_heartbeat.BRIDGE_SILENT_S = 3.0"
-)
-SHORT_RETRY = (
-    "import sys, peernode.bridges.main_loop, peernode.cli.root\n"
-    "peernode.bridges.main_loop.BRIDGE_RETRY_S = 0.5\npeernode.cli.root.main(sys.argv[1:])"
 )
 
 
@@ -45,16 +40,6 @@ def node(web):
         # The previous test has killed its bridges.
         wait_until(lambda: client.call("store.seen") and client.health()["healthy"])
         yield client
-
-
-@contextmanager
-def bridge_process(daemons, *words):
-    process = subprocess.Popen([sys.executable, "-c", SHORT_RETRY, *words], env=environment(daemons.home))
-    try:
-        yield process
-    finally:
-        process.kill()
-        process.wait()
 
 
 def await_reason(node, words):

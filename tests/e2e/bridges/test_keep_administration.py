@@ -18,9 +18,9 @@ from peernode.bridges.child_command import running_pids
 from peernode.bridges.sql_keep.shared import checksum_query
 
 from ...waiting import wait_until
+from .failover_pairs import SHORT_TTL, SLEEPER, TABLE, start_pair, wait_for_values
 from .keep import RESTORES, back_up, check_status, last_state, rows, saved, write
 from .running import NODES, TIMEOUT_S, Bridges
-from .test_keep import SHORT_TTL, SLEEPER, TABLE, start_pair, wait_for_values
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act for another user")
 

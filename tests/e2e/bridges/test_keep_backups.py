@@ -12,8 +12,8 @@ from peernode.bridges.sql_keep.shared.page_store import PageStore
 
 from ...waiting import wait_until
 from .keep import rows, write
+from .large_databases import create, start, wait_for_equal
 from .running import TIMEOUT_S, wait_for_value
-from .test_keep_large import create, start, wait_for_equal
 
 
 @pytest.fixture

@@ -7,8 +7,8 @@ from peernode.bridges.sql_keep.shared.preconditions import sidecar_path
 from peernode.bridges.sql_keep.shared.sent_format import pack, parse_bookmark, record_key, unpack_record
 from peernode.bridges.sql_keep.shared.sent_store import SentStore
 
+from .fixed_roles import start_roles, wait_for_equal
 from .keep import write
-from .test_keep_roles import start_roles, wait_for_equal
 
 
 def test_a_killed_copy_continues_from_its_bookmark(bridges, monkeypatch):

@@ -3,10 +3,10 @@
 from peernode.bridges.sql_keep.shared import sent_store
 
 from ..harness.patched_daemon import patched
-from ..leaves.test_bridges import fleet  # noqa: F401 (a fixture)
+from ..leaves.fleets import fleet  # noqa: F401 (a fixture)
+from .collected_tills import chain  # noqa: F401 (a fixture)
+from .failover_pairs import TABLE, wait_for_values
 from .keep import write
-from .test_keep import TABLE, wait_for_values
-from .test_keep_collector import chain  # noqa: F401 (a fixture)
 
 LONG_REST = patched(f"import {sent_store.__name__} as store\nstore.AUDITED_RECORDS_PER_S = 0.001")
 """Makes a copy treat a log of a few records like one that takes long to read."""

@@ -30,10 +30,10 @@ from peernode.client.many_keyspaces import WatchGroup
 
 from ...sim.mutation import wrap
 from ...waiting import wait_until
+from .collected_tills import Chain
+from .failover_pairs import TABLE, wait_for_values
 from .keep import rows, write
 from .running import TIMEOUT_S
-from .test_keep import TABLE, wait_for_values
-from .test_keep_collector import Chain
 
 BULK = f"{TABLE} CREATE TABLE bulk AS SELECT randomblob(9000000)"
 

@@ -1,8 +1,5 @@
 """Tests of `sql history` and `sql recover` with real daemons and bridges."""
 
-import json
-import os
-
 import pytest
 
 from peernode.bridges.history_space import GAP_MS_MIN
@@ -10,19 +7,11 @@ from peernode.bridges.sql_keep.copies.history.recorder import IMAGE_FILE_BYTES_M
 from peernode.bridges.sql_keep.shared import base_image
 from peernode.bridges.sql_keep.shared.page_store import PageStore
 
-from ...integration.cli.in_process import run_with_streams
 from .keep import dump, rows, write
+from .large_databases import ROW_BYTES, create, insert, start, wait_for_equal
 from .mutants import SMALL_CHUNK_BYTES
 from .running import TIMEOUT_S, pause_for, repeating, wait_for_value
-from .test_keep_large import ROW_BYTES, create, insert, start, wait_for_equal
-
-
-def sql(*words, node="n2"):
-    """Return the exit code of a `sql` command, and its JSON output or its error text."""
-    code, out, err = run_with_streams(
-        ("--node", node, "--json", "sql", *map(str, words)), b"", dict(os.environ)
-    )
-    return code, json.loads(out) if out else err
+from .sql_commands import sql
 
 
 def published(bridges, writer, copy):

@@ -12,7 +12,7 @@ from ...waiting import wait_until
 from ..harness.full_disk import small_disk
 from .keep import rows, write
 from .running import TIMEOUT_S, BridgeProcess, wait_for_value
-from .test_keep_history import sql
+from .sql_commands import sql
 
 TILL = "CREATE TABLE t (n, pad); INSERT INTO t VALUES (0, randomblob({}))"
 

@@ -19,37 +19,10 @@ from peernode.limits import BASE_IMAGE_FILE_BYTES_MIN
 
 from ...waiting import wait_until
 from ..harness.full_disk import small_disk
-from .keep import flag_file, rows, saved, statuses, write
+from .keep import flag_file, saved, statuses, write
+from .large_databases import ROW_BYTES, create, insert, start, wait_for_equal
 from .mutants import SMALL_CHUNK_BYTES
-from .running import NODES, TIMEOUT_S, BridgeProcess, repeating, wait_for_value
-
-ROW_BYTES = 4000
-
-
-def insert(count):
-    numbers = f"WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {count})"
-    return f"{numbers} INSERT INTO t (n, pad) SELECT 0, randomblob({ROW_BYTES}) FROM n"
-
-
-def create(bridges, count):
-    """Create a database with `count` rows of one page each on n1. Return the paths on all nodes."""
-    paths = [bridges.directory / node / "app.db" for node in NODES]
-    write(paths[0], f"CREATE TABLE t (id integer PRIMARY KEY, n, pad); {insert(count)}")
-    return paths
-
-
-def start(bridges, path, *changes):
-    return bridges.start(path.parent.name, "sql", "keep", path, "--ttl", "1m", changes=changes)
-
-
-def wait_for_equal(bridges, one, other):
-    name = other.parent.name
-    wait_until(
-        lambda: statuses(bridges, name, TIMEOUT_S).get(name, {}).get("equal"), TIMEOUT_S, f"equal {other}"
-    )
-    is_equal = rows(one, "SELECT * FROM t") == rows(other, "SELECT * FROM t")
-    assert is_equal
-    assert rows(other, "PRAGMA integrity_check") == [("ok",)]
+from .running import TIMEOUT_S, BridgeProcess, repeating, wait_for_value
 
 
 def wait_for_progress(bridges, name, activity):

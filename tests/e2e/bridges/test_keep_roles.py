@@ -9,23 +9,10 @@ from peernode.bridges.sql_keep.shared.sent_format import record_key
 from peernode.bridges.sql_keep.shared.sent_store import SentStore
 
 from ...waiting import wait_until
-from .keep import dump, rows, statuses, write
+from .failover_pairs import SLEEPER, TABLE, wait_for_values
+from .fixed_roles import start_roles, wait_for_equal
+from .keep import rows, statuses, write
 from .running import TIMEOUT_S
-from .test_keep import SLEEPER, TABLE, wait_for_values
-
-
-def start_roles(bridges):
-    """Start a sender on `bridges.site` and a copy on n2. Return both paths and both bridges."""
-    till, copy = (bridges.directory / node / "app.db" for node in ("n1", "n2"))
-    write(till, TABLE)
-    receiver = bridges.start("n2", "sql", "keep", copy, "--receive-only")
-    sender = bridges.start(bridges.site, "sql", "keep", till, "--send-only")
-    wait_for_values(copy, "first")
-    return till, copy, sender, receiver
-
-
-def wait_for_equal(till, copy):
-    wait_until(lambda: dump(copy) == dump(till), TIMEOUT_S, "equal files")
 
 
 @pytest.mark.fast

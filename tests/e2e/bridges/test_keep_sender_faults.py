@@ -18,11 +18,11 @@ from peernode.bridges.sql_keep.shared.sent_store import SentStore
 from ...waiting import wait_until
 from ..harness.daemons import environment
 from ..harness.full_disk import enlarge, fill_up, small_disk
+from .failover_pairs import TABLE, wait_for_values
+from .fixed_roles import start_roles, wait_for_equal
 from .keep import RESTORES, back_up, dump, write
 from .passive.application import Application
 from .running import TIMEOUT_S
-from .test_keep import TABLE, wait_for_values
-from .test_keep_roles import start_roles, wait_for_equal
 
 BULK = "CREATE TABLE bulk AS SELECT randomblob(300000)"
 

@@ -10,9 +10,9 @@ from peernode.bridges.sql_sync.operator_commands import backend_for
 
 from ...waiting import wait_until
 from .postgres import driver, program
+from .postgres_tables import FILLED, ITEM, NUMBERS, held, numbers, start, wait_for_rows
 from .running import TIMEOUT_S
 from .sync import Database
-from .test_sync_postgres import FILLED, ITEM, NUMBERS, held, numbers, start, wait_for_rows
 
 GRANTS = "CREATE TABLE item (account text, team text, PRIMARY KEY ({}))"
 

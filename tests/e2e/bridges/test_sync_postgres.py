@@ -3,10 +3,9 @@
 Each test syncs a PostgreSQL database with a SQLite file, through two bridges on one node.
 """
 
-import json
 import os
 import subprocess
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing
 
 import pytest
 
@@ -17,12 +16,8 @@ from peernode.client import PeernodeError
 from ...waiting import wait_until
 from ..redis.servers import require_program
 from .postgres import PGBOUNCER, driver, pgbouncer, program
-from .running import wait_for_value
+from .postgres_tables import FILLED, ITEM, NUMBERS, held, numbers, start, wait_for_rows, watching
 from .sync import Database
-
-ITEM = "CREATE TABLE item (id text PRIMARY KEY, n int, note text)"
-FILLED = f"{ITEM}; INSERT INTO item VALUES ('a', 0, ''), ('b', 0, ''), ('c', 0, '')"
-NUMBERS = "SELECT id, n FROM item ORDER BY id"
 
 
 @pytest.fixture
@@ -39,41 +34,12 @@ def connect():
         yield opened
 
 
-def start(bridges, address, tables="item"):
-    return bridges.start("n1", "sql", "sync", address, "--table", tables)
-
-
-def wait_for_rows(database, sql, expected):
-    wait_for_value(lambda: database(sql), expected)
-
-
-def numbers(**rows):
-    return sorted(rows.items())
-
-
-def held(database):
-    return {
-        json.loads(key)[1]: reason for key, reason in database("SELECT key, held FROM _pn_rows") if reason
-    }
-
-
 @pytest.fixture
 def lite(bridges, connect):
     """A synced SQLite file."""
     database = connect(bridges.directory / "n1/peer.db", ITEM)
     start(bridges, database.address)
     return database
-
-
-@contextmanager
-def watching(address, *names):
-    """Open the bridge's backend for a database and install triggers. Yield the backend and the first table."""
-    with closing(backend_for(address)[1]()) as backend:
-        with backend.transaction(writes=True):
-            backend.create_internal_tables()
-            tables = [backend.describe(it, names) for it in names]
-            backend.install_triggers(tables)
-        yield backend, tables[0]
 
 
 @pytest.fixture

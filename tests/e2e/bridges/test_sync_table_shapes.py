@@ -6,8 +6,8 @@ import pytest
 
 from peernode.client import PeernodeError
 
+from .postgres_tables import ITEM, watching
 from .sync import Database
-from .test_sync_postgres import ITEM, watching
 
 COLUMNS = "CREATE TABLE item (id text NOT NULL, n int, note text"
 DEFERRABLE = {

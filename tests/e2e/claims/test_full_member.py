@@ -13,7 +13,7 @@ from ..harness.full_disk import enlarge
 from ..harness.shard_deadlines import TOLERATES_STALLS
 from ..redis.resp import RespClient
 from ..redis.servers import free_port
-from ..storage.test_reserve import exhaust, fill_with_keys, start
+from ..storage.small_disks import exhaust, fill_with_keys, start
 
 __all__ = ["start"]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from ...waiting import wait_until
-from ..access.test_revocation_holds import corrupt_removal
+from ..access.damaged_users import corrupt_removal
 from ..access.users import PATIENT
 from .rows import form_with_tls_and_users
 

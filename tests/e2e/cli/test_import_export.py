@@ -14,8 +14,7 @@ import pytest
 
 from peernode.client import PeernodeError
 
-from ...integration.cli import test_import_export
-from ...integration.cli.test_import_export import (
+from ...integration.cli.transfers import (
     VALUE_BYTES_MAX,
     Clients,
     await_same,
@@ -23,13 +22,16 @@ from ...integration.cli.test_import_export import (
     delete_all,
     files_below,
     make_tree,
+    on,
+    pair,
     run_json,
 )
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import Daemons, environment
 
 KEY_BYTES_MAX = 1024
-pair, on = test_import_export.pair, test_import_export.on
+
+__all__ = ["on", "pair"]
 
 
 def test_json_lines_round_trip(pair: Daemons, on: Clients, tmp_path: Path) -> None:

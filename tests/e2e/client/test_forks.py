@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import multiprocessing
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from threading import Event, Thread
 
@@ -14,14 +13,13 @@ import anyio
 import pytest
 
 import peernode
-from peernode.client import Client, Conflict, PeernodeError
+from peernode.client import Client, Conflict
 
 from ...waiting import DEADLINE_S
 from ..harness.daemons import Daemon, Daemons, daemons_in
+from .children import FORK, STUCK_S, in_child
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
-FORK = multiprocessing.get_context("fork")
-STUCK_S = 30
 
 
 @pytest.fixture(scope="module")
@@ -41,29 +39,6 @@ def started(daemons: Daemons) -> Daemon:
 def node(daemon: Daemon) -> Iterator[Client]:
     with daemon.connect(timeout_s=20) as client:
         yield client
-
-
-def in_child(*actions: Callable[[], object]) -> list[object]:
-    """Call each function in a forked child. Return the result or the error code of each."""
-
-    def result_of(action: Callable[[], object]) -> object:
-        try:
-            return action()
-        except PeernodeError as error:
-            return error.code
-
-    parent_end, child_end = FORK.Pipe()
-    child = FORK.Process(target=lambda: child_end.send([result_of(action) for action in actions]))
-    child.start()
-    try:
-        assert parent_end.poll(STUCK_S), "the child is stuck"
-        results: list[object] = parent_end.recv()
-        child.join(STUCK_S)
-        assert child.exitcode == 0
-        return results
-    finally:
-        child.kill()
-        child.join()
 
 
 def mismatched_keys(node: Client, prefix: str) -> list[str]:

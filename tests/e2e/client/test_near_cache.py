@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections import defaultdict
 from pathlib import Path
 from random import Random
 from threading import Event, Thread
@@ -22,61 +21,16 @@ from peernode.client import Client, NoDaemon, TimedOut
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import Daemon, Daemons
 from ..harness.patched_daemon import patched
-from .test_forks import in_child
+from .cached_reads import NEAR_BYTES, MonotonicReadChecker, Stale, near, write
+from .children import in_child
 
-NEAR_BYTES = 1 << 20
 ROUNDS = 400
 KEYS_EACH = 3
-
-
-class Stale(AssertionError):
-    """A read returned a value older than a state that its connection had already seen."""
-
-
-def near(daemon: Daemon, timeout_s: float = DEADLINE_S, *, old: bool = False) -> Client:
-    return peernode.connect_sync(
-        daemon.directory / "sock", timeout_s=timeout_s, near=NEAR_BYTES, near_old=old
-    )
 
 
 def value(node: Client, key: str) -> bytes | None:
     item = node.get(key)
     return item.value if item is not None else None
-
-
-class MonotonicReadChecker:
-    """Tracks, for each key on a shared connection, the highest value seen and the lowest still allowed."""
-
-    def __init__(self) -> None:
-        self._highest: dict[str, int] = defaultdict(int)
-        self._lowest: dict[str, int] = defaultdict(int)
-
-    def check(self, node: Client, key: str) -> None:
-        """Read a key from the daemon and then through the cache. Raise `Stale` if its value goes backwards."""
-        lowest, gone = self._lowest[key], self._highest[key] + 1
-        (fresh,) = node.get_many([key])
-        lowest = max(lowest, gone if fresh is None else int(fresh.value))
-        self._lowest[key] = max(self._lowest[key], lowest)
-        for _ in range(3):
-            cached = node.get(key)
-            if cached is not None:
-                if int(cached.value) < lowest:
-                    raise Stale(f"{key}: {cached.value!r} after {lowest}")
-                lowest = int(cached.value)
-                self._highest[key] = max(self._highest[key], lowest)
-
-
-def write(node: Client, key: str, number: int, random: Random) -> None:
-    """Delete `key` or set it to `number`, with random options. Callers pass strictly increasing numbers."""
-    match random.randrange(5):
-        case 0:
-            node.delete(key)
-        case 1:
-            node.put(key, str(number), ttl=random.choice([0.02, 0.1]))
-        case 2:
-            node.put(key, str(number), durability="memory")
-        case _:
-            node.put(key, str(number))
 
 
 def play(one: Daemon, others: list[Daemon]) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import codecs
 import configparser
 import re
-import shlex
 import subprocess
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from peernode.cli.commands.run_and_init import run
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemons
+from .unit_commands import words_of
 
 SAMPLE_CONFIG = """\
 # The node of the café
@@ -95,13 +95,6 @@ def test_daemon_side_errors_name_the_config_line(line: str, daemons: Daemons) ->
     (file := daemons.home / "node.toml").write_text(f'http = "127.0.0.1:0"\n{line}\n{listen}')
     done = daemons.command("run", "--config", str(file))
     assert (done.returncode, f"error: {file}, line 2: " in done.stderr) == (2, True), done.stderr
-
-
-def words_of(line: str) -> list[str]:
-    """Split a line into words as systemd does; see "Command lines" in systemd.service(5)."""
-    assert not re.search(r"[%$]", line.replace("%%", "").replace("$$", "")), "systemd would replace that"
-    words = (word.strip('"').replace("%%", "%").replace("$$", "$") for word in shlex.split(line, posix=False))
-    return [word.encode().decode("unicode_escape").encode("latin-1").decode() for word in words]
 
 
 def test_the_unit_runs_this_node(daemons: Daemons) -> None:

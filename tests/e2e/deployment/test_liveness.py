@@ -14,7 +14,7 @@ from ..harness.daemons import Daemons
 from ..harness.journal import KEEPS_JOURNAL
 from ..harness.patched_daemon import patched
 from ..http.http_client import HttpClient, HttpResponse
-from ..storage.test_corruption import NO_STARTUP_CHECK
+from ..storage.corrupt_nodes import NO_STARTUP_CHECK
 
 HOLD = """
 import os, pathlib, time

@@ -15,7 +15,7 @@ from ..harness.daemons import Daemons
 from ..harness.leaves import await_uplink, invite_leaf, start_leaf
 from ..harness.patched_daemon import patched
 from ..harness.responders import replying, request
-from .test_supervision import install
+from .installing import install
 
 __all__ = ["install"]
 

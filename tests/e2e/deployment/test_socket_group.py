@@ -22,6 +22,7 @@ from peernode.system.socket_group import DIRECTORY, group_id, is_trusted, share
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import Daemon, Daemons, daemons_in, environment
 from ..harness.network_namespaces import hosts
+from .owner_methods import OWNER_ONLY_METHODS
 
 pytestmark = [
     pytest.mark.fresh_interpreter,
@@ -32,36 +33,6 @@ FORK = multiprocessing.get_context("fork")
 CLUSTER = f"shared-{os.getpid()}"
 USER, GROUP, OTHERS = 54321, 54322, 54323
 """User and group ids that are not in use."""
-OWNER_ONLY_METHODS = {
-    "cluster.forget",
-    "cluster.join",
-    "cluster.leave",
-    "cluster.revoke",
-    "keyspace.create",
-    "keyspace.drop",
-    "keyspace.keep",
-    "keyspace.primary",
-    "keyspace.rebalance",
-    "keyspace.voters",
-    "keyspace.vouch",
-    "node.tags",
-    "store.copy",
-    "store.seen",
-    "bridge.dismiss",
-    "secret.retire",
-    "sync.skip",
-    "ticket.create",
-    "ticket.list",
-    "ticket.revoke",
-    "user.add",
-    "user.grant",
-    "user.list",
-    "user.log",
-    "user.password",
-    "user.remove",
-    "user.revoke",
-    "user.ungrant",
-}
 
 
 @pytest.fixture(scope="module")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import socket
 import sqlite3
 import subprocess
@@ -22,6 +21,9 @@ from ...waiting import DEADLINE_S
 from ..harness.daemons import Daemons, environment
 from ..nat.shops import systemctl
 from ..redis.servers import free_port
+from .installing import install
+
+__all__ = ["install"]
 
 
 @pytest.mark.fast
@@ -81,26 +83,6 @@ def test_a_volume_starts_the_units_that_use_it(tmp_path, monkeypatch):
         r"srv-my\x20till\x2d1.mount",
         "srv.mount",
     ]
-
-
-@pytest.fixture
-def install(daemons: Daemons, tmp_path: Path, monkeypatch, capsys):
-    """Yield a function that installs a unit under the stand-in for systemd, and returns the exit code and stderr."""
-    (units := tmp_path / "units").mkdir()
-    script = shlex.join([sys.executable, "-IS", systemctl.__file__, str(units)])
-    for program, text in (("systemctl", f'exec {script} "$@"'), ("journalctl", "echo from the journal")):
-        (tmp_path / program).write_text(f"#!/bin/sh\n{text}\n")
-        (tmp_path / program).chmod(0o755)
-    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    monkeypatch.setenv("PEERNODE_HOME", str(daemons.home))
-    monkeypatch.setattr(unit_files, "DIRECTORY", units)
-    monkeypatch.chdir(tmp_path)
-
-    def installed(line: str) -> tuple[int, str]:
-        return run(["service", "--install", *shlex.split(line)]), capsys.readouterr().err
-
-    yield installed
-    subprocess.run([tmp_path / "systemctl", "power-cut"], check=True)
 
 
 @pytest.mark.long

@@ -16,7 +16,7 @@ from peernode.system import daemon_registry
 
 from ..harness.old_releases import ROOT
 from ..redis.servers import require_program
-from .test_config_file import words_of
+from .unit_commands import words_of
 
 
 @pytest.fixture

@@ -14,6 +14,7 @@ from dns import flags, rcode
 from peernode.service_keys import Registration
 
 from ..harness.patched_daemon import patched
+from .fake_resolver import FAKE_RESOLVER
 from .name_server import DOMAIN, ask, many, name_server, outcome, query
 
 pytestmark = pytest.mark.fast
@@ -22,20 +23,6 @@ V6_TARGET = f"fd00{'0' * 27}7.addr.{DOMAIN}."
 WEB = [f"1 1 8000 127-0-0-1.addr.{DOMAIN}.", f"1 1 8001 127-0-0-1.addr.{DOMAIN}."]
 WEB += [f"1 1 8003 {V6_TARGET}", f"1 5 8002 10-0-0-4.addr.{DOMAIN}."]
 SOA = f"a.node.{DOMAIN}. hostmaster.{DOMAIN}. 1 3600 600 86400 1"
-FAKE_RESOLVER = """
-import socket, threading
-real = socket.getaddrinfo
-def getaddrinfo(host, port, family=0, type=0, proto=0, flags=0):
-    host = host.decode() if isinstance(host, bytes) else host
-    if flags & socket.AI_NUMERICHOST or not host.endswith(".example"):
-        return real(host, port, family, type, proto, flags | socket.AI_NUMERICHOST)
-    if host == "hung.example":
-        threading.Event().wait()
-    if host != "db.example":
-        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-    return [it for address in ("fd00::7", "10.0.0.9") for it in real(address, port, type=type)]
-socket.getaddrinfo = getaddrinfo
-"""
 
 
 @pytest.fixture(scope="module")

@@ -23,7 +23,7 @@ from peernode.service_keys import Registration
 from ...waiting import DEADLINE_S, wait_until
 from ..redis.servers import free_port
 from .name_server import NameServer, name_server, outcome, query
-from .test_guide import HAPROXY, NGINX, UNBOUND, example, nginx_has_resolve, running
+from .proxies import HAPROXY, NGINX, UNBOUND, example, nginx_has_resolve, running
 
 pytestmark = pytest.mark.long
 

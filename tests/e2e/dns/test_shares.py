@@ -23,8 +23,8 @@ from peernode.service_keys import Registration
 
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.patched_daemon import patched
+from .fake_resolver import FAKE_RESOLVER
 from .name_server import many, name_server, outcome, query
-from .test_answers import FAKE_RESOLVER
 
 SMALL_PAGES = """
 from peernode import limits

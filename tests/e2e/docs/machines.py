@@ -23,7 +23,7 @@ from pathlib import Path
 
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import Daemon, daemons_in, environment
-from .test_readme import ROOT, Block, Step, matches, steps_of
+from .examples import ROOT, Block, Step, matches, steps_of
 
 PARTS = re.compile(
     r"^#+ (?P<heading>.*)"

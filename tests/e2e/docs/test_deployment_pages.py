@@ -15,8 +15,8 @@ import pytest
 from ...waiting import wait_until
 from ..harness.daemons import Daemons, daemons_in
 from ..redis.servers import free_port
+from .examples import ROOT
 from .machines import Examples, Machine, examples_in, parse_examples
-from .test_readme import ROOT
 
 ANY_PORT = {"PEERNODE_LISTEN": "127.0.0.1:0"}
 

@@ -13,7 +13,7 @@ import pytest
 
 from ...waiting import wait_until
 from ..harness.daemons import environment
-from .test_readme import ROOT, blocks_of, matches, steps_of
+from .examples import ROOT, blocks_of, matches, steps_of
 
 RECIPES = ROOT / "docs" / "recipes"
 NAMES = sorted({page.parent.name for page in RECIPES.glob("*/README.md")} - {"shops"})

@@ -11,8 +11,8 @@ import pytest
 
 from peernode.client.blob_format import chunk_of, pack_chunk_list, reference_of
 
-from ...test_documents import SOCKET, names_under, rows_under
-from ..deployment.test_socket_group import OWNER_ONLY_METHODS
+from ...reference_tables import SOCKET, names_under, rows_under
+from ..deployment.owner_methods import OWNER_ONLY_METHODS
 from ..harness.daemons import Daemons
 
 pytestmark = pytest.mark.fast

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from .test_readme import TASKS, Shell, Step, blocks_of, run_step, shell_in, steps_of
+from .examples import TASKS, Shell, Step, blocks_of, run_step, shell_in, steps_of
 
 REPLACE = "docs/operations/replace-a-machine.md"
 

@@ -16,10 +16,10 @@ from pathlib import Path
 
 import pytest
 
-from ..deployment.test_installed import archives, repository  # noqa: F401 - fixtures
+from ..deployment.distributions import archives, repository  # noqa: F401 - fixtures
 from ..harness.nat import internet_in
 from ..redis.servers import require_program
-from .test_readme import PLACEHOLDER, README, SEVERAL_MACHINES, Shell, Step, blocks_of, run_step
+from .examples import PLACEHOLDER, README, SEVERAL_MACHINES, Shell, Step, blocks_of, run_step
 
 PROMPT = re.compile(r"([abc])\$ (.*)")
 READS = re.compile(r"peernode get |cat |dig |redis-cli get |sqlite3 .*SELECT |peernode sql status")

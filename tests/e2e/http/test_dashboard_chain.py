@@ -11,11 +11,11 @@ import pytest
 
 from peernode.frontends.http.dashboard.site_copies import site_copies
 
-from ...unit.test_site_copies import leaf_row, shop_bridges
+from ...unit.site_rows import leaf_row, shop_bridges
 from ...waiting import wait_until
+from ..bridges.bridge_processes import bridge_process
 from ..bridges.keep import write
-from ..bridges.test_health import bridge_process
-from ..bridges.test_malformed_values import OLD_REPORTS
+from ..bridges.malformed_reports import OLD_REPORTS
 from ..harness.daemons import Daemons
 from ..harness.leaves import invite_leaf, start_leaf
 from ..redis.packages.installed import INSTALL_S_MAX

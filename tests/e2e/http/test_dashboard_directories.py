@@ -9,8 +9,8 @@ from contextlib import closing
 import pytest
 
 from ...waiting import wait_until
-from ..bridges.test_health import bridge_process
-from ..bridges.test_malformed_values import OLD_REPORTS, old_report, store, variants
+from ..bridges.bridge_processes import bridge_process
+from ..bridges.malformed_reports import OLD_REPORTS, old_report, store, variants
 from ..harness.daemons import Daemons
 from ..redis.packages.installed import INSTALL_S_MAX
 from .browser import browser_at, check_layout

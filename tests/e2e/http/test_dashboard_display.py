@@ -12,7 +12,7 @@ from peernode.client import Client
 
 from ...waiting import wait_until
 from ..access.users import add_user
-from ..bridges.test_malformed_values import OLD_REPORTS
+from ..bridges.malformed_reports import OLD_REPORTS
 from ..harness.daemons import Daemons
 from ..redis.packages.installed import INSTALL_S_MAX
 from ..sharding.deadlines import PATIENT

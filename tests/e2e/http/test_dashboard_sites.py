@@ -11,8 +11,8 @@ from itertools import permutations
 import pytest
 
 from ...waiting import wait_until
+from ..bridges.bridge_processes import bridge_process
 from ..bridges.keep import write
-from ..bridges.test_health import bridge_process
 from ..harness.daemons import Daemons
 from ..harness.shell import reached
 from ..redis.packages.installed import INSTALL_S_MAX

@@ -11,10 +11,10 @@ import pytest
 from ...soak.store_growth import tombstone_gc_prefix
 from ...waiting import wait_until
 from ..bridges.directories import texts, write
+from ..bridges.forgetful_sites import Site, await_files
 from ..bridges.pairs import SqliteFile
 from ..bridges.running import TIMEOUT_S
 from ..bridges.sync import SCHEMA
-from ..bridges.test_forgotten_deletes import Site, await_files
 from ..harness.daemons import cut
 from ..harness.patched_daemon import patched
 from ..harness.system_calls import read_calls

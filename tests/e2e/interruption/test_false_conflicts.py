@@ -11,7 +11,7 @@ import pytest
 from ...soak.store_growth import tombstone_gc_prefix
 from ...waiting import wait_until
 from ..bridges.directories import write
-from ..bridges.test_forgotten_deletes import Site, await_files
+from ..bridges.forgetful_sites import Site, await_files
 from ..harness.daemons import Daemons, cut
 
 pytestmark = pytest.mark.long

@@ -13,7 +13,7 @@ from ..harness.daemons import Daemons
 from ..harness.leaves import add_leaf, start_leaf
 from ..harness.ordering import await_in_sync
 from ..harness.patched_daemon import patched
-from .test_bridges import TABLES, Fleet, database, files_in, fleet, query
+from .fleets import TABLES, Fleet, database, files_in, fleet, query
 
 __all__ = ["fleet"]
 

@@ -25,15 +25,11 @@ from ..harness.forking import PEERNODE
 from ..harness.full_disk import fill_up, small_disk
 from ..harness.leaves import invite_leaf, start_leaf, ungrant
 from ..harness.patched_daemon import patched
-from .test_bridges import database, query
+from .fleets import database, query
+from .prompt_alerts import PROMPT
 
 pytestmark = pytest.mark.timeout(300)
 
-PROMPT = patched(
-    "from peernode.features.leaves import summary, summary_channel\n"
-    "summary.SUMMARY_INTERVAL_S = summary.METERED_SUMMARY_INTERVAL_S = summary_channel.SUMMARY_INTERVAL_S = 0.5"
-)
-"""Lifts the limit on the rate of summaries, which a shop that is broken and fixed within seconds would reach."""
 AS_SERVICE = patched("import os\nos.environ['SYSTEMD_EXEC_PID'] = str(os.getpid())")
 UNPRIVILEGED = ("setpriv", "--bounding-set=-dac_override,-dac_read_search") if os.geteuid() == 0 else ()
 NOTIFY = 'echo "$PEERNODE_MEMBER_NAME $PEERNODE_MEMBER_STATE $PEERNODE_MEMBER_PROBLEM" >>"$0"'

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from pathlib import Path
-from random import Random
 
 import pytest
 
-from peernode.client import Client
-from peernode.client.blobs import BlobRef, Blobs, split_value
+from peernode.client.blobs import BlobRef, Blobs
 from peernode.protocol.core.blob_format import chunk_of, pack_chunk_list
 
 from ...waiting import wait_until
@@ -19,9 +16,7 @@ from ..harness.leaves import add_leaf, start_leaf
 from ..harness.ordering import await_in_sync
 from ..harness.patched_daemon import patched
 from ..http.http_client import HttpClient
-
-CHUNK_BYTES = 600_000
-METERED = ("--network", "metered")
+from .blob_traffic import CHUNK_BYTES, METERED, content, put_blob, read_blob, traffic
 
 
 @pytest.fixture(scope="module")
@@ -29,33 +24,6 @@ def daemons(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemons]:
     with daemons_in(tmp_path_factory.mktemp("home")) as made:
         made.start(["hub", "other"])
         yield made
-
-
-def content(seed: int, chunks: int = 3) -> bytes:
-    return Random(seed).randbytes(chunks * CHUNK_BYTES)
-
-
-def put_blob(node: Client, keyspace: str, key: str, data: bytes, **options: str) -> BlobRef:
-    with Blobs(node, keyspace).upload(len(data)) as upload:
-        for at in range(0, len(data), CHUNK_BYTES):
-            upload.add(data[at : at + CHUNK_BYTES])
-        ref = upload.finish()
-        node.call("kv.put", key=key, value=ref.packed, keyspace=keyspace, **options)
-    return ref
-
-
-def read_blob(node: Client, keyspace: str, key: str) -> bytes:
-    ref, _ = split_value(wait_until(lambda: node.get(key, keyspace=keyspace)).value)
-    assert ref is not None
-    return b"".join(Blobs(node, keyspace).read(ref))
-
-
-def traffic(web: HttpClient) -> int:
-    """Return the bytes of chunks that a daemon has sent and received."""
-    lines = web.get("/metrics").body.decode().splitlines()
-    return sum(
-        int(float(it.split()[1])) for it in lines if re.match(r"peernode_chunk_(sent|received)_bytes", it)
-    )
 
 
 def test_a_changed_blob_travels_as_differences_in_both_directions(daemons: Daemons) -> None:

@@ -20,7 +20,7 @@ from peernode.cli.root import run
 from ...waiting import wait_until
 from ..harness.leaves import start_leaf
 from ..harness.patched_daemon import patched
-from .test_bridges import Fleet, database, fleet, query
+from .fleets import Fleet, database, fleet, query
 
 __all__ = ["fleet"]
 

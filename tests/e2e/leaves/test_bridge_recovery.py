@@ -17,8 +17,8 @@ from ...waiting import wait_until
 from ..harness.daemons import Daemon
 from ..harness.leaves import REFUSED, invite_leaf, start_leaf, ungrant, values_of
 from ..harness.ordering import await_in_sync
-from .test_bridges import Fleet, database, files_in, fleet, query  # noqa: F401 (a fixture)
-from .test_wrong_hub import await_all_sent, run
+from .fleets import Fleet, database, files_in, fleet, query  # noqa: F401 (a fixture)
+from .unsent_sales import await_all_sent, run
 
 GRANTS = "write docs", "write db", "write till"
 SCHEMA = "CREATE TABLE t (id text PRIMARY KEY, content)"

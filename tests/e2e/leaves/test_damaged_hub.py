@@ -14,10 +14,11 @@ from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE
 from ...waiting import wait_until
 from ..harness.clusters import value
 from ..harness.daemons import Daemon, Daemons
+from ..harness.journal import replay_journal
 from ..harness.leaves import add_leaf, start_leaf
 from ..harness.ordering import await_in_sync
 from ..harness.patched_daemon import patched
-from ..storage.test_durability import flip_bit, replay_journal
+from ..storage.store_files import flip_bit
 
 
 def read(daemon: Daemon, key: str) -> bytes | str | None:

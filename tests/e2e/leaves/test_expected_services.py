@@ -12,8 +12,8 @@ from ..harness.daemons import Daemon
 from ..harness.full_disk import NO_RESERVE, fill, fill_up, small_disk
 from ..harness.leaves import invite_leaf, start_leaf
 from ..harness.patched_daemon import patched
-from .test_alert import PROMPT
-from .test_bridges import Fleet, fleet  # noqa: F401
+from .fleets import Fleet, fleet  # noqa: F401
+from .prompt_alerts import PROMPT
 
 # ruff: noqa: F811
 

@@ -11,7 +11,7 @@ from peernode.bridge_reports import REPORTS_KEYSPACE
 
 from ...waiting import wait_until
 from ..harness.leaves import invite_leaf, values_of
-from .test_bridges import Fleet, fleet
+from .fleets import Fleet, fleet
 
 __all__ = ["fleet"]
 

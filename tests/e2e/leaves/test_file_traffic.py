@@ -12,8 +12,8 @@ from ..harness.leaves import add_leaf, start_leaf
 from ..harness.ordering import await_in_sync
 from ..harness.patched_daemon import patched
 from ..http.http_client import HttpClient
-from .test_blobs import METERED, traffic
-from .test_bridges import Fleet, files_in, fleet
+from .blob_traffic import METERED, traffic
+from .fleets import Fleet, files_in, fleet
 
 __all__ = ["fleet"]
 

@@ -10,7 +10,7 @@ from peernode.client import NotAllowed
 
 from ...waiting import wait_until
 from ..harness.leaves import invite_leaf, start_leaf
-from .test_bridges import Fleet, database, fleet, query
+from .fleets import Fleet, database, fleet, query
 
 __all__ = ["fleet"]
 

@@ -12,7 +12,7 @@ import pytest
 
 from ...waiting import wait_until
 from ..access.users import add_user, grant_params
-from ..bridges.test_health import bridge_process
+from ..bridges.bridge_processes import bridge_process
 from ..harness.daemons import Daemon, Daemons
 from ..harness.leaves import invite_leaf, start_leaf
 from ..http.http_client import HttpClient

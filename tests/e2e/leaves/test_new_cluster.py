@@ -6,7 +6,7 @@ from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons
 from ..harness.leaves import REFUSED, add_leaf, await_values, invite_leaf, start_leaf, values_of
 from ..harness.ordering import await_in_sync
-from .test_wrong_hub import GRANT, SALES, assert_counted_as_unsent, await_all_sent, run
+from .unsent_sales import GRANT, SALES, assert_counted_as_unsent, await_all_sent, run
 
 GRANTS = GRANT, "read prices"
 

@@ -13,7 +13,7 @@ from ..harness.leaves import REFUSED, add_leaf, start_leaf, ungrant, values_of
 from ..harness.ordering import await_in_sync
 from ..redis.resp import RespClient
 from ..redis.servers import free_port
-from .test_blobs import content, put_blob, read_blob
+from .blob_traffic import content, put_blob, read_blob
 
 
 @contextmanager

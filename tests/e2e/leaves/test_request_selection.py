@@ -15,13 +15,12 @@ from peernode.client import PeernodeError
 from peernode.client.limits import VALUE_BYTES_MAX
 
 from ...waiting import DEADLINE_S, wait_until
-from ..access.users import grant_params
 from ..harness.daemons import Daemon, Daemons, daemons_in
-from ..harness.leaves import await_uplink, invite_leaf, start_leaf
+from ..harness.leaves import invite_leaf, start_leaf
 from ..harness.patched_daemon import patched
 from ..harness.responders import command_for, replying, request, statuses
+from .selected_leaves import PATIENT, add_leaf, await_row
 
-PATIENT = f"--timeout={DEADLINE_S:g}s"
 ONE_SUMMARY = """
 from peernode.features.leaves.summary import SummarySchedule
 take = SummarySchedule.take
@@ -29,20 +28,6 @@ SummarySchedule.take = lambda self, *arguments: None if self._sent else take(sel
 """
 """Makes a leaf send only the first summary of a link, as when a metered one has used up its burst."""
 Chain = tuple[Daemon, Daemon]
-
-
-def add_leaf(daemons: Daemons, hub: Daemon, user: str, *options: str, code: str = "") -> Daemon:
-    ticket = invite_leaf(hub, user)
-    with hub.connect() as owner:
-        owner.call("user.grant", name=user, **grant_params("read --topics shop"))
-    start_leaf(leaf := daemons(f"box-{user}"), "--ticket", ticket, *options, prefix=patched(code))
-    await_uplink(leaf)
-    return leaf
-
-
-def await_row(hub: Daemon, **fields: object) -> None:
-    with hub.connect() as node:
-        wait_until(lambda: any(fields.items() <= it.items() for it in node.call("leaf.list")["items"]))
 
 
 def set_ring(daemon: Daemon, ring: str) -> None:

@@ -19,7 +19,7 @@ from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import Daemon, Daemons
 from ..harness.leaves import add_leaf, await_uplink, invite_leaf, start_leaf, uplink_events
 from ..harness.ordering import await_in_sync
-from ..membership.test_revocation import close_reason
+from ..membership.closed_links import close_reason
 
 
 def await_reason(leaf: Daemon, reason: str) -> None:

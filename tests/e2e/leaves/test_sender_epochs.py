@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-from pathlib import Path
 
 import pytest
 
@@ -12,11 +11,8 @@ from peernode.bridges.sql_keep.shared.sent_store import SentStore
 from ..bridges.keep import rows
 from ..harness.leaves import add_leaf, await_empty_outbox, values_of
 from ..harness.patched_daemon import patched
-from .test_bridges import Fleet, database, fleet, query  # noqa: F401 (a fixture)
-
-SCHEMA = "CREATE TABLE sale (id INTEGER PRIMARY KEY, receipt)"
-SALE = "INSERT INTO sale (receipt) VALUES (randomblob(40))"
-COUNT = "SELECT count(*) FROM sale"
+from .fleets import Fleet, database, fleet, query  # noqa: F401 (a fixture)
+from .sales import COUNT, SALE, SCHEMA, sell
 
 
 def test_a_leaf_that_is_cut_off_stores_nothing_and_sends_its_sales_later(fleet: Fleet) -> None:  # noqa: F811
@@ -45,12 +41,6 @@ def recover(fleet: Fleet, node: str, name: str) -> tuple[int, str, object]:  # n
     """Return the exit code and the messages of `sql recover`, and the number of sales that it has written."""
     done = fleet.command(node, "sql", "recover", "-k", "till", "--to", target := fleet.directory / name)
     return done.returncode, done.stderr, rows(target, COUNT)
-
-
-def sell(fleet: Fleet, till: Path, copy: Path, count: int) -> None:  # noqa: F811
-    for _ in range(count):
-        query(till, SALE)
-        fleet.wait_for(lambda: rows(copy, COUNT) == query(till, COUNT))
 
 
 @pytest.mark.long

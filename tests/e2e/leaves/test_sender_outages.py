@@ -1,7 +1,7 @@
 """A sender on a leaf needs only one member."""
 
-from .test_bridges import Fleet, fleet  # noqa: F401 (a fixture)
-from .test_sender_takeover import Shop, sell
+from .fleets import Fleet, fleet  # noqa: F401 (a fixture)
+from .shops import Shop, sell
 
 
 def test_a_sender_restarts_while_another_member_is_down(fleet: Fleet) -> None:  # noqa: F811

@@ -15,7 +15,7 @@ from peernode.features.leaves import sender_reports as daemon_side
 from ..bridges.running import BridgeProcess
 from ..harness.patched_daemon import patched
 from ..harness.wrong_clock import Clock
-from .test_bridges import database, fleet, query  # noqa: F401 (a fixture)
+from .fleets import database, fleet, query  # noqa: F401 (a fixture)
 
 EAGER_LEAF = patched(f"""
 import {daemon_side.__name__} as reports

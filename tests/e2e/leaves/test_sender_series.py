@@ -6,8 +6,8 @@ import pytest
 
 from peernode.bridges.sql_keep.shared.sent_store import SentStore
 
-from .test_bridges import Fleet, database, fleet  # noqa: F401 (a fixture)
-from .test_sender_epochs import SCHEMA, sell
+from .fleets import Fleet, database, fleet  # noqa: F401 (a fixture)
+from .sales import SCHEMA, sell
 
 pytestmark = pytest.mark.long
 

@@ -11,7 +11,7 @@ from ...waiting import wait_until
 from ..bridges.running import BridgeProcess
 from ..harness.leaves import start_leaf
 from ..harness.patched_daemon import patched
-from .test_bridges import Fleet, database, fleet
+from .fleets import Fleet, database, fleet
 
 __all__ = ["fleet"]
 

@@ -16,11 +16,11 @@ from ..bridges.running import BridgeProcess
 from ..harness.leaves import add_leaf, start_leaf, values_of
 from ..harness.patched_daemon import patched
 from ..http.http_client import HttpClient
-from .test_blobs import METERED, traffic
-from .test_bridges import Fleet, fleet
+from .blob_traffic import METERED, traffic
+from .fleets import Fleet, fleet
+from .subdirectory_copies import UNPACED, equality, receive, write
 
 __all__ = ["fleet"]
-UNPACED = patched("import peernode.features.leaves.summary as summary; summary.SUMMARY_BURST = 1000")
 NO_WATCHES = patched("""
 import errno, os, inotify_simple
 add_watch = inotify_simple.INotify.add_watch
@@ -31,22 +31,6 @@ def add_or_fail(self, path, mask):
 inotify_simple.INotify.add_watch = add_or_fail
 """)
 LARGE = Random(0).randbytes(1_500_000)
-
-
-def receive(fleet: Fleet, node: str, root: Path, name: str, *words: object) -> BridgeProcess:
-    return fleet.start(node, "files", root, "-k", "private", "--subdirectory", name, "--receive-only", *words)
-
-
-def write(root: Path, files: dict[str, bytes]) -> Path:
-    for name, content in files.items():
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_bytes(content)
-    return root
-
-
-def equality(fleet: Fleet) -> dict[str, list[bool | None]]:
-    leaves = json.loads(fleet.command("hub", "leaf", "list", "--json").stdout)
-    return {leaf["user"]: [it["equal"] for it in leaf["bridges"]] for leaf in leaves}
 
 
 def test_a_leaf_follows_its_subdirectory_with_one_grant(fleet: Fleet, tmp_path: Path) -> None:

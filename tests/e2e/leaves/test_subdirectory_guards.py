@@ -14,8 +14,8 @@ from ..bridges.running import BridgeProcess
 from ..harness.leaves import start_leaf, ungrant, values_of
 from ..harness.patched_daemon import patched
 from ..http.http_client import HttpClient
-from .test_bridges import Fleet, fleet
-from .test_subdirectories import UNPACED, equality, receive, write
+from .fleets import Fleet, fleet
+from .subdirectory_copies import UNPACED, equality, receive, write
 
 __all__ = ["fleet"]
 RARE_SCANS = "import peernode.bridges.files.mirror as mirror; mirror.FALLBACK_SCAN_INTERVAL_S = 1000"

@@ -12,8 +12,8 @@ from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons
 from ..harness.leaves import add_leaf, await_uplink, await_values, start_leaf, values_of
 from ..harness.ordering import await_in_sync, await_keyspaces
-from .test_bridges import Fleet, files_in, fleet  # noqa: F401 (a fixture)
-from .test_wrong_hub import GRANT, SALES, assert_counted_as_unsent, await_all_sent
+from .fleets import Fleet, files_in, fleet  # noqa: F401 (a fixture)
+from .unsent_sales import GRANT, SALES, assert_counted_as_unsent, await_all_sent
 
 DOCS = "docs"
 

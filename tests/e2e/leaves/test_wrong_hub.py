@@ -24,33 +24,11 @@ from ..harness.leaves import (
     values_of,
 )
 from ..harness.ordering import await_in_sync
+from .unsent_sales import GRANT, SALES, assert_counted_as_unsent, await_all_sent, run
 
-SALES, GRANT = "sales", "write sales"
 HOUR_S = 3600
 EARLY_PURGE = "from peernode.protocol.gc import expired_values\nexpired_values.JUMP_HOLD_S = 0"
 """A patch with which a node without peers trusts its clock from the start."""
-
-
-def run(daemons: Daemons, *words: object) -> None:
-    result = daemons.command(*map(str, words))
-    assert result.returncode == 0, result.stderr
-
-
-def assert_counted_as_unsent(daemons: Daemons, leaf: Daemon) -> None:
-    """Check that no claim of a leaf says that the members have its writes."""
-    with leaf.connect() as site:
-        assert not site.sync_status()["in_sync"]
-        assert not site.call("node.ok_to_stop")["ok"]
-        assert not site.health()["healthy"]
-        assert daemons.command("--node", leaf.name, "leave", "--timeout", "1s").returncode != 0
-        assert site.status()
-
-
-def await_all_sent(leaf: Daemon) -> None:
-    await_values(leaf, REFUSED, {})
-    await_in_sync(leaf)
-    with leaf.connect() as site:
-        wait_until(lambda: site.call("node.ok_to_stop")["ok"] and site.health()["healthy"], what="the claims")
 
 
 @contextmanager

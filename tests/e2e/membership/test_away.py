@@ -4,21 +4,16 @@ from __future__ import annotations
 
 import json
 import shutil
-from typing import Any
 
 import pytest
 
 from ...waiting import wait_until
-from ..harness.daemons import Daemon, Daemons
+from ..harness.daemons import Daemons
 from ..harness.leaves import add_leaf, start_leaf
-from .test_watch import watching
+from .absences import away
+from .member_watches import watching
 
 HANDLER = ("sh", "-c", 'echo "$PEERNODE_MEMBER_NAME $PEERNODE_MEMBER_STATE"')
-
-
-def away(daemon: Daemon, for_ms: int = 0) -> dict[str, Any]:
-    with daemon.connect() as node:
-        return {it["name"]: it for it in node.roster() if it["away_ms"] > for_ms}
 
 
 @pytest.mark.long

@@ -21,6 +21,7 @@ from peernode.protocol.membership.admission.cert_renewal import INVITERS_MAX
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons, daemons_in
 from ..harness.patched_daemon import patched
+from .invitations import USED_UP, invite, tickets
 
 HINT = "peernode: hint: on any member: peernode invite"
 
@@ -77,9 +78,6 @@ def test_a_used_ticket_is_refused(issuer: Daemon, daemons: Daemons) -> None:
     assert_nothing_stored(second, issuer, before, USED_UP)
     assert "second" not in members(issuer)
     first.terminate()
-
-
-USED_UP = "the ticket is used up"
 
 
 @pytest.mark.parametrize("another_lives", [True, False])
@@ -445,16 +443,6 @@ def test_member_waiting_for_first_sync_logs_the_peer(daemons: Daemons) -> None:
 def inviter_count(daemon: Daemon) -> int:
     """Return the number of certificates between the leaf and the root of the daemon's chain."""
     return len(from_pem((daemon.directory / "chain.pem").read_bytes())) - 2
-
-
-def invite(daemon: Daemon, ttl_ms: int = 600_000) -> str:
-    with daemon.connect() as client:
-        return str(client.call("ticket.create", ttl_ms=ttl_ms, uses=1)["ticket"])
-
-
-def tickets(daemon: Daemon) -> list[dict[str, Any]]:
-    with daemon.connect() as client:
-        return list(client.call("ticket.list"))
 
 
 def members(daemon: Daemon) -> list[str]:

@@ -9,7 +9,7 @@ import shutil
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons
 from ..harness.patched_daemon import patched
-from .test_joining import USED_UP, invite, tickets
+from .invitations import USED_UP, invite, tickets
 
 FOREIGN = "another cluster keeps connecting from 127.0.0.1"
 

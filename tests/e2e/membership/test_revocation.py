@@ -15,7 +15,7 @@ from peernode.runtime.data_dir import DataDir
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons, daemons_in
-from ..harness.hostile_peer import HostilePeer
+from .closed_links import close_reason
 
 REVOKED_REASON = "revoked permanently with the cluster key"
 
@@ -120,11 +120,3 @@ def test_a_dead_member_is_forgotten_everywhere_until_it_comes_back(cluster: Clus
     wait_until(lambda: (cluster.b.state_of("a"), cluster.c.state_of("a")) == ("alive", "alive"))
     refused = cluster.daemons.command("forget", "a", "--node", "b")
     assert (refused.returncode, "peernode revoke" in refused.stderr) == (6, True)
-
-
-def close_reason(directory: Path, daemon: Daemon) -> tuple[CloseReason, str]:
-    """Connect with the identity in `directory`, and return the reason and text of the daemon's CLOSE."""
-    with HostilePeer(directory, daemon.address) as member:
-        member.handshake()
-        close = member.receive_close()
-        return CloseReason(close.fault), close.text

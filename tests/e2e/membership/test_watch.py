@@ -5,10 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import signal
-import subprocess
-import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +15,9 @@ from peernode.client import Client, Notices
 from peernode.system.daemon_registry import process_started
 
 from ...waiting import DEADLINE_S, wait_until
-from ..harness.daemons import Daemons, daemons_in, environment
+from ..harness.daemons import Daemons, daemons_in
 from .deadlines import IGNORES_STALLS
+from .member_watches import watching
 
 
 @pytest.fixture
@@ -28,21 +26,6 @@ def daemons(tmp_path: Path) -> Iterator[Daemons]:
     with daemons_in(tmp_path) as started:
         started("a").start(prefix=IGNORES_STALLS)
         yield started
-
-
-@contextmanager
-def watching(daemons: Daemons, *options: str) -> Iterator[tuple[Path, subprocess.Popen[bytes]]]:
-    """Run `members watch` on node a. Once it has subscribed, yield its stdout file and its process."""
-    out, err = daemons.home / "watch.out", daemons.home / "watch.err"
-    command = [sys.executable, "-P", "-m", "peernode", "members", "watch", "--node", "a", *options]
-    with out.open("w") as stdout, err.open("w") as stderr:
-        process = subprocess.Popen(command, stdout=stdout, stderr=stderr, env=environment(daemons.home))
-        try:
-            wait_until(lambda: "watching" in err.read_text(), what="the subscription")
-            yield out, process
-        finally:
-            process.kill()
-            process.wait()
 
 
 def member_b(client: Client) -> dict[str, Any]:

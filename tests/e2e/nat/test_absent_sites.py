@@ -6,8 +6,8 @@ import pytest
 
 from ...waiting import wait_until
 from ..harness.nat import Internet
-from ..membership.test_away import away
-from .test_verdicts import outage
+from ..membership.absences import away
+from .outages import outage
 
 pytestmark = pytest.mark.long
 

@@ -22,6 +22,7 @@ from ..harness import old_releases
 from ..harness.nat import PORT, PRIVATE, PUBLIC, Internet
 from ..harness.patched_daemon import patched
 from ..sharding.zoned_cluster import is_placed
+from .site_writes import await_key, commit, create_bank
 
 pytestmark = pytest.mark.long
 
@@ -42,22 +43,6 @@ def read(self, size, original=ssl.SSLObject.read, file=open({path!r}, "ab", buff
     return data
 ssl.SSLObject.read = read
 """
-
-
-def commit(net: Internet, site: str) -> None:
-    with net[site].connect() as client:
-        client.put("k", site, keyspace="bank")
-
-
-def create_bank(net: Internet, *voters: str) -> None:
-    with net["a"].connect() as a:
-        a.create_keyspace("bank", "coordinated", voters=voters)
-    commit(net, "a")
-
-
-def await_key(net: Internet, name: str, key: str, *, exists: bool = True) -> None:
-    with net[name].connect() as client:
-        wait_until(lambda: bool(list(client.scan(key))) == exists, what=f"{key} on {name}")
 
 
 @contextmanager

@@ -17,7 +17,7 @@ from ..blob_api.content import load, store
 from ..harness import old_releases
 from ..harness.full_disk import enlarge, fill_up, small_disk
 from ..harness.nat import PRIVATE, Internet
-from .test_faults import await_key, commit, create_bank
+from .site_writes import await_key, commit, create_bank
 
 pytestmark = pytest.mark.long
 

@@ -7,33 +7,18 @@ import select
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 import pytest
 
 from ...waiting import wait_until
 from ..bridges.running import pause_for
 from ..harness.nat import PORT, Internet, known_states
-from ..harness.network_namespaces import Host
+from .outages import drop, outage
 
 pytestmark = pytest.mark.long
 
 SILENCE_S = 13.0
 """A silence that is long enough for a member behind NAT to be declared dead."""
-
-
-def drop(host: Host, table: str, match: str = "") -> None:
-    """Make a machine drop the incoming packets that match, until the firewall table is deleted."""
-    chain = f"add chain inet {table} in {{ type filter hook prerouting priority -300; }}"
-    host.run(f"nft 'add table inet {table}; {chain}; add rule inet {table} in {match} drop'")
-
-
-@contextmanager
-def outage(host: Host) -> Iterator[None]:
-    drop(host, "outage")
-    yield
-    host.run("nft delete table inet outage")
 
 
 def state(net: Internet, observer: str, name: str) -> str | None:

@@ -7,11 +7,10 @@ from itertools import product
 import pytest
 
 from ...waiting import wait_until
-from . import test_collection_rows
+from .partitioned_pairs import cluster, on_both, pair, partitioned, run, sync
 from .resp import RespClient, split_array
-from .test_collection_rows import on_both, partitioned, run, sync
 
-cluster, pair = test_collection_rows.cluster, test_collection_rows.pair
+__all__ = ["cluster", "pair"]
 
 FAR_S = 4_000_000_000
 

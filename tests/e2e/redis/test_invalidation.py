@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from ..harness.daemons import Daemons
+from .pubsub_steps import Step, play
 from .resp import RespClient, encode
 from .servers import free_port, real_redis
-from .test_pubsub import Step, play
 
 TRACKED: list[Step] = [
     (0, ("CLIENT", "TRACKINGINFO"), 1),

@@ -10,10 +10,10 @@ import pytest
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemons
+from .lock_scripts import RELEASE
 from .resp import RespClient
 from .servers import free_port
 
-RELEASE = 'if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("del", KEYS[1]) else return 0 end'
 NIL = b"$-1\r\n"
 
 

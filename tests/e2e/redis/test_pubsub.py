@@ -8,11 +8,9 @@ import pytest
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemons
+from .pubsub_steps import Step, play
 from .resp import RespClient, encode
 from .servers import free_port, real_redis
-
-Step = tuple[int, tuple[str | bytes, ...], int]
-"""One scripted step: (connection index, request, number of replies to read)."""
 
 SUBSCRIBED: list[Step] = [
     (0, ("SUBSCRIBE", "a", "b", "a"), 3),
@@ -52,20 +50,6 @@ SUBSCRIBED: list[Step] = [
     (1, ("PUBSUB", "CHANNELS"), 1),
     (0, ("SUBSCRIBE",), 1),
 ]
-
-
-def play(port: int, protocol: int, steps: list[Step]) -> list[bytes]:
-    """Run `steps` on two connections, and return all replies in order."""
-    replies = []
-    with RespClient(port) as first, RespClient(port) as second:
-        connections = first, second
-        for connection in connections:
-            connection("HELLO", protocol)
-        for number, request, answers in steps:
-            if request:
-                connections[number].sock.sendall(encode(request))
-            replies += [connections[number].answer() for _ in range(answers)]
-    return replies
 
 
 @pytest.mark.parametrize("protocol", [2, 3])

@@ -11,7 +11,7 @@ from peernode.frontends.redis.lua.evaluator import DATA_BYTES_MAX
 from ..harness.daemons import daemons_in
 from .random_scripts import CountingNode, compare
 from .resp import RespClient
-from .test_scripts import KILLED
+from .script_errors import KILLED
 
 Nodes = tuple[CountingNode, CountingNode]
 

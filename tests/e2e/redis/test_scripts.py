@@ -11,13 +11,13 @@ from peernode.system.daemon_registry import process_started
 from ...waiting import wait_until
 from ..harness.daemons import Daemons
 from ..harness.patched_daemon import patched
+from .lock_scripts import RELEASE
 from .resp import RespClient
+from .script_errors import KILLED
 from .servers import NO_LUPA, free_port
-from .test_locks import RELEASE
 
 pytestmark = pytest.mark.fast
 
-KILLED = b"-ERR Script killed by user with SCRIPT KILL..."
 RUNAWAY_SCRIPTS = {
     "loops": ("while true do end", KILLED),
     "loops, and catches that": ("while true do pcall(function() while true do end end) end", KILLED),

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import sqlite3
-from contextlib import closing
 from pathlib import Path
 from random import Random
 
 import pytest
 
 from peernode.client import Client
-from peernode.store.schema import entry_checksum
 
 from ...waiting import wait_until
 from ..harness.clusters import value
 from ..harness.daemons import daemons_in
+from .edited_databases import edit
 
 EDITS = """
 DELETE FROM entry WHERE key = CAST('lost' AS BLOB);
@@ -25,12 +23,6 @@ FIX_CHECKSUMS = """
 UPDATE entry SET checksum = (SELECT entry_checksum(keyspace, key, node, lineage, seq, hlc, expires, value)
                              FROM origin WHERE id = entry.origin);
 """
-
-
-def edit(database: Path, script: str) -> None:
-    with closing(sqlite3.connect(database)) as connection:
-        connection.create_function("entry_checksum", 8, entry_checksum)
-        connection.executescript(script)
 
 
 def contents(client: Client) -> tuple[bytes | None, ...]:

@@ -8,13 +8,7 @@ import pytest
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import daemons_in
 from ..http.http_client import HttpClient
-
-
-def count_lost(daemon, events):
-    """Publish an event, and return the number of lost events that a subscription reports with it."""
-    with daemon.connect() as node:
-        node.publish("news")
-    return events.hear(DEADLINE_S).lost
+from .event_losses import count_lost
 
 
 @pytest.mark.fast

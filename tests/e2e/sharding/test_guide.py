@@ -5,7 +5,7 @@ timeouts, and not on the cluster that the other guides share.
 """
 
 from ...waiting import wait_until
-from ..docs.test_readme import SHARDING, Step, blocks_of, run_step, shell_in, steps_of
+from ..docs.examples import SHARDING, Step, blocks_of, run_step, shell_in, steps_of
 from .deadlines import PATIENT
 
 

@@ -7,7 +7,6 @@ import os
 import re
 import resource
 import shutil
-import sqlite3
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -21,10 +20,11 @@ from peernode.runtime.disk_health import DiskHealth
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons
 from ..harness.full_disk import fill, small_disk
-from ..harness.journal import BYPASSES_JOURNAL, KEEPS_JOURNAL, journal_bytes, journal_files, replay_journal
+from ..harness.journal import BYPASSES_JOURNAL, KEEPS_JOURNAL, journal_bytes, journal_files
 from ..harness.patched_daemon import patched
 from ..harness.system_calls import Call, read_calls, traced
 from ..harness.wrong_clock import Clock
+from .store_files import contents, flip_bit, try_put
 
 CALLS = "pwrite64,write,fdatasync,fsync,sendto,sendmsg,recvfrom"
 SYNCHRONOUS_OFF = """
@@ -142,19 +142,6 @@ def test_a_full_disk_refuses_writes_and_nothing_else(daemons: Daemons) -> None:
                 assert contents(on_a) == stored
         finally:
             a.kill()
-
-
-def try_put(node: Client, key: str, value: str) -> bool:
-    """Try one put, and return whether it succeeded. Only `storage_full` is tolerated as an error.
-
-    That error can occur even after space is freed, because a commit in flight may fail this write too.
-    """
-    try:
-        node.put(key, value)
-    except PeernodeError as error:
-        assert (error.code, error.retryable) == ("storage_full", True)
-        return False
-    return True
 
 
 @pytest.mark.long
@@ -469,18 +456,3 @@ def test_a_stopped_daemon_leaves_its_store_in_one_file(daemons: Daemons) -> None
 
     with a.connect() as client:
         assert contents(client) == {b"k": b"v"}
-
-
-def flip_bit(database: Path, value: bytes) -> None:
-    """Flip one bit of a stored value in the database of a stopped daemon."""
-    replay_journal(database)
-    connection = sqlite3.connect(database)
-    connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
-    connection.close()
-    content = database.read_bytes()
-    assert content.count(value) == 1
-    database.write_bytes(content.replace(value, bytes([value[0] ^ 1]) + value[1:]))
-
-
-def contents(client: Client) -> dict[bytes, bytes]:
-    return {item.key: item.value for item in client.scan()}

@@ -20,7 +20,7 @@ from ..harness.daemons import Daemon, Daemons
 from ..harness.file_systems import Ballast, available_types, mounted, run
 from ..http.http_client import HttpClient
 from ..redis.servers import free_port
-from .test_durability import flip_bit, try_put
+from .store_files import flip_bit, try_put
 
 
 @pytest.fixture(params=available_types())

@@ -13,8 +13,8 @@ from ..harness.daemons import Daemons
 from ..harness.full_disk import NO_RESERVE, small_disk
 from ..harness.journal import KEEPS_JOURNAL, NEVER_APPLIES, journal_bytes, journal_files
 from ..harness.patched_daemon import patched
-from .test_corruption import filled_node, hide_keys
-from .test_durability import contents, try_put
+from .corrupt_nodes import filled_node, hide_keys
+from .store_files import contents, try_put
 
 
 def test_digests_equal_a_recount_after_kills(daemons: Daemons) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ...waiting import wait_until
 from ..harness.daemons import Daemons
 from ..harness.patched_daemon import patched
-from ..replication.test_divergence import edit
+from ..replication.edited_databases import edit
 
 STALLED_SCRUB = """
 from peernode.protocol.gc import digest_scrub

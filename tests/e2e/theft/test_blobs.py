@@ -4,18 +4,17 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-import msgspec
 import pytest
 
 from peernode.client.blobs import BlobRef, Blobs
-from peernode.features.leaves.blob_channel import Answer, Ask, Message
+from peernode.features.leaves.blob_channel import Answer, Message
 from peernode.protocol.core.blob_format import REF_MAGIC, chunk_of
-from peernode.protocol.features.blobs.messages import GetDelta
 from peernode.protocol.features.leaves.messages import Push, Row, Upload, decode_update, encode
 
+from .chunk_requests import read_chunk, receive
 from .conftest import POLICY_OF, SECRET, Scene
 from .forgery import version_row
-from .thief import BLOBS, CORE, Closed, Thief
+from .thief import BLOBS, CORE, Closed
 
 
 def put_blob(scene: Scene, keyspace: str, key: str, data: bytes) -> BlobRef:
@@ -24,19 +23,6 @@ def put_blob(scene: Scene, keyspace: str, key: str, data: bytes) -> BlobRef:
         ref = upload.finish()
         scene.owner.put(key, ref.packed, keyspace=keyspace)
     return ref
-
-
-def receive(thief: Thief) -> Ask | Answer:
-    return msgspec.msgpack.decode(thief.receive(BLOBS), type=Message).content
-
-
-def ask_for_chunk(thief: Thief, keyspace: int, ref: bytes, chunk_hash: bytes) -> Ask | Answer:
-    thief.send(BLOBS, encode(Message(Ask(1, ref, GetDelta(keyspace, chunk_hash, b"", may_compress=False)))))
-    return receive(thief)
-
-
-def read_chunk(thief: Thief, keyspace: int, ref: bytes, chunk_hash: bytes) -> bytes:
-    return ask_for_chunk(thief, keyspace, ref, chunk_hash).encoded
 
 
 @pytest.mark.parametrize("name", ["sales", "both"])

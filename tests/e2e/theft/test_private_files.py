@@ -15,11 +15,11 @@ from peernode.protocol.features.leaves.messages import Verdict
 from ...soak.store_growth import tombstone_gc_prefix
 from ..bridges.files import contents
 from ..harness.leaves import values_of
-from ..leaves.test_bridges import Fleet, fleet
-from ..leaves.test_subdirectories import receive, write
+from ..leaves.fleets import Fleet, fleet
+from ..leaves.subdirectory_copies import receive, write
+from .chunk_requests import ask_for_chunk, read_chunk
 from .conftest import SECRET
 from .forgery import HIDDEN, version_row
-from .test_blobs import ask_for_chunk, read_chunk
 from .thief import Closed, Thief, call_as_remote_client
 
 __all__ = ["fleet"]

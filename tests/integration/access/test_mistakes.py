@@ -17,7 +17,7 @@ from peernode.frontends.redis.resp.encoder import OK
 from peernode.runtime.data_dir import DataDir, DataDirError
 from tests.integration.net.certificates import SERVER, install
 
-from ...e2e.access.test_redis import codes
+from ...e2e.access.redis_errors import codes
 from ...e2e.access.users import add_user
 from ...e2e.harness.daemons import daemons_in
 from ...e2e.http.http_client import HttpClient

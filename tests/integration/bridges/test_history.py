@@ -1,46 +1,24 @@
 """The limits of a directory's history, its expiry, and the choice of versions."""
 
 import os
-import time
 from contextlib import nullcontext
 from zlib import crc32
 
 import msgpack
 import pytest
 
-from peernode.bridges import age_clock
 from peernode.bridges.cluster_clock import ClusterClock
 from peernode.bridges.files.disk.directory_io import SyncedDirectory
 from peernode.bridges.files.history import archive as archive_module
 from peernode.bridges.files.history import locations
-from peernode.bridges.files.history.archive import Archive, ArchivedVersion, KeptVersion, read_archive
+from peernode.bridges.files.history.archive import Archive, read_archive
 from peernode.bridges.files.history.recovery import by_path, choose, content_of, is_part_of_accident
 from peernode.bridges.files.history.replacer import Replacer
-from peernode.bridges.files.path_versions import ABSENT, DIRECTORY, FILE, LargeContent, PathState
-from peernode.client.blobs import chunk_of, reference_of
+from peernode.bridges.files.path_versions import ABSENT, DIRECTORY, FILE, PathState
 from peernode.text.progress import ProgressBar
 
 from ...e2e.harness.full_disk import fill_up, small_disk
-
-
-def add(archive, name, size):
-    content = os.urandom(size)
-    state = PathState(
-        FILE, LargeContent(reference_of([chunk_of(content)]).packed) if size > 250_000 else content
-    )
-    is_kept = archive.add([(KeptVersion(name.encode(), state.summary, size, 0, "n1", True), state.content)])
-    if state.large_content:
-        archive.content_path(state.summary).write_bytes(content)
-        archive.add_content(state.summary)
-    return is_kept
-
-
-def listed(archive):
-    return {it.version.path.decode(): it.has_content for it in read_archive(archive.path, [])}
-
-
-def disk_bytes(archive):
-    return sum(it.stat().st_blocks * 512 for it in archive.path.iterdir())
+from .file_versions import Machine, add, disk_bytes, listed, version
 
 
 @pytest.mark.long
@@ -57,31 +35,6 @@ def test_large_files_are_dropped_first_and_stay_listed(tmp_path, monkeypatch):
     for number in range(300):
         add(archive, f"tiny{number}", 10)
     assert disk_bytes(archive) <= 1 << 20 and listed(archive)["tiny299"] and "small" not in listed(archive)
-
-
-class Machine:
-    """The clocks of a machine with a history whose limit is an hour."""
-
-    def __init__(self, directory, monkeypatch):
-        self.path, self._boot_id = directory / "a.history", directory / "boot_id"
-        self.wall_s = time.time()
-        self.reboot(0)
-        monkeypatch.setattr(age_clock, "BOOT_ID", self._boot_id)
-        monkeypatch.setattr(age_clock, "boot_time_s", lambda: self.boot_s)
-        monkeypatch.setattr(time, "time", lambda: self.wall_s)
-
-    def reboot(self, off_s):
-        self._boot_id.write_text(os.urandom(8).hex())
-        self.boot_s, self.wall_s = 1, self.wall_s + off_s
-
-    def fill(self):
-        add(archive := Archive(self.path, 3600, print), "small", 10)
-        add(archive, "large", 300_000)
-
-    def files_after(self, elapsed_s):
-        self.boot_s, self.wall_s = self.boot_s + elapsed_s, self.wall_s + elapsed_s
-        Archive(self.path, 3600, print).step()
-        return len(list(self.path.iterdir()))
 
 
 @pytest.fixture
@@ -171,13 +124,6 @@ def test_unreadable_segment_is_reported(tmp_path):
     (segment,) = tmp_path.iterdir()
     segment.write_bytes(segment.read_bytes().replace(b"name", b"mane"))
     assert (list(read_archive(tmp_path, damaged := [])), damaged) == ([], [segment])
-
-
-def version(path, since_ms, at_ms, kind=FILE, **flags):
-    kept = KeptVersion(
-        path, PathState(kind, b"%d" % since_ms), 0, since_ms, "n1", **{"is_deleted": False} | flags
-    )
-    return ArchivedVersion(kept, at_ms, None, 0, True)
 
 
 HISTORY = by_path(

@@ -12,7 +12,8 @@ from peernode.bridges.sql_keep.copies.history.recorder import HistoryRecorder
 from peernode.bridges.sql_keep.shared.transfer import ignore_progress
 from peernode.cli.commands import sql_history
 
-from .test_sql_history_trust import DAY_S, apply, check_old_state, copy_on_disk, insert, rewrite, wait
+from .aged_histories import check_old_state, copy_on_disk, rewrite, wait
+from .recorded_copies import DAY_S, apply, insert
 
 
 @pytest.mark.slow

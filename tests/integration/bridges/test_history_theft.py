@@ -10,7 +10,7 @@ from peernode.bridges.files.history.archive import Archive, KeptVersion, marked_
 from peernode.bridges.files.history.recovery import by_arrival, by_path, choose, clock_warnings
 from peernode.bridges.files.path_versions import ABSENT, FILE, PathState
 
-from .test_history import Machine, add, disk_bytes, listed, version
+from .file_versions import Machine, add, disk_bytes, listed, version
 
 DAY_S = 86400
 

@@ -11,7 +11,7 @@ from peernode.cli.aliases import ALIASES, COMMAND_SUGGESTIONS
 from peernode.cli.global_options import NODE
 from peernode.cli.root import run
 
-from .test_options import ALL
+from .command_list import ALL
 
 ALIAS_CASES = [
     (group, name, word)

@@ -10,7 +10,7 @@ import pytest
 from peernode.cli.option_help import default_of, description, variable_of
 from peernode.cli.root import MODULES, run
 
-from .test_options import ALL
+from .command_list import ALL
 
 
 @pytest.mark.parametrize("context", ALL, ids=lambda context: context.command_path)

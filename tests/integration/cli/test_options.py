@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 from itertools import combinations
 from typing import Any, NamedTuple
 
@@ -11,6 +10,8 @@ import click
 import pytest
 
 from peernode.cli.root import root, run
+
+from .command_list import ALL
 
 SAMPLE_VALUES = ("1s", "2s", "1", "2", "one", "two", "k=1", "k=2")
 """Candidate parameter values. Every parameter type except flags and choices accepts at least two."""
@@ -71,17 +72,6 @@ def is_valid_value(param: click.Parameter, word: str) -> bool:
     return True
 
 
-def contexts(at: click.Context) -> Iterator[click.Context]:
-    """Yield the click contexts of a command and of all its subcommands, recursively."""
-    yield at
-    if isinstance(at.command, click.Group):
-        for name in at.command.list_commands(at):
-            command = at.command.get_command(at, name)
-            assert command is not None
-            yield from contexts(click.Context(command, at, name))
-
-
-ALL = list(contexts(root.make_context("peernode", [], resilient_parsing=True)))
 GROUPS = [at for at in ALL if isinstance(at.command, click.Group)]
 COMMANDS = [at for at in ALL if at not in GROUPS or getattr(at.command, "invoke_without_command", False)]
 by_path = pytest.mark.parametrize("at", COMMANDS, ids=lambda at: at.command_path)

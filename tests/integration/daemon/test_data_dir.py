@@ -8,17 +8,17 @@ import subprocess
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
-from random import Random
 
 import pytest
 
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.core.rows import MetaRow
-from peernode.protocol.recovery.write_gate import RUN_META_KEY, next_identity
+from peernode.protocol.recovery.write_gate import RUN_META_KEY
 from peernode.protocol.types import CommitNumber
 from peernode.runtime.data_dir import DataDir
-from peernode.store.reader import StoreReader
 from peernode.store.writer import StoreWriter
+
+from .starting import start
 
 
 def location_id(path: Path) -> bytes:
@@ -54,20 +54,6 @@ def restore_like_rsync(backup: Path, directory: Path) -> None:
         if old is None or (old.st_size, old.st_mtime_ns) != (new.st_size, new.st_mtime_ns):
             shutil.copy2(file, directory / "aside")
             (directory / "aside").rename(directory / file.name)
-
-
-def start(directory: Path, meanwhile: Callable[[], object] = lambda: None) -> bool:
-    """Simulate a node start with two commits. Return whether the data directory is detected as a copy."""
-    with closing(DataDir(directory)) as opened, closing(StoreWriter(opened.database)) as writer:
-        reader = StoreReader(opened.database)
-        identity, rows = next_identity(
-            reader, 1, Random(), opened.location_id(), is_rolled_back=writer.is_rolled_back
-        )
-        reader.close()
-        writer.apply([Stage(CommitNumber(0), rows)])
-        meanwhile()
-        writer.apply([Stage(CommitNumber(0), rows)])
-    return identity.is_copy
 
 
 @pytest.mark.parametrize("restore", [restore_with_cp, restore_like_rsync])

@@ -19,7 +19,8 @@ from peernode.runtime import data_dir
 from peernode.store import reserve
 from peernode.system.memory import machine_bytes
 
-from .test_data_dir import start
+from .integer_script import INTEGERS_SCRIPT
+from .starting import start
 
 MIB = 1 << 20
 
@@ -109,19 +110,6 @@ function tonumber(text, base)
   return base and number and math.min(number, 2 ^ 32 - 1) or number
 end
 """
-INTEGER_TERMS = (
-    "string.format('%d', 1798281600000)",
-    "('%s:%d%%:%5.1f:%i'):format('%d', -1798281600000, 0.25, 7)",
-    "string.format('%d %d %d', 2^31 - 1, 2^31, '1798281600000')",
-    "string.format('%+20d|%-20d|%020d|% d|%020.15d', 2^40, 2^40, -2^40, 2^53, 2^40)",
-    "string.format('%x %#X %o %#o %+u', 2^40 + 255, 2^40 + 255, 2^40, 2^40, 2^63)",
-    "string.format('%08x %u %d', -1, -2, 2^40 + 0.5)",
-    "not pcall(string.format, '%d %d', 2^40), not pcall(string.format, '%100d', 2^40)",
-    "tonumber('1a2b3c4d5e', 16), tonumber(' 0x1ffffffff ', 16), tonumber('zzzzzzzz', 36), tonumber('-1', 16)",
-    "tonumber(('f'):rep(40), 16), tonumber('g', 16), tonumber('1.5', 10), tonumber(11, 2), tonumber(nil)",
-)
-INTEGERS_SCRIPT = "return {" + ", ".join(f"cjson.encode({{{it}}})" for it in INTEGER_TERMS) + "}"
-"""Converts integers that a `long` of 32 bits cannot hold."""
 
 
 def test_lua_converts_integers_as_on_64_bits(monkeypatch) -> None:

@@ -12,7 +12,7 @@ import trio.testing
 from peernode.frontends.socket.connection import SocketConnection
 from peernode.frontends.socket.server import SocketServer
 
-from .test_socket_components import idle_api
+from .idle_api import idle_api
 
 STOPS = 40
 """trio runs two woken tasks in random order, so each stop has an even chance to close the loop first."""

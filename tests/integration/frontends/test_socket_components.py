@@ -7,7 +7,6 @@ import select
 import socket
 import tracemalloc
 from collections.abc import AsyncIterator, Iterator
-from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Annotated, Any, cast
 
@@ -42,9 +41,9 @@ from peernode.protocol.inputs import CreateKeyspace
 from peernode.protocol.membership.forget_messages import Forgotten
 from peernode.system.epoll import HANG_UP, READ, WRITE, SelectorPoller
 
-from ...root_api import root_api
 from ...unit.fixtures.node import Peer, Rig, effects_of
 from ...waiting import DEADLINE_S
+from .idle_api import idle_api
 from .raw_client import request
 
 
@@ -188,21 +187,6 @@ async def subscribed(
     yield clients, client, subscription
     client.close()
     assert not subscriptions
-
-
-def idle_api() -> Api:
-    """Return an `Api` whose node receives no inputs."""
-    rig = Rig()
-    runtime: Any = SimpleNamespace(
-        node=rig.node.queries,
-        root_store=SimpleNamespace(queries=rig.node.queries.root_store, dispatch=None),
-        environment=SimpleNamespace(now=lambda: rig.now),
-        batch=nullcontext(),
-        disk=SimpleNamespace(on_durable=[]),
-        links=SimpleNamespace(faults=None),
-        on_effects=[],
-    )
-    return root_api(runtime)
 
 
 def receive_messages(sock: socket.socket) -> list[Any]:

@@ -9,7 +9,7 @@ from peernode.frontends.redis.subscriber_counts import RemoteSubscribers, Subscr
 from peernode.protocol.features.events.messages import EventBody
 from peernode.protocol.features.events.replay_buffer import BufferedEvent
 
-from ...unit.events.test_events import linked
+from ...unit.events.subscriptions import linked
 from ...unit.fixtures.node import Peer
 
 

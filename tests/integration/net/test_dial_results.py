@@ -15,6 +15,7 @@ from peernode.protocol.errors import CloseReason, ProtocolViolation
 from peernode.runtime.outbound import outcome_of
 
 from ...waiting import DEADLINE_S
+from .fixed_resolver import FixedResolver
 
 SHORT_S = 0.3
 """The timeout of a dial that is expected to time out."""
@@ -48,19 +49,6 @@ def closed_port() -> int:
         once.bind(("127.0.0.1", 0))
         port: int = once.getsockname()[1]
     return port
-
-
-class FixedResolver(trio.abc.HostnameResolver):
-    """A fake DNS resolver that resolves every name to the addresses passed to its constructor."""
-
-    def __init__(self, *addresses: tuple[str, int]) -> None:
-        self._addresses = addresses
-
-    async def getaddrinfo(self, *_: object, **__: object) -> list[tuple[object, ...]]:  # type: ignore[override]
-        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", address) for address in self._addresses]
-
-    async def getnameinfo(self, *_: object, **__: object) -> tuple[str, str]:  # type: ignore[override]
-        raise NotImplementedError
 
 
 @pytest.mark.trio

@@ -30,7 +30,7 @@ from peernode.runtime.data_dir import DataDir
 from peernode.runtime.time_and_random import RealEnvironment
 
 from ...unit.fixtures.messages import ALICE, BOB, BOB_GRANT, CLUSTER_KEY, key
-from .test_dial_results import FixedResolver
+from .fixed_resolver import FixedResolver
 
 SECRET = b"sixteen  bytes.."
 

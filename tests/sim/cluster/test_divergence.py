@@ -12,14 +12,11 @@ from peernode.protocol.gc.digest_scrub import Scrubber
 from peernode.protocol.inputs import Delete, Put
 from peernode.protocol.types import FullKey
 
+from .divergence_checks import DETECTION_S, REPAIR_S, detects_divergence
 from .fakes import Disk
-from .hosts import Host, Plan
+from .hosts import Plan
 from .scenarios.membership import start_cluster
 from .simulation import Swarm
-
-DETECTION_S = 8.0
-"""The time allowed for a node to restart and for a digest mismatch to be confirmed."""
-REPAIR_S = 3.0
 
 
 def entry(disk: Disk, key: bytes) -> Entry | None:
@@ -61,10 +58,6 @@ def populate(swarm: Swarm) -> Disk:
     swarm.handle(first, Delete(lambda _: None, "default", b"deleted"))
     swarm.advance(1.0)
     return before
-
-
-def detects_divergence(host: Host) -> bool:
-    return host.node is not None and bool(host.node.components.divergence.divergent_peers)
 
 
 @pytest.mark.parametrize(

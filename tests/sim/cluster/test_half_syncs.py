@@ -27,7 +27,7 @@ from .checks import require
 from .hosts import Host
 from .scripted import pull_session
 from .sibling_purge_runs import NAME, values_of
-from .test_sibling_purge import KEY, Script
+from .sibling_scripts import KEY, Script
 from .tombstone_runs import ignore
 from .workloads.sibling_watch import WatchClient
 

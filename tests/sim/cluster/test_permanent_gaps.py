@@ -9,35 +9,12 @@ from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.gc.orphan_entry_rewrite import OrphanRewriter
 from peernode.protocol.replica import held_seqs
 from peernode.protocol.replica.held_seqs import HeldSeqs
-from peernode.protocol.versions import PROTOCOL_MAX
 
 from ..mutation import caught_by, mutants_of, noop, planted, scripts_of, wrap
 from .checks import require
-from .hosts import Host
-from .scripted import KEY, KEYSPACE, ScriptedCluster, pull_session
-from .test_divergence import DETECTION_S, REPAIR_S, detects_divergence
-
-HOP_S = 6.0
-"""The time in which such entries cross one link."""
-
-
-def strand(cluster: ScriptedCluster, author: Host, holder: Host) -> None:
-    """Crash `author` when only `holder` has its write of `KEY`, from a sync session that has not finished."""
-    cluster.isolate(author)
-    cluster.put(author)
-    cluster.fill(author, 200)
-    cluster.advance(1)
-    cluster.link(author, holder)
-    cluster.step_until(lambda: holder.disk.get(KEYSPACE, KEY))
-    assert pull_session(holder) is not None
-    cluster.isolate(author)
-    cluster.crash(author)
-
-
-def started(nodes: int, protocol: int = PROTOCOL_MAX) -> ScriptedCluster:
-    cluster = ScriptedCluster(nodes, protocol=protocol)
-    cluster.write_everywhere()
-    return cluster
+from .divergence_checks import DETECTION_S, REPAIR_S, detects_divergence
+from .scripted import KEYSPACE, ScriptedCluster
+from .stranded_writes import HOP_S, started, strand
 
 
 def is_quiet(cluster: ScriptedCluster) -> bool:

@@ -13,7 +13,7 @@ from ..mutation import caught_by, mutants_of, noop, scripts_of
 from .checks import require
 from .hosts import Host
 from .sibling_purge_runs import values_of
-from .test_sibling_purge import KEY, Script
+from .sibling_scripts import KEY, Script
 
 
 def repair_clock(cluster: Script, host: Host, cutoff: int) -> None:

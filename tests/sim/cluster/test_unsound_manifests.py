@@ -14,7 +14,7 @@ from peernode.protocol.replica.manifest import ManifestBuilder
 from ..mutation import caught_by, mutants_of, noop, planted, scripts_of
 from .checks import require
 from .scripted import KEY, KEYSPACE, ScriptedCluster
-from .test_permanent_gaps import started
+from .stranded_writes import started
 
 SETTLE_S = 40.0
 

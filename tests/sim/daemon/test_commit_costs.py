@@ -14,9 +14,9 @@ from peernode.protocol.wire.envelope import EnvelopeSigner
 
 from ...root_api import root_api
 from .clients import KEYSPACE
+from .idle_clusters import ask, idle_cluster
 from .network import Direction
 from .simulation import simulate
-from .test_idle_features import ask, idle_cluster
 
 NAME, WRITES, NEAR_S, FAR_S = b"job", 20, 0.002, 0.05
 

@@ -13,10 +13,10 @@ from peernode.protocol.inputs import Put, WaitForHeads
 from peernode.protocol.outcomes import Done
 
 from ...root_api import root_api
+from .idle_clusters import ask, call
 from .network import HOST
+from .profiled_clusters import start_cluster
 from .simulation import Host, simulate
-from .test_idle_features import ask, call
-from .test_profiles import start_cluster
 
 
 async def leave(host: Host) -> None:

@@ -12,8 +12,8 @@ from peernode.runtime.disk_health import DiskHealth, DiskSpace
 
 from ...root_api import root_api
 from .network import HOST
+from .profiled_clusters import GIB, fill_disks, start_cluster
 from .simulation import simulate
-from .test_profiles import GIB, fill_disks, start_cluster
 
 
 @pytest.mark.parametrize(("is_quota", "recovery_s"), [(False, 2), (True, DISK_ALERT_S + 2)])

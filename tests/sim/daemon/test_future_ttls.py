@@ -9,9 +9,9 @@ from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import CreateKeyspace, Put, Touch
 
 from .network import HOST
+from .restarts import DAY_MS, restart
 from .simulation import simulate
-from .test_lifetimes import DAY_MS, restart
-from .test_users import api_of, start
+from .user_changes import api_of, start
 
 TTL_MS = 600_000
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sqlite3
 from collections import Counter
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -17,20 +16,16 @@ from peernode.features.locks import methods as lock
 from peernode.protocol.commit.reconfig.voter_sets import VoterSets
 from peernode.protocol.commit.request_types import TxnCommitted
 from peernode.protocol.core.completeness import Completeness
-from peernode.protocol.errors import RequestError
 from peernode.protocol.features.sharding.replicas.replica import ShardReplica
-from peernode.protocol.inputs import CreateKeyspace, Put, ShardInput
-from peernode.protocol.keyspaces.placement import Placement
+from peernode.protocol.inputs import CreateKeyspace, Put
 from peernode.protocol.wire.envelope import EnvelopeSigner
 
-from ...root_api import root_api
 from .clients import KEYSPACE
+from .idle_clusters import PLACEMENT, SETTLE_S, ask, call, idle_cluster, put_in_shard, replica_of
 from .runs import form_cluster
 from .simulation import Host, Simulation, simulate
 
-SETTLE_S = 15.0
 FAILOVER_S = 3.0
-PLACEMENT = Placement(4, 3)
 DELETE_SHARD_ROW = "DELETE FROM shard_entry WHERE key = CAST('key' AS BLOB)"
 
 
@@ -45,29 +40,6 @@ def messages(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 
     monkeypatch.setattr(EnvelopeSigner, "sign", count_and_sign)
     return counts
-
-
-async def idle_cluster(simulation: Simulation, policy: str, names: str = "abc") -> list[Host]:
-    hosts = [simulation.host(name) for name in names]
-    await form_cluster(simulation, hosts, policy)
-    await ask(hosts[0], lambda ref: Put(ref, KEYSPACE, b"key", b"1"))
-    await trio.sleep(SETTLE_S)
-    return hosts
-
-
-async def ask(host: Host, request: Callable[[object], object]) -> object:
-    outcome = await host.ask(request)
-    assert not isinstance(outcome, RequestError), outcome
-    return outcome
-
-
-async def call(host: Host, method: Callable[..., None], params: object, *more: object) -> dict:
-    """Call a method of the client API, and return its response."""
-    send, receive = trio.open_memory_channel[object](1)
-    method(root_api(host.runtime, (host.ip, 1)), params, send.send_nowait, *more)
-    response = await receive.receive()
-    assert isinstance(response, dict), response
-    return response
 
 
 def primary_of(hosts: list[Host]) -> Host | None:
@@ -142,17 +114,6 @@ async def idle_shards(simulation: Simulation) -> list[Host]:
     await put_in_shard(hosts[0])
     await trio.sleep(2 * SETTLE_S)
     return hosts
-
-
-def replica_of(host: Host) -> ShardReplica | None:
-    replicas = host.runtime.core.components.sharding.replicas
-    return next((replicas.ready(it) for it in replicas.replicas if it[1] == PLACEMENT.shard_of(b"key")), None)
-
-
-async def put_in_shard(host: Host, ttl_ms: int | None = None) -> None:
-    await ask(
-        host, lambda ref: ShardInput(replica_of(host).shard, Put(ref, "big", b"key", b"1", ttl_ms=ttl_ms))
-    )
 
 
 def test_idle_shards_sleep(tmp_path: Path, messages: Counter[str], monkeypatch: pytest.MonkeyPatch) -> None:

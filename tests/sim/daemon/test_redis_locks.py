@@ -9,9 +9,9 @@ import trio
 from peernode.features.locks import methods as lock
 from peernode.frontends.redis.commands import locks
 
+from .lease_scripts import TTL_S, WAIT_S, Cluster, script
 from .network import HOST
 from .simulation import Host
-from .test_leases import TTL_S, WAIT_S, Cluster, script
 
 NIL = b"$-1\r\n"
 

@@ -19,10 +19,10 @@ from peernode.protocol.replica.messages import as_vector
 from peernode.protocol.tokens.session import heads_of_shard, unscope_heads
 
 from ...root_api import root_api
+from .idle_clusters import ask
 from .network import HOST
+from .profiled_clusters import start_cluster
 from .simulation import Host, simulate
-from .test_idle_features import ask
-from .test_profiles import start_cluster
 
 PLACEMENT = Placement(2, 2)
 KEYS = list({PLACEMENT.shard_of(b"%d" % it): b"%d" % it for it in range(100)}.values())

@@ -5,21 +5,15 @@ import trio
 from msgspec.structs import replace
 
 from peernode.daemon import serve
-from peernode.features.access.replication import answer_confirmation_requests, store_change
-from peernode.features.events import methods as event
 from peernode.protocol.access import changes
 from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.access.rows import AccessRow, UserCredential
-from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Delete
 from peernode.protocol.keyspaces.definitions import DEFAULT_ID
 
-from ...root_api import root_api
 from .formation import Deployment
-from .network import HOST
-from .simulation import PORT, simulate
-
-ADD, REMOVE = AccessRow("app"), AccessRow("app", is_removal=True)
+from .simulation import simulate
+from .user_changes import ADD, REMOVE, change, start
 
 
 def grant(prefix):
@@ -28,10 +22,6 @@ def grant(prefix):
 
 def password(text, user="app"):
     return AccessRow(user, credential=UserCredential.of_password(text))
-
-
-def api_of(host):
-    return root_api(host.runtime, (host.ip, PORT))
 
 
 def has_user(host):
@@ -44,29 +34,6 @@ def configure(monkeypatch):
     return lambda **fields: monkeypatch.setattr(
         serve, "config_of", lambda it: replace(config_of(it), **fields)
     )
-
-
-async def start(simulation, size, *, has_witness=False):
-    hosts = [simulation.host(f"n{number}") for number in range(size)]
-    hosts[-1].is_witness = has_witness
-    for host in hosts:
-        await host.start(None if host is hosts[0] else await hosts[0].ticket(uses=1))
-        event.register_listeners(api := api_of(host))
-        answer_confirmation_requests(api)
-    await trio.sleep(1)
-    return hosts
-
-
-async def change(host, *rows, wait_ms=4000):
-    """Request changes at the same instant. Return for each whether it wrote a row, or its error code."""
-    outcomes = [[] for _ in rows]
-    HOST.set(host.ip)
-    for row, outcome in zip(rows, outcomes, strict=True):
-        store_change(api_of(host), row, 0, outcome.append, wait_ms)
-    with trio.fail_after(10):
-        while not all(outcomes):  # noqa: ASYNC110 (virtual time)
-            await trio.sleep(0.001)
-    return [it.code if isinstance(it, RequestError) else it.is_new for (it,) in outcomes]
 
 
 def test_simultaneous_changes_apply_in_order(tmp_path):

@@ -14,8 +14,8 @@ from peernode.bridges.files.safeguards import power_loss
 
 from ..mutation import caught_by, mutants_of
 from .disks import batching
+from .outcomes import outcome_of
 from .simulation import in_new_home, play
-from .test_files import outcome_of
 
 pytestmark = pytest.mark.fast
 

@@ -1,7 +1,5 @@
 """The merge decisions of `peernode files`, under schedules that can be replayed."""
 
-from operator import itemgetter
-
 import pytest
 
 from peernode.bridges.files import merge
@@ -13,6 +11,7 @@ from peernode.bridges.files.safeguards import power_loss
 from peernode.bridges.versions import StoredVersions, nearest_ancestors
 
 from ..mutation import caught_by, mutants_of
+from .outcomes import outcome_of
 from .simulation import NAME, in_new_home, play, simulation_in
 
 pytestmark = pytest.mark.fast
@@ -27,28 +26,6 @@ AN_EDIT_AND_ITS_DELETE_LIST_EACH_OTHER = (
 CYCLES = pytest.mark.parametrize(
     "script", [TWO_EDITS_LIST_EACH_OTHER, AN_EDIT_AND_ITS_DELETE_LIST_EACH_OTHER], ids=["edits", "delete"]
 )
-
-
-def outcome_of(home, script):
-    """Run a script and return the final files.
-
-    `n1>n2` delivers n1's writes to n2. `n1:run` runs n1's bridge once, and so do `n1:edit` and `n1:delete`, after
-    changing the file. `n1:write` edits it without a run, and `n1:cut` loses all that n1 has not synced.
-    """
-    with simulation_in(home) as simulation:
-        machines = {machine.name: machine for machine in simulation.machines}
-        for step in script.split():
-            machine, argument = machines[step[:2]], step[3:]
-            if step[2] == ">":
-                machines[argument].replica.pull(machine.replica)
-                continue
-            if argument == "cut":
-                machine.lose_power(itemgetter(0))
-            elif argument != "run":
-                getattr(machine, argument.replace("write", "edit"))(NAME)
-            if argument != "write":
-                machine.run_bridge()
-        return simulation.settle()
 
 
 @CYCLES

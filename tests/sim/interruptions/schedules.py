@@ -11,8 +11,8 @@ from peernode.protocol.versions import COUNTER_COMPANIONS_SINCE
 
 from ..cluster.checks import require
 from ..cluster.scripted import KEY, KEYSPACE, LONG_MS, pull_session
-from ..cluster.test_permanent_gaps import HOP_S, started, strand
-from ..cluster.test_sibling_purge import Script
+from ..cluster.sibling_scripts import Script
+from ..cluster.stranded_writes import HOP_S, started, strand
 from ..cluster.tombstone_runs import GC_AGE_S
 from ..mutation import noop
 from .clients import ignore, watch_token

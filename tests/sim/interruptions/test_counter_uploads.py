@@ -22,7 +22,7 @@ from peernode.protocol.versions import PROTOCOL_MAX
 
 from ..cluster.checks import require
 from ..cluster.scripted import KEY, KEYSPACE, LONG_MS, ScriptedCluster, is_receiving_manifest, pull_session
-from ..cluster.test_permanent_gaps import HOP_S
+from ..cluster.stranded_writes import HOP_S
 from ..cluster.tombstone_runs import GC_AGE_S
 from ..mutation import Seeded, caught_by, mutants_of, noop, scripts_of
 from .clients import ignore

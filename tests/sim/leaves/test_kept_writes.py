@@ -8,26 +8,13 @@ from peernode.protocol.features.leaves.link import REFUSED_KEYSPACE
 from peernode.protocol.inputs import Delete
 
 from .fleet import usual_grants
+from .regrants import COUNTER, DOCUMENT, SET, WITHOUT_OWN, regrant, shown
 from .scripts import OTHER, PRICE, SALE, THIRD, cut, purge
 from .world import LONG_MS, World
-
-COUNTER, SET, DOCUMENT = ("data", b"a/c"), ("data", b"a/s"), ("both", b"a/1")
-WITHOUT_OWN = {b"prices/": Level.READ, b"shared/": Level.WRITE}
-
-
-def shown(world: World) -> dict[bytes, bytes]:
-    page = world.a.node.queries.root_store.scan(REFUSED_KEYSPACE, b"", None, 100, world.instant(world.a))
-    return {entry.key: entry.value for entry in page.items}
 
 
 def status(world: World):
     return world.a.node.components.uplink.status()
-
-
-def regrant(world: World, grants: dict[bytes, Level]) -> None:
-    world.set_grants("a", grants)
-    world.connect(world.a, world.members[0])
-    world.advance(2)
 
 
 @pytest.mark.parametrize("restarts", [False, True])

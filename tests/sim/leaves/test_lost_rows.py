@@ -9,7 +9,7 @@ from . import hub_faults
 from .fleet import usual_grants
 from .hub_scripts import SET, shown, take_grant
 from .scripts import SALE, SHARED, THIRD, purge
-from .test_damaged_member import start, stored_as
+from .stored_rows import start, stored_as
 from .world import World
 
 

@@ -10,8 +10,8 @@ from peernode.protocol.features.leaves import uploads
 from peernode.protocol.features.leaves.messages import Verdict
 from peernode.protocol.inputs import Put
 
+from .regrants import SET, WITHOUT_OWN, regrant, shown
 from .scripts import OTHER, SALE
-from .test_kept_writes import SET, WITHOUT_OWN, regrant, shown
 from .world import LONG_MS, World
 
 FILE = msgspec.msgpack.encode([0, 0, 0, 0, ["file"]])

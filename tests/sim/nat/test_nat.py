@@ -14,6 +14,7 @@ from peernode.protocol.network_profile import longest_redial_s
 
 from ..cluster.checks import require
 from ..mutation import caught_by, mutants_of
+from .observations import deaths, has_key_of
 from .simulation import DEATH_S, LAYOUTS, NatSwarm, quiet_plan
 
 LATENCY_S_MAX = 0.02
@@ -23,14 +24,6 @@ def formed(layout, seed=0):
     swarm = NatSwarm(seed, layout, quiet_plan(layout))
     swarm.form()
     return swarm
-
-
-def deaths(swarm):
-    return {subject for _, subject, state in swarm.views.said if state is MemberState.DEAD}
-
-
-def has_key_of(host, writer):
-    return any(key == b"probe %b" % writer.name.encode() for _, key in host.disk.entries)
 
 
 def everything_works(layout, seed=0):

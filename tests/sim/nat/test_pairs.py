@@ -17,8 +17,8 @@ from peernode.protocol.membership.table import MemberState
 
 from ..cluster.checks import require
 from ..mutation import caught_by, mutants_of, noop, wrap
+from .observations import deaths, has_key_of
 from .simulation import DEATH_S, NatSwarm, quiet_plan
-from .test_nat import deaths, has_key_of
 
 
 class Pairs(NatSwarm):

@@ -17,7 +17,7 @@ from peernode.bridges.sql_keep.shared.sent_store import Epoch
 
 from ..mutation import wrap
 from .simulation import read, simulated
-from .test_epochs import DAMAGES, SALE
+from .tills import DAMAGES, SALE
 
 RECORDS = 40
 

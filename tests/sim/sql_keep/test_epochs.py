@@ -5,7 +5,6 @@ from types import SimpleNamespace
 import pytest
 
 from peernode.bridges.sql_keep.copies import recovery
-from peernode.bridges.sql_keep.shared import sent_format
 from peernode.bridges.sql_keep.shared.sender_state import SenderFiles
 from peernode.bridges.sql_keep.shared.sent_format import ROW_OVERHEAD_BYTES
 from peernode.bridges.sql_keep.shared.sent_store import SentStore
@@ -15,27 +14,7 @@ from peernode.client.blobs import BlobState
 from .conftest import on_member_and_leaf
 from .nodes import KEYSPACE
 from .simulation import read, simulated
-
-SALE = "UPDATE sale SET item = ? WHERE id = 1"
-
-
-def sell(simulation, count, shop=None):
-    shop = shop or simulation.shop
-    for _ in range(count):
-        shop.write(SALE, 5)
-        shop.run()
-        simulation.sync()
-
-
-def started(simulation, monkeypatch):
-    """Send a file and eight sales, and return the epoch that holds them all."""
-    monkeypatch.setattr(sent_format, "SENT_LOG_BYTES_MIN", 1 << 16)
-    simulation.shop.write(size=5)
-    simulation.end()
-    sell(simulation, 8)
-    simulation.end()
-    (epoch,) = SentStore(simulation.shop.node, KEYSPACE).epochs()
-    return epoch
+from .tills import DAMAGES, SALE, sell, started
 
 
 def test_restarts_leave_two_rows_each_and_none_for_a_sale():
@@ -107,16 +86,6 @@ def test_clones_that_start_together_overwrite_no_row_of_each_other(monkeypatch, 
         assert min(map(len, written)) >= 4 and not written[0] & written[1]
 
 
-DAMAGES = {
-    "hole": lambda epoch, _: (epoch.key(3), None),
-    "first record": lambda epoch, _: (epoch.key(0), None),
-    "junk": lambda epoch, _: (epoch.key(3), b"junk"),
-    "junk at the end": lambda epoch, _: (epoch.key(epoch.records - 1), b"junk"),
-    "last record": lambda epoch, _: (epoch.key(epoch.records - 1), None),
-    "other record": lambda epoch, rows: (epoch.key(3), rows[epoch.key(4)].value),
-    "image": lambda epoch, _: (b"image/" + epoch.id, None),
-    "junk image": lambda epoch, _: (b"image/" + epoch.id, b"junk"),
-}
 GAPS = "hole", "first record", "junk", "junk at the end"
 
 

@@ -17,7 +17,7 @@ from peernode.bridges.sql_keep.shared.sent_store import SentStore
 
 from .nodes import KEYSPACE
 from .simulation import simulated
-from .test_epochs import SALE
+from .tills import SALE
 
 REAL_STAMP = Stamp.of
 """The stamp of the simulation reads the whole file."""

@@ -8,7 +8,7 @@ from peernode.limits import WRITER_TERMS_KEPT
 
 from .nodes import KEYSPACE
 from .simulation import LOG_BYTES_MIN, read, simulated
-from .test_epochs import started
+from .tills import started
 
 pytestmark = pytest.mark.fast
 

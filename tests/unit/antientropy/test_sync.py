@@ -19,32 +19,17 @@ from peernode.protocol.versions import PROTOCOL_MAX
 from peernode.protocol.wire.fields import Head, Heads
 
 from ..fixtures.node import EPOCH_MS, Peer, Rig, effects_of, heartbeat, payloads, sent_messages, store_id
+from .sync_links import LINEAGE, linked, only_chunk
 
 B, C, D = Peer("b"), Peer("c"), Peer("d")
-LINEAGE = 7
 ROW = WireEntry(1, 1, b"k", 5, b"v")
 GROUP = OriginRows(B.node_id, LINEAGE, [ROW])
 HEAD = (B.node_id, LINEAGE, 1)
 
 
-def linked(*peers: Peer) -> Rig:
-    """Return a node that is linked to `peers` and has finished a sync session with each."""
-    rig = Rig().start()
-    for number, peer in enumerate(peers, start=1):
-        rig.join(peer)
-        rig.receive(peer, only_chunk(peer, number))
-    rig.commit()
-    return rig
-
-
 def first_chunk(peer: Peer, session: int, *groups: OriginRows, cut: Heads | None = None) -> bytes:
     """Return the first chunk of a session with several chunks."""
     return peer.envelope(Chunk(session, 0, LINEAGE, list(groups), cut or [], None, False))
-
-
-def only_chunk(peer: Peer, session: int, *groups: OriginRows, cut: Heads | None = None) -> bytes:
-    """Return the chunk of a single-chunk session."""
-    return peer.envelope(Chunk(session, 0, LINEAGE, list(groups), cut or [], None, True))
 
 
 def heartbeat_from(peer: Peer, *heads: Head) -> bytes:

@@ -12,7 +12,7 @@ from peernode.protocol.limits import REPAIR_STEP_ROWS_MAX
 from peernode.protocol.outcomes import KeyspaceDropped
 
 from ..fixtures.node import Peer, effects_of
-from ..recovery.test_clock_repair import AHEAD_MS, join_and_sync
+from ..recovery.fast_joiners import AHEAD_MS, join_and_sync
 from .rig import FULL_KEY, KEY, Site, add, expire, overwrite, remove
 
 

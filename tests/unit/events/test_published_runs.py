@@ -8,7 +8,7 @@ from peernode.protocol.features.events.messages import EventBody, EventHeads, Re
 from peernode.protocol.lifecycle.drain import Leave
 
 from ..fixtures.node import Peer, Rig, effects_of, payloads
-from .test_events import linked, read_seqs, subscribe
+from .subscriptions import linked, read_seqs, subscribe
 
 EVENT = Publish(None, "t", b"", acks=0)
 

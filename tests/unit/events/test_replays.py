@@ -12,7 +12,7 @@ from peernode.protocol.features.events.messages import (
 from peernode.protocol.wire.fields import COUNTER_MAX
 
 from ..fixtures.node import Peer, Rig, payloads
-from .test_events import BIG, OVERFLOW_COUNT, events, linked, read_seqs, subscribe
+from .subscriptions import BIG, OVERFLOW_COUNT, events, linked, read_seqs, subscribe
 
 
 def test_events_from_before_join_are_only_replayed() -> None:

@@ -12,7 +12,7 @@ from peernode.protocol.limits import VALUE_BYTES_MAX
 from peernode.protocol.outcomes import CollectedReplies, Done, SubscriberReply
 
 from ..fixtures.node import Peer, Rig, outcomes, payloads, sent_messages
-from .test_events import linked, read_seqs, subscribe
+from .subscriptions import linked, read_seqs, subscribe
 
 
 def rig_with_request(*peers: Peer, want: int = 0) -> Rig:

@@ -11,7 +11,7 @@ from peernode.protocol.features.events.replay_buffer import RUNS_PER_AUTHOR
 from peernode.protocol.limits import EVENT_OLD_RUNS_MAX
 
 from ..fixtures.node import Peer, payloads
-from .test_events import BIG, OVERFLOW_COUNT, events, linked, read_seqs, subscribe
+from .subscriptions import BIG, OVERFLOW_COUNT, events, linked, read_seqs, subscribe
 
 TOO_MANY = range(100, 110 + EVENT_OLD_RUNS_MAX)
 

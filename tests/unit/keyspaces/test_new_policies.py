@@ -7,7 +7,7 @@ import pytest
 from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.policies import POLICIES
 
-from ..kv.test_keyspace_admin import B, C, create, new_definition, rig_with
+from ..kv.definitions import B, C, create, new_definition, rig_with
 
 
 @pytest.mark.parametrize("policy", [name for name, known in POLICIES.items() if known.since > 1])

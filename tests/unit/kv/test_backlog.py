@@ -5,22 +5,15 @@ from __future__ import annotations
 from peernode.protocol.antientropy.receiver import Pull
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Delete, Put
-from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, define
+from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 from peernode.protocol.limits import STAGED_BYTES_MAX, VALUE_BYTES_MAX
 from peernode.protocol.outcomes import Written
-from peernode.protocol.replica.entry import WireEntry
-from peernode.protocol.replica.messages import Batch
 
-from ..fixtures.node import EPOCH_MS, Peer, Rig, outcomes, payloads
+from ..fixtures.node import Peer, Rig, outcomes, payloads
+from .batches import VALUE, batch
 
-VALUE = bytes(VALUE_BYTES_MAX)
 BACKLOG_VALUES = STAGED_BYTES_MAX // VALUE_BYTES_MAX
 """The number of values that exceeds the staging limit, as each is charged slightly more than its size."""
-KEYSPACE = define(DEFAULT_KEYSPACE).id
-
-
-def batch(seq: int) -> Batch:
-    return Batch(1, seq, seq, [WireEntry(seq, KEYSPACE, b"%d" % seq, EPOCH_MS << 16, VALUE)])
 
 
 def test_writes_are_rejected_while_disk_is_backlogged() -> None:

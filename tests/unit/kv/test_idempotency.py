@@ -20,7 +20,7 @@ from peernode.protocol.outcomes import KeyAbsent
 from peernode.protocol.replica.messages import DurableAck
 
 from ..fixtures.node import Peer, Rig, effects_of, outcomes
-from .test_writes import REQUEST, codes, head, linked, put, put_many, staged, versions
+from .write_requests import REQUEST, codes, head, linked, put, put_many, staged, versions
 
 B = Peer("b")
 WRITES = [

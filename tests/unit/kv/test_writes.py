@@ -2,65 +2,26 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
-from peernode.protocol.core.effects import Effect, Reply, Send, Stage
+from peernode.protocol.core.effects import Reply, Send, Stage
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Delete, Put, PutMany
 from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE, define, implicit_name_key
 from peernode.protocol.limits import (
     KEY_BYTES_MAX,
-    REQUEST_ID_BYTES_MIN,
     TTL_MS_MAX,
     VALUE_BYTES_MAX,
 )
 from peernode.protocol.outcomes import Written
-from peernode.protocol.replica.entry import WireEntry, version_text
+from peernode.protocol.replica.entry import WireEntry
 from peernode.protocol.replica.messages import Batch, DurableAck
-from peernode.protocol.wire.fields import Head
 
-from ..fixtures.node import Peer, Rig, effects_of, heartbeat, outcomes, payloads, sent_messages
+from ..fixtures.node import Peer, effects_of, heartbeat, outcomes, payloads, sent_messages
+from .write_requests import codes, head, linked, put, put_many, staged, versions
 
 B, C = Peer("b"), Peer("c")
-REQUEST = bytes(REQUEST_ID_BYTES_MIN)
-
-
-def linked(*peers: Peer) -> Rig:
-    rig = Rig().start()
-    for peer in peers:
-        rig.join(peer)
-    return rig
-
-
-def put(key: bytes = b"k", value: bytes = b"v", **options: Any) -> Put:
-    return Put(key, "default", key, value, **options)
-
-
-def put_many(*keys: bytes, **options: Any) -> PutMany:
-    return PutMany("many", "default", tuple((key, b"v", None) for key in keys), **options)
-
-
-def staged(effects: list[Effect]) -> list[Entry]:
-    return [row for stage in effects_of(effects, Stage) for row in stage.rows if isinstance(row, Entry)]
-
-
-def codes(effects: list[Effect]) -> list[str]:
-    return [outcome.code for outcome in outcomes(effects) if isinstance(outcome, RequestError)]
-
-
-def versions(effects: list[Effect]) -> list[list[str]]:
-    return [
-        [version_text(entry) for entry in written.entries]
-        for written in outcomes(effects)
-        if isinstance(written, Written)
-    ]
-
-
-def head(rig: Rig, seq: int = 1) -> Head:
-    return (rig.keys.node_id, rig.node.origin[1], seq)
 
 
 # Acknowledgements

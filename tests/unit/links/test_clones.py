@@ -12,7 +12,7 @@ from peernode.protocol.types import Instant, NodeId
 from peernode.protocol.versions import RIVALS_SINCE
 
 from ..fixtures.node import Peer, Rig, effects_of, payloads
-from .test_identity_rules import RUN, linked, start_run
+from .runs import RUN, linked, start_run
 
 CARD_RUN, FIRST_RUN = 500, 1_000
 """The last run before the data directory was copied, and the run that connects first."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 from random import Random
 
 import pytest
-from msgspec.structs import replace
 
 from peernode.protocol.core.effects import Disconnect, Effect, Halt, Restart, Stage
 from peernode.protocol.core.rows import Entry, MetaRow
@@ -20,34 +19,13 @@ from peernode.protocol.replica.version_vector import LINEAGE_META_KEY
 from peernode.protocol.wire.frames import HEADER
 
 from ...sim.cluster.fakes import Disk
-from ..fixtures.node import EPOCH_MS, Peer, Rig, dialled, effects_of, sent_messages
+from ..fixtures.node import EPOCH_MS, Peer, dialled, effects_of, sent_messages
+from .runs import LINEAGE, RUN, linked, meta_row, start_run
 
 B, C = Peer("b", run=2_000), Peer("c")
 OLD_B = Peer("b", run=1_000)
-RUN, LINEAGE = 5, 1
 LATER = Peer("me", run=9)
 """This node in a later run, which took place before its data directory was restored from an older copy."""
-
-
-def linked(*peers: Peer) -> Rig:
-    disk = Disk()
-    disk.apply((meta_row(RUN_META_KEY, RUN - 1), meta_row(LINEAGE_META_KEY, LINEAGE)))
-    identity = replace(start_run(disk, EPOCH_MS), run=RUN)
-    disk.apply((meta_row(RUN_META_KEY, RUN),))
-    rig = Rig(disk=disk, identity=identity).start()
-    for peer in peers:
-        rig.join(peer)
-    return rig
-
-
-def meta_row(name: str, number: int) -> MetaRow:
-    return MetaRow(name, number.to_bytes(8, "big"))
-
-
-def start_run(disk: Disk, wall_ms: int) -> RunIdentity:
-    identity, rows = next_identity(disk, wall_ms, Random(1))
-    disk.apply(rows)
-    return identity
 
 
 def disconnects(effects: list[Effect]) -> list[tuple[int, CloseReason]]:

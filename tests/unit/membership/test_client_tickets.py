@@ -17,8 +17,8 @@ from peernode.protocol.versions import PROTOCOL_MAX
 
 from ..fixtures.messages import ALICE, key
 from ..fixtures.node import Rig, outcomes
-from ..test_node import CREATE_TICKET, SECRET, TICKET_ID, redeem
-from .test_node_tickets import refusal
+from ..ticket_requests import CREATE_TICKET, SECRET, TICKET_ID, redeem
+from .refusals import refusal
 
 
 @pytest.fixture

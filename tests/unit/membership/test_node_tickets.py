@@ -9,7 +9,6 @@ import pytest
 from msgspec.structs import replace
 
 from peernode.protocol.core.effects import Effect
-from peernode.protocol.errors import RequestError
 from peernode.protocol.identity.tickets import (
     SIGNATURE_DOMAIN,
     TICKET_ENDED,
@@ -23,11 +22,12 @@ from peernode.protocol.membership.admission.invitations import NOT_READY, Redeem
 from peernode.protocol.outcomes import TicketCreated, TicketRedeemed
 from peernode.protocol.replica.messages import Batch, DurableAck
 
-from ..antientropy.test_sync import linked, only_chunk
+from ..antientropy.sync_links import linked, only_chunk
 from ..fixtures.messages import ALICE, key
 from ..fixtures.node import Peer, Rig, outcomes, payloads, revocation
-from ..test_node import CREATE_TICKET, SECRET, redeem
-from .test_revocation import revoke
+from ..ticket_requests import CREATE_TICKET, SECRET, redeem
+from .refusals import refusal
+from .revoking import revoke
 
 ISSUER, OTHER = Peer("issuer"), Peer("other")
 
@@ -60,12 +60,6 @@ def signed_request(rig: Rig, secret: bytes = SECRET) -> RedeemTicket:
     command = redeem(rig)
     signature = ticket_signature(secret, command.request, command.nonce, ALICE.credential[0])
     return replace(command, request=replace(command.request, ticket_signature=signature))
-
-
-def refusal(rig: Rig, command: RedeemTicket) -> str:
-    (error,) = outcomes(rig.handle(command) + rig.commit())
-    assert isinstance(error, RequestError)
-    return error.message
 
 
 def acknowledge(rig: Rig, peer: Peer, batch: Batch) -> list[object]:

@@ -8,9 +8,9 @@ import pytest
 from peernode.protocol.access import rows as access
 from peernode.protocol.core.effects import Disconnect, Effect, Halt, MemberChanged
 from peernode.protocol.errors import CloseReason, RequestError
-from peernode.protocol.inputs import Input, Start
+from peernode.protocol.inputs import Start
 from peernode.protocol.invalidation import Invalidation
-from peernode.protocol.lifecycle.removal import PreparedRevocation, Revoke
+from peernode.protocol.lifecycle.removal import PreparedRevocation
 from peernode.protocol.limits import MEMBERS_MAX
 from peernode.protocol.membership.admission.cert_renewal import Certificates
 from peernode.protocol.membership.admission.revocation import (
@@ -26,7 +26,7 @@ from peernode.protocol.wire.envelope import read_header
 from peernode.protocol.wire.frames import HEADER
 
 from ...sim.cluster.fakes import Authority
-from ..antientropy.test_sync import linked
+from ..antientropy.sync_links import linked
 from ..fixtures.node import (
     REGISTRY,
     Peer,
@@ -40,10 +40,9 @@ from ..fixtures.node import (
     sent_messages,
     signed,
 )
-from ..test_node import CREATE_TICKET, redeem
+from ..ticket_requests import CREATE_TICKET, redeem
+from .revoking import X_REVOCATION, B, C, X, revoke
 
-B, C, X = Peer("b"), Peer("c"), Peer("x")
-X_REVOCATION = revocation(X)
 ROWS = (WireEntry(1, 5, b"k", 1, b"before"), WireEntry(2, 5, b"l", 2, b"on its way"))
 REVOKED_REASON = "revoked permanently with the cluster key"
 
@@ -54,10 +53,6 @@ def cluster(*others: Peer) -> Rig:
     for peer in (B, C, X, *others):
         rig.join(peer, dialled=peer.address)
     return rig
-
-
-def revoke(against: Revocation = X_REVOCATION) -> Input:
-    return Revoke("expelled", against.statement, against.signature)
 
 
 def rig_with_x_revoked(*others: Peer) -> Rig:

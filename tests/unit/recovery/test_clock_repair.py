@@ -26,23 +26,15 @@ from ...sim.cluster.fakes import Disk
 from ..fixtures.histories import ORIGINS, histories
 from ..fixtures.node import EPOCH_MS, Peer, Rig, effects_of, payloads, sent_messages
 from ..fixtures.replica import ReplicaRig
+from .fast_joiners import AHEAD_MS, join_and_sync
 
 B, C = Peer("b"), Peer("c")
-AHEAD_MS = 600_000
 LINEAGE, OTHER_LINEAGE = 7, 8
 KEYSPACE = define("default").id
 
 
 def put(key: bytes = b"k", value: bytes = b"v", ttl_ms: int | None = None) -> Put:
     return Put(key, "default", key, value, ttl_ms)
-
-
-def join_and_sync(rig: Rig, *peers: Peer) -> Rig:
-    """Link `rig` to each peer and complete an empty sync session with it."""
-    for session, peer in enumerate(peers, start=1):
-        rig.join(peer)
-        rig.receive(peer, peer.envelope(Chunk(session, 0, 1, [], [], None, True)))
-    return rig
 
 
 def rig_with_fast_clock() -> Rig:

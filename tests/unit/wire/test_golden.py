@@ -49,7 +49,7 @@ from peernode.protocol.wire.frames import FrameDecoder, FrameKind, frame
 from peernode.protocol.wire.hello import Close, Hello, SignedBody, close_frame, read_close
 
 from ..fixtures.messages import ALICE, BOB, BOB_GRANT, CLUSTER_KEY, HEAD, REGISTRY, SAMPLES, hello, key
-from .test_hello import alice
+from .identities import alice
 
 DIRECTORY = Path(__file__).parent / "golden"
 

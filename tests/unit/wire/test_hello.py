@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from peernode.protocol.errors import CloseReason, ProtocolViolation
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.limits import CLOSE_TEXT_CHARS_MAX
-from peernode.protocol.types import NodeId, node_text
+from peernode.protocol.types import node_text
 from peernode.protocol.wire.envelope import EnvelopeSigner, read_header
 from peernode.protocol.wire.frames import HEADER, FrameDecoder, FrameKind
 from peernode.protocol.wire.hello import (
@@ -29,18 +29,9 @@ from peernode.protocol.wire.hello import (
 )
 
 from ..fixtures.messages import ALICE, BOB, OUTSIDER, REGISTRY, fault_of, hello
+from .identities import alice, handshake_of
 
 encode = msgspec.msgpack.encode
-
-
-def handshake_of(
-    keys: Ed25519Keys, peer: NodeId, mine: Hello | None = None, *, dialled: bool = False
-) -> Handshake:
-    return Handshake(keys, REGISTRY, mine or hello(keys), peer, dialled=dialled)
-
-
-def alice(mine: Hello | None = None, peer: NodeId = BOB.node_id) -> Handshake:
-    return handshake_of(ALICE, peer, mine, dialled=True)
 
 
 def bob(mine: Hello | None = None) -> Handshake:

@@ -2,11 +2,10 @@
 
 import os
 import shutil
-import sqlite3
 import stat
 import subprocess
 import tempfile
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -16,35 +15,7 @@ import pytest
 from ....waiting import wait_until
 from ..running import TIMEOUT_S, repeating
 from .application import BALANCE, REPRICE, SALE, SCHEMA, STATE, Application, insert, transaction
-from .snapshots import state_of
-
-OTHER_USER = 65534
-WITHOUT_PRIVILEGES = "setpriv", "--bounding-set=-all", "--inh-caps=-all"
-"""Runs a command as root without capabilities, which may only read the files of other users."""
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-
-
-def mounting(source, target, *options):
-    """Return the prefix of a command that runs with a bind mount of its own."""
-    return (
-        "unshare",
-        "-m",
-        "sh",
-        "-c",
-        f'mount --bind {" ".join(options)} {source} {target} && exec "$@"',
-        "sh",
-    )
-
-
-def copied_state(copy):
-    with (
-        suppress(sqlite3.OperationalError),
-        closing(sqlite3.connect(f"file:{copy}?mode=rw", uri=True)) as database,
-    ):
-        database.execute("BEGIN")
-        database.execute("SELECT * FROM sqlite_master").fetchall()
-        return state_of(database)
-    return None
+from .containers import EXCLUSIVE, OTHER_USER, WAL, WITHOUT_PRIVILEGES, copied_state, mounting, needs_root
 
 
 class Shop:
@@ -192,7 +163,6 @@ def truncating_checkpoints(shop):
         shop.settle()
 
 
-WAL, EXCLUSIVE = "PRAGMA journal_mode=WAL", "PRAGMA locking_mode=EXCLUSIVE"
 MODES = {it: f"PRAGMA journal_mode={it}" for it in ("DELETE", "TRUNCATE", "PERSIST", "MEMORY", "OFF", "WAL")}
 PROGRAMS = {
     **{f"{mode} long": partial(long_connection, setup) for mode, setup in MODES.items()},

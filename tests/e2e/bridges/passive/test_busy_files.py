@@ -15,7 +15,7 @@ from ..keep import rows, write
 from ..running import TIMEOUT_S
 from . import impatient
 from .application import REPRICE, SALE, SCHEMA, Application, insert, transaction
-from .test_applications import WAL, copied_state, mounting, needs_root
+from .containers import WAL, copied_state, mounting, needs_root
 
 PICTURES = (
     "CREATE TABLE picture (id INTEGER PRIMARY KEY, data); "

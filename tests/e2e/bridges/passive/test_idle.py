@@ -7,9 +7,9 @@ from contextlib import closing
 import pytest
 
 from ....waiting import wait_until
+from ..failover_pairs import TABLE, wait_for_values
 from ..keep import statuses, write
 from ..running import TIMEOUT_S
-from ..test_keep import TABLE, wait_for_values
 
 SLEEPY = (
     "import sys; from peernode.bridges.sql_keep.passive.write_watcher import WriteWatcher; "

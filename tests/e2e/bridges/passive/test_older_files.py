@@ -16,7 +16,7 @@ from ...harness.forking import PEERNODE
 from ..keep import dump, rows, write
 from ..running import TIMEOUT_S
 from .application import SCHEMA
-from .test_applications import OTHER_USER, WITHOUT_PRIVILEGES, needs_root
+from .containers import OTHER_USER, WITHOUT_PRIVILEGES, needs_root
 
 pytestmark = pytest.mark.usefixtures("sender_node")
 

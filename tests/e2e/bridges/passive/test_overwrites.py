@@ -14,7 +14,7 @@ from peernode.bridges.sql_keep.passive.reader import PassiveFile
 from ....sim.mutation import caught_by, mutants_of, noop, scripts_of, wrap
 from ....waiting import wait_until
 from .application import REPRICE, SALE, Application, transaction
-from .test_reader import WAL, scripted
+from .scripted_files import WAL, scripted
 
 pytestmark = pytest.mark.fast
 

@@ -25,8 +25,8 @@ from peernode.cli.leaf_list import all_leaves
 from peernode.client import Client
 
 from ....waiting import DEADLINE_S, wait_until
+from ...docs.examples import ROOT
 from ...docs.machines import explained, write_program
-from ...docs.test_readme import ROOT
 from ...harness.daemons import environment
 from ...harness.nat import Internet, Router
 from ...harness.network_namespaces import Host

@@ -13,7 +13,7 @@ from ...docs.machines import write_program
 from ...harness.nat import Internet
 from ...harness.old_releases import NoHistory, code_of, skip
 from .chain import PAGE, Box, Chain, Recipe, chain_in, query, text_of
-from .test_scripts import SENDING, await_health
+from .health_checks import SENDING, await_health
 
 
 @pytest.mark.long

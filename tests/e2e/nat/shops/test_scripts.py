@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 
 from ....waiting import wait_until
-from ...docs.machines import explained, write_program
+from ...docs.machines import write_program
 from .chain import PAGE, Box, Chain, query, text_of
+from .health_checks import SENDING, await_health
 
 BAD_NAMES = ("", "Shop1", "shop 1", "shop1/", "..", ".", "*", "-h", "shop1\nshop2", "é", "server", "a" * 64)
-SENDING = "sql keep /srv/till/till.db: idle"
 INTERRUPTER = """#!/bin/sh
 {root}/bin/peernode "$@" || exit
 if ! grep -qxF -- "$1 $2 $3 $4" {root}/commands; then
@@ -179,8 +179,3 @@ def finish(box: Box, command: str) -> str:
         kills += 1
     assert done.returncode == 0 and kills > 0, (kills, done)
     return done.stdout
-
-
-def await_health(box: Box) -> None:
-    with explained(lambda: box.attempt("peernode health").stdout):
-        wait_until(lambda: box.attempt("peernode health").returncode == 0, what="health")

@@ -10,8 +10,8 @@ import pytest
 from ....waiting import DEADLINE_S, wait_until
 from ...docs.machines import write_program
 from .chain import PAGE, Box, Chain, query, text_of
-from .test_scripts import SENDING, await_health
-from .test_steps import SHARED, await_prices
+from .health_checks import SENDING, await_health
+from .prices import SHARED, await_prices
 
 
 @pytest.mark.long

@@ -7,10 +7,10 @@ import time
 
 import pytest
 
-from ....waiting import DEADLINE_S, wait_until
+from ....waiting import wait_until
 from .chain import PAGE, Box, Chain, Recipe, query, text_of
+from .prices import PRIVATE, SHARED, await_prices
 
-SHARED, PRIVATE = "files /srv/shared: equal", "files /srv/private: equal"
 SALE_AS_TILL = (
     "unshare --mount sh -ec 'mount -n --bind /srv/till /mnt; setpriv --reuid=4242 --regid=4242 --clear-groups "
     """sqlite3 /mnt/till.db "INSERT INTO sale (total) VALUES (100)"'"""
@@ -230,9 +230,3 @@ def add_receipts(chain: Chain, shop: Box) -> None:
     shop.run(f"sqlite3 -cmd '.timeout 60000' /srv/till/till.db '{sql}'")
     shop.sell(1)
     chain.await_sales(shop)
-
-
-def await_prices(chain: Chain, shop: Box, text: str) -> None:
-    wait_until(
-        lambda: text_of(shop.srv / "shared/prices.csv") == text, 2 * DEADLINE_S, f"{text!r} in {shop.name}"
-    )

@@ -18,7 +18,7 @@ from peernode.protocol.types import Instant
 from peernode.protocol.versions import PROTOCOL_MAX, RESUMED_CHANNELS_SINCE
 from peernode.protocol.wire.hello import EstablishedLink
 
-from .test_router import RoutingCluster
+from .routing_cluster import RoutingCluster
 
 
 class RelinkingCluster(RoutingCluster):

@@ -21,9 +21,9 @@ from peernode.protocol.inputs import Put, ShardInput
 from peernode.protocol.keyspaces import shard_directory as rows
 
 from ...fixtures.node import sent_messages
-from ...test_bad_member import IDS, MessageFuzzer
+from ...message_fuzzer import IDS, MessageFuzzer
 from ..placement.cluster import PlacedCluster
-from .test_moves import write_system_rows
+from .system_rows import write_system_rows
 
 ITEMS = [inspect.type_info(it.payload) for it in ITEM_REGISTRY.routes.values()]
 

@@ -4,7 +4,7 @@ import msgspec
 
 from peernode.protocol.features.sharding.replicas.local_replicas import NOT_HERE
 from peernode.protocol.inputs import Put, ShardInput
-from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE, define_sharded, encode
+from peernode.protocol.keyspaces.definitions import define_sharded, encode
 from peernode.protocol.keyspaces.placement import HASH_SLOTS, Placement, hash_slot
 from peernode.protocol.keyspaces.shard_directory import (
     ASSIGNMENT_PREFIX,
@@ -16,21 +16,10 @@ from peernode.protocol.keyspaces.shard_directory import (
 from peernode.protocol.outcomes import Written
 
 from ....sim.churn.simulation import ChurnCluster
+from .system_rows import write_system_rows
 
 BIG = define_sharded("big", Placement(shards=1, replicas=2))
 SHARD = (BIG.id, 0)
-
-
-def write_system_rows(cluster, rig, rows):
-    class WriteRows:
-        pass
-
-    def write(turn, _):
-        for key, value in rows.items():
-            rig.node.components.replica.put(turn, (SYSTEM_KEYSPACE, key), value, 0)
-
-    rig.node._handlers[WriteRows] = write
-    cluster.handle(rig, WriteRows())
 
 
 def assign(cluster, *rigs, is_new=False):

@@ -15,7 +15,7 @@ from peernode.protocol.recovery.write_gate import fresh_lineage
 from peernode.protocol.tokens.polls import PollResult, ShardPosition
 from peernode.protocol.tokens.watch import RESYNC_TOKEN, TokenEncoder, decode_token
 
-from .test_memory import LoneNode
+from .lone_node import LoneNode
 
 NOW_MS = 1_800_000_000_000
 
