@@ -61,6 +61,7 @@ EXCEPTIONS = {
     ("release/differences.py", "decide anew"): "the output of an earlier release",
     ("workloads/counters.py", "tallies {swarm.seed}"): "a random seed, on which pinned runs depend",
     ("tests/*.py", "get_closest_marker"): "pytest's API",
+    ("tests/*.py", "iter_markers"): "pytest's API",
     ("tests/platforms/conftest.py", "add_marker"): "pytest's API",
 }
 """Maps a path pattern and the text that those files may contain to the reason."""
