@@ -217,7 +217,7 @@ class StoreComponents(CollectionParts, SiblingRules, ABC):
             store,
             self.first_sync,
             synced_until=self.peer_watermarks.synced_until,
-            received_from_stale=sync.received_from_stale,
+            received_from_stale=sync.peers.received_from_stale,
             is_for_witnesses=self.keyspaces.is_stored_on_witnesses,
             reports_skipped_rows=reports_skipped_rows,
             supports_snapshots=lambda: not cluster.replicas_below(SNAPSHOTS_SINCE),

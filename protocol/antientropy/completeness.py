@@ -118,7 +118,7 @@ class CompletenessTracker(Component):
     def awaited_members(self) -> set[NodeId] | None:
         """Return the members that a copy has yet to compare with, or None if it cannot know who they are."""
         holders = self._cluster.possible_holders()
-        return None if holders is None else holders - self._sync.compared.keys()
+        return None if holders is None else holders - self._sync.peers.compared.keys()
 
     def acknowledge_damage(self, turn: Turn) -> None:
         """Accept the present corrupt and lost rows, so that they no longer make the store count as damaged."""
@@ -169,14 +169,14 @@ class CompletenessTracker(Component):
         """End the first sync of a copy that has compared with every member, as in a wholly restored cluster."""
         if self.awaited_members() != set() or self._sync.is_storing:
             return
-        has_deferred = not self._sync.compared.keys() <= self._sync.pulls.completed.keys()
-        if self._first_sync.complete(turn, has_deferred=has_deferred) and self._sync.compared:
-            turn.emit_after_commit(Synced(min(self._sync.compared), 0, is_source_complete=False))
+        has_deferred = not self._sync.peers.compared.keys() <= self._sync.pulls.completed.keys()
+        if self._first_sync.complete(turn, has_deferred=has_deferred) and self._sync.peers.compared:
+            turn.emit_after_commit(Synced(min(self._sync.peers.compared), 0, is_source_complete=False))
 
     def _update(self, now_s: float) -> None:
         awaits_comparison = self._uncompared or self._has_slept or self._has_started_alone
         if awaits_comparison and not self._sync.is_storing:
-            compared = self._sync.compared
+            compared = self._sync.peers.compared
             self._uncompared -= compared.keys()
             self._has_slept &= not compared
             self._has_started_alone &= not compared
@@ -187,7 +187,7 @@ class CompletenessTracker(Component):
         alone_at_s = self._started_s + self._behind_s
         if self._is_starting and self._started_s < inf:
             self._is_starting = not self._has_compared(is_late=now_s >= alone_at_s)
-            self._has_started_alone = not (self._sync.compared or self._cluster.is_only_holder())
+            self._has_started_alone = not (self._sync.peers.compared or self._cluster.is_only_holder())
         self._measure_lag(now_s)
         due_s = (
             alone_at_s if self._is_starting else inf,

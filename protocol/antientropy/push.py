@@ -141,9 +141,9 @@ class EntryPusher(Component):
         ack_link = link.id if link.peer == author else self._cluster.relayed_link(author)
         if not self._merge(turn, link, author, batch, turn.now.mono_s + self._early_for_s):
             if link.peer == author:
-                self._sync.on_heads_announced(turn, link.id, [(author, lineage, batch.last)])
+                self._sync.peers.on_heads_announced(turn, link.id, [(author, lineage, batch.last)])
             else:
-                self._sync.on_head_relayed(turn, link.id, (author, lineage), batch.last)
+                self._sync.peers.on_head_relayed(turn, link.id, (author, lineage), batch.last)
             return
         self._note_routine((author, lineage), batch)
         if batch.needs_ack and ack_link is not None and self._replica.advertises((author, lineage)):
@@ -187,6 +187,6 @@ class EntryPusher(Component):
         has finished. A peer that relays a batch may have received only a part of what the author had.
         """
         has_gap = batch.first > self._replica.versions.staged_head((author, batch.lineage)) + 1
-        if link.peer == author and self._sync.has_compared(link.id) and not has_gap:
+        if link.peer == author and self._sync.peers.has_compared(link.id) and not has_gap:
             return False
         return any(map(self._withholding.has_rival, batch.entries(author)))

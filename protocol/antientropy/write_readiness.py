@@ -84,7 +84,7 @@ class Readiness:
 
     def is_away(self, node: NodeId) -> bool:
         """Return whether a node is a member with a copy of this store, in any state, but is not linked."""
-        return node in self._cluster.data_peers() and not self._sync.is_linked(node)
+        return node in self._cluster.data_peers() and not self._sync.peers.is_linked(node)
 
     @property
     def may_issue_stand_in_tokens(self) -> bool:
@@ -104,5 +104,5 @@ class Readiness:
         if not all(map(self._cluster.is_alive, self._cluster.lasting_data_peers())):
             return False
         if node != self._node:
-            return self._sync.has_fetched_run(node, run)
+            return self._sync.peers.has_fetched_run(node, run)
         return run < self._run and self._write_gate.is_confirmed

@@ -112,8 +112,8 @@ def test_old_member_enforces_a_ban_but_does_not_confirm_it(
 
 
 NEVER_FILLS = """
-from peernode.protocol.antientropy.receiver import SyncReceiver
-SyncReceiver._merge_chunk = lambda *_: None
+from peernode.protocol.antientropy.chunk_merger import ChunkMerger
+ChunkMerger.merge_chunk = lambda *_: None
 """
 """Code that keeps a daemon's sync sessions from ending, like a very large store."""
 

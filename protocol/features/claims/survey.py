@@ -221,7 +221,7 @@ class Surveyor(Component):
         reports += message.reports
         for report in message.reports:
             if report.store == ROOT_STORE:
-                self._root.sync_receiver.on_heads_announced(turn, link.id, report.heads)
+                self._root.sync_receiver.peers.on_heads_announced(turn, link.id, report.heads)
                 if link.peer in self._root.sync_receiver.pulls.damaged:  # see `Claims.members_ahead`
                     self._root.sync_receiver.pull(turn, link.id)
         if len(reports) >= min(message.total, LOCAL_REPLICAS_MAX + 1):

@@ -108,7 +108,7 @@ class Claims:
         """
         stores = (self._root, *(it.components for it in self._local.replicas.values()))
         receivers = (it.sync_receiver for it in stores)
-        senders = {node for it in receivers for node in it.half_syncs.marks if not it.is_linked(node)}
+        senders = {node for it in receivers for node in it.half_syncs.marks if not it.peers.is_linked(node)}
         return sorted(map(self._label_of, senders))
 
     def _replica_problems(self, state: Completeness) -> list[str]:
@@ -206,7 +206,7 @@ class Claims:
         This node lists the keys that are affected as lost.
         """
         head_of, sync = self._root.replica.versions.checkpoints.head_of, self._root.sync_receiver
-        drained = {it for it in sync.pulls.damaged if sync.compared.get(it, 0) > survey.last_pull}
+        drained = {it for it in sync.pulls.damaged if sync.peers.compared.get(it, 0) > survey.last_pull}
         return [
             node
             for node, report in survey.of(ROOT_STORE).items()

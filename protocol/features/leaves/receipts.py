@@ -113,7 +113,7 @@ class Receipts:
         if node not in cluster.remaining_peers():  # it was forgotten, unless it has joined beyond a partition
             return all(map(cluster.is_alive, cluster.remaining_peers()))
         has_restarted = any(later > lineage for later, _ in self._replica.versions.max_seqs_of(node))
-        return has_restarted and node in sync.compared and not sync.lag(node).behind
+        return has_restarted and node in sync.peers.compared and not sync.lag(node).behind
 
     def _combined(self, client: NodeId) -> Receipt | None:
         """Merge the members' records of a leaf's upload progress, using only those whose writes this member has.

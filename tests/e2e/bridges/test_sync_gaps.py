@@ -14,12 +14,12 @@ from ..harness.patched_daemon import patched
 
 HOLDS_A_GAP = """
 from pathlib import Path
-from peernode.protocol.antientropy.receiver import SyncReceiver
+from peernode.protocol.antientropy.session_scheduler import SessionScheduler
 from peernode.protocol.replica.replica import Replica
-merge, start = Replica.merge_batch, SyncReceiver._start_next
+merge, start = Replica.merge_batch, SessionScheduler.start_next
 is_gap = lambda author, batch: any(it.key == b"gap" for it in batch.entries(author))
 Replica.merge_batch = lambda self, turn, *batch: not is_gap(*batch) and merge(self, turn, *batch)
-SyncReceiver._start_next = lambda self, turn: Path({flag!r}).exists() or start(self, turn)
+SessionScheduler.start_next = lambda self, turn: Path({flag!r}).exists() or start(self, turn)
 """
 """Makes a daemon miss the gossip of the key `gap`, and fetch nothing while the file `flag` exists."""
 

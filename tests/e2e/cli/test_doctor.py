@@ -29,9 +29,9 @@ SLOW_SYNC = "import os, threading; os.fsync = lambda _: threading.Event().wait(0
 LOW_DISK_SPACE = "import shutil; shutil.disk_usage = lambda _: shutil._ntuple_diskusage(10**11, 0, 10**8)"
 IGNORES_REPLICATION = """
 from peernode.protocol.replica import replica
-from peernode.protocol.antientropy import receiver
+from peernode.protocol.antientropy import missing_heads
 replica.Replica.merge_batch = lambda *_: False
-receiver.MissingHeads.links_to_pull = lambda self, now_s: self.postpone(now_s) or ()
+missing_heads.MissingHeads.links_to_pull = lambda self, now_s: self.postpone(now_s) or ()
 """
 OLDER = "from peernode.daemon import serve; serve.VERSION = '0.1.9'"
 

@@ -97,8 +97,8 @@ class ScriptedCluster(GcSwarm):
     def hold_pulls(self, host: Host, for_s: float) -> None:
         """Prevent `host` from starting sync sessions for `for_s` seconds, as if it were busy."""
         sync = host.node.components.sync_receiver
-        sync._start_next = lambda turn: None
-        self.at(for_s, lambda: delattr(sync, "_start_next"))
+        sync._scheduler.start_next = lambda turn: None
+        self.at(for_s, lambda: delattr(sync._scheduler, "start_next"))
 
     def lose_batches(self, host: Host) -> None:
         """Make `host` ignore gossiped batches, so that it receives entries only through sync sessions."""

@@ -181,7 +181,7 @@ def relayed_to_a_third_site(*, has_gap: bool = True) -> None:
     (row,) = (it for it in cluster.clients.rows(author, KEY) if it.keyspace == SIBLINGS_KEYSPACE)
     components = site.node.components
     (link,) = (it for it in components.links.values() if it.peer == hub.keys.node_id)
-    assert components.sync_receiver.has_compared(link.id)
+    assert components.sync_receiver.peers.has_compared(link.id)
     batch = Batch(row.lineage, row.seq if has_gap else 1, row.seq, to_rows([row]))
     with cluster.turn(site) as turn:
         components.broadcast._on_batch(turn, link, SimpleNamespace(author=row.node), batch)
@@ -341,7 +341,9 @@ def gossip_overtakes_the_manifest(patch):
 def relay_vouches_for_a_batch(patch):
     """A version is merged if the link that brings it has had a session."""
     patch.setattr(
-        EntryPusher, "_may_show_false_conflict", lambda self, link, *_: not self._sync.has_compared(link.id)
+        EntryPusher,
+        "_may_show_false_conflict",
+        lambda self, link, *_: not self._sync.peers.has_compared(link.id),
     )
 
 

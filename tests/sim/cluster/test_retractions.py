@@ -7,9 +7,9 @@ from contextlib import contextmanager
 
 import pytest
 
-from peernode.protocol.antientropy import receiver
-from peernode.protocol.antientropy.receiver import SyncReceiver
-from peernode.protocol.antientropy.refetches import CompletedRefetches
+from peernode.protocol.antientropy import refetches
+from peernode.protocol.antientropy.chunk_merger import EntryMerger
+from peernode.protocol.antientropy.refetches import CompletedRefetches, Refetches
 from peernode.protocol.antientropy.sender import SyncSender
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.limits import RETRACTIONS_MAX, TOMBSTONE_AGE_S
@@ -108,7 +108,7 @@ def refetched_keys() -> Iterator[list[bytes]]:
         original(sync, turn, session, origin, entries)
 
     with pytest.MonkeyPatch.context() as patch:
-        wrap(patch, SyncReceiver, "_merge_entries", merge_entries)
+        wrap(patch, EntryMerger, "merge", merge_entries)
         yield keys
 
 
@@ -230,7 +230,7 @@ def refetch_is_forgotten(patch):
 @caught_by(member_joins_after_repair, "traffic")
 def refetch_lists_nothing(patch):
     """A re-fetch does not tell the sender which entries the receiver holds."""
-    patch.setattr(receiver, "list_held_above", lambda *_: ())
+    patch.setattr(refetches, "list_held_above", lambda *_: ())
 
 
 @caught_by(member_joins_before_refetch, "C1|lost")
@@ -242,7 +242,7 @@ def nothing_is_refetched(patch):
 @caught_by(retraction_overtakes_commit, "C1|lost")
 def refetch_lists_replaced_entries(patch):
     """A re-fetch lists a stored entry although a retracted one is about to replace it."""
-    patch.setattr(SyncReceiver, "_may_lose_to_retracted", False)
+    patch.setattr(Refetches, "_may_lose_to_retracted", False)
 
 
 MUTANTS = mutants_of(__name__)

@@ -207,7 +207,7 @@ def floor_rises_during_a_sync():
     swarm.block((other.name, stale.name), (stale.name, other.name))
     swarm.boot(stale)
     overlook_absent_peers(stale)
-    stale.node.components.sync_receiver._timeouts.deadline_s = lambda _: inf
+    stale.node.components.sync_receiver._scheduler.timeouts.deadline_s = lambda _: inf
     swarm.advance(4.0)
     swarm.settle()
 

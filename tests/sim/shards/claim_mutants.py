@@ -5,9 +5,10 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from peernode.protocol.antientropy import full_disk
+from peernode.protocol.antientropy.chunk_merger import ChunkMerger
 from peernode.protocol.antientropy.completeness import CompletenessTracker
+from peernode.protocol.antientropy.peer_records import SyncPeers
 from peernode.protocol.antientropy.pull_session import PullSession
-from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.features.claims.stopping import StopCheck
 from peernode.protocol.features.claims.verdicts import Claims
 from peernode.protocol.features.sharding.forwarding.write_positions import WritePositions
@@ -28,7 +29,7 @@ from . import claim_scenarios as scenarios
 @caught_by(scenarios.two_new_members, "absence")
 def any_source_completes(patch):
     """A session with a member that awaits its own first sync counts as a first sync."""
-    patch.setattr(SyncReceiver, "_counts_as_full_sync", lambda self, session: True)
+    patch.setattr(SyncPeers, "counts_as_full_sync", lambda self, session: True)
 
 
 @caught_by(scenarios.rolling_replacement, "ready")
@@ -52,7 +53,7 @@ def copy_asks_one_member(patch):
         "awaited_members",
         lambda original, self: (
             set()
-            if any(it.last_sync_ms is not None for it in self._sync._by_node.values())
+            if any(it.last_sync_ms is not None for it in self._sync.peers.by_node.values())
             else original(self)
         ),
     )
@@ -122,8 +123,8 @@ def partial_session_adopts_cut(patch):
     """A session that left out values for a full disk covers them in the version vector."""
     wrap(
         patch,
-        SyncReceiver,
-        "_merge_chunk",
+        ChunkMerger,
+        "merge_chunk",
         lambda original, self, turn, session, chunk: original(
             self, turn, session, replace(chunk, has_omitted=False)
         ),

@@ -8,7 +8,8 @@ from msgspec.structs import replace
 from pytest import MonkeyPatch
 
 from peernode.protocol import store_wiring
-from peernode.protocol.antientropy.receiver import SyncReceiver
+from peernode.protocol.antientropy.chunk_merger import ChunkMerger
+from peernode.protocol.antientropy.peer_records import SyncPeers
 from peernode.protocol.antientropy.write_readiness import Readiness
 from peernode.protocol.core.rows import Entry, HeadRow
 from peernode.protocol.features.sharding.forwarding import channel, scan
@@ -178,7 +179,7 @@ def filling_confirms(patch):
 def filling_fills_others(patch):
     """A replica can be filled from one that is itself filling."""
     patch.setattr(ShardPeer, "is_complete", True)
-    patch.setattr(SyncReceiver, "_counts_as_full_sync", lambda self, session: True)
+    patch.setattr(SyncPeers, "counts_as_full_sync", lambda self, session: True)
     accept(patch, FILLING, Pull, ChunkRequest)
 
 
@@ -310,10 +311,10 @@ def rejected_manifest_confirms(patch):
     """A session whose manifest was rejected confirms a handoff."""
 
     def apply_manifest(original, self, turn, session, *args):
-        self.pulls.completed[session.node] = session.id
+        self._pulls.completed[session.node] = session.id
         original(self, turn, session, *args)
 
-    wrap(patch, SyncReceiver, "_apply_manifest", apply_manifest)
+    wrap(patch, ChunkMerger, "_apply_manifest", apply_manifest)
 
 
 @caught_by(scenarios.lasting_gap, "convergence")

@@ -51,7 +51,9 @@ class OldCopies:
         """Return whether the shard directory may be as old as the copy, and a connected peer is about to renew it."""
         root, sync = self._root, self._root.sync_receiver
         if not self._has_compared:
-            self._has_compared = root.first_sync.is_informed or (bool(sync.compared) and not sync.is_storing)
+            self._has_compared = root.first_sync.is_informed or (
+                bool(sync.peers.compared) and not sync.is_storing
+            )
         return bool(root.links) and not self._has_compared
 
     def note_rollback(self, turn: Turn, rows: Mapping[ShardId, ReplicaRow]) -> bool:

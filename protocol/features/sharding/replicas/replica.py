@@ -205,7 +205,7 @@ class ShardReplica:
         It does so if it holds an old entry that they have never seen, such as the last write of a lost replica.
         Waiting does not help, because no peer pulls from a filling replica.
         """
-        return self._sync.rejected_manifests >= STUCK_AFTER_MANIFESTS
+        return self._sync.chunks.rejected_manifests >= STUCK_AFTER_MANIFESTS
 
     @property
     def peers_lacking_corrupt_rows(self) -> set[NodeId]:
@@ -362,7 +362,7 @@ class ShardReplica:
             self.role.on_takeover(link.peer, message)
         elif isinstance(message, Yield):
             self.role.on_yield(link.peer, message)
-            self._sync.on_heads_announced(turn, link.id, message.heads)
+            self._sync.peers.on_heads_announced(turn, link.id, message.heads)
         elif not (isinstance(message, Chunk | Batch) and self._refuses_rows()):
             if isinstance(message, Chunk):
                 self._pulls.on_progress(turn.now.mono_s)

@@ -1,7 +1,8 @@
 """The bugs that the schedules of replication.py must catch."""
 
+from peernode.protocol.antientropy.chunk_merger import ChunkMerger
 from peernode.protocol.antientropy.divergence import DivergenceDetector
-from peernode.protocol.antientropy.receiver import SyncReceiver
+from peernode.protocol.antientropy.session_scheduler import SessionScheduler
 from peernode.protocol.kv.watcher import Watcher
 from peernode.protocol.membership.detector.observer import Observer
 from peernode.protocol.membership.membership import Membership
@@ -28,10 +29,10 @@ def sync_adopts_current_vector(patch):
     """A sync ends by adopting the peer's current version vector, not that of the transferred snapshot."""
 
     def complete(original, self, turn, session):
-        session.cut = session.cut | self.peer_heads.get(session.node, {})
+        session.cut = session.cut | self._peers.heads.get(session.node, {})
         original(self, turn, session)
 
-    wrap(patch, SyncReceiver, "_complete", complete)
+    wrap(patch, ChunkMerger, "_complete", complete)
 
 
 @caught_by(replication.restarted_with_a_slow_clock, "H1")
@@ -60,7 +61,7 @@ def closed_link_leaves_heartbeat_overdue(patch):
 @caught_by(replication.written_on_both_sides, "S5")
 def never_pulls(patch):
     """No sync session is ever started."""
-    patch.setattr(SyncReceiver, "_start_next", noop)
+    patch.setattr(SessionScheduler, "start_next", noop)
 
 
 @caught_by(replication.held_behind_a_gap, "C1")
@@ -117,7 +118,7 @@ def resumes_beyond_deferred_entries(patch):
         original(self, turn, session, *rest)
         session.has_deferred = has_deferred
 
-    wrap(patch, SyncReceiver, "_save_resume_point", save_resume_point)
+    wrap(patch, ChunkMerger, "_save_resume_point", save_resume_point)
 
 
 @caught_by(replication.isolated_nodes_reconnect_in_turn, "V2")

@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from peernode.protocol.antientropy import reconcile
+from peernode.protocol.antientropy.chunk_merger import EntryMerger
 from peernode.protocol.antientropy.peer_watermarks import PeerWatermarks
 from peernode.protocol.antientropy.pre_horizon import PreHorizonEntries
 from peernode.protocol.antientropy.receiver import SyncReceiver
@@ -129,7 +130,7 @@ def every_sender_counts_as_stale(patch):
         session.sender_is_stale = True
         original(self, turn, session, *rest)
 
-    wrap(patch, SyncReceiver, "_merge_entries", judging_all)
+    wrap(patch, EntryMerger, "merge", judging_all)
 
 
 @caught_by(tombstones.refreshed_during_manifest, "outcome")
