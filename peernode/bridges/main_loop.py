@@ -30,6 +30,7 @@ from ..bridge_reports import (
     decode_report,
     unreadable_report_doubt,
 )
+from ..child_command import TERMINATION_SIGNALS
 from ..client import Client, NotAllowed, PeernodeError
 from ..limits import BRIDGE_PROBLEM_CHARS_MAX, BRIDGE_PROBLEMS_MAX, BRIDGE_RETRY_S
 from ..system import daemon_registry
@@ -37,7 +38,6 @@ from ..system.service_manager import Stage, report_stage
 from ..text.grants import grant_warning
 from ..text.terminal import elide
 from ..text.url_passwords import without_passwords
-from .child_command import TERMINATION_SIGNALS
 from .cluster_clock import ClusterClock
 from .report_pacing import ReportPacer
 from .stalls import StallMonitor

@@ -9,9 +9,9 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
+from ..child_command import TERMINATION_SIGNALS
 from ..client import Client, NotAllowed, PeernodeError, TimedOut
 from ..system.service_manager import is_service
-from .child_command import TERMINATION_SIGNALS
 from .main_loop import exit_reason, shortened
 from .state_reporter import EXIT_TIMEOUT_S, StateReporter
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from urllib.parse import SplitResult, quote
 
-from ..bridges.child_command import POLL_S, ProcessTree, shell_exit_code
+from ..child_command import POLL_S, ProcessTree, shell_exit_code
 from ..resilience.health_probes import HealthCheck
 from ..responses import InstanceState
 from ..service_keys import REASON_CHARS_MAX

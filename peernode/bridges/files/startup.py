@@ -5,9 +5,9 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
+from ...child_command import check_command
 from ...system import daemon_registry
 from ...text.progress import ProgressBar
-from ..child_command import check_command
 from ..main_loop import Bridge, exclusive_lock, invalid_error
 from .disk.directory_io import SyncedDirectory
 from .history.archive import Archive, archive_path

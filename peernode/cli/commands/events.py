@@ -7,7 +7,7 @@ from itertools import islice
 
 import click
 
-from ...bridges.child_command import run_to_completion
+from ...child_command import run_to_completion
 from ...client.answers import Event
 from ...text.json_bytes import as_json
 from ..global_options import Context, client_command

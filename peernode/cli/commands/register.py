@@ -15,7 +15,7 @@ from typing import Any
 
 import click
 
-from ...bridges.child_command import GRACE_S, ProcessTree, SignalForwarder, shell_exit_code, watchdog_for
+from ...child_command import GRACE_S, ProcessTree, SignalForwarder, shell_exit_code, watchdog_for
 from ...client import NoDaemon, PeernodeError
 from ...client.service_registration import POLL_INTERVAL_S, EphemeralKey
 from ...client.transport.channel import Channel

@@ -10,8 +10,8 @@ from shlex import quote
 
 import click
 
-from ...bridges.child_command import run_capturing
 from ...bridges.responder_presence import expected_responder
+from ...child_command import run_capturing
 from ...client import Client
 from ...client.answers import Event, MemberResult, MemberResults, Replies, Reply
 from ...client.errors import NotFound, PeernodeError

@@ -16,9 +16,9 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from ...bridges.child_command import check_command
 from ...bridges.main_loop import shortened
 from ...bridges.sql_sync import operator_commands
+from ...child_command import check_command
 from ...client import Client, PeernodeError, find_socket
 from ...client.transport.login import PASSWORD_FILE_VARIABLE, password_file
 from ...system import daemon_registry, socket_group

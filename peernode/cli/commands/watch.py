@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from ...bridges.child_command import run_to_completion
+from ...child_command import run_to_completion
 from ...client import Change, Changes
 from ...system.service_manager import Stage, report_stage
 from ...text.json_bytes import as_json

@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from ...bridges.child_command import run_to_completion
+from ...child_command import run_to_completion
 from ...client import Client, NoDaemon, PeernodeError, TimedOut
 from ...client.answers import RosterMember
 from ...text.leaves import Leaf

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from peernode.bridges.child_command import running_pids
+from peernode.child_command import running_pids
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemon

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from peernode.bridges.child_command import running_pids
 from peernode.bridges.sql_keep.shared import checksum_query
+from peernode.child_command import running_pids
 
 from ...waiting import wait_until
 from .failover_pairs import SHORT_TTL, SLEEPER, TABLE, start_pair, wait_for_values

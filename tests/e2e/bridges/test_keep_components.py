@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from peernode.bridges import child_command
+from peernode import child_command
 from peernode.bridges.sql_keep.copies.history.reader import open_history
 from peernode.bridges.sql_keep.failover.roles import SqliteFailover
 from peernode.bridges.sql_keep.shared.base_image import chunk_ranges

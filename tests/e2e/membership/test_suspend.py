@@ -48,7 +48,7 @@ with peernode.connect_sync(near=1 << 20) as node:
     node.get("key")
     print(node.near.hits)
 """
-LONG_GRACE = "import peernode.bridges.child_command as child\nchild.GRACE_S = 600\n"
+LONG_GRACE = "import peernode.child_command as child\nchild.GRACE_S = 600\n"
 
 
 @contextmanager

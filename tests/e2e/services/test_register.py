@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from peernode.bridges.child_command import running_pids
+from peernode.child_command import running_pids
 from peernode.cli.root import run
 from peernode.client import Client
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from peernode.bridges import child_command
-from peernode.bridges.child_command import Captured, run_capturing, running_pids
+from peernode import child_command
+from peernode.child_command import Captured, run_capturing, running_pids
 from peernode.cli.request_data import invocation, read_data
 from peernode.client import PeernodeError
 from peernode.client.limits import VALUE_BYTES_MAX
@@ -62,7 +62,7 @@ def test_no_output_or_exit_code_hides_the_deadline(script: bytes) -> None:
 
 RESPONDER = """
 import sys
-from peernode.bridges.child_command import run_capturing
+from peernode.child_command import run_capturing
 
 assert run_capturing(["sh", "-c", sys.argv[1]], {}, b"", 1000, 1).exit_code == 0
 assert run_capturing(["sleep", "600"], {}, b"", 1000, 1).is_overdue  # the first deadline has now passed too

@@ -12,7 +12,7 @@ from functools import partial
 import pytest
 
 from peernode import HealthCheck
-from peernode.bridges.child_command import ProcessTree
+from peernode.child_command import ProcessTree
 from peernode.cli import service_checks
 from peernode.resilience.health_probes import BODY_BYTES_MAX
 

@@ -10,7 +10,7 @@ import os
 import subprocess
 import time
 
-from ...child_command import GRACE_S, ProcessTree
+from ....child_command import GRACE_S, ProcessTree
 from ...main_loop import Bridge
 from ...versions import ItemVersion
 from ..ignore.rules import IGNORE_FILE

@@ -18,6 +18,13 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from ....child_command import (
+    LEASE_GRACE_S,
+    CommandWatchdog,
+    ProcessTree,
+    shell_exit_code,
+    watchdog_for,
+)
 from ....client import Conflict, Lease, PeernodeError
 from ....client.lease_renewer import auto_renew
 from ....limits import (
@@ -29,13 +36,6 @@ from ....limits import (
 )
 from ....system.boot_clock import boot_time_s
 from ....text.progress import ProgressBar
-from ...child_command import (
-    LEASE_GRACE_S,
-    CommandWatchdog,
-    ProcessTree,
-    shell_exit_code,
-    watchdog_for,
-)
 from ...main_loop import Bridge, invalid_error, read_reports, shortened
 from ...sqlite_access import MOUNT_REMEDY
 from ...sqlite_sharing import SecondWal, SharingGuard

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from ....child_command import check_command
 from ....client import PeernodeError
 from ....limits import KEPT_FILE_BYTES_MAX
-from ...child_command import check_command
 from ...database_lock import locked_for_writing
 from ...main_loop import invalid_error
 from .page_patch import incoming_path

@@ -29,9 +29,9 @@ from typing import IO, Any, NamedTuple
 
 import click
 
-from ..client import PeernodeError
-from ..system.boot_clock import boot_time_s, wait_steps
-from ..system.service_manager import child_environment, is_service
+from .client import PeernodeError
+from .system.boot_clock import boot_time_s, wait_steps
+from .system.service_manager import child_environment, is_service
 
 PIPE_BYTES = 1 << 16
 STDERR_TAIL_BYTES = 4096
