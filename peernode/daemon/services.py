@@ -16,11 +16,13 @@ from ..features.events import methods as event
 from ..features.locks import lease_tracking as lock_lease_tracking
 from ..features.sharding import routing as sharding
 from ..features.sharding import token_pruning
+from ..frontends.redis import replica_services as redis_services
 from . import free_memory
 
 Service = Callable[[Api], None]
 
 READ_ONLY_SERVICES: tuple[Service, ...] = (
+    redis_services.register,
     sharding.start,
     ttl_cache_methods.register_listeners,
     members.register_listeners,

@@ -66,7 +66,7 @@ def route(
     is_long_poll: bool = False,
     caller: Caller | None = None,
 ) -> None:
-    """Run a service of `SERVICE_TABLE` on a replica of `shard`, and pass its result or error to `respond`.
+    """Run a service (see services.py) on a replica of `shard`, and pass its result or error to `respond`.
 
     Calls with the same `shard` and `at_primary` start in order, except for long polls. `respond` may be called before
     this function returns. The replica checks the needs of `caller` before it runs the service.

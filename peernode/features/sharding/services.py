@@ -22,17 +22,21 @@ from ...api.access.forwarding import Caller
 from ...method_table import METHOD_TABLE
 
 SERVICE_TABLE = {
-    "redis.run": "peernode.frontends.redis.server.serve_batch",
-    "redis.wait": "peernode.frontends.redis.cluster.wait.count_acks",
-    "redis.client": "peernode.frontends.redis.server.report_client",
-    "redis.relay": "peernode.frontends.redis.cluster.forwarder.relay",
     "token.checkpointed": "peernode.features.sharding.token_pruning.checkpointed_heads",
 } | {
     name: f"peernode.{spec.on_replica or spec.function}"
     for name, spec in METHOD_TABLE.items()
     if spec.sharded or spec.on_replica
 }
-"""The function of each service. It is imported on first use, so a member serves a frontend that it does not run."""
+"""The function of each service of the API. It is imported on first use."""
+
+ServiceFunction = Callable[..., None]
+
+FRONTEND_SERVICES: dict[str, Callable[[], ServiceFunction]] = {}
+"""For each service of a frontend, a function that imports and returns it.
+
+The frontends lie above this layer, so each adds its own services when the daemon starts.
+"""
 
 UPGRADE_HINT = "upgrade all members to the same release"
 UNKNOWN_CALL = RequestError(
@@ -48,7 +52,7 @@ UNKNOWN_RESULT = RequestError(
 class Service(NamedTuple):
     """The function of a service, and the type of its parameters."""
 
-    function: Callable[..., None]
+    function: ServiceFunction
     params: type
 
 
@@ -68,16 +72,20 @@ _result_decoder = msgspec.msgpack.Decoder(tuple[RequestError | None, object])
 
 @cache
 def load_service(name: str) -> Service:
-    module_name, _, function_name = SERVICE_TABLE[name].rpartition(".")
-    module = import_module(module_name)
-    function = getattr(module, function_name)
+    if name in FRONTEND_SERVICES:
+        function = FRONTEND_SERVICES[name]()
+        module = import_module(function.__module__)
+    else:
+        module_name, _, function_name = SERVICE_TABLE[name].rpartition(".")
+        module = import_module(module_name)
+        function = getattr(module, function_name)
     return Service(function, attrgetter(list(function.__annotations__.values())[1])(module))
 
 
 def decode_call(body: bytes) -> ServiceCall | RequestError:
     try:
         name, params, is_write, after, caller = _call_decoder.decode(body)
-        if name not in SERVICE_TABLE:
+        if name not in SERVICE_TABLE and name not in FRONTEND_SERVICES:
             return UNKNOWN_CALL
         return ServiceCall(
             name, msgspec.msgpack.decode(params, type=load_service(name).params), is_write, after, caller
