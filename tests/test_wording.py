@@ -52,7 +52,6 @@ EXCEPTIONS = {
     ("cli/commands/doctor.py", "mend:"): "a JSON field of `doctor`",
     ("cli/commands/doctor.py", "mend="): "a JSON field of `doctor`",
     ("cli/commands/files.py", "folder"): "an argument name in the JSON description of the commands",
-    ("cli/commands/status.py", "written anew"): "a label in the output of `status`",
     ("cli/aliases.py", "expel ban kick"): "words for which the command line suggests `revoke`",
     ("runtime/disk_health.py", "folder="): "a field of the log event `store.slow`",
     ("sql_keep/shared/page*.py", "reigns"): "a field of `FileHead`, which is stored with its field names",

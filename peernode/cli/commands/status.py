@@ -69,8 +69,8 @@ def status(context: Context, of_all: bool) -> None:
         if info.get("shard_replicas")
         else "",
         "digest": info["digest"],
-        "markers": info.get("markers") or "",
-        "written anew": info.get("written_anew") or "",
+        "tombstones": info.get("markers") or "",
+        "resurrected": info.get("written_anew") or "",
         "store": f"{info['store']}, {info['disk_bytes'] >> 20} MiB, {info['used_bytes'] >> 20} MiB in use",
         "memory": memory_text(info.get("memory_bytes"), info.get("memory_target_bytes")),
         "disk sync": f"{info['sync_ms']:.1f} ms" if info.get("sync_ms") else "",
