@@ -6,13 +6,17 @@ from collections import deque
 
 import msgspec
 
+from ...core.turn import Turn
 from ...replica.store import Origin
 from ...types import FullKey, LinkId, NodeId
-from .messages import START, Compared, Page, Position, Push, Standing
+from .link import SendLeafPayload
+from .messages import START, Compared, Page, Position, Push, Request, Standing, encode
 
 ROUND_RETRY_S = (0.5, 600.0)
 """The first and the longest delay before a leaf compares its keys again, after finding a difference."""
 PUSH_RETRY_S = (0.05, 30.0)
+STEP_S = 0.005
+"""The pause between two steps of a leaf's background work, such as erasing keys or retrying refused writes."""
 
 
 class Round(msgspec.Struct):
@@ -71,3 +75,14 @@ class Connection(msgspec.Struct):
     `wanted` is the number of the latest such request, and `asked` that of the last one that was sent to the member.
     """
     standing: Standing | None = None
+
+    def send(self, turn: Turn, request: Request) -> None:
+        self.asked_s[type(request)] = turn.now.mono_s
+        turn.emit(SendLeafPayload(self.link, encode(request)))
+
+    def lose_track(self, *, has_lost_rows: bool = False) -> None:
+        """Take note that the leaf may lack rows of the member, which only a new comparison can rule out."""
+        self.is_complete = False
+        if self.round is not None:
+            self.round.is_spoiled = True
+            self.round.has_lost_rows |= has_lost_rows

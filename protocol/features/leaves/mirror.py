@@ -22,6 +22,7 @@ from ...replica.custody import Custody
 from ...store_wiring import StoreComponents
 from ...types import FullKey
 from .bridge_values import bridge_objection
+from .connection import Connection
 from .messages import Opened, Range, Row
 from .outbox import Dot, Outbox
 from .ranges import Ranges, is_local_key, is_within
@@ -327,6 +328,16 @@ class Mirror:
             self.state.refusal = "this leaf was enrolled in another cluster, or as another user"
             self.refused.keep_state(turn, owner, rows)
         self._drop(turn, owner[0], rows)
+
+    def refill(self, connection: Connection, owner: FullKey) -> None:
+        """Mark the granted prefix of a dropped key as not downloaded, so that no read reports the key as absent.
+
+        That lasts until the next comparison with the member.
+        """
+        if self.ranges.may_read(owner):
+            self.state.filled = [span for span in self.state.filled if not is_within(owner, [span])]
+            self.stored.is_outdated = True
+            connection.lose_track(has_lost_rows=True)
 
     def refuse(self, turn: Turn, owner: FullKey, waiting: list[Entry], why: str) -> bool:
         """Drop a key whose `waiting` rows cannot be uploaded, and keep the write in `REFUSED_KEYSPACE`.

@@ -22,9 +22,9 @@ from ...store_wiring import StoreComponents
 from ...types import CommitNumber, FullKey, Instant, NodeId
 from . import link as links
 from .comparison import Comparison
-from .connection import PUSH_RETRY_S, ROUND_RETRY_S, Connection, Round
+from .connection import PUSH_RETRY_S, ROUND_RETRY_S, STEP_S, Connection, Round
 from .leaf_time import LeafTime
-from .link import CloseLeafLink, LeafCloseReason, LeafRange, SendLeafPayload, UplinkStatus
+from .link import CloseLeafLink, LeafCloseReason, LeafRange, UplinkStatus
 from .messages import (
     START,
     Ask,
@@ -36,24 +36,19 @@ from .messages import (
     Progress,
     Pull,
     Push,
-    Pushed,
-    Request,
     Standing,
     Update,
-    Verdict,
     decode_update,
-    encode,
 )
 from .mirror import Mirror
 from .ranges import is_within
 from .resupply import Resupply
 from .rows import digest_of
+from .uploader import Uploader
 from .waiting_keys import WaitingKeys
 
 ROUND_INTERVAL_S = 24 * 3600.0
 """How often a connected leaf compares all its keys with the member's, because either disk may lose rows."""
-STEP_S = 0.005
-"""The pause between two steps of a leaf's background work, such as erasing keys or retrying refused writes."""
 INBOX_BYTES_MAX = 4 * links.PAYLOAD_BYTES_MAX
 """The most bytes of a member's updates that may wait for the leaf's slow disk. Beyond this the link is closed."""
 WAITING_COUNTED_MAX = 10_000
@@ -68,6 +63,7 @@ class Uplink(Component):
         self._outbox, self._state = self.mirror.outbox, self.mirror.state
         self._waiting, self._resupply = WaitingKeys(root, self._outbox), Resupply(root, self.mirror)
         self._comparison = Comparison(root, self.mirror)
+        self._uploader = Uploader(root, self.mirror, self._waiting)
         self._connection: Connection | None = None
         self._awaited = AwaitedCommit()
         """The last commit in which this component has written rows, until it is durable."""
@@ -225,7 +221,7 @@ class Uplink(Component):
             self.mirror.on_commit_failed()
             self._resupply.restart()
             if (connection := self._connection) is not None:
-                self._lose_track(connection, has_lost_rows=True)
+                connection.lose_track(has_lost_rows=True)
                 # The commit may have held a refusal, which the next push repeats.
                 planned_s = connection.push_at_s if connection.push_at_s < inf else 0.0
                 connection.push_at_s = max(planned_s, connection.push_tried_s + 1)
@@ -240,7 +236,7 @@ class Uplink(Component):
     def _on_connected(self, turn: Turn, connected: links.UplinkConnected) -> None:
         self._connection = connection = Connection(connected.link, connected.member, connected.cluster)
         self._outbox.member_heads, self._outbox.ended_heads = {}, {}
-        self._send(turn, connection, Open(self._root.identity.lineage, self._origins(), self._state.reached))
+        connection.send(turn, Open(self._root.identity.lineage, self._origins(), self._state.reached))
 
     def _on_down(self, turn: Turn, down: links.LeafLinkDown) -> None:
         if self._connection is not None and self._connection.link == down.link:
@@ -262,15 +258,11 @@ class Uplink(Component):
     def _ask(self, turn: Turn, connection: Connection) -> None:
         if connection.answered == connection.asked < connection.wanted:
             connection.asked = connection.wanted
-            self._send(turn, connection, Ask())
+            connection.send(turn, Ask())
 
     def _close(self, turn: Turn, connection: Connection, reason: LeafCloseReason, detail: str) -> None:
         turn.emit(CloseLeafLink(connection.link, reason, detail))
         self._connection = None
-
-    def _send(self, turn: Turn, connection: Connection, request: Request) -> None:
-        connection.asked_s[type(request)] = turn.now.mono_s
-        turn.emit(SendLeafPayload(connection.link, encode(request)))
 
     def _origins(self) -> HeldOrigins:
         versions, me = self._replica.versions, self._replica.origin[0]
@@ -316,7 +308,7 @@ class Uplink(Component):
                 self._waiting.retry(turn)
                 connection.push_at_s = now_s + STEP_S
             elif now_s >= connection.push_at_s:
-                self._push(turn, connection)
+                self._uploader.push(turn, connection)
         if connection.round is None and now_s >= connection.round_at_s:
             self._begin_round(turn, connection)
 
@@ -354,17 +346,11 @@ class Uplink(Component):
         compared = Compared(connection.missed, self._waiting.has_any)
         if connection.round is None and compared != connection.compared and not self._has_local_work:
             connection.compared = compared
-            self._send(turn, connection, compared)
+            connection.send(turn, compared)
 
     def _save(self, turn: Turn) -> None:
         if self.mirror.stored.is_outdated and not self._root.disk.state.unwritable_reason:
             self.mirror.stored.stage(turn, [self._state])
-
-    def _lose_track(self, connection: Connection, *, has_lost_rows: bool = False) -> None:
-        connection.is_complete = False
-        if connection.round is not None:
-            connection.round.is_spoiled = True
-            connection.round.has_lost_rows |= has_lost_rows
 
     # Updates
 
@@ -383,11 +369,14 @@ class Uplink(Component):
             known |= {origin: max(head, known.get(origin, 0)) for origin, head in told.items()}
         if update.has_missed:
             connection.missed += 1
-            self._lose_track(connection)
+            connection.lose_track()
         if update.opened is not None:
             self._on_opened(turn, connection, update.opened, update.time_ms)
         if update.pushed is not None and connection.push is not None:
-            self._on_pushed(turn, connection, connection.push, update.pushed, has_missed=update.has_missed)
+            self._set_progress(turn, update.pushed.progress)
+            self._uploader.on_pushed(
+                turn, connection, connection.push, update.pushed, has_missed=update.has_missed
+            )
         if update.time_ms:
             self._follow_clock(turn, connection, update)
         self._comparison.apply(turn, update.rows)
@@ -412,7 +401,7 @@ class Uplink(Component):
         self._outbox.set_progress(opened.progress)
         passed = self._outbox.passed_by_a_copy(opened.progress, self._state.reached)
         for owner in self._resupply.repeat(turn, passed, time_ms):
-            self._refill(connection, owner)
+            self.mirror.refill(connection, owner)
         if connection.member == self._state.member and self._outbox.reached < self._state.reached:
             self._state.rolled_back = connection.member
         self.mirror.stored.is_outdated |= connection.member != self._state.member
@@ -422,67 +411,13 @@ class Uplink(Component):
     def _follow_clock(self, turn: Turn, connection: Connection, update: Update) -> None:
         kind = Open if update.opened else Push if update.pushed else Pull
         for owner in self.time.follow(turn, update, connection.asked_s.get(kind, turn.now.mono_s)):
-            self._refill(connection, owner)
+            self.mirror.refill(connection, owner)
 
     def _set_progress(self, turn: Turn, progress: Progress) -> None:
         self._outbox.set_progress(progress)
         if self._state.reached != self._outbox.reached:
             self._state.reached, self.mirror.stored.is_outdated = self._outbox.reached, True
         self._save(turn)
-
-    # Uploads
-
-    def _push(self, turn: Turn, connection: Connection) -> None:
-        connection.push_tried_s = turn.now.mono_s
-        connection.push, refused, has_more = self._outbox.next_push(self.mirror.ranges)
-        for owner, entry in refused.items():
-            self.mirror.refuse(turn, owner, [entry], "the user may not write this key")
-            self._refill(connection, owner)
-        if connection.push is not None and self._waiting.hold_back(turn, connection.push.uploads):
-            connection.push, has_more = None, True
-        connection.push_at_s = turn.now.mono_s + STEP_S if has_more else inf
-        if connection.push is not None:
-            if not self._root.disk.state.unwritable_reason:
-                self.mirror.refused.sent_amounts.on_push(
-                    turn, connection.push.uploads, self._replica.origin[1]
-                )
-            self._send(turn, connection, connection.push)
-        elif not has_more:
-            connection.upload_problem = ""
-            self._waiting.on_outbox_empty(turn)
-        self._waiting.forget_uploaded()
-
-    def _on_pushed(
-        self, turn: Turn, connection: Connection, push: Push, pushed: Pushed, *, has_missed: bool
-    ) -> None:
-        self._set_progress(turn, pushed.progress)
-        connection.push, connection.push_at_s, connection.upload_problem = None, turn.now.mono_s, ""
-        if pushed.count or not pushed.problem:
-            connection.push_retry_s = PUSH_RETRY_S[0]
-        if pushed.waiting or pushed.verdict is Verdict.REFUSED:
-            self.mirror.refused.sent_amounts.on_rejected(turn, push.uploads)
-        waiting = [push.uploads[index] for index in pushed.waiting if 0 <= index < len(push.uploads)]
-        if waiting and self._waiting.put_off(turn, waiting, pushed.problem):
-            return
-        if pushed.verdict is Verdict.EARLY:
-            connection.upload_problem = pushed.problem
-            connection.push_at_s += connection.push_retry_s
-            connection.push_retry_s = min(2 * connection.push_retry_s, PUSH_RETRY_S[1])
-        elif pushed.verdict is Verdict.REFUSED:
-            rows = push.uploads[0].rows
-            entries = [entry for row in rows if (entry := self._replica.newest(row.full_key))]
-            if self.mirror.refuse(turn, rows[0].owner, entries, pushed.problem) and has_missed:
-                self._refill(connection, rows[0].owner)
-
-    def _refill(self, connection: Connection, owner: FullKey) -> None:
-        """Mark the granted prefix of a dropped key as not downloaded, so that no read reports the key as absent.
-
-        That lasts until the next comparison with the member.
-        """
-        if self.mirror.ranges.may_read(owner):
-            self._state.filled = [span for span in self._state.filled if not is_within(owner, [span])]
-            self.mirror.stored.is_outdated = True
-            self._lose_track(connection, has_lost_rows=True)
 
     # Rounds
 
@@ -502,7 +437,7 @@ class Uplink(Component):
             is_filled = is_within(span := round_.spans[0], self._state.filled)
             round_.is_whole |= not is_filled
             may_be_sparse = is_filled and self._comparison.may_be_sparse
-            self._send(turn, connection, Pull(*span, round_.after, round_.is_whole, origins, may_be_sparse))
+            connection.send(turn, Pull(*span, round_.after, round_.is_whole, origins, may_be_sparse))
         else:
             self._end_round(turn, connection, round_)
 
