@@ -9,7 +9,8 @@ from ..core.turn import Turn
 from ..types import NodeId
 from .record import LeaveAck
 from .table import MemberTable
-from .topology.dialer import ActiveLink, Dialer
+from .topology.active_link import ActiveLink
+from .topology.dialer import Dialer
 
 
 class PendingLeave(msgspec.Struct):

@@ -446,7 +446,7 @@ class Membership(Component):
             self.heartbeats.timer.due_s = now_s
         self.heartbeats.on_heartbeat(pace, heartbeat, now_s)
         self.on_bytes_received(turn, link)  # the heartbeat may have changed when the next is due
-        round_trip_ms = self.dialer.on_heartbeat(active, heartbeat, now_s)
+        round_trip_ms = active.on_heartbeat(heartbeat, self._keys.node_id, now_s)
         member = self.table.members.get(node)
         if member is not None:
             self._observer.on_heartbeat(member, active)

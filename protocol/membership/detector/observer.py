@@ -60,7 +60,8 @@ from ...network_profile import slack_s
 from ...types import NodeId
 from ..relays.routes import Routes
 from ..table import FAILED_PROBES_MIN, GONE_STATES, Member, MemberState, MemberTable
-from ..topology.dialer import ActiveLink, Dialer
+from ..topology.active_link import ActiveLink
+from ..topology.dialer import Dialer
 from .evidence import Evidence, HeartbeatReport, Suspicion, classify_dial_failure
 
 TIMED_OUT = (DialOutcome.UNREACHABLE, DialOutcome.STALLED, DialOutcome.UNRESOLVED)

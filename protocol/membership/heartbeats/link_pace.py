@@ -11,7 +11,7 @@ from ...versions import QUIET_SINCE, SPARED_LINKS_SINCE
 from ...wire.frames import FrameKind, frame
 from ..record import MemberRecord
 from ..table import Member, MemberState
-from ..topology.dialer import ActiveLink
+from ..topology.active_link import ActiveLink
 
 PING = frame(FrameKind.ENVELOPE, b"")
 

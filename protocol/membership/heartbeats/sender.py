@@ -43,7 +43,8 @@ from ...types import LinkId, NodeId
 from ..detector.evidence import HeartbeatReport
 from ..record import PREFIX_BYTES, Heartbeat, HeartbeatPayload, MemberRecord, Pace
 from ..table import GONE_STATES, MemberTable
-from ..topology.dialer import ActiveLink, Dialer
+from ..topology.active_link import ActiveLink
+from ..topology.dialer import Dialer
 from .link_pace import KEEP_MAPPING_S, PING, LinkPace
 from .neighbors import choose_neighbors
 from .timer import RoundTimer

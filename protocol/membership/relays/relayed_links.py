@@ -27,7 +27,7 @@ from ...inputs import Input
 from ...types import Keys, LinkId, NodeId, Payload
 from ...versions import RELAY_CALLBACKS_SINCE, RELAYS_SINCE
 from ..membership import Membership
-from ..topology.dialer import ActiveLink
+from ..topology.active_link import ActiveLink
 from .messages import (
     TOKEN_BYTES,
     DialRelayEnd,

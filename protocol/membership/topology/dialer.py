@@ -39,8 +39,9 @@ from ...types import LinkId, NodeId
 from ...versions import KNOCKS_SINCE
 from ...wire.hello import EstablishedLink
 from ..detector.evidence import TcpAckState
-from ..record import PREFIX_BYTES, Echo, Heartbeat
+from ..record import Echo
 from ..table import Member, MemberState, MemberTable
+from .active_link import ActiveLink
 from .dial_throttle import DialThrottle
 from .overlay import Overlay
 
@@ -85,27 +86,6 @@ class DialInFlight(msgspec.Struct, frozen=True):
     since_s: float
 
 
-class ActiveLink(msgspec.Struct):
-    """An established link to a peer, with its liveness and latency measurements."""
-
-    link: LinkId
-    run: int
-    address: str | None  # the address that we dialed; None if the peer dialed us
-    last_rx_s: float  # from when the peer counts as silent; in the future while no sign of life is due
-    since_s: float
-    warmup_factor: float = 1.0  # random per link, so that the warm-up delays do not end together
-    dialled_at: tuple[int, bytes] = (0, b"")  # orders duplicate links equally at both ends
-    via: NodeId | None = None  # the relay, if the link has one
-    timestamp_ms: int = 0  # the timestamp of the peer's last heartbeat, to be echoed
-    heartbeat_received_s: float = 0.0
-    rtt_ms: float | None = None
-    echoed_ms: int = 0  # the timestamp of our latest heartbeat that the peer has echoed
-    heard_s: float = -inf  # when the last byte arrived
-    probe_started_s: float | None = None  # None if no probe is in flight
-    probe_due_s: float = 0.0  # the earliest time for the next probe
-    answered_probes: int = 0  # counted since the last byte received on this link
-
-
 ContactState = ScheduledDial | DialInFlight | ActiveLink
 
 
@@ -137,7 +117,6 @@ class Dialer:
 
         The record may stop saying so when the only hub leaves.
         """
-        self._prefix = me[:PREFIX_BYTES]
         self.overlay = Overlay(config, me)
         self.throttle = DialThrottle(config, self.overlay)
         self.by_node: dict[NodeId, ContactState] = {}
@@ -288,26 +267,12 @@ class Dialer:
             )
         return node
 
-    def on_heartbeat(self, active: ActiveLink, heartbeat: Heartbeat, now_s: float) -> float | None:
-        """Record a peer's heartbeat. Return the round-trip time in ms, or None if it echoes none of ours."""
-        active.timestamp_ms = heartbeat.timestamp_ms
-        active.heartbeat_received_s = now_s
-        echo = heartbeat.echoes_by_prefix.get(self._prefix)
-        if echo is None:
-            return None
-        _, active.echoed_ms, held_ms = echo
-        active.rtt_ms = max(0.0, now_s * 1000 - active.echoed_ms - held_ms)
-        return active.rtt_ms
-
     def echoes(self, peers: Iterable[NodeId], now_s: float) -> list[Echo]:
         """Return an echo (receipt) for the last heartbeat of each of `peers`, as many as fit into a heartbeat."""
         linked = [
             (it, active) for it in sorted(peers) if (active := self.active_link(it)) and active.timestamp_ms
         ]
-        return [
-            (node[:PREFIX_BYTES], active.timestamp_ms, int((now_s - active.heartbeat_received_s) * 1000))
-            for node, active in linked[:HEARTBEAT_ECHOES_MAX]
-        ]
+        return [active.echo(node, now_s) for node, active in linked[:HEARTBEAT_ECHOES_MAX]]
 
     def dial_started_s(self, node: NodeId) -> float | None:
         """Return when the dial or probe in flight to `node` started, or None if there is none."""

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from peernode.protocol.core.effects import Dial, DialOutcome, Disconnect
 from peernode.protocol.membership.detector.evidence import Evidence, Suspicion, TcpAckState
 from peernode.protocol.membership.table import MemberState
-from peernode.protocol.membership.topology.dialer import ActiveLink, DialInFlight, ScheduledDial
+from peernode.protocol.membership.topology.active_link import ActiveLink
+from peernode.protocol.membership.topology.dialer import DialInFlight, ScheduledDial
 
 from ..fixtures.detector import CONFIG, RUN, DetectorRig, node, turn_at
 

@@ -17,7 +17,8 @@ from peernode.protocol.membership.record import MemberRecord
 from peernode.protocol.membership.ring_messages import FailureReports, PageEnd, RingReport, TableDigest
 from peernode.protocol.membership.table import Member, MemberState, MemberTable
 from peernode.protocol.membership.table_sync import TableSync
-from peernode.protocol.membership.topology.dialer import ActiveLink, Dialer, DialInFlight, ScheduledDial
+from peernode.protocol.membership.topology.active_link import ActiveLink
+from peernode.protocol.membership.topology.dialer import Dialer, DialInFlight, ScheduledDial
 from peernode.protocol.types import CommitNumber, Instant, LinkId, NodeId
 
 ME, RUN = NodeId(b"me" * 16), 7
