@@ -28,7 +28,7 @@ class Instant(msgspec.Struct, frozen=True, gc=False):
     is_synchronized: bool = False  # whether the kernel says that a time service keeps the wall clock right
 
 
-class Grant(msgspec.Struct, frozen=True):
+class CertificateChains(msgspec.Struct, frozen=True):
     """The two certificate chains that a node receives when it is admitted as a member.
 
     Each chain begins with the node's own certificate, and ends with the root.
@@ -68,11 +68,11 @@ class Keys(Protocol):
         """
         ...
 
-    def accepts(self, grant: Grant) -> bool:
+    def accepts(self, chains: CertificateChains) -> bool:
         """Return whether these certificates make this node a member of this cluster."""
         ...
 
-    def issue(self, node_id: NodeId, earlier: Iterable[IssuerEdge] = ()) -> Grant:
+    def issue(self, node_id: NodeId, earlier: Iterable[IssuerEdge] = ()) -> CertificateChains:
         """Sign certificates that make `node_id` a member. The result is deterministic.
 
         For a renewal, they also record `earlier`, the previous (member, inviter) pairs. Raises `PathTooLong` if the

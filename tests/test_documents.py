@@ -172,8 +172,8 @@ def format_value(name: str, value: bytes | str) -> str:
 def example() -> dict[str, bytes | str]:
     """Return the values of the specification's worked example in protocol order, computed from fixed seeds."""
     cluster, key_a, key_b = (NodeKey.from_seed(bytes([number]) * 32) for number in (1, 2, 3))
-    grant_a = certificates.issue_first_grant(cluster.private, key_a.node_id)
-    a = Ed25519Keys(key_a, grant_a)
+    chains_a = certificates.issue_first_chains(cluster.private, key_a.node_id)
+    a = Ed25519Keys(key_a, chains_a)
     b = Ed25519Keys(key_b, a.issue(key_b.node_id))
     hello_a = Hello(1, 1, a.cluster_id, a.node_id, RUN, 0, RUN, bytes([6]) * 16)
     hello_b = Hello(1, 1, b.cluster_id, b.node_id, RUN, RUN - 1, RUN, bytes([7]) * 16)
@@ -190,17 +190,17 @@ def example() -> dict[str, bytes | str]:
     batch = signer.sign(Batch(RUN, 1, 1, to_rows([entry])), seq=1, hlc=entry.hlc)
     table = MemberTable(lambda: (a.node_id, RUN, 0))
     ticket = Ticket(id_of(bytes([5]) * 16, a.node_id), bytes([5]) * 16, a.cluster_key, ("127.0.0.1:7755",))
-    challenge = JoinChallenge(1, 1, grant_a.chain, bytes([8]) * 16)
-    answer = answer_challenge(ticket, key_b, challenge, grant_a.chain[0], bytes([9]) * 16)
+    challenge = JoinChallenge(1, 1, chains_a.chain, bytes([8]) * 16)
+    answer = answer_challenge(ticket, key_b, challenge, chains_a.chain[0], bytes([9]) * 16)
     return {
         "cluster public key": a.cluster_key,
         "cluster id": a.cluster_id,
         "A's node id": a.node_id,
         "A's node id as text": node_text(a.node_id),
         "B's node id": b.node_id,
-        "sha256 of the root": sha256(grant_a.chain[-1]).digest(),
-        "sha256 of A's certificate": sha256(grant_a.chain[0]).digest(),
-        "sha256 of A's issuing": sha256(grant_a.issuing[0]).digest(),
+        "sha256 of the root": sha256(chains_a.chain[-1]).digest(),
+        "sha256 of A's certificate": sha256(chains_a.chain[0]).digest(),
+        "sha256 of A's issuing": sha256(chains_a.issuing[0]).digest(),
         "sha256 of B's certificate": sha256(b.credential[0]).digest(),
         "HELLO of A (06.. nonce)": frame_a,
         "HELLO of B (07.. nonce)": frame_b,

@@ -13,7 +13,7 @@ from random import Random
 import trio
 
 from peernode.protocol.errors import RequestError
-from peernode.protocol.identity.certificates import cluster_id_of, cluster_of, issue_first_grant
+from peernode.protocol.identity.certificates import cluster_id_of, cluster_of, issue_first_chains
 from peernode.protocol.identity.keys import NodeKey
 from peernode.protocol.identity.tickets import Ticket, parse
 from peernode.protocol.types import node_text
@@ -63,7 +63,7 @@ def create_cluster(data_dir: DataDir, environment: Environment) -> None:
     """Create a cluster whose only member is this node. The cluster's private key is saved in the data directory."""
     cluster_key = data_dir.make_cluster_key(environment.entropy(32))
     node_key = data_dir.node_key(environment.entropy(32))
-    data_dir.save_membership(issue_first_grant(cluster_key.private, node_key.node_id))
+    data_dir.save_membership(issue_first_chains(cluster_key.private, node_key.node_id))
 
 
 def change_cluster(
@@ -74,7 +74,7 @@ def change_cluster(
     This helps an operator who first ran the daemon without a seed, and so created a cluster by mistake. A cluster
     that has other members is never abandoned. Raises `JoinRefused` if the node holds keys, which would be lost.
     """
-    ours = cluster_of(data_dir.grant().chain).hex()
+    ours = cluster_of(data_dir.chains().chain).hex()
     ticket = parse(text) if text is not None else None
     if isinstance(ticket, Ticket):
         asked = cluster_id_of(ticket.cluster_key).hex()
@@ -232,7 +232,7 @@ async def join_cluster(
     if isinstance(outcome := outcomes[0], JoinRefused):
         raise outcome
     address, joined = outcome
-    data_dir.save_membership(joined.grant, tuple(dict.fromkeys((*seeds, *dialed, *joined.addresses))))
+    data_dir.save_membership(joined.chains, tuple(dict.fromkeys((*seeds, *dialed, *joined.addresses))))
     log.event("join.enrolled", address=address, id=node_text(key.node_id)[:8])
 
 

@@ -179,7 +179,7 @@ async def run(options: RunOptions, environment: Environment) -> bool:
         address = port.own_address(data_dir, admission.seeds)
         if only_votes:
             data_dir.mark_as_witness()
-        keys = Ed25519Keys(data_dir.node_key(b""), data_dir.grant())
+        keys = Ed25519Keys(data_dir.node_key(b""), data_dir.chains())
         default = daemon_registry.socket_path(path) if group is None else shared_path(options.cluster, name)
         local_path = (options.socket or default).absolute()
         redis = open_redis(options)

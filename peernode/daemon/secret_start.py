@@ -53,12 +53,12 @@ def enroll(data_dir: DataDir, secret: ClusterSecret, environment: Environment) -
     A node that never completed its first sync switches to the current secret, because its earlier one may have been
     retired. If it stores nothing, it even switches to the secret of another cluster. Raises `StartError`.
     """
-    is_foreign = data_dir.is_member and cluster_of(data_dir.grant().chain) != secret.cluster_id
+    is_foreign = data_dir.is_member and cluster_of(data_dir.chains().chain) != secret.cluster_id
     if is_foreign and data_dir.is_unformed_and_empty():
         print_notice("switching to the cluster of the new secret: this node never joined the previous one")
         data_dir.forget_cluster()
     if data_dir.is_member:
-        chain = data_dir.grant().chain
+        chain = data_dir.chains().chain
         if is_foreign:
             raise StartError(
                 f"the secret is for another cluster ({secret.cluster_id.hex()}) than the node in {data_dir.path} "

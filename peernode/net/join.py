@@ -31,8 +31,8 @@ from peernode.protocol.identity.tickets import (
     JoinGranted,
     JoinRequest,
     Ticket,
-    accept_client_grant,
-    accept_grant,
+    accept_chains,
+    accept_client_chain,
     answer_challenge,
     decode_challenge,
     decode_request,
@@ -43,7 +43,7 @@ from peernode.protocol.identity.tickets import (
     id_of,
     ticket_signature,
 )
-from peernode.protocol.types import Grant, NodeId
+from peernode.protocol.types import CertificateChains, NodeId
 from peernode.protocol.versions import PROTOCOL_MAX
 from peernode.protocol.wire.frames import FrameDecoder, FrameKind, frame
 
@@ -62,7 +62,7 @@ NO_TICKET_ALERT = b"\x15\x03\x03\x00\x02\x02\x31"
 class JoinResult(NamedTuple):
     """The result of a successful join: the joiner's certificates, and addresses of members."""
 
-    grant: Grant
+    chains: CertificateChains
     addresses: tuple[str, ...]
 
 
@@ -115,7 +115,7 @@ async def join(
             try:
                 await sock.send(JOIN_PREFIX)
                 await stream.do_handshake()
-                return await _request_grant(stream, ticket, key, nonce, as_client, any_member)
+                return await _request_chains(stream, ticket, key, nonce, as_client, any_member)
             finally:
                 await lingering_close(stream, b"")
         raise IssuerUnreachable(f"{address} does not answer")
@@ -132,7 +132,7 @@ async def join(
         raise TicketRefused(f"{address}: {violation.detail}") from None
 
 
-async def _request_grant(
+async def _request_chains(
     stream: TlsStream, ticket: Ticket, key: NodeKey, nonce: bytes, as_client: bool, any_member: bool
 ) -> JoinResult:
     certificate = stream.tls.getpeercert(binary_form=True)
@@ -160,10 +160,10 @@ async def _request_grant(
             CloseReason.REFUSED_TICKET, "this member does not hold the ticket, and may have been revoked"
         )
     if as_client:
-        grant = Grant(accept_client_grant(ticket, key.node_id, response), ())
+        chains = CertificateChains(accept_client_chain(ticket, key.node_id, response), ())
     else:
-        grant = accept_grant(ticket, key.node_id, response)
-    return JoinResult(grant, tuple(response.addresses))
+        chains = accept_chains(ticket, key.node_id, response)
+    return JoinResult(chains, tuple(response.addresses))
 
 
 def has_judged_ticket(denial: JoinDenied) -> bool:

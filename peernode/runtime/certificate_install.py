@@ -20,11 +20,11 @@ async def install_certificates(
     Returns whether the certificates were installed.
     """
     try:
-        await trio.to_thread.run_sync(data_dir.save_certificates, effect.grant)
+        await trio.to_thread.run_sync(data_dir.save_certificates, effect.chains)
     except OSError as error:  # a full disk
         log.warning("node.not_certified", why=str(error))
         return False
-    keys.adopt(effect.grant)
+    keys.adopt(effect.chains)
     contexts.reload()
-    log.event("node.certified", inviters=str(len(effect.grant.chain) - 2))
+    log.event("node.certified", inviters=str(len(effect.chains.chain) - 2))
     return True

@@ -39,7 +39,7 @@ from typing import TypeVar
 from peernode.protocol.identity.certificates import Chain, from_pem, to_pem
 from peernode.protocol.identity.keys import NodeKey
 from peernode.protocol.recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncCause
-from peernode.protocol.types import Grant, NodeId
+from peernode.protocol.types import CertificateChains, NodeId
 
 from ..store.journal.files import JOURNAL_SUFFIXES
 from ..store.rollback_detection import counter_files
@@ -123,13 +123,15 @@ class DataDir:
     def make_cluster_key(self, seed: bytes) -> NodeKey:
         return self._load_or_create_key(self.cluster_key_file, seed)
 
-    def grant(self) -> Grant:
+    def chains(self) -> CertificateChains:
         """Load the member's certificate chains. Raises `DataDirError` if they are missing or corrupt.
 
         A leaf has no issuing chain. That also keeps versions without leaves from starting on its directory.
         """
         chain = _read_required(self.chain_file, read_chain)
-        return Grant(chain, () if self.is_leaf else _read_required(self.path / "issuing.pem", read_chain))
+        return CertificateChains(
+            chain, () if self.is_leaf else _read_required(self.path / "issuing.pem", read_chain)
+        )
 
     @property
     def is_leaf(self) -> bool:
@@ -159,12 +161,12 @@ class DataDir:
             raise DataDirError(
                 f"{self.key_file} is the key of another node; restore this node's own key file"
             )
-        self.grant()
+        self.chains()
 
-    def save_membership(self, grant: Grant, members: tuple[str, ...] = ()) -> None:
+    def save_membership(self, chains: CertificateChains, members: tuple[str, ...] = ()) -> None:
         """Save the node's certificates and the members' addresses, which makes this a member's directory."""
         self._write("seeds", encode_lines(members))
-        self.save_certificates(grant)
+        self.save_certificates(chains)
         self.save_pending_join(())
 
     def save_pending_join(self, addresses: tuple[str, ...]) -> None:
@@ -182,10 +184,10 @@ class DataDir:
         """The addresses of a join that an earlier start of the daemon did not complete, or an empty tuple."""
         return self._read_addresses(JOINING_FILE) or ()
 
-    def save_certificates(self, grant: Grant) -> None:
+    def save_certificates(self, chains: CertificateChains) -> None:
         """Replace both certificate files. A crash may leave one old and one new file, which are compatible."""
-        self._write("issuing.pem", to_pem(grant.issuing))
-        self._write("chain.pem", to_pem(grant.chain))
+        self._write("issuing.pem", to_pem(chains.issuing))
+        self._write("chain.pem", to_pem(chains.chain))
 
     def peers_and_keys_exist(self) -> tuple[bool, bool]:
         """Return (whether this node's cluster has or may have had other members, whether it stores keys)."""

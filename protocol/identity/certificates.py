@@ -38,7 +38,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from ..errors import CloseReason, ProtocolViolation
 from ..limits import CERTIFICATE_BYTES_MAX, CREDENTIAL_CERTIFICATES_MAX, PATH_LENGTH_MAX
-from ..types import ClusterId, Grant, IssuerEdge, NodeId, node_text
+from ..types import CertificateChains, ClusterId, IssuerEdge, NodeId, node_text
 from .signatures import is_strong
 
 NOT_BEFORE = datetime(1970, 1, 1, tzinfo=UTC)
@@ -80,7 +80,7 @@ def cluster_id_of(cluster_key: bytes) -> ClusterId:
     return ClusterId(sha256(b"peernode/cluster/v1\0" + cluster_key).digest()[:16])
 
 
-def issue_first_grant(cluster_key: Ed25519PrivateKey, first_member: NodeId) -> Grant:
+def issue_first_chains(cluster_key: Ed25519PrivateKey, first_member: NodeId) -> CertificateChains:
     """Create the root certificate of a new cluster, and return the certificate chains of its first member."""
     return issue(cluster_key, (_build_root(cluster_key),), first_member)
 
@@ -109,7 +109,7 @@ def created_ms_of(der: bytes) -> int:
 
 def issue(
     issuer: Ed25519PrivateKey, issuing: Chain, joiner: NodeId, earlier: Iterable[IssuerEdge] = ()
-) -> Grant:
+) -> CertificateChains:
     """Issue an end-entity certificate and an issuing certificate for `joiner`, signed by `issuer`.
 
     `earlier` holds the (member, inviter) pairs to embed in a renewal. Raises `PathTooLong` if the issuer is too far
@@ -130,7 +130,7 @@ def issue(
         )
     name = _name(f"{node_text(joiner)} issuer")
     own_issuing = _build_issuing(issuer, certificate.subject, name, joiner, path_length - 1, earlier)
-    return Grant((own, *issuing), (own_issuing, *issuing))
+    return CertificateChains((own, *issuing), (own_issuing, *issuing))
 
 
 def issue_client(

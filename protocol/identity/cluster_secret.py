@@ -14,7 +14,7 @@ from typing import Annotated
 import msgspec
 
 from ..errors import DECODE_ERRORS, ProtocolViolation
-from ..types import ClusterId, Grant, NodeId
+from ..types import CertificateChains, ClusterId, NodeId
 from . import certificates
 from .keys import NodeKey
 
@@ -70,7 +70,7 @@ class ClusterSecret(msgspec.Struct, frozen=True, array_like=True):
         packed = msgspec.msgpack.encode(self)
         return PREFIX + b32encode(packed + _checksum(packed)).decode().rstrip("=").lower()
 
-    def issue(self, node: NodeId) -> Grant:
+    def issue(self, node: NodeId) -> CertificateChains:
         """Issue the certificates that make `node` a member."""
         return certificates.issue(NodeKey.from_seed(self.private_key).private, self.chain, node)
 

@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from nacl.bindings import crypto_sign
 
 from ..errors import ProtocolViolation
-from ..types import ClusterId, Grant, IssuerEdge, NodeId
+from ..types import CertificateChains, ClusterId, IssuerEdge, NodeId
 from . import certificates
 from .signatures import SIGNATURE_BYTES, verify
 
@@ -48,22 +48,22 @@ class NodeKey:
 class Ed25519Keys:
     """A member's private key and certificates: the daemon's implementation of the `Keys` protocol."""
 
-    def __init__(self, key: NodeKey, grant: Grant) -> None:
+    def __init__(self, key: NodeKey, chains: CertificateChains) -> None:
         self._key = key
         self.node_id = key.node_id
-        self.adopt(grant)
-        self.cluster_id: ClusterId = certificates.cluster_of(grant.chain)
-        self.cluster_key = certificates.public_key_of(grant.chain[-1])
+        self.adopt(chains)
+        self.cluster_id: ClusterId = certificates.cluster_of(chains.chain)
+        self.cluster_key = certificates.public_key_of(chains.chain[-1])
         self.sign = key.sign
 
-    def adopt(self, grant: Grant) -> None:
-        """Replace this node's certificate chains with those in `grant`."""
-        self.credential, self._issuing = grant.chain, grant.issuing
+    def adopt(self, chains: CertificateChains) -> None:
+        """Replace this node's certificate chains with those in `chains`."""
+        self.credential, self._issuing = chains.chain, chains.issuing
 
-    def accepts(self, grant: Grant) -> bool:
+    def accepts(self, chains: CertificateChains) -> bool:
         try:
-            owner = certificates.verify_chain(grant.chain, self.cluster_id)
-            return owner == certificates.verify_issuing(grant.issuing, self.cluster_id) == self.node_id
+            owner = certificates.verify_chain(chains.chain, self.cluster_id)
+            return owner == certificates.verify_issuing(chains.issuing, self.cluster_id) == self.node_id
         except ProtocolViolation:
             return False
 
@@ -83,7 +83,7 @@ class Ed25519Keys:
         path = (node_id, *self.inviters(credential))
         return [*pairwise(path), *chain.from_iterable(map(certificates.earlier_edges, credential[:-1]))]
 
-    def issue(self, node_id: NodeId, earlier: Iterable[IssuerEdge] = ()) -> Grant:
+    def issue(self, node_id: NodeId, earlier: Iterable[IssuerEdge] = ()) -> CertificateChains:
         return certificates.issue(self._key.private, self._issuing, node_id, earlier)
 
     def issue_client(self, client_id: NodeId, ticket_id: bytes | None = None) -> tuple[bytes, ...]:

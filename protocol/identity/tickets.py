@@ -34,7 +34,7 @@ from ..limits import (
     CREDENTIAL_CERTIFICATES_MAX,
     TICKET_ADDRESSES_MAX,
 )
-from ..types import Grant, NodeId
+from ..types import CertificateChains, NodeId
 from . import certificates, cluster_secret
 from .keys import NodeKey
 from .signatures import is_strong, verify
@@ -342,7 +342,7 @@ def answer_challenge(
     )
 
 
-def accept_grant(ticket: Ticket, node_id: NodeId, granted: JoinGranted) -> Grant:
+def accept_chains(ticket: Ticket, node_id: NodeId, granted: JoinGranted) -> CertificateChains:
     """Verify and return the certificates granted to a joining node.
 
     Raises `ProtocolViolation` unless they are for `node_id` and belong to the ticket's cluster.
@@ -354,10 +354,10 @@ def accept_grant(ticket: Ticket, node_id: NodeId, granted: JoinGranted) -> Grant
         raise ProtocolViolation(
             CloseReason.NOT_A_MEMBER, "the granted issuing certificate is for another node"
         )
-    return Grant(granted.chain, granted.issuing)
+    return CertificateChains(granted.chain, granted.issuing)
 
 
-def accept_client_grant(ticket: Ticket, client: NodeId, granted: JoinGranted) -> Chain:
+def accept_client_chain(ticket: Ticket, client: NodeId, granted: JoinGranted) -> Chain:
     """Verify and return the certificate chain granted to a remote client.
 
     Raises `ProtocolViolation` unless the chain is for `client` and belongs to the ticket's cluster.

@@ -16,7 +16,7 @@ from peernode.protocol.errors import RequestError
 from peernode.protocol.identity.certificates import client_identity, cluster_of, from_pem, to_pem
 from peernode.protocol.identity.keys import Ed25519Keys, NodeKey
 from peernode.protocol.identity.tickets import Ticket, parse
-from peernode.protocol.types import Grant
+from peernode.protocol.types import CertificateChains
 
 from ...limits import NEXT_MEMBER_S, REACH_S, REMOTE_CLIENT_MEMBERS_MAX
 from ...net.address import join_address, split_address
@@ -51,7 +51,9 @@ class Credential:
         chain = directory / "chain.pem"
         certificates = from_pem(chain.read_bytes())
         self.cluster = cluster_of(certificates)
-        keys = Ed25519Keys(NodeKey.from_pem((directory / "key.pem").read_bytes()), Grant(certificates, ()))
+        keys = Ed25519Keys(
+            NodeKey.from_pem((directory / "key.pem").read_bytes()), CertificateChains(certificates, ())
+        )
         self.revocations = StoredRevocations(directory.with_name(f"revoked-{self.cluster.hex()}"), keys)
         identity = client_identity(certificates[0], self.cluster)
         self.has_user = identity is not None and identity.ticket_id is not None
@@ -140,7 +142,7 @@ async def redeem_once(ticket: Ticket, directory: Path, addresses: tuple[str, ...
         else:
             members = dict.fromkeys((address, *joined.addresses, *ticket.addresses))
             write_atomically(directory / "members", "\n".join(members).encode())
-            write_atomically(directory / "chain.pem", to_pem(joined.grant.chain))
+            write_atomically(directory / "chain.pem", to_pem(joined.chains.chain))
             return
     if rejections := [it for it in failures.values() if isinstance(it, TicketRefused)]:
         hint = "create a new ticket on any member: peernode invite --client"

@@ -10,7 +10,7 @@ import shutil
 
 import trio
 
-from peernode.protocol.identity.certificates import issue_first_grant
+from peernode.protocol.identity.certificates import issue_first_chains
 from peernode.protocol.identity.keys import NodeKey
 from peernode.protocol.identity.tickets import Ticket
 from peernode.protocol.network_profile import HUB_REDIAL_S
@@ -66,7 +66,7 @@ def open_leaf(data_dir: DataDir, seeds: tuple[str, ...], environment: Environmen
     if not data_dir.chain_file.exists():
         node_key = data_dir.node_key(environment.entropy(32))
         cluster_key = NodeKey.from_seed(environment.entropy(32))
-        data_dir.save_leaf_chain(issue_first_grant(cluster_key.private, node_key.node_id).chain)
+        data_dir.save_leaf_chain(issue_first_chains(cluster_key.private, node_key.node_id).chain)
     try:
         *earlier, (name, addresses) = data_dir.leaf_tickets().items()
         # Delete the private keys from earlier tickets. They may still be valid for another user, for example if this

@@ -26,7 +26,7 @@ from ...errors import CloseReason, ProtocolViolation
 from ...identity.certificates import PathTooLong
 from ...inputs import Input
 from ...limits import CREDENTIAL_CERTIFICATES_MAX
-from ...types import Grant, Keys, LinkId, Payload
+from ...types import CertificateChains, Keys, LinkId, Payload
 from ...versions import CERT_RENEWAL_SINCE
 from ...wire.registry import MessageRoute, MessageStream
 from ..membership import Membership
@@ -67,7 +67,7 @@ class Certificates(Payload, frozen=True):
 class InstallCertificates(Effect, frozen=True):
     """Makes the runtime store and use new certificates for this node, and then report `CertificatesInstalled`."""
 
-    grant: Grant
+    chains: CertificateChains
 
 
 class CertificatesInstalled(Input, frozen=True):
@@ -131,7 +131,7 @@ class CertificateRenewal(Component):
         self, turn: Turn, link: PeerLink, _: UnverifiedEnvelope, message: Certificates
     ) -> None:
         if message.chain:
-            self._accept(turn, link.id, Grant(tuple(message.chain), tuple(message.issuing)))
+            self._accept(turn, link.id, CertificateChains(tuple(message.chain), tuple(message.issuing)))
         elif link.id not in self._served_links:
             self._served_links.add(link.id)
             self._issue(turn, link)
@@ -139,18 +139,18 @@ class CertificateRenewal(Component):
     def _issue(self, turn: Turn, link: PeerLink) -> None:
         """Send a peer new certificates to replace those that it presented in the handshake."""
         try:
-            grant = self._keys.issue(link.peer, self._keys.issuer_edges(link.peer, link.credential))
+            chains = self._keys.issue(link.peer, self._keys.issuer_edges(link.peer, link.credential))
         except PathTooLong:
             return  # the peer may find an issuer closer to the root
-        turn.send((link.id,), Certificates(list(grant.chain), list(grant.issuing)))
+        turn.send((link.id,), Certificates(list(chains.chain), list(chains.issuing)))
 
-    def _accept(self, turn: Turn, link: LinkId, grant: Grant) -> None:
+    def _accept(self, turn: Turn, link: LinkId, chains: CertificateChains) -> None:
         """Validate renewed certificates, and install them if their chain is shorter than the current one.
 
         Raises `ProtocolViolation` if they were not requested or do not prove this node's membership.
         """
         rejection_reason, me = self._revocations.rejection_reason, self._keys.node_id
-        reason = rejection_reason(me, grant.chain) or rejection_reason(me, grant.issuing)
+        reason = rejection_reason(me, chains.chain) or rejection_reason(me, chains.issuing)
         if reason:  # with these certificates, this node would count as revoked
             raise ProtocolViolation(
                 CloseReason.NOT_A_MEMBER, f"the renewed certificates are revoked: {reason}"
@@ -160,9 +160,9 @@ class CertificateRenewal(Component):
                 CloseReason.MALFORMED, "received certificates that this node did not request"
             )
         self._requested_link = None
-        if not self._keys.accepts(grant):
+        if not self._keys.accepts(chains):
             raise ProtocolViolation(
                 CloseReason.NOT_A_MEMBER, "the renewed certificates do not make this node a member"
             )
-        if len(grant.chain) < len(self._keys.credential):
-            turn.emit(InstallCertificates(grant))
+        if len(chains.chain) < len(self._keys.credential):
+            turn.emit(InstallCertificates(chains))

@@ -33,7 +33,7 @@ from ...identity.tickets import (
 from ...inputs import Input
 from ...limits import TICKET_ADDRESSES_MAX, TICKET_TTL_MS_MAX, TICKET_USES_MAX, TICKETS_MAX
 from ...outcomes import Done, TicketCreated, TicketRedeemed
-from ...types import Grant, Keys, NodeId, Validity
+from ...types import CertificateChains, Keys, NodeId, Validity
 from ...versions import SHARED_TICKETS_SINCE
 from ..cluster_view import ClusterView
 from .revocation import Revocations
@@ -81,8 +81,8 @@ class RedeemTicket(Input, frozen=True):
 
     `nonce` is the challenge that this node sent, and that `request` answers. `own_certificate` is the certificate
     that this node presented to the joiner, which a renewal may have replaced since. A request that succeeds must be
-    repeated with `is_recheck` before the grant is sent, because another member may have given the last use away
-    meanwhile.
+    repeated with `is_recheck` before the certificates are sent, because another member may have given the last use
+    away meanwhile.
     """
 
     ref: object
@@ -294,7 +294,7 @@ class Invitations(Component):
             if command.is_recheck and isinstance(row, SharedTicketRow) and row.is_excess(joiner):
                 self._node_tickets.withdraw_use(turn, row.ticket_id, joiner)
             turn.reply_after_commit(command.ref, outcome)
-        elif isinstance(granted := self._grant(outcome, command), RequestError):
+        elif isinstance(granted := self._issue_chains(outcome, command), RequestError):
             turn.reply_after_commit(command.ref, granted)
         else:
             use = self._record_use(turn, outcome, joiner, command.nonce)
@@ -397,7 +397,7 @@ class Invitations(Component):
             ClientTicketRow, self._load_records(CLIENT_TICKET_RECORD)
         )
 
-    def _grant(self, row: TicketRow, command: RedeemTicket) -> TicketRedeemed | RequestError:
+    def _issue_chains(self, row: TicketRow, command: RedeemTicket) -> TicketRedeemed | RequestError:
         request, joiner = command.request, NodeId(command.request.node_id)
         if self._revocations.find(joiner) is not None:
             return RequestError(
@@ -407,20 +407,20 @@ class Invitations(Component):
         if isinstance(row, UserTicketRow):
             if (refusal := self._user_tickets.check_client(row, request)) is not None:
                 return refusal
-            grant = Grant(self._keys.issue_client(joiner, row.ticket_id), ())
+            chains = CertificateChains(self._keys.issue_client(joiner, row.ticket_id), ())
         elif isinstance(row, ClientTicketRow):
-            grant = Grant(self._keys.issue_client(joiner), ())
+            chains = CertificateChains(self._keys.issue_client(joiner), ())
         elif reason := self._check_version(request.protocol_max):
             return RequestError("not_allowed", f"{reason}, and join again with the same ticket")
         else:
             try:
-                grant = self._keys.issue(joiner)
+                chains = self._keys.issue(joiner)
             except PathTooLong as error:
                 return RequestError("not_allowed", str(error))
         proof = None
         if isinstance(row, SharedTicketRow) and not row.secret_hash:
             proof = grant_proof(row.grant_key, request, command.nonce, command.own_certificate)
-        return TicketRedeemed(JoinGranted(grant.chain, grant.issuing, self._addresses(row), proof))
+        return TicketRedeemed(JoinGranted(chains.chain, chains.issuing, self._addresses(row), proof))
 
     def _record_use(self, turn: Turn, row: TicketRow, joiner: NodeId, nonce: bytes) -> Entry | None:
         """Record a use. Return the entry that the connected members should hold before the joiner is admitted."""

@@ -33,7 +33,7 @@ class HostilePeer:
 
     def __init__(self, directory: Path, address: str, timeout_s: float = DEADLINE_S) -> None:
         opened = DataDir(directory)
-        self.keys = Ed25519Keys(opened.node_key(b""), opened.grant())
+        self.keys = Ed25519Keys(opened.node_key(b""), opened.chains())
         self.context = TlsContexts(opened.chain_file, opened.key_file, root_pem(opened)).dial
         opened.close()
         self._address, self._timeout_s = address, timeout_s

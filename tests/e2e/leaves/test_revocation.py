@@ -97,7 +97,7 @@ def test_revoking_a_member_keeps_its_leaves_and_the_clients_of_users(
     assert "admitted by lost" in refusal_of(credential_for_sync(open_ticket), hub)
 
     directory = DataDir(lost.directory)
-    issuer = Ed25519Keys(directory.node_key(b""), directory.grant())
+    issuer = Ed25519Keys(directory.node_key(b""), directory.chains())
     directory.close()
     ticket_id = read_ticket(app_ticket).ticket_id
     files = tmp_path / "elsewhere" / ".programs" / ticket_id.hex()

@@ -75,7 +75,7 @@ def test_all_nodes_reject_the_revoked_key(cluster: Cluster) -> None:
 def test_nodes_admitted_by_revoked_member_are_rejected(cluster: Cluster, tmp_path: Path) -> None:
     """A revoked member can still sign certificates that pass TLS, but their holders are rejected."""
     directory = DataDir(cluster.x.directory)
-    keys = Ed25519Keys(directory.node_key(b""), directory.grant())
+    keys = Ed25519Keys(directory.node_key(b""), directory.chains())
     directory.close()
     puppet = DataDir(tmp_path / "puppet")
     puppet.save_membership(keys.issue(puppet.node_key(bytes(32)).node_id))

@@ -16,7 +16,7 @@ from peernode.features.leaves.link import Hello, LeafLink
 from peernode.net.tls import TlsContexts
 from peernode.net.tls_stream import TlsStream
 from peernode.protocol.features.leaves.link import PAYLOAD_BYTES_MAX, LeafCloseReason
-from peernode.protocol.identity.certificates import issue_first_grant, to_pem
+from peernode.protocol.identity.certificates import issue_first_chains, to_pem
 from peernode.protocol.identity.keys import NodeKey
 from peernode.protocol.network_profile import Network
 from peernode.protocol.types import LinkId
@@ -48,7 +48,7 @@ class End:
 @asynccontextmanager
 async def linked(directory: Path, hello: Hello = METERED) -> AsyncIterator[tuple[End, End]]:
     key = NodeKey.from_seed(bytes(32))
-    chain = issue_first_grant(NodeKey.from_seed(b"c" * 32).private, key.node_id).chain
+    chain = issue_first_chains(NodeKey.from_seed(b"c" * 32).private, key.node_id).chain
     (directory / "chain").write_bytes(to_pem(chain))
     (directory / "key").write_bytes(key.to_pem())
     contexts = TlsContexts(directory / "chain", directory / "key", to_pem(chain[-1:]).decode())

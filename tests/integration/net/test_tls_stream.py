@@ -21,10 +21,10 @@ from peernode.net.tls import TlsContexts
 from peernode.net.tls_stream import UNSENT_BYTES_MAX, TlsStream
 from peernode.protocol.identity.certificates import to_pem
 from peernode.protocol.identity.keys import NodeKey
-from peernode.protocol.types import Grant, LinkId, NodeId
+from peernode.protocol.types import CertificateChains, LinkId, NodeId
 from peernode.protocol.wire.frames import FrameDecoder, FrameKind, frame
 
-from ...unit.fixtures.messages import ALICE_GRANT, BOB_GRANT, key
+from ...unit.fixtures.messages import ALICE_CHAINS, BOB_CHAINS, key
 from ...waiting import DEADLINE_S
 
 Ends = tuple[TlsStream, TlsStream]
@@ -32,19 +32,19 @@ DATA = bytes(range(256)) * 12_000
 """A payload that is larger than the kernel's socket buffers."""
 
 
-def contexts(directory: Path, node: NodeKey, grant: Grant) -> TlsContexts:
+def contexts(directory: Path, node: NodeKey, chains: CertificateChains) -> TlsContexts:
     directory.mkdir()
-    (directory / "chain").write_bytes(to_pem(grant.chain))
+    (directory / "chain").write_bytes(to_pem(chains.chain))
     (directory / "key").write_bytes(node.to_pem())
-    return TlsContexts(directory / "chain", directory / "key", to_pem(grant.chain[-1:]).decode())
+    return TlsContexts(directory / "chain", directory / "key", to_pem(chains.chain[-1:]).decode())
 
 
 @pytest.fixture
 def ends(tmp_path: Path) -> Ends:
     """Return the dialing and the accepting end of a TLS connection, before the handshake."""
     near, far = (trio.socket.from_stdlib_socket(end) for end in loopback())
-    alice = contexts(tmp_path / "alice", key(1), ALICE_GRANT)
-    bob = contexts(tmp_path / "bob", key(2), BOB_GRANT)
+    alice = contexts(tmp_path / "alice", key(1), ALICE_CHAINS)
+    bob = contexts(tmp_path / "bob", key(2), BOB_CHAINS)
     return TlsStream(near, alice.dial), TlsStream(far, bob.accept, server_side=True)
 
 

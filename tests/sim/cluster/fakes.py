@@ -30,7 +30,7 @@ from peernode.protocol.limits import SCAN_EXPIRED_SAMPLE
 from peernode.protocol.replica.entry import dead_since_ms
 from peernode.protocol.replica.seq_ranges import NO_COVERAGE, Coverage
 from peernode.protocol.replica.store import Origin, is_in_sparse_scan
-from peernode.protocol.types import ClusterId, FullKey, Grant, IssuerEdge, NodeId
+from peernode.protocol.types import CertificateChains, ClusterId, FullKey, IssuerEdge, NodeId
 
 
 class Authority:
@@ -81,12 +81,12 @@ class FakeKeys:
         path = (node_id, *self.inviters(credential))
         return [*pairwise(path), *zip(nodes[::2], nodes[1::2], strict=False)]
 
-    def accepts(self, grant: Grant) -> bool:
-        return self.proves_membership(self.node_id, grant.chain)
+    def accepts(self, chains: CertificateChains) -> bool:
+        return self.proves_membership(self.node_id, chains.chain)
 
-    def issue(self, node_id: NodeId, earlier: Iterable[IssuerEdge] = ()) -> Grant:
+    def issue(self, node_id: NodeId, earlier: Iterable[IssuerEdge] = ()) -> CertificateChains:
         (member,) = self._authority.credential(node_id)
-        return Grant((member + b"".join(map(b"".join, earlier)),), ())
+        return CertificateChains((member + b"".join(map(b"".join, earlier)),), ())
 
 
 class Disk:

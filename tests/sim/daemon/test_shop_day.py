@@ -101,7 +101,7 @@ class Machine(Host):
                     listener = await open_listener(self.ip, PORT)
                     if not directory.is_member:
                         create_cluster(directory, self.environment)
-                keys = Ed25519Keys(directory.node_key(b""), directory.grant())
+                keys = Ed25519Keys(directory.node_key(b""), directory.chains())
                 setup = serve.DaemonSetup(
                     directory, keys, self.name, f"{self.ip}:{PORT}", listener, uplink, self
                 )

@@ -40,22 +40,22 @@ from peernode.protocol.identity.certificates import (
     cluster_of,
     from_pem,
     issue,
-    issue_first_grant,
+    issue_first_chains,
     to_pem,
     verify_chain,
     verify_issuing,
 )
 from peernode.protocol.limits import CERTIFICATE_BYTES_MAX, CREDENTIAL_CERTIFICATES_MAX, PATH_LENGTH_MAX
-from peernode.protocol.types import Grant
+from peernode.protocol.types import CertificateChains
 
-from ..fixtures.messages import ALICE, ALICE_GRANT, BOB_GRANT, CLUSTER_KEY, OUTSIDER, OUTSIDER_GRANT, key
+from ..fixtures.messages import ALICE, ALICE_CHAINS, BOB_CHAINS, CLUSTER_KEY, OUTSIDER, OUTSIDER_CHAINS, key
 
 CLUSTER = cluster_id_of(CLUSTER_KEY.node_id)
 
 
-def longest_invitation_path() -> list[Grant]:
+def longest_invitation_path() -> list[CertificateChains]:
     """Return the grants of the longest allowed path: node 1 creates the cluster, each node invites the next."""
-    grants = [ALICE_GRANT]
+    grants = [ALICE_CHAINS]
     for number in range(1, 100):
         try:
             grants.append(issue(key(number).private, grants[-1].issuing, key(number + 1).node_id))
@@ -71,10 +71,10 @@ def test_invitation_path_of_maximum_length_verifies() -> None:
     """The presented chain and the issuing chain identify their node at every allowed depth."""
     assert len(INVITATION_PATH) == PATH_LENGTH_MAX
     assert len(INVITATION_PATH[-1].chain) <= CREDENTIAL_CERTIFICATES_MAX
-    for number, grant in enumerate(INVITATION_PATH, start=1):
-        assert verify_chain(grant.chain, CLUSTER) == key(number).node_id
-        assert verify_issuing(grant.issuing, CLUSTER) == key(number).node_id
-        assert certificate_identity(grant.chain[0], CLUSTER) == key(number).node_id
+    for number, chains in enumerate(INVITATION_PATH, start=1):
+        assert verify_chain(chains.chain, CLUSTER) == key(number).node_id
+        assert verify_issuing(chains.issuing, CLUSTER) == key(number).node_id
+        assert certificate_identity(chains.chain[0], CLUSTER) == key(number).node_id
 
 
 def test_member_at_maximum_depth_cannot_invite() -> None:
@@ -85,8 +85,8 @@ def test_member_at_maximum_depth_cannot_invite() -> None:
 
 def test_issuing_is_deterministic() -> None:
     """A certificate depends on neither the clock nor randomness."""
-    assert issue(key(1).private, ALICE_GRANT.issuing, key(2).node_id) == BOB_GRANT
-    assert issue_first_grant(CLUSTER_KEY.private, key(1).node_id) == ALICE_GRANT
+    assert issue(key(1).private, ALICE_CHAINS.issuing, key(2).node_id) == BOB_CHAINS
+    assert issue_first_chains(CLUSTER_KEY.private, key(1).node_id) == ALICE_CHAINS
 
 
 def test_chain_pem_round_trip() -> None:
@@ -97,11 +97,11 @@ def test_chain_pem_round_trip() -> None:
 
 def forged_below(inviter: int, chain: Chain) -> Chain:
     """Return a new member's chain whose issuer certificate is not allowed to sign certificates."""
-    honest = issue(key(inviter).private, ALICE_GRANT.issuing, key(50).node_id)
+    honest = issue(key(inviter).private, ALICE_CHAINS.issuing, key(50).node_id)
     return (honest.chain[0], *chain)
 
 
-ROOT = ALICE_GRANT.chain[-1]
+ROOT = ALICE_CHAINS.chain[-1]
 ROOT_NAME = load_der_x509_certificate(ROOT).subject
 
 
@@ -136,7 +136,7 @@ def with_extension(extension: ObjectIdentifier, value: bytes) -> Chain:
 
     All extensions of a certificate are parsed together, so even an unused one can fail verification.
     """
-    issuer = load_der_x509_certificate(BOB_GRANT.chain[1]).subject
+    issuer = load_der_x509_certificate(BOB_CHAINS.chain[1]).subject
     uri = UniformResourceIdentifier(_uri(CLUSTER, key(2).node_id))
     certificate = (
         _builder(key(1).private, issuer, _name("odd"), key(2).node_id)
@@ -145,23 +145,23 @@ def with_extension(extension: ObjectIdentifier, value: bytes) -> Chain:
         .add_extension(UnrecognizedExtension(extension, value), critical=False)
         .sign(key(1).private, None)
     )
-    return (certificate.public_bytes(Encoding.DER), *BOB_GRANT.chain[1:])
+    return (certificate.public_bytes(Encoding.DER), *BOB_CHAINS.chain[1:])
 
 
-CERTIFICATE, *REST = BOB_GRANT.chain
+CERTIFICATE, *REST = BOB_CHAINS.chain
 BAD_CHAINS: dict[str, Callable[[], Chain]] = {
     "no certificate": lambda: (),
     "a certificate alone": lambda: (CERTIFICATE,),
-    "a root alone": lambda: BOB_GRANT.chain[-1:],
-    "no root": lambda: BOB_GRANT.chain[:-1],
-    "no inviter": lambda: (CERTIFICATE, BOB_GRANT.chain[-1]),
+    "a root alone": lambda: BOB_CHAINS.chain[-1:],
+    "no root": lambda: BOB_CHAINS.chain[:-1],
+    "no inviter": lambda: (CERTIFICATE, BOB_CHAINS.chain[-1]),
     "swapped": lambda: (REST[0], CERTIFICATE, *REST[1:]),
-    "backwards": lambda: BOB_GRANT.chain[::-1],
-    "an issuing chain": lambda: BOB_GRANT.issuing,
-    "an end entity as issuer": lambda: forged_below(2, BOB_GRANT.chain),
-    "another member's certificate": lambda: (ALICE_GRANT.chain[0], *REST),
+    "backwards": lambda: BOB_CHAINS.chain[::-1],
+    "an issuing chain": lambda: BOB_CHAINS.issuing,
+    "an end entity as issuer": lambda: forged_below(2, BOB_CHAINS.chain),
+    "another member's certificate": lambda: (ALICE_CHAINS.chain[0], *REST),
     "another cluster": lambda: OUTSIDER.credential,
-    "another cluster's root": lambda: (*BOB_GRANT.chain[:-1], OUTSIDER.credential[-1]),
+    "another cluster's root": lambda: (*BOB_CHAINS.chain[:-1], OUTSIDER.credential[-1]),
     "more inviters than a certificate allows": exceeding_path_length,
     "a root of its own making": forged_root,
     "an issuer that may not sign": issuer_without_cert_sign,
@@ -193,14 +193,14 @@ def test_inviter_with_unsupported_key_has_empty_id() -> None:
 
     A member can put such a key into its chain: OpenSSL accepts it, and nodes then read the chain's inviters.
     """
-    issuer = load_der_x509_certificate(BOB_GRANT.issuing[0])
+    issuer = load_der_x509_certificate(BOB_CHAINS.issuing[0])
     odd = (
         CertificateBuilder(issuer.subject, _name("odd"), generate_private_key(SECP256R1()).public_key(), 1)
         .not_valid_before(NOT_BEFORE)
         .not_valid_after(NOT_AFTER)
         .sign(key(2).private, None)
     )
-    chain = (CERTIFICATE, odd.public_bytes(Encoding.DER), b"junk", *BOB_GRANT.issuing)
+    chain = (CERTIFICATE, odd.public_bytes(Encoding.DER), b"junk", *BOB_CHAINS.issuing)
     assert ALICE.inviters(chain) == (b"", b"", key(2).node_id, key(1).node_id)
 
 
@@ -219,7 +219,7 @@ def test_oversized_or_foreign_issuing_chain_is_rejected() -> None:
     for chain, message in (
         ((CERTIFICATE, bytes(CERTIFICATE_BYTES_MAX + 1)), "exceeds the size limit"),
         ((CERTIFICATE,) * (CREDENTIAL_CERTIFICATES_MAX + 1), "chain: 19 certificates"),
-        (OUTSIDER_GRANT.issuing, "another cluster"),
+        (OUTSIDER_CHAINS.issuing, "another cluster"),
     ):
         with pytest.raises(ProtocolViolation, match=message):
             verify_issuing(chain, CLUSTER)
@@ -232,13 +232,13 @@ def test_corrupted_chain_never_proves_another_identity(data: st.DataObject) -> N
 
     It may remain valid because a DER signature has an unused-bits count that not every parser checks.
     """
-    which = data.draw(st.integers(0, len(BOB_GRANT.chain) - 1))
-    der = bytearray(BOB_GRANT.chain[which])
+    which = data.draw(st.integers(0, len(BOB_CHAINS.chain) - 1))
+    der = bytearray(BOB_CHAINS.chain[which])
     if data.draw(st.booleans()):
         der[data.draw(st.integers(0, len(der) - 1))] ^= data.draw(st.integers(1, 255))
     else:
         der[:] = data.draw(st.binary(max_size=100))
-    chain = (*BOB_GRANT.chain[:which], bytes(der), *BOB_GRANT.chain[which + 1 :])
+    chain = (*BOB_CHAINS.chain[:which], bytes(der), *BOB_CHAINS.chain[which + 1 :])
     try:
         proved = verify_chain(chain, CLUSTER)
     except ProtocolViolation as fault:
@@ -266,7 +266,7 @@ def test_client_certificate_does_not_prove_membership() -> None:
         lambda: certificate_identity(chain[0], CLUSTER),
         lambda: verify_issuing(chain, CLUSTER),
         lambda: verify_chain(issue(key(9).private, chain, key(10).node_id).chain, CLUSTER),
-        lambda: verify_chain(BOB_GRANT.chain, CLUSTER, CLIENT_SCHEME),
+        lambda: verify_chain(BOB_CHAINS.chain, CLUSTER, CLIENT_SCHEME),
     ):
         with pytest.raises((ProtocolViolation, PathTooLong)):
             as_member()

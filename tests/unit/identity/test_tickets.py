@@ -22,7 +22,7 @@ from peernode.protocol.identity.tickets import (
     JoinRequest,
     Ticket,
     TicketRow,
-    accept_grant,
+    accept_chains,
     answer_challenge,
     check_join_request,
     decode_challenge,
@@ -32,7 +32,7 @@ from peernode.protocol.identity.tickets import (
     parse,
 )
 
-from ..fixtures.messages import ALICE, ALICE_GRANT, BOB_GRANT, CLUSTER_KEY, OUTSIDER, key
+from ..fixtures.messages import ALICE, ALICE_CHAINS, BOB_CHAINS, CLUSTER_KEY, OUTSIDER, key
 
 NOW_MS = 1_700_000_000_000
 NONCE = bytes(range(16))
@@ -125,7 +125,7 @@ REJECTIONS: dict[str, tuple[str, Callable[[], TicketRow | RequestError]]] = {
     "another connection's nonce": (BAD_PROOF_MESSAGE, lambda: check_request(VALID_REQUEST, nonce=bytes(16))),
     "another issuer's certificate": (
         BAD_PROOF_MESSAGE,
-        lambda: check_request(VALID_REQUEST, certificate=BOB_GRANT.chain[0]),
+        lambda: check_request(VALID_REQUEST, certificate=BOB_CHAINS.chain[0]),
     ),
     "another node's id": (
         BAD_PROOF_MESSAGE,
@@ -174,18 +174,18 @@ def test_joiner_sends_no_proof_to_unauthenticated_issuer() -> None:
 
 def test_joiner_accepts_only_valid_certificates_for_itself() -> None:
     """Both granted chains must be valid, belong to the ticket's cluster, and name the joining node."""
-    bob, chain, issuing = key(2).node_id, BOB_GRANT.chain, BOB_GRANT.issuing
-    assert accept_grant(TICKET, bob, JoinGranted(chain, issuing, ())) == BOB_GRANT
+    bob, chain, issuing = key(2).node_id, BOB_CHAINS.chain, BOB_CHAINS.issuing
+    assert accept_chains(TICKET, bob, JoinGranted(chain, issuing, ())) == BOB_CHAINS
     for bad in (
-        JoinGranted(ALICE_GRANT.chain, issuing, ()),
-        JoinGranted(chain, ALICE_GRANT.issuing, ()),
+        JoinGranted(ALICE_CHAINS.chain, issuing, ()),
+        JoinGranted(chain, ALICE_CHAINS.issuing, ()),
         JoinGranted(chain, (), ()),
         JoinGranted(chain, (b"junk", *issuing[1:]), ()),
         JoinGranted(chain, (issuing[0], b"junk", issuing[-1]), ()),
         JoinGranted(chain, chain, ()),
     ):
         with pytest.raises(ProtocolViolation) as refused:
-            accept_grant(TICKET, bob, bad)
+            accept_chains(TICKET, bob, bad)
         assert refused.value.reason == CloseReason.NOT_A_MEMBER
 
 

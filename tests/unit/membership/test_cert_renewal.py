@@ -22,9 +22,9 @@ from peernode.protocol.membership.admission.revocation import (
     RevocationStatement,
 )
 from peernode.protocol.membership.record import MemberRecord
-from peernode.protocol.types import Grant
+from peernode.protocol.types import CertificateChains
 
-from ..fixtures.messages import ALICE, ALICE_GRANT, BOB, BOB_GRANT, CLUSTER_KEY, OUTSIDER_GRANT, key
+from ..fixtures.messages import ALICE, ALICE_CHAINS, BOB, BOB_CHAINS, CLUSTER_KEY, OUTSIDER_CHAINS, key
 from ..fixtures.node import Peer, Rig, effects_of, encode, heartbeat, payloads, revocation, sent_messages
 
 B = Peer("b")
@@ -87,7 +87,7 @@ def test_renewed_certificates_are_installed_then_announced() -> None:
     renewal_requests(rig)
     own = rig.keys.credential[:1]
     assert effects_of(rig.receive(B, B.envelope(Certificates(list(own), []))), InstallCertificates) == [
-        InstallCertificates(Grant(own, ()))
+        InstallCertificates(CertificateChains(own, ()))
     ]
     rig.keys.credential = own
     (record,) = payloads(rig.handle(CertificatesInstalled()), MemberRecord)
@@ -131,25 +131,25 @@ def test_certificates_with_revoked_inviter_are_rejected(*, is_presented_chain: b
     )
 
 
-OTHER_NODE_GRANT = issue(key(1).private, ALICE_GRANT.issuing, key(4).node_id)
+OTHER_NODE_CHAINS = issue(key(1).private, ALICE_CHAINS.issuing, key(4).node_id)
 
 
 @pytest.mark.parametrize(
-    ("grant", "is_good"),
+    ("chains", "is_good"),
     [
-        (BOB_GRANT, True),
-        (OTHER_NODE_GRANT, False),
-        (OUTSIDER_GRANT, False),
-        (Grant(BOB_GRANT.chain, OTHER_NODE_GRANT.issuing), False),
-        (Grant(BOB_GRANT.chain, ()), False),
+        (BOB_CHAINS, True),
+        (OTHER_NODE_CHAINS, False),
+        (OUTSIDER_CHAINS, False),
+        (CertificateChains(BOB_CHAINS.chain, OTHER_NODE_CHAINS.issuing), False),
+        (CertificateChains(BOB_CHAINS.chain, ()), False),
     ],
 )
-def test_certificates_must_name_this_node(grant: Grant, is_good: bool) -> None:
+def test_certificates_must_name_this_node(chains: CertificateChains, is_good: bool) -> None:
     """Both chains must certify this node's key in this cluster. The node can then use them to admit others."""
-    bob = Ed25519Keys(key(2), issue(key(1).private, ALICE_GRANT.issuing, key(2).node_id))
-    assert bob.accepts(grant) is is_good
+    bob = Ed25519Keys(key(2), issue(key(1).private, ALICE_CHAINS.issuing, key(2).node_id))
+    assert bob.accepts(chains) is is_good
     if is_good:
-        bob.adopt(grant)
+        bob.adopt(chains)
         assert ALICE.proves_membership(key(5).node_id, bob.issue(key(5).node_id).chain)
 
 
@@ -158,10 +158,10 @@ def admit(number: int, inviter: Ed25519Keys) -> Ed25519Keys:
 
 
 def renew(member: Ed25519Keys, by: Ed25519Keys) -> None:
-    grant = by.issue(member.node_id, by.issuer_edges(member.node_id, member.credential))
-    assert member.accepts(grant)
-    assert grant == by.issue(member.node_id, by.issuer_edges(member.node_id, member.credential))
-    member.adopt(grant)
+    chains = by.issue(member.node_id, by.issuer_edges(member.node_id, member.credential))
+    assert member.accepts(chains)
+    assert chains == by.issue(member.node_id, by.issuer_edges(member.node_id, member.credential))
+    member.adopt(chains)
 
 
 def test_renewed_member_still_depends_on_original_inviter() -> None:
