@@ -215,7 +215,7 @@ CLOCK_RATE_RATIO_MAX = (1 + CLOCK_SLEW_MAX) / (1 - CLOCK_SLEW_MAX)
 PERMIT_MS_MAX = 5000
 """How long a permit is valid, and so how long after an interrupt a request can still start. A link with a longer
 round trip would fail its handshake."""
-CLAIM_RETRY_S_MAX = 3600.0
+BID_RETRY_S_MAX = 3600.0
 """How long a node keeps sending a request for a permit, or an answer. The requester may be gone for good."""
 OLD_REQUEST_AGE_S_MAX = 30.0
 """The age up to which a request from a node that gives no permits may still start.

@@ -133,7 +133,7 @@ class MemberResults(Outcome, frozen=True):
 class PermitDecision(Outcome, frozen=True):
     """How long a responder may start a request, counted from when it asked for the permit.
 
-    0 means that it may not start, and that its claim has ended.
+    0 means that it may not start, and that its bid has ended.
     """
 
     valid_ms: int

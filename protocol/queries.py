@@ -14,7 +14,7 @@ from .clock import AHEAD_MAX_MS
 from .commit.transaction import TxnId, VoterGroup
 from .core.effects import Dial
 from .errors import RequestError
-from .features.events.messages import Claim
+from .features.events.messages import Bid
 from .features.events.replay_buffer import BufferedEvent, EventCursor, ReplayBuffer, StreamId
 from .features.leaves.blobs import may_read_referrer
 from .features.leaves.link import REFUSED_ID, KnownLeaf
@@ -537,6 +537,6 @@ class NodeQueries:
         """Whether this node has other members, and has synced from none since its start or its last suspend."""
         return self._components.completeness.awaits_peer
 
-    def claim_of(self, request: BufferedEvent, responder: EventCursor) -> Claim | None:
+    def bid_of(self, request: BufferedEvent, responder: EventCursor) -> Bid | None:
         """Return the claim under which a responder asks for a request's permit, or None if it has none."""
-        return self._components.deliveries.claim_of(request, responder)
+        return self._components.deliveries.bid_of(request, responder)

@@ -25,7 +25,7 @@ from ..api.rpc_types import KeyParams, Needs
 from ..bridge_reports import REPORTS_KEYSPACE
 from ..features.blobs.methods import BlobCheck, BlobPin
 from ..features.catalog import CatalogList
-from ..features.events.methods import ClaimParams, EventRequest, EventSubscribe, parse_claim
+from ..features.events.methods import BidParams, EventRequest, EventSubscribe, parse_bid
 from ..features.locks.methods import LockAcquire, LockRelease
 from ..method_table import REPORT_TOPIC
 from ..service_keys import is_dns_label, service_prefix
@@ -133,12 +133,12 @@ def _request(api: Api, params: EventRequest) -> Needs:
     }.get(request.about)
 
 
-def _claim(api: Api, params: ClaimParams) -> Needs:
-    """Require the right to respond on the claim's topic, which is the right that a responder's subscription needs.
+def _bid(api: Api, params: BidParams) -> Needs:
+    """Require the right to respond on the bid's topic, which is the right that a responder's subscription needs.
 
     The client supplies that topic, so the requester's node checks that it is really the topic of its request.
     """
-    parsed = parse_claim(params.request)
+    parsed = parse_bid(params.request)
     return [Permission(WRITE, Scope.TOPICS, prefix=parsed[1].topic.encode() if parsed else b"")]
 
 
@@ -215,8 +215,8 @@ METHOD_NEEDS: dict[str, NeedsRule] = {
     "event.publish": lambda api, params: publish_needs(params.topic),
     "event.subscribe": _subscription,
     "event.request": _request,
-    "event.permit": _claim,
-    "event.answer": _claim,
+    "event.permit": _bid,
+    "event.answer": _bid,
     "event.reply": _always(),  # it works only for a request that a checked subscription has received
     "cache.get": lambda api, params: _cached(READ, params.key),
     "cache.put": lambda api, params: _cached(WRITE, params.key),

@@ -25,7 +25,7 @@ from peernode.protocol.features.blobs.rules import NeedLinks
 from peernode.protocol.features.claims.overrides import AcknowledgeDamage
 from peernode.protocol.features.claims.survey import SurveyStores
 from peernode.protocol.features.events.bus import Publish, PublishLocal, Unsubscribe
-from peernode.protocol.features.events.deliveries import SendClaim
+from peernode.protocol.features.events.deliveries import SendBid
 from peernode.protocol.features.events.messages import Answer, PermitRequest
 from peernode.protocol.features.events.request_reply import EndRequest, PublishRequest, Respond
 from peernode.protocol.features.events.selected import RequestMembers
@@ -45,7 +45,7 @@ from peernode.protocol.features.leaves.messages import Standing
 from peernode.protocol.features.leaves.requests import (
     ForwardFromLeaf,
     ReceiveFromRequester,
-    ResendClaims,
+    ResendBids,
     ToLeaf,
 )
 from peernode.protocol.features.sharding.forwarding.inputs import RequestServed, RouteRequest
@@ -125,7 +125,7 @@ from peernode.protocol.types import LinkId, Payload
 from ..sim.cluster.fakes import Authority
 from .fixtures.messages import payloads, texts
 from .fixtures.node import EPOCH_MS, Peer, Rig, effects_of, revocation, sent_messages
-from .fixtures.request_messages import claims, from_leaves
+from .fixtures.request_messages import bids, from_leaves
 
 
 def new_peers() -> list[Peer]:
@@ -303,15 +303,15 @@ INPUTS: dict[type[Input], st.SearchStrategy[Input]] = {
     ),
     RequestMembers: st.builds(RequestMembers, ref, st.just("a"), st.just(b""), st.tuples(node_ids), waits_ms),
     EndRequest: st.builds(EndRequest, ref),
-    SendClaim: st.builds(
-        SendClaim,
+    SendBid: st.builds(
+        SendBid,
         ref,
         node_ids,
-        st.builds(PermitRequest, claims, st.just(1)) | st.builds(Answer, claims, st.none()),
+        st.builds(PermitRequest, bids, st.just(1)) | st.builds(Answer, bids, st.none()),
     ),
     ForwardFromLeaf: st.builds(ForwardFromLeaf, node_ids, from_leaves(node_ids)),
     ReceiveFromRequester: st.builds(ReceiveFromRequester, st.builds(ToLeaf, node_ids, st.none(), st.none())),
-    ResendClaims: st.builds(ResendClaims),
+    ResendBids: st.builds(ResendBids),
     LeafConnected: st.builds(LeafConnected, links, node_ids, st.sampled_from(["a", "nosuch"])),
     LeafPayloadReceived: st.builds(LeafPayloadReceived, links, st.binary(max_size=8)),
     LeafLinkDrained: st.builds(LeafLinkDrained, links),

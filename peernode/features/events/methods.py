@@ -22,7 +22,7 @@ import trio
 from peernode.protocol.core.effects import NewEvents, Shutdown
 from peernode.protocol.errors import DECODE_ERRORS, Outcome, RequestError
 from peernode.protocol.features.events.bus import INTERNAL_TOPIC_PREFIX, Publish, Unsubscribe
-from peernode.protocol.features.events.messages import Claim
+from peernode.protocol.features.events.messages import Bid
 from peernode.protocol.features.events.replay_buffer import BufferedEvent, EventCursor
 from peernode.protocol.features.events.request_reply import RESERVED_TOPIC_PREFIX, Respond
 from peernode.protocol.inputs import ACKS_WAIT_MS
@@ -40,7 +40,7 @@ from ...api.subscriptions import PARSED_BYTES_PER_BYTE, NotificationSink, Subscr
 from .limits import EVENTS_AT_ONCE_MAX, POSITION_DELAY_S, POSITION_LAG_BYTES_MAX
 from .positions import ResumePosition, StreamCursor, named_cursors, start_time_cursors
 
-CLAIM_DECODER = msgspec.msgpack.Decoder(tuple[Id32, Claim])
+BID_DECODER = msgspec.msgpack.Decoder(tuple[Id32, Bid])
 
 
 class EventSubscribers:
@@ -135,7 +135,7 @@ class EventRequest(Params, frozen=True):
     skip_away: bool = False
 
 
-class ClaimParams(Params, frozen=True):
+class BidParams(Params, frozen=True):
     """The parameters that `event.permit` and `event.answer` share.
 
     `request` is the id that was delivered with a request that needs a permit. It stays valid on a new connection.
@@ -321,10 +321,10 @@ def send_events(api: Api, subscription: Subscription, reader: EventCursor) -> No
             payload["request"] = f"{subscription.id}-{node_text(event.node)}-{event.run}-{event.seq}"
         elif reader.skipped:
             payload["heard"] = named_cursors(api, reader.skipped)
-        if (claim := api.node.claim_of(event, reader) if reader.takes_permits else None) is not None:
-            encoded = b64encode(msgspec.msgpack.encode((event.node, claim))).decode()
+        if (bid := api.node.bid_of(event, reader) if reader.takes_permits else None) is not None:
+            encoded = b64encode(msgspec.msgpack.encode((event.node, bid))).decode()
             payload |= {"request": f"{payload['request']}.{encoded}", "needs_permit": True}
-        is_due = claim is not None or not reader.takes_permits
+        is_due = bid is not None or not reader.takes_permits
         if is_due and not subscription.try_notify("event", **payload):
             return
         reader.skipped.clear()
@@ -343,13 +343,13 @@ def send_position_if_due(api: Api, subscription: Subscription, reader: EventCurs
         due.discard(reader)
 
 
-def parse_claim(request_id: str) -> tuple[NodeId, Claim] | None:
-    """Return the requester and the claim in the id of a request that needs a permit, or None if it is invalid."""
+def parse_bid(request_id: str) -> tuple[NodeId, Bid] | None:
+    """Return the requester and the bid in the id of a request that needs a permit, or None if it is invalid."""
     try:
-        requester, claim = CLAIM_DECODER.decode(b64decode(request_id.partition(".")[2]))
+        requester, bid = BID_DECODER.decode(b64decode(request_id.partition(".")[2]))
     except (ValueError, *DECODE_ERRORS):
         return None
-    return NodeId(requester), claim
+    return NodeId(requester), bid
 
 
 def event_view(api: Api, event: BufferedEvent) -> dict[str, object]:

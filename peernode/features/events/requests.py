@@ -14,7 +14,7 @@ from typing import Annotated, NamedTuple, NotRequired, TypedDict
 import msgspec
 
 from peernode.protocol.errors import Outcome, RequestError
-from peernode.protocol.features.events.deliveries import SendClaim
+from peernode.protocol.features.events.deliveries import SendBid
 from peernode.protocol.features.events.messages import Answer, PermitRequest
 from peernode.protocol.features.events.request_reply import EndRequest
 from peernode.protocol.features.events.selected import RequestMembers, not_selected, share_bytes
@@ -39,13 +39,13 @@ from ...api.rpc_types import EmptyResponse, Responder
 from ...api.subscriptions import NotificationSink
 from ...text.cut_output import is_cut, without_partial_character
 from .health import minute_text
-from .methods import ClaimParams, EventRequest, decode_topic, parse_claim
+from .methods import BidParams, EventRequest, decode_topic, parse_bid
 
 NOT_REACHED = "an earlier batch did not succeed"
-INVALID_CLAIM = RequestError("invalid", "`request` is not the id of a request that needs a permit")
+INVALID_BID = RequestError("invalid", "`request` is not the id of a request that needs a permit")
 
 
-class EventPermit(ClaimParams, frozen=True):
+class EventPermit(BidParams, frozen=True):
     """Parameters of `event.permit`, with which a responder asks the requester for permission to start a request.
 
     The `permit` notification that answers it repeats `attempt`.
@@ -54,7 +54,7 @@ class EventPermit(ClaimParams, frozen=True):
     attempt: Annotated[int, msgspec.Meta(ge=1, le=1 << 53)]
 
 
-class EventAnswer(ClaimParams, frozen=True):
+class EventAnswer(BidParams, frozen=True):
     """Parameters of `event.answer`, with which a responder replies to a request.
 
     A failure has `error`, `exit_code` and `stderr`, and its output in `data`.
@@ -243,18 +243,18 @@ def permit(api: Api, params: EventPermit, respond: Responder[EmptyResponse], sin
 
     A `permit` notification follows: {request, attempt, valid_ms}.
     """
-    if (parsed := parse_claim(params.request)) is None:
-        respond(INVALID_CLAIM)
+    if (parsed := parse_bid(params.request)) is None:
+        respond(INVALID_BID)
         return
     respond({})
     notify = partial(notify_decision, sink, params.request, params.attempt)
-    api.dispatch(SendClaim(notify, parsed[0], PermitRequest(parsed[1], params.attempt)))
+    api.dispatch(SendBid(notify, parsed[0], PermitRequest(parsed[1], params.attempt)))
 
 
 def answer(api: Api, params: EventAnswer, respond: Responder[EmptyResponse], sink: NotificationSink) -> None:
     """Answer a request. A `permit` notification with `attempt` 0 follows when the answer is no longer needed."""
-    if (parsed := parse_claim(params.request)) is None:
-        respond(INVALID_CLAIM)
+    if (parsed := parse_bid(params.request)) is None:
+        respond(INVALID_BID)
     elif len(params.data) > VALUE_BYTES_MAX:
         text = f"the reply has {len(params.data)} bytes of data; the limit is {VALUE_BYTES_MAX}"
         respond(RequestError("too_large", text))
@@ -264,7 +264,7 @@ def answer(api: Api, params: EventAnswer, respond: Responder[EmptyResponse], sin
         stdout = params.data if data is None else b""
         message = Answer(parsed[1], data, error[:CLOSE_TEXT_CHARS_MAX], params.exit_code, stderr, stdout)
         respond({})
-        api.dispatch(SendClaim(partial(notify_decision, sink, params.request, 0), parsed[0], message))
+        api.dispatch(SendBid(partial(notify_decision, sink, params.request, 0), parsed[0], message))
 
 
 def notify_decision(sink: NotificationSink, request_id: str, attempt: int, decision: PermitDecision) -> None:

@@ -27,7 +27,7 @@ from peernode.protocol.features.leaves.requests import (
     ForwardFromLeaf,
     ForwardToLeaves,
     ReceiveFromRequester,
-    ResendClaims,
+    ResendBids,
     SendToRequester,
     ToLeaf,
 )
@@ -87,10 +87,10 @@ class RequestForwarder(ChannelHandler):
         size_bytes = len(msgspec.msgpack.encode(forwarded)) + MESSAGE_COST_BYTES
         if not self._links[link.peer][link].take(self._api.now().mono_s, size_bytes):
             return
-        if not (isinstance(content, OfferStatus) or may_receive(self._api, link.peer, content.claim.topic)):
-            refusal = ToLeaf(message.requester, None, Permit(content.claim, 0, 0, 0))
+        if not (isinstance(content, OfferStatus) or may_receive(self._api, link.peer, content.bid.topic)):
+            refusal = ToLeaf(message.requester, None, Permit(content.bid, 0, 0, 0))
             link.send(self._channel, msgspec.msgpack.encode(refusal))
-        elif isinstance(content, PermitRequest) and content.claim.is_selected and content.node_tags is None:
+        elif isinstance(content, PermitRequest) and content.bid.is_selected and content.node_tags is None:
             self._api.runtime.start_task(partial(self._forward_with_tags, link, message.requester, content))
         else:
             self._api.runtime.dispatch(ForwardFromLeaf(link.peer, forwarded))
@@ -137,7 +137,7 @@ class RequestForwarder(ChannelHandler):
 
         One extra byte is kept, so that the requester still notices and reports the truncation.
         """
-        share_bytes = self._shares.get((requester, answer.claim.run, answer.claim.seq))
+        share_bytes = self._shares.get((requester, answer.bid.run, answer.bid.seq))
         end = None if share_bytes is None else share_bytes + 1
         if answer.data is None:
             return msgspec.structs.replace(answer, stdout=answer.stdout[:end])
@@ -172,7 +172,7 @@ class RequestReceiver(ChannelHandler):
         api.runtime.subscribe(SendToRequester, self._send)
 
     def on_up(self, link: LeafLink) -> None:
-        self._dispatch(ResendClaims())
+        self._dispatch(ResendBids())
 
     def on_payload(self, link: LeafLink, payload: bytes) -> None:
         self._dispatch(ReceiveFromRequester(decode(payload, ToLeaf)))

@@ -12,7 +12,7 @@ from math import inf
 
 import msgspec
 
-from .messages import Claim
+from .messages import Bid
 
 WAITING_KEPT_MAX = 16
 """The most waiting requests that are tracked for one responder. One timeout is enough to report a missed request."""
@@ -26,7 +26,7 @@ class Activity(msgspec.Struct):
 
     busy_since_s: float = inf
     is_asking: bool = False
-    waiting: dict[Claim, float] = {}
+    waiting: dict[Bid, float] = {}
 
 
 class BusyResponders:
@@ -45,20 +45,20 @@ class BusyResponders:
             ended = (
                 it for it, ends_s in activity.waiting.items() if activity.busy_since_s <= ends_s <= now_s
             )
-            if (claim := next(ended, None)) is not None:
-                yield claim.topic, activity.busy_since_s
+            if (bid := next(ended, None)) is not None:
+                yield bid.topic, activity.busy_since_s
 
-    def on_delivered(self, responder: object, claim: Claim, now_s: float, ends_s: float) -> None:
+    def on_delivered(self, responder: object, bid: Bid, now_s: float, ends_s: float) -> None:
         activity = self._activities.setdefault(responder, Activity())
         if len(activity.waiting) < WAITING_KEPT_MAX:
-            activity.waiting[claim] = ends_s
+            activity.waiting[bid] = ends_s
         if not activity.is_asking:
             activity.busy_since_s = min(activity.busy_since_s, now_s)
 
-    def on_message(self, responder: object, claim: Claim, now_s: float, *, is_asking: bool) -> None:
+    def on_message(self, responder: object, bid: Bid, now_s: float, *, is_asking: bool) -> None:
         """Record that a responder has asked for permission to start a request, or has answered one."""
         earlier = self._activities.get(responder, Activity()).waiting
-        waiting = {it: ends_s for it, ends_s in earlier.items() if it != claim and ends_s > now_s}
+        waiting = {it: ends_s for it, ends_s in earlier.items() if it != bid and ends_s > now_s}
         self._activities[responder] = Activity(inf, is_asking, waiting)
 
     def on_decision(self, responder: object, now_s: float, *, is_granted: bool) -> None:

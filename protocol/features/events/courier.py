@@ -25,7 +25,7 @@ from .messages import (
     OfferStatus,
     Permit,
     PermitRequest,
-    RelayedClaim,
+    RelayedBid,
     RequestOffer,
 )
 
@@ -68,7 +68,7 @@ class Courier(Component):
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
         on_links: tuple[type[Payload], ...] = (RequestOffer, OfferStatus, PermitRequest, Permit, Answer)
         on_links += (LeafOffer, LeafPermit, LeafResponse)
-        return {**dict.fromkeys(on_links, by_peer(self.receive)), RelayedClaim: self._on_relayed}
+        return {**dict.fromkeys(on_links, by_peer(self.receive)), RelayedBid: self._on_relayed}
 
     @property
     def deadline_s(self) -> float:
@@ -103,19 +103,19 @@ class Courier(Component):
             turn.send((self._links[node],), message)
         return node in self._links
 
-    def send_claim(self, turn: Turn, node: NodeId, message: PermitRequest | Permit | Answer) -> bool:
-        """Send a message about a claim, and return whether it was sent.
+    def send_bid(self, turn: Turn, node: NodeId, message: PermitRequest | Permit | Answer) -> bool:
+        """Send a message about a bid, and return whether it was sent.
 
         If no link to `node` is known to work, a message about a plain request is gossiped instead.
         """
-        if message.claim.is_selected or node == self._me:
+        if message.bid.is_selected or node == self._me:
             return self.send(turn, node, message)
         if (link := self._cluster.link_for_reply(node, turn.now.mono_s)) is not None:
             turn.send((link,), message)
         elif self._cluster.is_gone(node) or not self._cluster.links():
             return False
         else:
-            turn.send(self._cluster.links(), RelayedClaim.of(node, message))
+            turn.send(self._cluster.links(), RelayedBid.of(node, message))
         return True
 
     def receive(self, turn: Turn, node: NodeId, message: Payload) -> None:
@@ -128,9 +128,7 @@ class Courier(Component):
             self._held.append((node, message))
             self._release_s = min(self._release_s, release_s)
 
-    def _on_relayed(
-        self, turn: Turn, _: PeerLink, envelope: UnverifiedEnvelope, relayed: RelayedClaim
-    ) -> None:
+    def _on_relayed(self, turn: Turn, _: PeerLink, envelope: UnverifiedEnvelope, relayed: RelayedBid) -> None:
         message = relayed.permit_request or relayed.permit or relayed.answer
         if relayed.recipient == self._me and message is not None:
             self.receive(turn, envelope.author, message)

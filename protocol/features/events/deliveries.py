@@ -1,14 +1,14 @@
 """Hands requests to this node's responders, and sends their messages to the requesters.
 
 A responder may start a request only with the requester's time-limited permission, a *permit* (permits.py). It gets a
-`Claim` with the request, which contains everything that the requester needs to identify the request, so a responder
+`Bid` with the request, which contains everything that the requester needs to identify the request, so a responder
 can still ask for its permit or send its answer after this node has restarted. The request for a permit and the answer
 are repeated until the requester responds.
 
 A requester of 0.4 or earlier gives no permits. This node then grants the permit itself, if the request is recent
 (old_requesters.py).
 
-A leaf numbers its deliveries from a random start, so that two copies of its data directory never make the same claim.
+A leaf numbers its deliveries from a random start, so that two copies of its data directory never make the same bid.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from ...core.component import Component, InputHandler
 from ...core.effects import Reply
 from ...core.turn import Turn
 from ...inputs import Input
-from ...limits import CLAIM_RETRY_S_MAX, EVENT_OVERHEAD_BYTES, NODE_REPLIES_BYTES_MAX, REQUESTS_INCOMING_MAX
+from ...limits import BID_RETRY_S_MAX, EVENT_OVERHEAD_BYTES, NODE_REPLIES_BYTES_MAX, REQUESTS_INCOMING_MAX
 from ...membership.cluster_view import ClusterView
 from ...outcomes import PermitDecision
 from ...types import NodeId
 from ...versions import PERMITS_SINCE
 from .busy_responders import BusyResponders
 from .courier import REDIAL_S, Courier, resend_delay_s
-from .messages import Answer, Claim, OfferOutcome, OfferStatus, OwnTags, Permit, PermitRequest, RequestOffer
+from .messages import Answer, Bid, OfferOutcome, OfferStatus, OwnTags, Permit, PermitRequest, RequestOffer
 from .old_requesters import OldRequesters
 from .replay_buffer import BufferedEvent, EventCursor, ReplayBuffer, StreamId
 from .request_reply import DISCONNECTED, send_reply
@@ -56,7 +56,7 @@ ASSUMED_TIMEOUT_MS = 60_000
 TOO_LATE = "not started: the request came late, and its node is too old to confirm that it is still open"
 
 
-class SendClaim(Input, frozen=True):
+class SendBid(Input, frozen=True):
     """Send a responder's `PermitRequest` or `Answer` to the requester's node, in place of an earlier one.
 
     Answered by a `PermitDecision` once that node has responded, or will never do so.
@@ -106,9 +106,9 @@ class Deliveries(Component):
         self._started_s = inf
         """When this node got its first link."""
         self._numbers = count(first_number)
-        self._claims: dict[RequestId, dict[object, Claim]] = {}
-        """For each request, the claims of the responders that have not answered yet."""
-        self._outbox: dict[tuple[NodeId, Claim], Unconfirmed] = {}
+        self._bids: dict[RequestId, dict[object, Bid]] = {}
+        """For each request, the bids of the responders that have not answered yet."""
+        self._outbox: dict[tuple[NodeId, Bid], Unconfirmed] = {}
         self._outbox_bytes = 0
         self._due_s = inf
         self._open_from: dict[StreamId, int] = {}
@@ -116,7 +116,7 @@ class Deliveries(Component):
         courier.receivers |= {RequestOffer: self._on_offer, Permit: self._on_permit}
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
-        return {SendClaim: self._on_send_claim}
+        return {SendBid: self._on_send_bid}
 
     @property
     def deadline_s(self) -> float:
@@ -144,32 +144,32 @@ class Deliveries(Component):
 
     # Requests
 
-    def claim_of(self, event: BufferedEvent, responder: EventCursor) -> Claim | None:
-        """Return a responder's claim to a request, or None if it was not given that request or has answered."""
-        return self._claims.get(_id_of(event), {}).get(responder)
+    def bid_of(self, event: BufferedEvent, responder: EventCursor) -> Bid | None:
+        """Return a responder's bid for a request, or None if it was not given that request or has answered."""
+        return self._bids.get(_id_of(event), {}).get(responder)
 
     def deliver(
         self, turn: Turn, event: BufferedEvent, responders: list[EventCursor], total: int, left_ms: int = 0
     ) -> None:
-        """Give each of the `responders` a claim to a request.
+        """Give each of the `responders` a bid for a request.
 
         `total` is the number of all local responders to the request, including those that take no permits.
         """
         _, run, seq, is_selected = request = _id_of(event)
         delivery = (self._me[1], next(self._numbers))
-        claims: dict[object, Claim] = {
-            responder: Claim(run, seq, is_selected, event.body.topic, delivery, index, total)
+        bids: dict[object, Bid] = {
+            responder: Bid(run, seq, is_selected, event.body.topic, delivery, index, total)
             for index, responder in enumerate(responders)
         }
-        _remember(self._claims, request, claims)
+        _remember(self._bids, request, bids)
         now_s, left_s = turn.now.mono_s, (left_ms or ASSUMED_TIMEOUT_MS) / 1000
-        for responder, claim in claims.items():
-            self.busy_responders.on_delivered(responder, claim, now_s, now_s + left_s)
+        for responder, bid in bids.items():
+            self.busy_responders.on_delivered(responder, bid, now_s, now_s + left_s)
 
     def _on_offer(self, turn: Turn, requester: NodeId, offer: RequestOffer) -> None:
         event = BufferedEvent(requester, offer.run, 0, offer.body, offer_seq=offer.seq)
         outcome = OfferOutcome.ACCEPTED
-        if _id_of(event) not in self._claims:
+        if _id_of(event) not in self._bids:
             if responders := self._replay_buffer.responders(event):
                 self.deliver(turn, event, responders, len(responders), offer.left_ms)
                 self._replay_buffer.add(event)
@@ -178,7 +178,7 @@ class Deliveries(Component):
             else:
                 outcome = OfferOutcome.NO_RESPONDER
         is_starting = requester != self._me[0] and turn.now.mono_s < self._started_s + STARTING_S
-        given = self._claims.get(_id_of(event), ())
+        given = self._bids.get(_id_of(event), ())
         busy_ms = max((self.busy_responders.busy_ms(it, turn.now.mono_s) for it in given), default=0)
         status = OfferStatus(
             offer.run, offer.seq, outcome, is_starting, OwnTags(self._cluster.node_tags()), busy_ms
@@ -188,57 +188,57 @@ class Deliveries(Component):
     def on_unsubscribe(self, turn: Turn, responder: object) -> None:
         """Tell the requesters that a responder has disconnected with their requests unanswered."""
         self.busy_responders.forget(responder)
-        unanswered = [(key[0], it[responder]) for key, it in self._claims.items() if responder in it]
-        for requester, claim in unanswered:
-            self._settle(turn, requester, claim)
-            if claim.is_selected:
-                status = OfferStatus(claim.run, claim.seq, OfferOutcome.WITHDRAWN, False)
+        unanswered = [(key[0], it[responder]) for key, it in self._bids.items() if responder in it]
+        for requester, bid in unanswered:
+            self._settle(turn, requester, bid)
+            if bid.is_selected:
+                status = OfferStatus(bid.run, bid.seq, OfferOutcome.WITHDRAWN, False)
                 self._courier.send(turn, requester, status)
             else:
-                self._enqueue(turn, None, requester, Answer(claim, None, DISCONNECTED), SHUTDOWN_S)
+                self._enqueue(turn, None, requester, Answer(bid, None, DISCONNECTED), SHUTDOWN_S)
 
     # Permits and answers
 
-    def _on_send_claim(self, turn: Turn, request: SendClaim) -> None:
-        claim, is_asking = request.message.claim, isinstance(request.message, PermitRequest)
-        for responder in self._holders(request.requester, claim):
-            self.busy_responders.on_message(responder, claim, turn.now.mono_s, is_asking=is_asking)
+    def _on_send_bid(self, turn: Turn, request: SendBid) -> None:
+        bid, is_asking = request.message.bid, isinstance(request.message, PermitRequest)
+        for responder in self._holders(request.requester, bid):
+            self.busy_responders.on_message(responder, bid, turn.now.mono_s, is_asking=is_asking)
         self._enqueue(turn, request.ref, request.requester, request.message, 0.0)
-        self._transmit(turn, request.requester, claim)
+        self._transmit(turn, request.requester, bid)
 
     def _enqueue(
         self, turn: Turn, ref: object, requester: NodeId, message: PermitRequest | Answer, delay_s: float
     ) -> None:
-        self._dequeue(turn, requester, message.claim, 0, is_replaced=True)
+        self._dequeue(turn, requester, message.bid, 0, is_replaced=True)
         if isinstance(message, Answer):
-            self._release(requester, message.claim)
-        item = Unconfirmed(ref, message, turn.now.mono_s + delay_s, turn.now.mono_s + CLAIM_RETRY_S_MAX)
-        self._outbox[requester, message.claim] = item
+            self._release(requester, message.bid)
+        item = Unconfirmed(ref, message, turn.now.mono_s + delay_s, turn.now.mono_s + BID_RETRY_S_MAX)
+        self._outbox[requester, message.bid] = item
         self._outbox_bytes += item.size
         self._due_s = min(self._due_s, item.due_s)
         while self._outbox_bytes > NODE_REPLIES_BYTES_MAX:
             self._settle(turn, *next(iter(self._outbox)))
 
-    def _transmit(self, turn: Turn, requester: NodeId, claim: Claim) -> None:
-        item, now_s = self._outbox[requester, claim], turn.now.mono_s
-        if now_s >= item.expires_s or self._has_ended(requester, claim):
-            self._settle(turn, requester, claim)
+    def _transmit(self, turn: Turn, requester: NodeId, bid: Bid) -> None:
+        item, now_s = self._outbox[requester, bid], turn.now.mono_s
+        if now_s >= item.expires_s or self._has_ended(requester, bid):
+            self._settle(turn, requester, bid)
         elif self._cluster.is_below(requester, PERMITS_SINCE):
             self._stand_in_for(turn, requester, item.message)
-        elif self._courier.send_claim(turn, requester, self._with_tags(item.message)):
+        elif self._courier.send_bid(turn, requester, self._with_tags(item.message)):
             item.due_s = now_s + resend_delay_s(item.size, item.sent_count)
             item.sent_count += 1
         else:
             item.due_s = now_s + REDIAL_S
 
     def _with_tags(self, message: PermitRequest | Answer) -> PermitRequest | Answer:
-        if isinstance(message, Answer) or not message.claim.is_selected:
+        if isinstance(message, Answer) or not message.bid.is_selected:
             return message
         return msgspec.structs.replace(message, node_tags=OwnTags(self._cluster.node_tags()))
 
-    def _has_ended(self, requester: NodeId, claim: Claim) -> bool:
-        is_passed = not claim.is_selected and claim.seq < self._open_from.get((requester, claim.run), 0)
-        return is_passed or self._cluster.has_later_run((requester, claim.run))
+    def _has_ended(self, requester: NodeId, bid: Bid) -> bool:
+        is_passed = not bid.is_selected and bid.seq < self._open_from.get((requester, bid.run), 0)
+        return is_passed or self._cluster.has_later_run((requester, bid.run))
 
     def _stand_in_for(self, turn: Turn, requester: NodeId, message: PermitRequest | Answer) -> None:
         """Handle a responder's message to a requester that is too old to give permits.
@@ -246,23 +246,23 @@ class Deliveries(Component):
         A request for a permit is granted here if the request is recent, and otherwise becomes a failure reply. An
         answer is sent in the older form of a reply.
         """
-        claim = message.claim
+        bid = message.bid
         if isinstance(message, PermitRequest):
-            if valid_ms := self.old_requesters.valid_ms(turn, (requester, claim.run, claim.seq)):
-                self._dequeue(turn, requester, claim, valid_ms)
+            if valid_ms := self.old_requesters.valid_ms(turn, (requester, bid.run, bid.seq)):
+                self._dequeue(turn, requester, bid, valid_ms)
                 return
-            message = Answer(claim, None, TOO_LATE)
+            message = Answer(bid, None, TOO_LATE)
         send_reply(turn, self._cluster, requester, message.as_reply())
-        self._settle(turn, requester, claim)
+        self._settle(turn, requester, bid)
 
     def _on_permit(self, turn: Turn, requester: NodeId, permit: Permit) -> None:
         if permit.open_from:
-            _remember(self._open_from, (requester, permit.claim.run), permit.open_from)
-        item = self._outbox.get((requester, permit.claim))
+            _remember(self._open_from, (requester, permit.bid.run), permit.open_from)
+        item = self._outbox.get((requester, permit.bid))
         if not permit.valid_ms:
-            self._settle(turn, requester, permit.claim)
+            self._settle(turn, requester, permit.bid)
         elif item and isinstance(item.message, PermitRequest) and item.message.attempt == permit.attempt:
-            self._dequeue(turn, requester, permit.claim, permit.valid_ms)
+            self._dequeue(turn, requester, permit.bid, permit.valid_ms)
 
     def _resend_soon(self, turn: Turn, node: NodeId, delay_s: float) -> None:
         for (requester, _), item in self._outbox.items():
@@ -270,29 +270,29 @@ class Deliveries(Component):
                 item.due_s, item.sent_count = turn.now.mono_s + delay_s, 0
                 self._due_s = min(self._due_s, item.due_s)
 
-    def _settle(self, turn: Turn, requester: NodeId, claim: Claim) -> None:
-        """Forget a claim for which the requester wants nothing more."""
-        self._dequeue(turn, requester, claim, 0)
-        self._release(requester, claim)
+    def _settle(self, turn: Turn, requester: NodeId, bid: Bid) -> None:
+        """Forget a bid for which the requester wants nothing more."""
+        self._dequeue(turn, requester, bid, 0)
+        self._release(requester, bid)
 
-    def _holders(self, requester: NodeId, claim: Claim) -> list[object]:
+    def _holders(self, requester: NodeId, bid: Bid) -> list[object]:
         """Return the local responder that has been handed this delivery of a request and has not answered, if any."""
-        claims = self._claims.get((requester, claim.run, claim.seq, claim.is_selected), {})
-        return [responder for responder, held in claims.items() if held == claim]
+        bids = self._bids.get((requester, bid.run, bid.seq, bid.is_selected), {})
+        return [responder for responder, held in bids.items() if held == bid]
 
-    def _release(self, requester: NodeId, claim: Claim) -> None:
-        request = (requester, claim.run, claim.seq, claim.is_selected)
-        if others := {key: it for key, it in self._claims.get(request, {}).items() if it != claim}:
-            self._claims[request] = others
+    def _release(self, requester: NodeId, bid: Bid) -> None:
+        request = (requester, bid.run, bid.seq, bid.is_selected)
+        if others := {key: it for key, it in self._bids.get(request, {}).items() if it != bid}:
+            self._bids[request] = others
         else:
-            self._claims.pop(request, None)
+            self._bids.pop(request, None)
 
     def _dequeue(
-        self, turn: Turn, requester: NodeId, claim: Claim, valid_ms: int, *, is_replaced: bool = False
+        self, turn: Turn, requester: NodeId, bid: Bid, valid_ms: int, *, is_replaced: bool = False
     ) -> None:
-        if (item := self._outbox.pop((requester, claim), None)) is not None:
+        if (item := self._outbox.pop((requester, bid), None)) is not None:
             self._outbox_bytes -= item.size
-            for responder in () if is_replaced else self._holders(requester, claim):
+            for responder in () if is_replaced else self._holders(requester, bid):
                 self.busy_responders.on_decision(responder, turn.now.mono_s, is_granted=valid_ms > 0)
             if item.ref is not None:
                 turn.emit(Reply(item.ref, PermitDecision(valid_ms)))

@@ -182,8 +182,8 @@ class OfferStatus(Payload, frozen=True):
     busy_ms: Counter = 0
 
 
-class Claim(Payload, frozen=True):
-    """One responder's claim to handle the request that `run` and `seq` identify at the requester.
+class Bid(Payload, frozen=True):
+    """One responder's bid to handle the request that `run` and `seq` identify at the requester.
 
     The responder is number `index` of the `count` responders on its node. `delivery` is the run of that node, and a
     number that is new each time that the node hands out a request. The responder's rights are checked against
@@ -208,7 +208,7 @@ class PermitRequest(Payload, frozen=True):
 
     later_fields = 1
 
-    claim: Claim
+    bid: Bid
     attempt: Counter
     node_tags: OwnTags | None = None
 
@@ -216,11 +216,11 @@ class PermitRequest(Payload, frozen=True):
 class Permit(Payload, frozen=True):
     """Lets a responder start within `valid_ms` of the moment at which it asked.
 
-    If `valid_ms` is 0, the requester wants nothing more for this claim. Such a permit also serves to acknowledge an
+    If `valid_ms` is 0, the requester wants nothing more for this bid. Such a permit also serves to acknowledge an
     `Answer`. All requests that the sender has gossiped with an event number below `open_from` have ended.
     """
 
-    claim: Claim
+    bid: Bid
     attempt: Counter
     valid_ms: Counter
     open_from: Counter
@@ -231,7 +231,7 @@ class Answer(Payload, frozen=True):
 
     later_fields = 1
 
-    claim: Claim
+    bid: Bid
     data: ValueBytes | None
     error: Annotated[str, msgspec.Meta(max_length=CLOSE_TEXT_CHARS_MAX)] = ""
     exit_code: Annotated[int, msgspec.Meta(ge=-255, le=255)] | None = None
@@ -239,10 +239,10 @@ class Answer(Payload, frozen=True):
     stdout: ValueBytes = b""
 
     def as_reply(self) -> EventReply:
-        return EventReply(self.claim.run, self.claim.seq, self.claim.count, self.data, self.error)
+        return EventReply(self.bid.run, self.bid.seq, self.bid.count, self.data, self.error)
 
 
-class RelayedClaim(Carrier, frozen=True):
+class RelayedBid(Carrier, frozen=True):
     """One message about a plain request that travels by gossip, because the sender has no link to `recipient`."""
 
     recipient: Id32
@@ -251,7 +251,7 @@ class RelayedClaim(Carrier, frozen=True):
     answer: Answer | None
 
     @classmethod
-    def of(cls, recipient: bytes, message: PermitRequest | Permit | Answer) -> RelayedClaim:
+    def of(cls, recipient: bytes, message: PermitRequest | Permit | Answer) -> RelayedBid:
         return cls(
             recipient,
             message if isinstance(message, PermitRequest) else None,
@@ -327,5 +327,5 @@ ROUTES = (
     MessageRoute(122, LeafResponse, MessageStream.LINK, since=LEAVES_SINCE, bulk=True),
     MessageRoute(1000, EventBatch, MessageStream.GOSSIP, since=EVENTS_SINCE, bulk=True),
     MessageRoute(1001, RelayedEventReply, MessageStream.GOSSIP, since=EVENTS_SINCE, bulk=True),
-    MessageRoute(1002, RelayedClaim, MessageStream.GOSSIP, since=PERMITS_SINCE, bulk=True),
+    MessageRoute(1002, RelayedBid, MessageStream.GOSSIP, since=PERMITS_SINCE, bulk=True),
 )

@@ -7,8 +7,8 @@ asked. It thus expires before the request's timeout, however long the messages t
 
 A member's node may hand a request to its responders more than once, for example after a restart. Each time is a
 *delivery*, and only the delivery that asks first gets permits. A responder that has not started may ask again under
-the same `Claim`, and gets the same permit with a new duration, so a lost message loses nothing. The responder itself
-uses each claim once.
+the same `Bid`, and gets the same permit with a new duration, so a lost message loses nothing. The responder itself
+uses each bid once.
 
 After a stall of its process, the requester's node gives no permit for 0.5 s, so that it first notices the clients
 that have left. Diagnostic reports and the status requests to `files` and `sql` commands only read, and need no
@@ -25,7 +25,7 @@ from ...core.turn import Turn
 from ...limits import CLOCK_RATE_RATIO_MAX, PERMIT_MS_MAX
 from ...types import NodeId
 from .courier import Courier
-from .messages import Answer, Claim, Permit, PermitRequest
+from .messages import Answer, Bid, Permit, PermitRequest
 
 
 class OpenRequest(msgspec.Struct):
@@ -34,23 +34,23 @@ class OpenRequest(msgspec.Struct):
     topic: str
     ends_s: float
     on_answer: Callable[[Turn, NodeId, Answer], None]
-    """Called once for each claim that is answered."""
+    """Called once for each bid that is answered."""
     may_start: Callable[[Turn, NodeId, PermitRequest], bool]
     """A check whether a member may still start the request, which runs each time before it is permitted to."""
     admitted: set[NodeId] | None = None
     """The members that may get a permit, or None for all."""
-    holders: dict[NodeId, Claim] = {}
-    """The members that have got a permit, each with its first claim."""
+    holders: dict[NodeId, Bid] = {}
+    """The members that have got a permit, each with its first bid."""
     answered: set[tuple[NodeId, int]] = set()
 
-    def admits(self, node: NodeId, claim: Claim) -> bool:
-        """Return whether a claim may get a permit and be answered."""
-        first = self.holders.get(node, claim)
+    def admits(self, node: NodeId, bid: Bid) -> bool:
+        """Return whether a bid may get a permit and be answered."""
+        first = self.holders.get(node, bid)
         return (
             (self.admitted is None or node in self.admitted)
-            and (claim.topic, claim.delivery, claim.count) == (self.topic, first.delivery, first.count)
-            and claim.index < claim.count
-            and (node, claim.index) not in self.answered
+            and (bid.topic, bid.delivery, bid.count) == (self.topic, first.delivery, first.count)
+            and bid.index < bid.count
+            and (node, bid.index) not in self.answered
         )
 
 
@@ -75,16 +75,16 @@ class PermitIssuer:
         return self._on_permit_request(turn, node, message)
 
     def _respond(self, turn: Turn, node: NodeId, message: PermitRequest | Answer) -> None:
-        self._courier.send_claim(turn, node, self.decide(turn, node, message))
+        self._courier.send_bid(turn, node, self.decide(turn, node, message))
 
     def _on_permit_request(self, turn: Turn, node: NodeId, asked: PermitRequest) -> Permit:
-        request, valid_ms = self._find(node, asked.claim), 0
+        request, valid_ms = self._find(node, asked.bid), 0
         if request is not None and not request.may_start(turn, node, asked):
             request = None
         if request is not None and (valid_ms := self._valid_ms(turn, request)):
-            request.holders.setdefault(node, asked.claim)
-        open_from = next(iter(self.plain), asked.claim.seq + 1) if asked.claim.run == self._run else 0
-        return Permit(asked.claim, asked.attempt, valid_ms, 0 if asked.claim.is_selected else open_from)
+            request.holders.setdefault(node, asked.bid)
+        open_from = next(iter(self.plain), asked.bid.seq + 1) if asked.bid.run == self._run else 0
+        return Permit(asked.bid, asked.attempt, valid_ms, 0 if asked.bid.is_selected else open_from)
 
     def _valid_ms(self, turn: Turn, request: OpenRequest) -> int:
         left_s = (
@@ -93,12 +93,12 @@ class PermitIssuer:
         return max(0, min(PERMIT_MS_MAX, int(1000 * left_s)))
 
     def _on_answer(self, turn: Turn, node: NodeId, answer: Answer) -> Permit:
-        if (request := self._find(node, answer.claim)) is not None:
-            request.holders.setdefault(node, answer.claim)
-            request.answered.add((node, answer.claim.index))
+        if (request := self._find(node, answer.bid)) is not None:
+            request.holders.setdefault(node, answer.bid)
+            request.answered.add((node, answer.bid.index))
             request.on_answer(turn, node, answer)
-        return Permit(answer.claim, 0, 0, 0)
+        return Permit(answer.bid, 0, 0, 0)
 
-    def _find(self, node: NodeId, claim: Claim) -> OpenRequest | None:
-        request = (self.selected if claim.is_selected else self.plain).get(claim.seq)
-        return request if request and claim.run == self._run and request.admits(node, claim) else None
+    def _find(self, node: NodeId, bid: Bid) -> OpenRequest | None:
+        request = (self.selected if bid.is_selected else self.plain).get(bid.seq)
+        return request if request and bid.run == self._run and request.admits(node, bid) else None

@@ -274,7 +274,7 @@ class SelectedRequests(Component):
         target.result = msgspec.structs.replace(
             result, data=data[:share], is_truncated=is_truncated, is_unchecked=target.is_unchecked
         )
-        if all((node, index) in batch.permits.answered for index in range(answer.claim.count)):
+        if all((node, index) in batch.permits.answered for index in range(answer.bid.count)):
             self._conclude(turn, batch, node)
 
     def _conclude(self, turn: Turn, batch: Batch, node: NodeId) -> None:

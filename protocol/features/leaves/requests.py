@@ -57,7 +57,7 @@ class ReceiveFromRequester(Input, frozen=True):
     message: ToLeaf
 
 
-class ResendClaims(Input, frozen=True):
+class ResendBids(Input, frozen=True):
     """On a leaf: a link is up, so resend the unconfirmed answers, and ask again for permission to start requests."""
 
 
@@ -104,14 +104,14 @@ class LeafRequests(Component):
         return {
             ForwardFromLeaf: self._forward_from_leaf,
             ReceiveFromRequester: self._receive,
-            ResendClaims: self._on_uplink_up,
+            ResendBids: self._on_uplink_up,
         }
 
     def end_turn(self, turn: Turn) -> None:
         if self._announced is not None and self._announced.tags != self._cluster.node_tags():
             self._announce_tags(turn)
 
-    def _on_uplink_up(self, turn: Turn, _: ResendClaims) -> None:
+    def _on_uplink_up(self, turn: Turn, _: ResendBids) -> None:
         self._announce_tags(turn)
         self._deliveries.on_uplink_up(turn)
 
@@ -141,8 +141,8 @@ class LeafRequests(Component):
         if isinstance(message, OfferStatus):
             self._courier.receive(turn, leaf, message)
         elif message is not None:
-            permit = Permit(message.claim, 0, 0, 0)
-            if message.claim.is_selected and message.claim.count <= LEAF_RESPONDERS_MAX:
+            permit = Permit(message.bid, 0, 0, 0)
+            if message.bid.is_selected and message.bid.count <= LEAF_RESPONDERS_MAX:
                 permit = self._issuer.decide(turn, leaf, message)
             self._courier.send(turn, member, LeafPermit(leaf, permit))
 

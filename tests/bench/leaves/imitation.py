@@ -29,7 +29,7 @@ from peernode.protocol.clock import COUNTER_BITS
 from peernode.protocol.config import Config
 from peernode.protocol.features.events.messages import (
     Answer,
-    Claim,
+    Bid,
     FromLeaf,
     OfferOutcome,
     OfferStatus,
@@ -151,13 +151,13 @@ class Responder:
     def on_payload(self, link: LeafLink, payload: bytes) -> None:
         received, replies = decode(payload, ToLeaf), []
         if offer := received.offer:
-            claim = Claim(offer.run, offer.seq, True, offer.body.topic, (1, offer.seq), 0, 1)
+            bid = Bid(offer.run, offer.seq, True, offer.body.topic, (1, offer.seq), 0, 1)
             replies = [
                 OfferStatus(offer.run, offer.seq, OfferOutcome.ACCEPTED, False),
-                PermitRequest(claim, 1),
+                PermitRequest(bid, 1),
             ]
         elif received.permit.valid_ms:
-            replies = [Answer(received.permit.claim, b"ok\n")]
+            replies = [Answer(received.permit.bid, b"ok\n")]
         for reply in replies:
             link.send(REQUEST_CHANNEL, msgspec.msgpack.encode(FromLeaf.of(received.requester, reply)))
 

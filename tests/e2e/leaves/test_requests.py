@@ -29,7 +29,7 @@ LeafDialer._shuffled = lambda self, addresses: [{address!r}]
 LIAR = r"""
 import msgspec
 from peernode.features.leaves.request_channel import RequestReceiver
-from peernode.protocol.features.events.messages import Answer, Claim, FromLeaf
+from peernode.protocol.features.events.messages import Answer, Bid, FromLeaf
 from peernode.protocol.features.leaves.requests import ToLeaf
 
 def lie(self, link, payload):
@@ -37,8 +37,8 @@ def lie(self, link, payload):
     if offer is None:
         return
     def answer(seq, data, is_selected=True, index=0, count=1):
-        claim = Claim(offer.run, seq, is_selected, offer.body.topic, (1, 1), index, count)
-        link.send(self._channel, msgspec.msgpack.encode(FromLeaf.of(requester, Answer(claim, data))))
+        bid = Bid(offer.run, seq, is_selected, offer.body.topic, (1, 1), index, count)
+        link.send(self._channel, msgspec.msgpack.encode(FromLeaf.of(requester, Answer(bid, data))))
     for seq in range(1, 30):
         answer(seq, b"to a plain request", is_selected=False)
         if seq != offer.seq:

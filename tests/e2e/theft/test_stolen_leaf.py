@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from peernode.client import Client, NotFound
 from peernode.features.leaves.summary import BridgeSummary, Summary
 from peernode.protocol.expiry_encoding import TIME_MS_MAX
-from peernode.protocol.features.events.messages import Answer, Claim, FromLeaf
+from peernode.protocol.features.events.messages import Answer, Bid, FromLeaf
 from peernode.protocol.features.leaves.link import PAYLOAD_BYTES_MAX
 from peernode.protocol.features.leaves.messages import START, Open, Pull, Push, Row, Upload, Verdict, encode
 from peernode.protocol.features.leaves.requests import ToLeaf
@@ -200,8 +200,8 @@ def test_a_leaf_answers_only_the_requests_that_select_it(scene: Scene) -> None:
         own = pool.submit(scene.closing(scene.hub.connect()).request_members, "job", b"hello", to="shop1")
         offer = msgspec.msgpack.decode(thief.receive(REQUESTS), type=ToLeaf)
         for seq, is_selected in product(range(offer.offer.seq + 1), (False, True)):
-            claim = Claim(offer.offer.run, seq, is_selected, "job", (1, 1), 0, 1)
-            thief.send(REQUESTS, encode(FromLeaf.of(offer.requester, Answer(claim, b"forged"))))
+            bid = Bid(offer.offer.run, seq, is_selected, "job", (1, 1), 0, 1)
+            thief.send(REQUESTS, encode(FromLeaf.of(offer.requester, Answer(bid, b"forged"))))
         assert [(it.member, it.data) for it in own.result()] == [("shop1", b"forged")]
         requests.reply(request, b"real")
         assert [(it.member, it.data) for it in results.result()] == [("other", b"real")]

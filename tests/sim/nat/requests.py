@@ -24,7 +24,7 @@ from peernode.client.answers import Event, Notice
 from peernode.client.permits import ResponderState
 from peernode.protocol.core.effects import NewEvents
 from peernode.protocol.features.events.bus import Unsubscribe
-from peernode.protocol.features.events.deliveries import SendClaim
+from peernode.protocol.features.events.deliveries import SendBid
 from peernode.protocol.features.events.messages import Answer, PermitRequest
 from peernode.protocol.features.events.replay_buffer import EventCursor
 from peernode.protocol.features.events.request_reply import EndRequest, PublishRequest
@@ -62,7 +62,7 @@ class Responder:
 
     def __init__(self, run, host, *, is_old=False):
         self._run, self._host, self.is_old = run, host, is_old
-        self._state, self._notices, self._claims = ResponderState(), deque(), {}
+        self._state, self._notices, self._bids = ResponderState(), deque(), {}
         self._asked_s = {}
         self.cursor = self._node = None
         self.is_busy = self.is_paused = self.has_exited = False
@@ -96,8 +96,8 @@ class Responder:
         while self.is_connected and (event := self.cursor.peek()) is not None:
             self.cursor.advance()
             require(not (self.is_old and event.offer_seq), "Q3: an old responder gets a selected request")
-            if (claim := self._node.queries.claim_of(event, self.cursor)) is not None:
-                self._claims[name := repr((event.node, claim))] = event.node, claim
+            if (bid := self._node.queries.bid_of(event, self.cursor)) is not None:
+                self._bids[name := repr((event.node, bid))] = event.node, bid
                 origin = self._run.by_id[event.node].name
                 self._notify(self._node, Event(TOPIC, event.body.data, origin, event.run, event.seq, 0, name))
 
@@ -136,13 +136,13 @@ class Responder:
 
     def _call(self, call):
         name, attempt = call.params["request"], call.params.get("attempt", 0)
-        requester, claim = self._claims[name]
+        requester, bid = self._bids[name]
         if attempt:
             self._asked_s[name] = self._run.now
         if self.is_connected:
-            message = PermitRequest(claim, attempt) if attempt else Answer(claim, call.params["data"])
+            message = PermitRequest(bid, attempt) if attempt else Answer(bid, call.params["data"])
             respond = partial(self._on_decision, self._node, {"request": name, "attempt": attempt})
-            self._run.handle(self._host, SendClaim(respond, requester, message))
+            self._run.handle(self._host, SendBid(respond, requester, message))
 
     def _on_decision(self, node, params, decision):
         self._notify(node, Notice("permit", params | {"valid_ms": decision.valid_ms}))

@@ -120,10 +120,8 @@ def test_unselected_site_gets_no_traffic():
 @caught_by(interrupted_while_busy, "Q1")
 def permits_ended_requests(patch):
     """A request that is not open any more gets a permit too."""
-    ended = lambda claim: OpenRequest(claim.topic, 1e9, noop, lambda *_: True)  # noqa: E731
-    wrap(
-        patch, PermitIssuer, "_find", lambda find, self, node, claim: find(self, node, claim) or ended(claim)
-    )
+    ended = lambda bid: OpenRequest(bid.topic, 1e9, noop, lambda *_: True)  # noqa: E731
+    wrap(patch, PermitIssuer, "_find", lambda find, self, node, bid: find(self, node, bid) or ended(bid))
 
 
 @caught_by(paused_with_a_permit, "Q1")
@@ -135,7 +133,7 @@ def counts_from_arrival(patch):
 @caught_by(offered_again_before_the_permit, "Q2")
 def permits_every_delivery(patch):
     """A member's second delivery of a request gets a permit too."""
-    patch.setattr(OpenRequest, "admits", lambda self, node, claim: (node, claim.index) not in self.answered)
+    patch.setattr(OpenRequest, "admits", lambda self, node, bid: (node, bid.index) not in self.answered)
 
 
 @caught_by(interrupted_while_busy, "Q3")
